@@ -218,7 +218,6 @@ def test_what_would_not_come_back_is_refused_and_not_shown(value: Any, kind: Any
         (1, Any),
         (Painting(frame="none"), Painting),  # type: ignore[arg-type]
     ],
-    ids=str,
 )
 def test_a_reader_may_take_less_of_plain_data_or_other_types(value: Any, kind: Any) -> None:
     assert encode_value(value, kind) == encode_value(value)
