@@ -14,6 +14,9 @@ PY := .venv/bin/python
 PYTEST := $(PY) -m pytest -n $(JOBS) --dist worksteal
 CODE := $(wildcard src tests bench examples docs)
 
+# Tests start hundreds of processes, each of which would compile all that it imports.
+unexport PYTHONDONTWRITEBYTECODE
+
 MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
