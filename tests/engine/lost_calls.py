@@ -1,6 +1,7 @@
 """What the scenarios of lost calls share: small steps of a caller, the stores, and the comparison."""
 
 import itertools
+import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -46,10 +47,12 @@ STORES: dict[str, Callable[[Path], ClockedStore]] = {
 async def lost(store, folder, scenario):
     """What each lost call has left that no lost call leaves. Empty if all is well.
 
-    A read that fails never reaches the store, so reads are failed on the memory store only.
+    A read that fails never reaches the store, so reads are failed on the memory store only. What the engine
+    does about a lost call is the same on every store, so the others get a sample; `make lost-calls` tries all.
     """
     found = {}
-    faults = disturbed(lambda: STORES[store](folder), scenario, changes_only=store != "memory")
+    sample = None if store == "memory" or os.environ.get("ALL_LOST_CALLS") else 2
+    faults = disturbed(lambda: STORES[store](folder), scenario, changes_only=store != "memory", sample=sample)
     async for one in faults:
         if one.differences:
             found[str(one.fault)] = one.differences

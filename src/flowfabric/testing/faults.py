@@ -8,6 +8,7 @@ stored in the end must be what an undisturbed run leaves, of which every invaria
 
 from __future__ import annotations
 
+import random
 import re
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -199,7 +200,11 @@ class Disturbance(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def disturbed(
-    make_store: Callable[[], ClockedStore], scenario: Scenario, *, changes_only: bool = False
+    make_store: Callable[[], ClockedStore],
+    scenario: Scenario,
+    *,
+    changes_only: bool = False,
+    sample: int | None = None,
 ) -> AsyncIterator[Disturbance]:
     """Run a scenario once for every call that it makes and every way in which that can fail.
 
@@ -210,6 +215,7 @@ async def disturbed(
         make_store: makes an empty store, unopened.
         scenario: what is to be run.
         changes_only: leave out the calls that only read.
+        sample: try only so many faults, drawn from those that strike after a call has taken effect.
 
     Raises:
         AssertionError: an invariant is broken after the undisturbed run in memory, with which others
@@ -219,7 +225,11 @@ async def disturbed(
     _, expected = await told(BreakingStore(MemoryStore()), scenario, audited=True)
     calls, held = await told(BreakingStore(make_store()), scenario)
     assert held == expected, "\n".join(differences(held, expected))
-    for fault in faults_of(calls, changes_only=changes_only):
+    faults = list(faults_of(calls, changes_only=changes_only))
+    if sample is not None:
+        lost_replies = [fault for fault in faults if fault.way == AFTER]
+        faults = random.sample(lost_replies, min(sample, len(lost_replies)))
+    for fault in faults:
         store = BreakingStore(make_store(), fault)
         try:
             _, held = await told(store, scenario)
