@@ -216,7 +216,7 @@ async def test_a_handler_gives_lane_priority_and_routing_and_the_submission_wins
     given, own = await app.submit(handler), await app.submit("greet", lane="other", priority=0)
     records = [await record_of(app, run.execution_id) for run in (given, own)]
     assert [(record.lane_id, record.priority) for record in records] == [("heavy", 4), ("other", 0)]
-    assert {record.required_capabilities for record in records} == {("gpu",)}
+    assert {record.capabilities for record in records} == {("gpu",)}
     assert all(record.deadline_at == record.created_at + 60_000 for record in records)
 
 

@@ -57,8 +57,9 @@ FAILURES: list[tuple[BaseException, str, str]] = [
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "sync"])
 @pytest.mark.scenario("RETRY-008")
 async def test_whatever_a_handler_raises_fails_its_attempt_and_not_the_worker(
-    raised: BaseException, category: str, words: str, is_async: bool
+    raised: BaseException, category: str, words: str, is_async: bool, caplog
 ) -> None:
+    caplog.set_level("CRITICAL")  # xdist cannot send a report whose log has half a surrogate pair
     async with FlowFabric("memory://") as app:
 
         async def breaking() -> None:

@@ -55,6 +55,7 @@ from flowfabric.contracts.streams import (
 from flowfabric.contracts.suspensions import SuspendAlreadySatisfied
 from flowfabric.core.events import Family
 from flowfabric.core.records import Execution, Payload
+from flowfabric.core.rules.transitions import LOSS_PAUSE_MS
 from flowfabric.engine.topics import EVENTS
 from flowfabric.testing.bed import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER, Bed
 from flowfabric.testing.conformance.base import StoreSuite
@@ -325,7 +326,7 @@ class LeaseScenarios(StoreSuite):
         claim = await bed.start()
         epochs = [claim.lease_epoch]
         for _ in range(3):
-            await bed.advance(TTL_MS)
+            await bed.advance(TTL_MS + LOSS_PAUSE_MS)
             claim = await bed.claim(claim.execution_id)
             epochs.append(claim.lease_epoch)
         assert epochs == [1, 2, 3, 4]
