@@ -45,6 +45,8 @@ class JournalEntry(Value):
     """Whether a wait ended because its deadline struck."""
     is_checked: bool = False
     """Whether the signals of a wait had the type that it asked for when they were accepted."""
+    started_at: TimestampMs | None = None
+    """When a step began; of one that was tried several times, when this try did."""
 
 
 class JournalPage(Value):
@@ -72,6 +74,8 @@ class RecordStepArgs(Command[RecordStepResult]):
     name: Name
     ordinal: Ordinal
     value: StepValue
+    took_ms: Amount | None = None
+    """For how long the step has run."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):

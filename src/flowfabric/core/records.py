@@ -586,6 +586,7 @@ class JournalRecord(Record):
     wake_at: int | None = None
     timed_out: bool = False
     is_checked: bool = False
+    started_at: int | None = None
 
     @property
     def identity(self) -> str:

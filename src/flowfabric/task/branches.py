@@ -50,6 +50,19 @@ class ExitInBranch(BaseException):
     """A branch of the handler called ``sys.exit``, or was interrupted. Only its work has failed."""
 
 
+class Member:
+    """One of the branches that were handed to ``gather``, ``race``, ``quorum`` or ``map``.
+
+    Attributes:
+        group: names the call that it was handed to.
+        label: names the member. Both names are the same in every run of the handler.
+    """
+
+    def __init__(self, group: str, index: int) -> None:
+        self.group = group
+        self.label = f"{group}/{index}"
+
+
 class Branch:
     """One line of calls.
 
@@ -61,7 +74,7 @@ class Branch:
         is_in_step: whether it runs as a part of a step.
     """
 
-    __slots__ = ("_begun", "begun_at", "begun_by", "caller", "is_in_step", "path", "run")
+    __slots__ = ("_begun", "begun_at", "begun_by", "caller", "is_in_step", "members", "path", "run")
 
     def __init__(
         self,
@@ -77,6 +90,8 @@ class Branch:
         self.caller = caller
         self.begun_by = begun_by
         self.is_in_step = is_in_step
+        self.members: tuple[Member, ...] = () if begun_by is None else begun_by.members
+        """The members of groups that it runs in, the outermost first."""
         self.begun_at = next_moment()
         self._begun: dict[str, int] = {}
         """How many branches were begun here, by the function that they run."""
@@ -241,6 +256,17 @@ def branching(slot: WorkerSlot) -> Iterator[HandlerRun]:
 def current_branch() -> Branch | None:
     """The branch that this code was called in; None in a thread that knows nothing of its handler."""
     return _current.get()
+
+
+def current_members() -> tuple[Member, ...]:
+    """The members of groups that this code runs in, the outermost first."""
+    branch = _current.get()
+    return () if branch is None else branch.members
+
+
+def current_lineage() -> tuple[str, ...]:
+    """The labels of ``current_members``."""
+    return tuple(member.label for member in current_members())
 
 
 def continued(coroutine: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:

@@ -68,6 +68,8 @@ class FailedSteps:
         """Nobody knows yet whether the handler goes on after these."""
         self._recorded: list[tuple[BaseException, Place]] = []
         """What is on record, and the place of the note that an attempt has ended with it."""
+        self._origins: list[tuple[BaseException, str]] = []
+        """Which step has raised what, the innermost first."""
 
     @contextmanager
     def noted(self, place: Place) -> Iterator[None]:
@@ -80,6 +82,7 @@ class FailedSteps:
         except BaseException as error:
             after_ms = round((time.monotonic() - begun) * 1_000)
             self._pending.append(FailedStep(place, error, current_branch(), next_moment(), after_ms))
+            self._origins.append((error, place[0]))
             raise
         finally:  # what was raised and caught inside is the step's own affair
             inside = step_path(*place)
@@ -133,6 +136,7 @@ class FailedSteps:
         module = str(getattr(function, "__module__", ""))
         error = error_of(failure, module)
         self._recorded.append((error, beside(place, BEGUN_ANEW, count)))
+        self._origins.append((error, place[0]))
         raise error
 
     async def end_attempt(self, error: BaseException) -> None:
@@ -141,6 +145,14 @@ class FailedSteps:
         for known, place in self._recorded:
             if any(known is leaf for leaf in ended_with):
                 await self._record(*place, None, Any)
+
+    def step_of(self, error: BaseException) -> str | None:
+        """The name of the step that an exception, its cause, or a member of its group has come from."""
+        for leaf in _leaves(error):
+            for raised, name in self._origins:
+                if raised is leaf or raised is leaf.__cause__:
+                    return name
+        return None
 
     def _ended_attempts(self, place: Place) -> int:
         """How many attempts have ended with a failure on record of this step."""

@@ -49,6 +49,16 @@ class WorkerSlot(Protocol):
         """Wait for it, to go on."""
 
 
+class NoSlot:
+    """Stands in for the slot of a handler that is called without a worker."""
+
+    def lend(self) -> None:
+        """There is nothing to lend."""
+
+    async def take_back(self) -> None:
+        """There is nothing to wait for."""
+
+
 class HandlerRun:
     """Who takes part in one run of a handler.
 

@@ -21,6 +21,7 @@ from flowfabric.interrupts import LeaseLostInterrupt
 from flowfabric.leased import Window
 from flowfabric.task.branches import current_branch, current_caller, journal_name
 from flowfabric.task.failures import FailedStep, FailedSteps, Place
+from flowfabric.task.handler_run import HandlerRun, NoSlot
 from flowfabric.task.steps import step_bytes, step_value
 from flowfabric.task.waits import Waits
 
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.leased import LeasedEngine
-    from flowfabric.task.handler_run import HandlerRun
 
 
 class Claimed:
@@ -48,8 +48,8 @@ class Claimed:
         self,
         leased: LeasedEngine,
         claim: ClaimedWork,
-        journal: tuple[JournalEntry, ...],
-        run: HandlerRun,
+        journal: tuple[JournalEntry, ...] = (),
+        run: HandlerRun | None = None,
     ) -> None:
         self.execution_id = claim.execution_id
         self.attempt = claim.attempt_index
@@ -58,7 +58,7 @@ class Claimed:
         self.kind = claim.execution_kind
         self.lane = claim.lane_id
         self._leased = leased
-        self._run = run
+        self._run = run = run or HandlerRun(NoSlot())
         self._frames = Window(EARLIER_REQUESTS_MAX)
         self._generation = claim.generation
         self._budget_ids = () if claim.policy is None else claim.policy.budget_ids or ()
@@ -101,7 +101,7 @@ class Claimed:
             JournalMismatch: the name was used before, and the next run may have another order of its uses.
         """
         branch = current_branch()
-        is_in_order = branch is not None and branch.is_calling
+        is_in_order = current_caller() is self._run.caller if branch is None else branch.is_calling
         self._run.moves += 1
         if alike and not is_in_order:
             name = f"{name} {alike}"

@@ -124,7 +124,7 @@ class SyncTask(Claimed):
         if caught or self._run.has_branches or self._leased.gone:
             self._wait(self._go_on_after(caught))
         if self._pausing and not is_inside_step():
-            self._wait(self._task._go_on())  # noqa: SLF001 - this is the same task
+            self._wait(self._task._go_on())
 
     def _wait_without_work(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Wait for what may take long, so that other threads of the handler need not stay for this one."""

@@ -69,7 +69,7 @@ def record_step(work: Work, args: RecordStepArgs) -> RecordStepResult:
         ExecutionNotActive, LeaseRevoked, StaleLease: the caller's lease is not alive.
         JournalMismatch: the place is taken by a wait or a sleep.
     """
-    return _record(work, args, JournalKind.STEP, value=args.value)
+    return _record(work, args, JournalKind.STEP, value=args.value, took_ms=args.took_ms)
 
 
 @rule(RecordSleepArgs, subject=no_subject, reads=_reads, makes=_made)
@@ -91,6 +91,7 @@ def _record(
     *,
     value: bytes | None = None,
     wake_at: int | None = None,
+    took_ms: int | None = None,
 ) -> StepRecorded:
     execution = work.execution(args.execution_id)
     lease, attempt = hold_lease(work, execution, args.fence)
@@ -107,6 +108,7 @@ def _record(
             recorded_at=work.now,
             value=value,
             wake_at=wake_at,
+            started_at=None if took_ms is None else max(work.now - took_ms, lease.acquired_at),
         )
         work.add(entry)
         if execution.lost_leases:
@@ -253,4 +255,5 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
         signals=signals,
         timed_out=record.timed_out,
         is_checked=record.is_checked,
+        started_at=record.started_at,
     )
