@@ -18,7 +18,7 @@ from examples.document_review.app import Decision, Document, Letter, Review
 from examples.document_review.report import Facts, Outcome, print_report
 from examples.document_review.witness import read_witness
 from examples.document_review.workers import ROOT, Accident, WorkerProcesses
-from flowfabric import FlowFabric, errors
+from flowfabric import FlowFabric, cli, errors
 from flowfabric.audit import audit
 from flowfabric.codec import encode_value
 from flowfabric.contracts.journal import ReadJournalArgs
@@ -53,12 +53,21 @@ def main(argv: list[str] | None = None) -> int:
         (folder / name).mkdir()
     try:
         held = asyncio.run(run_example(folder))
+        if held and sys.stdin.isatty() and sys.stdout.isatty():
+            print("\nThe documents are still in the store. Look at them in a browser:")
+            os.chdir(ROOT)
+            cli.main(["dev", "examples.document_review.app:ff", "--url", store_url(folder)])
     finally:
         if arguments.keep:
             print(f"\nkept: {folder}")
         else:
             shutil.rmtree(folder, ignore_errors=True)
     return 0 if held else 1
+
+
+def store_url(folder: Path) -> str:
+    """The SQLite file that everybody in the example shares."""
+    return f"sqlite:///{folder / 'review.db'}"
 
 
 def find_documents() -> list[Document]:
@@ -71,7 +80,7 @@ def find_documents() -> list[Document]:
 
 async def run_example(folder: Path) -> bool:
     """Play the whole story and report."""
-    url = f"sqlite:///{folder / 'review.db'}"
+    url = store_url(folder)
     ff = FlowFabric(url, namespace="demo")
     os.environ["FF_NAMESPACE"] = "demo"
     await ff.start(scanners=False)

@@ -103,6 +103,8 @@ def build_parser() -> Parser:
     )
     verbs.type = str  # it also gets what follows the verb, which its own parser judges
     for add in (
+        _init,
+        _dev,
         _worker,
         _submit,
         _list,
@@ -172,6 +174,20 @@ def _id(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "execution_id", metavar="ID", type=values.execution_id, help="the execution's full id"
     )
+
+
+def _init(verbs: Any) -> None:
+    parser = _verb(verbs, "init", "write a small app to begin with", "developing:init")
+    parser.add_argument("file", metavar="FILE", nargs="?", default="app.py", help="the new file (app.py)")
+
+
+def _dev(verbs: Any) -> None:
+    summary = "run an app with the web page and a worker that reloads when code changes"
+    parser = _verb(verbs, "dev", summary, "developing:dev")
+    add = parser.add_argument
+    add("app", metavar="APP", nargs="?", default="app.py", help="a file, or module:attribute (app.py)")
+    add("--listen", metavar="ADDRESS", help="where the page is (127.0.0.1:9090, or the next free port)")
+    parser.set_defaults(config=None)
 
 
 def _worker(verbs: Any) -> None:

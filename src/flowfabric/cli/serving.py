@@ -39,7 +39,7 @@ log = logging.getLogger("flowfabric.cli")
 
 def serve(arguments: Namespace) -> int:
     """Carry out ``server``."""
-    settings = _settings_of(arguments)
+    settings = settings_of(arguments)
     configure_logging(settings.log_format, settings.log_level)
     try:
         kept_ms, failed_ms = retention_ms_of(None), failed_retention_ms_of()
@@ -75,7 +75,8 @@ def _toml_of(entry: TokenEntry) -> list[str]:
     return ["[[token]]", *(f"{name} = {text}" for name, text in told.items())]
 
 
-def _settings_of(arguments: Namespace) -> Settings:
+def settings_of(arguments: Namespace) -> Settings:
+    """The settings of a server. What its file says, an app finds in the environment."""
     try:
         from flowfabric.server.settings import read_settings
     except ModuleNotFoundError as missing:

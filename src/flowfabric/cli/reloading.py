@@ -1,0 +1,138 @@
+"""The worker of ``flowfabric dev``: a child process that is replaced whenever a Python file changes.
+
+The child has a session of its own, so Ctrl-C reaches only the parent. It drains when a pipe from the
+parent closes, which also happens when the parent is killed: no worker with old code is left behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import sys
+import threading
+import traceback
+from contextlib import asynccontextmanager, suppress
+from importlib import import_module
+from importlib.util import cache_from_source
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.cli import main
+from flowfabric.cli.exits import REFUSED
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from types import ModuleType
+
+POLL_S: Final = 0.3
+DRAIN_S: Final = 2
+"""How long handlers may go on before their work is handed back, for the next worker to continue."""
+KILL_AFTER_S: Final = 15
+FOLDERS_MAX: Final = 2_000
+"""Folders beyond these are not watched."""
+NOT_WATCHED: Final = frozenset({"__pycache__", "node_modules", "site-packages"})
+
+
+class ReloadingWorker:
+    """Runs ``flowfabric worker`` for an app, always with the code that is in its folder now."""
+
+    def __init__(self, folder: Path, app: str, options: list[str], environment: dict[str, str]) -> None:
+        self.app = app
+        self._folder = folder
+        self._options = options
+        self._environment = environment
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Keep a worker running; it has drained when the block is left."""
+        async with asyncio.TaskGroup() as group:
+            reloading = group.create_task(self._reload_for_ever())
+            yield
+            reloading.cancel()
+
+    async def _reload_for_ever(self) -> None:
+        known = await asyncio.to_thread(source_files, self._folder)
+        while True:
+            async with self._child() as child:
+                is_alive = True
+                while (found := await asyncio.to_thread(source_files, self._folder)) == known:
+                    if is_alive and child.returncode is not None:
+                        is_alive = False
+                        print(
+                            "The worker has stopped. It starts again when you save a file.", file=sys.stderr
+                        )
+                    await asyncio.sleep(POLL_S)
+                changed = sorted({path for path, _ in found.items() ^ known.items()})
+                print(f"{changed[0].relative_to(self._folder)} changed: reloading", file=sys.stderr)
+            for path in changed:  # bytecode looks fresh after an edit of equal length within a second
+                with suppress(OSError):
+                    await asyncio.to_thread(os.unlink, cache_from_source(str(path)))
+            known = found
+
+    @asynccontextmanager
+    async def _child(self) -> AsyncIterator[asyncio.subprocess.Process]:
+        theirs, ours = os.pipe()
+        command = [sys.executable, "-m", __name__, str(theirs)]
+        child = await asyncio.create_subprocess_exec(
+            *command, env=self._environment, pass_fds=[theirs], start_new_session=True
+        )
+        try:
+            # Not on the command line, where everybody on the machine would see a password in the URL.
+            os.write(ours, json.dumps([str(self._folder), self.app, *self._options]).encode() + b"\n")
+            yield child
+        finally:
+            os.close(theirs)
+            os.close(ours)
+            try:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(child.wait(), KILL_AFTER_S)
+            finally:
+                if child.returncode is None:
+                    child.kill()
+                    await child.wait()
+
+
+def source_files(folder: Path) -> dict[Path, int]:
+    """The Python files below a folder, each with the instant of its last change."""
+    found = {}
+    for parent, folders, names in islice(os.walk(folder), FOLDERS_MAX):
+        folders[:] = sorted(name for name in folders if name[0] != "." and name not in NOT_WATCHED)
+        for path in (Path(parent, name) for name in names if name.endswith(".py")):
+            with suppress(OSError):  # an editor may be replacing it
+                found[path] = path.stat().st_mtime_ns
+    return found
+
+
+def import_app_module(folder: Path, name: str) -> ModuleType | None:
+    """Import the user's module; if that fails, print the user's part of the traceback and return None."""
+    sys.path.insert(0, str(folder))
+    try:
+        return import_module(name)
+    except Exception as error:  # noqa: BLE001 - a module may raise anything
+        frame = error.__traceback__
+        while frame is not None and frame.tb_frame.f_code.co_name != "<module>":
+            frame = frame.tb_next
+        traceback.print_exception(type(error), error, frame)
+        return None
+
+
+def _work(descriptor: int) -> int:
+    """Be the child: work until the pipe from the parent closes."""
+    pipe = os.fdopen(descriptor, "rb", buffering=0)
+    folder, app, *options = json.loads(pipe.readline())
+
+    def drain_when_closed() -> None:
+        pipe.read()
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    threading.Thread(target=drain_when_closed, daemon=True).start()
+    if import_app_module(Path(folder), app.partition(":")[0]) is None:
+        return REFUSED
+    return main(["worker", app, "--drain-timeout", f"{DRAIN_S}s", *options])
+
+
+if __name__ == "__main__":
+    sys.exit(_work(int(sys.argv[1])))
