@@ -52,12 +52,14 @@ class Handler(Generic[P, R]):
         lane: str,
         priority: int,
         policy: ExecutionPolicy | None,
+        version: int | None = None,
     ) -> None:
         self.function = function
         self.kind = kind
         self.lane = lane
         self.priority = priority
         self.policy = policy
+        self.version = version
         self.is_async = _is_async(function)
         self.takes_task, parameter, hints = _signature(function, Task if self.is_async else SyncTask)
         self.takes_input = parameter is not None

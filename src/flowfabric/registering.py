@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any, ParamSpec, Protocol, TypeVar, overload
 
 from flowfabric.arguments import require
-from flowfabric.contracts.ids import LaneId, Name
+from flowfabric.contracts.ids import LaneId, Name, Version
 from flowfabric.contracts.limits import LANE_BYTES_MAX, NAME_CHARS_MAX
 from flowfabric.contracts.policy import Backoff
 from flowfabric.flows import Flow
@@ -60,6 +60,7 @@ class Registering:
         budgets: Iterable[str] = (),
         quota: str | None = None,
         max_frames: int | None = None,
+        version: int | None = None,
     ) -> Registration: ...
 
     def handler(
@@ -79,6 +80,7 @@ class Registering:
         budgets: Iterable[str] = (),
         quota: str | None = None,
         max_frames: int | None = None,
+        version: int | None = None,
     ) -> Any:
         """Register a function as the handler of an execution kind.
 
@@ -97,6 +99,8 @@ class Registering:
             quota: the name of the quota policy that must admit each claim.
             max_frames: how many frames of an attempt are kept, the newest; 0 keeps all, and 10,000 are
                 kept unless you say so. Readers are told how many were removed.
+            version: raise it when you change the handler's steps. ``task.version`` says with which version
+                an execution began, and one whose journal does not fit the code is held back.
 
         Raises:
             TypeError: the function cannot be a handler; the message says what to change.
@@ -104,6 +108,8 @@ class Registering:
         """
         require(lane, LaneId, "lane", f"a name of 1 to {LANE_BYTES_MAX} printable ASCII characters")
         require(priority, int, "priority", "a whole number")
+        if version is not None:
+            require(version, Version, "version", "a whole number from 1 on")
         policy = handler_policy(
             retries=retries,
             backoff=backoff,
@@ -129,7 +135,9 @@ class Registering:
             require(kind, Name, "name", f"1 to {NAME_CHARS_MAX} characters without control characters")
             if kind in self.handlers:
                 raise ValueError(f"there is already a handler named {kind!r}")
-            made: Handler[..., Any] = Handler(target, kind=kind, lane=lane, priority=priority, policy=policy)
+            made: Handler[..., Any] = Handler(
+                target, kind=kind, lane=lane, priority=priority, policy=policy, version=version
+            )
             self.handlers[kind] = made
             return made
 

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flowfabric.core.indexes import scope_of
-from flowfabric.core.records import handler_for
+from flowfabric.core.records import VERSION_MARK, handler_for
 from flowfabric.engine.reach import Reach
 
 NAMESPACES = ["a", "a!", "ab", "b"]
@@ -61,6 +61,23 @@ def test_a_walk_finds_every_scope_within_reach_once_and_in_order(existing, names
     ]
     found, _ = walk(all_scopes, Reach(namespace, lanes, offered, handled), limit)
     assert found == sorted(expected)
+
+
+@given(
+    existing=st.sets(
+        st.tuples(st.sampled_from(KINDS), st.sampled_from([None, 0, 2, 3, 20]), st.sampled_from(CAPABILITIES))
+    ),
+    versions=st.dictionaries(st.sampled_from(KINDS), st.sampled_from([1, 2, 10]), min_size=1),
+)
+def test_a_walk_finds_the_scopes_of_the_workers_version_and_of_earlier_ones(existing, versions):
+    served = {
+        spelled("a", "x", [needs], kind if version is None else f"{kind}{VERSION_MARK}{version}"): (
+            needs == "cpu" and (version or 1) <= versions.get(kind, 0)
+        )
+        for kind, version, needs in existing
+    }
+    found, _ = walk(served, Reach("a", ["x"], ["cpu"], versions, versions), 1)
+    assert found == sorted(filter(served.get, served))
 
 
 def test_ten_thousand_kinds_of_others_cost_one_read_more():

@@ -76,6 +76,8 @@ TagKey: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX, pattern=TAG_K
 TagValue: TypeAlias = Annotated[str, Meta(max_length=TAG_VALUE_CHARS_MAX, pattern=TEXT_PATTERN)]
 Tags: TypeAlias = Annotated[dict[TagKey, TagValue], Meta(max_length=TAGS_MAX)]
 Capabilities: TypeAlias = frozenset[str]
+Version: TypeAlias = Annotated[int, Meta(ge=1, le=U32_MAX)]
+Versions: TypeAlias = Annotated[dict[Name, Version], Meta(max_length=KINDS_PER_WORKER_MAX)]
 Kinds: TypeAlias = Annotated[frozenset[Name], Meta(max_length=KINDS_PER_WORKER_MAX)]
 
 TimestampMs: TypeAlias = Annotated[int, Meta(ge=0, le=SAFE_INTEGER_MAX)]

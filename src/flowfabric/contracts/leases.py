@@ -26,6 +26,7 @@ from flowfabric.contracts.ids import (
     OptionalName,
     Text,
     TimestampMs,
+    Versions,
     WorkerId,
     WorkerInstanceId,
 )
@@ -267,6 +268,8 @@ class ClaimedWork(Value):
     """How often the execution was replayed; each generation has a journal of its own."""
     lost_leases: Amount = 0
     """How many workers in a row have fallen silent while they ran it. After two it should run alone."""
+    version: Amount = 1
+    """The version of the handler that ran the execution first."""
 
     @property
     def fence(self) -> LeaseFence:
@@ -293,6 +296,8 @@ class ClaimBatchArgs(Command[ClaimBatchResult]):
     """The worker's own policies by execution kind, for executions that bring none."""
     kinds: Kinds = frozenset()
     """What the worker has handlers for. It gets nothing else; without any, it gets everything."""
+    versions: Versions = msgspec.field(default_factory=dict)
+    """The versions of its handlers by kind; 1 where absent. It gets no work that began with a later one."""
 
     def validate(self) -> None:
         """Check the worker's capabilities."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Annotated, TypeAlias
 
+import msgspec
 from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Outcome, Value
@@ -21,6 +22,7 @@ from flowfabric.contracts.ids import (
     Namespace,
     OptionalName,
     TimestampMs,
+    Versions,
     WorkerId,
     WorkerInstanceId,
 )
@@ -86,6 +88,8 @@ class RegisterWorkerArgs(Command[RegisterWorkerResult]):
     capabilities: Capabilities = frozenset()
     kinds: Kinds = frozenset()
     """What it has handlers for; empty for a worker that takes everything."""
+    versions: Versions = msgspec.field(default_factory=dict)
+    """The versions of its handlers by kind; 1 where absent. It gets no work that began with a later one."""
     release: OptionalName = ""
     """What tells its code from that of other releases. It tries what others have held back."""
     ttl_ms: WorkerTtlMs = WORKER_TTL_MS

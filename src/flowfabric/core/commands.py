@@ -80,6 +80,8 @@ class ClaimCandidateArgs(Command[ClaimCandidateResult]):
     lease_ttl_ms: int
     kinds: frozenset[str] = frozenset()
     """What the worker has handlers for; empty for a worker that takes everything."""
+    versions: dict[str, int] = msgspec.field(default_factory=dict)
+    """The versions of these handlers; 1 where absent."""
     policies: dict[str, ExecutionPolicy] = msgspec.field(default_factory=dict)
     """The worker's own policies by execution kind, for executions that bring none."""
 

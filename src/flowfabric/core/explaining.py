@@ -281,8 +281,7 @@ def _unserved(facts: Facts) -> Reason:
     if not facts.workers:
         sentence = f"No live worker on record claims from lane {execution.lane_id!r}."
     elif not _with_handler(facts):
-        kind = execution.execution_kind
-        sentence = f"No live worker of lane {execution.lane_id!r} has a handler for kind {kind!r}."
+        sentence = f"No live worker of lane {execution.lane_id!r} has {_wanted_handler(execution)}."
     else:
         lacking = ", ".join(_best_missing(facts))
         sentence = f"No live worker of lane {execution.lane_id!r} offers all it requires; missing: {lacking}."
@@ -293,14 +292,23 @@ def _wanted_worker(facts: Facts) -> str:
     execution = facts.execution
     offer = f", and offers {', '.join(execution.capabilities)}" if execution.capabilities else ""
     return (
-        f"Start a worker that claims from lane {execution.lane_id!r} and has a handler for kind "
-        f"{execution.execution_kind!r}{offer}."
+        f"Start a worker that claims from lane {execution.lane_id!r} and has "
+        f"{_wanted_handler(execution)}{offer}."
     )
 
 
 def _with_handler(facts: Facts) -> list[WorkerRegistration]:
-    kind = facts.execution.execution_kind
-    return [worker for worker in facts.workers if not worker.kinds or kind in worker.kinds]
+    kind, version = facts.execution.execution_kind, facts.execution.version
+    return [
+        worker
+        for worker in facts.workers
+        if not worker.kinds or (kind in worker.kinds and worker.versions.get(kind, 1) >= version)
+    ]
+
+
+def _wanted_handler(execution: Execution) -> str:
+    version = f" of version {execution.version} or later" if execution.version > 1 else ""
+    return f"a handler for kind {execution.execution_kind!r}{version}"
 
 
 def _capable(facts: Facts) -> list[WorkerRegistration]:

@@ -294,9 +294,31 @@ class Execution(Record):
         required = self.required_capabilities
         return required[1:] if required and required[0].startswith(HANDLER) else required
 
+    @property
+    def version(self) -> int:
+        """The version of the handler that began the current journal; 0 until one has."""
+        required = self.required_capabilities
+        if required and VERSION_MARK in required[0]:
+            return int(required[0].partition(VERSION_MARK)[2])
+        return int(self.attempt is not None and self.attempt.generation >= self.journal_generation)
+
+    def set_version(self, version: int) -> None:
+        """Require a handler of this version or a later one; with 0 the next claim sets the version.
+
+        The version is part of the required handler, so it decides the scope in which workers find the work.
+        It is left out where the attempt implies it: handlers without versions keep one scope.
+        """
+        handler, capabilities = handler_for(self.execution_kind), self.capabilities
+        self.required_capabilities = (handler, *capabilities)
+        if self.version != version:
+            self.required_capabilities = (f"{handler}{VERSION_MARK}{version}", *capabilities)
+
 
 HANDLER: Final = " "
 """Begins the requirement of a handler, and sorts before all capabilities: none of them has a space."""
+
+VERSION_MARK: Final = "\x1e"
+"""Stands between a required handler and its version. Control characters are refused in every name."""
 
 KIND_BYTES_MAX: Final = 64
 """Longer kinds are required by their digest, since requirements stand in an index."""
@@ -988,6 +1010,8 @@ class WorkerRegistration(Record):
     draining: bool = False
     kinds: tuple[str, ...] = ()
     """What it has handlers for, sorted; empty for a worker that takes everything."""
+    versions: dict[str, int] = {}
+    """The versions of its handlers, where they are not 1."""
 
     @property
     def identity(self) -> str:

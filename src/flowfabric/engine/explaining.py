@@ -144,7 +144,7 @@ async def _ahead(
         return 0, True
     prefix = scope_of(execution.namespace, execution.lane_id, "")
     scopes = await engine.store.index_scopes(indexes.ELIGIBLE, prefix, limit=SCOPES_MAX)
-    offers = {(worker.capabilities, worker.kinds) for worker in workers}
+    offers = {(worker.capabilities, worker.kinds, tuple(worker.versions.items())) for worker in workers}
     reaches = [Reach(execution.namespace, [execution.lane_id], *offer) for offer in offers]
     capable = [reach for reach in reaches if reach.serves(eligible_scope(execution))]
     count = 0

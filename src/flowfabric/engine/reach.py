@@ -1,7 +1,7 @@
 """Which scopes of the eligible index a worker can serve, and how to walk past the others.
 
-A scope is a namespace, a lane, and what its work requires, in order: a handler for its kind, and
-capabilities. The scopes a worker serves lie scattered among those it does not. From any scope,
+A scope is a namespace, a lane, and what its work requires, in order: a handler for its kind and
+version, and capabilities. The scopes a worker serves lie scattered among those it does not. From any scope,
 ``behind`` tells the next place where one that it serves can be, so a walk costs as many reads as there
 are places to look at, and not as there are scopes.
 """
@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.indexes import DIGEST_MARK, ELIGIBLE, SEPARATOR, scope_of
-from flowfabric.core.records import HANDLER, Execution, handler_for, key_for
+from flowfabric.core.records import HANDLER, VERSION_MARK, Execution, handler_for, key_for
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -39,6 +39,7 @@ class Reach:
         lanes: from which it claims.
         capabilities: what it offers.
         kinds: what it has handlers for; empty for a worker that takes everything.
+        versions: the versions of these handlers, as a mapping or as pairs; 1 where absent.
 
     >>> reach = Reach("tenant", ["lane"], {"cpu", "gpu"}, {"mail"})
     >>> reach.serves(scope_of("tenant", "lane", " mail", "gpu", ""))
@@ -53,13 +54,15 @@ class Reach:
         lanes: Iterable[str],
         capabilities: Iterable[str],
         kinds: Iterable[str] = (),
+        versions: Mapping[str, int] | Iterable[tuple[str, int]] = (),
     ) -> None:
         self.namespace = namespace
         self.lanes = tuple(sorted(set(lanes)))
         self.capabilities = tuple(sorted(set(capabilities)))
-        self.handlers = tuple(sorted(map(handler_for, set(kinds))))
+        by_kind = dict(versions)
+        self._versions = {handler_for(kind): by_kind.get(kind, 1) for kind in kinds}
+        self.handlers = tuple(sorted(self._versions))
         self._offered = frozenset(self.capabilities)
-        self._handled = frozenset(self.handlers)
 
     @property
     def prefix(self) -> str:
@@ -97,7 +100,7 @@ class Reach:
         namespace, lane, handler, required = _parts(scope)
         if lane in self.lanes:
             if not self._handles(handler):
-                return scope_of(namespace, lane, _next(self.handlers, *handler) or NO_HANDLER)
+                return scope_of(namespace, lane, self._next_handler(*handler))
             if required and required[0].startswith(DIGEST_MARK):
                 return scope  # the next digest may stand for anything
             if self._offered.issuperset(required):
@@ -113,7 +116,16 @@ class Reach:
         return scope_of(namespace, LAST) if self.namespace is None else None
 
     def _handles(self, handler: list[str]) -> bool:
-        return not self._handled or self._handled.issuperset(handler)
+        if not self._versions or not handler:
+            return True
+        name, _, version = handler[0].partition(VERSION_MARK)
+        return name in self._versions and int(version or 1) <= self._versions[name]
+
+    def _next_handler(self, handler: str) -> str:
+        """Where to go on after a handler that the worker lacks, or has only in an earlier version."""
+        if handler.partition(VERSION_MARK)[0] in self._versions:
+            return handler + BEHIND
+        return _next(self.handlers, handler) or NO_HANDLER
 
     def _next_offer(self, required: list[str]) -> list[str] | None:
         """The least list of offered capabilities that sorts behind a list with one that is not."""

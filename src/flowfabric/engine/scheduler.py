@@ -111,6 +111,7 @@ class Search:
         lanes: which the worker serves.
         capabilities: what it offers.
         kinds: what it has handlers for; empty for a worker that takes everything.
+        versions: the versions of these handlers.
         window: how many times as much as is wanted is looked at first, to begin somewhere in it.
     """
 
@@ -123,11 +124,12 @@ class Search:
         capabilities: Collection[str],
         *,
         kinds: Collection[str] = (),
+        versions: dict[str, int] | None = None,
         window: int = 1,
     ) -> None:
         self._engine = engine
         self._reads = reads
-        self._reach = Reach(namespace, lanes, capabilities, kinds)
+        self._reach = Reach(namespace, lanes, capabilities, kinds, versions or ())
         self._worker = (namespace, self._reach.lanes, self._reach.handlers, self._reach.capabilities)
         self._scopes: dict[str, Group] | None = None
         self._behind: dict[str, tuple[int, str]] = {}
@@ -315,6 +317,7 @@ async def _claim_wanted(
             args.lanes,
             args.worker_capabilities,
             kinds=args.kinds,
+            versions=args.versions,
             window=window,
         )
         damaged += await _claim_found(engine, search, args, envelope, claims)
@@ -408,6 +411,7 @@ def _claim_of(candidate: Candidate, args: ClaimBatchArgs) -> ClaimCandidateArgs:
         attempt_id=new_attempt_id(),
         lease_ttl_ms=args.lease_ttl_ms,
         kinds=args.kinds,
+        versions=args.versions,
         policies=args.policies,
     )
 

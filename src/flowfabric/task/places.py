@@ -42,6 +42,7 @@ class Claimed:
         tags: the execution's tags.
         kind: the execution kind.
         lane: the lane it was claimed from.
+        version: the version of the handler that ran the execution first.
     """
 
     def __init__(
@@ -57,6 +58,7 @@ class Claimed:
         self.tags = claim.tags
         self.kind = claim.execution_kind
         self.lane = claim.lane_id
+        self.version = claim.version
         self._leased = leased
         self._run = run = run or HandlerRun(NoSlot())
         self._frames = Window(EARLIER_REQUESTS_MAX)

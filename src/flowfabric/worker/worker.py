@@ -294,6 +294,7 @@ class Worker:
             lease_ttl_ms=options.lease_ttl_ms,
             policies=policies,
             kinds=frozenset(handlers) or NO_KINDS,
+            versions={kind: handler.version for kind, handler in handlers.items() if handler.version},
         )
         check(command)
         return command
@@ -312,6 +313,7 @@ class Worker:
             lanes=options.lanes,
             capabilities=options.capabilities,
             kinds=self._claim_args.kinds,
+            versions=self._claim_args.versions,
             release=self._release,
             # Not shorter than a lease: silence takes work away no earlier than its lease would.
             ttl_ms=max(options.lease_ttl_ms, WORKER_TTL_MS),

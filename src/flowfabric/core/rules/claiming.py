@@ -26,7 +26,7 @@ from flowfabric.core.commands import (
     ClaimCandidateResult,
 )
 from flowfabric.core.policies import adopt_policy
-from flowfabric.core.records import Execution, Lease, Payload, handler_for, key_for
+from flowfabric.core.records import Execution, Lease, Payload, key_for
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.graph import refuse_cancelled_flow
 from flowfabric.core.rules.headroom import admit
@@ -109,8 +109,9 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
     execution = work.edit(work.execution(args.execution_id))
     if execution.lane_id != args.lane_id:
         raise errors.ExecutionNotEligible(execution_id=args.execution_id, lane_id=execution.lane_id)
-    if args.kinds and execution.execution_kind not in args.kinds:
-        execution.required_capabilities = (handler_for(execution.execution_kind), *execution.capabilities)
+    version, offered = execution.version, args.versions.get(execution.execution_kind, 1)
+    if args.kinds and (execution.execution_kind not in args.kinds or version > offered):
+        execution.set_version(version)  # names the kind, too, where an earlier release has not
         return CandidateLeft()
     require_capabilities(execution.capabilities, args.worker_capabilities)
     refuse_granted(work, execution)
@@ -135,6 +136,8 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         resume_attempt(work, execution, claimant)
     else:
         start_attempt(work, execution, claimant)
+    if not version and execution.version != offered:
+        execution.set_version(offered)
     payload = work.read(Payload, args.execution_id)
     assert payload is not None
     return CandidateClaimed(work=claimed_work(execution, payload, resumed=resumed))
@@ -315,4 +318,5 @@ def claimed_work(execution: Execution, payload: Payload, *, resumed: bool) -> Cl
         attempt_timeout_at=attempt.timeout_at,
         generation=execution.journal_generation,
         lost_leases=execution.lost_leases,
+        version=execution.version,
     )

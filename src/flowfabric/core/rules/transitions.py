@@ -557,6 +557,8 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     execution.has_result = False
     if not keep_journal:
         execution.journal_generation = execution.replay_count
+        if execution.version:
+            execution.set_version(0)
         execution.published_waitpoint_ids = ()
     if execution.deadline_at is not None and execution.deadline_at <= work.now:
         execution.deadline_at = None

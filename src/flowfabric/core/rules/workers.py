@@ -84,6 +84,7 @@ def register_worker(work: Work, args: RegisterWorkerArgs) -> RegisterWorkerResul
         lanes=tuple(dict.fromkeys(args.lanes)),
         capabilities=check_capabilities(args.capabilities, "worker"),
         kinds=tuple(sorted(args.kinds)),
+        versions=dict(sorted(args.versions.items())),
         ttl_ms=args.ttl_ms,
         registered_at=work.now if known is None else known.registered_at,
         last_heartbeat_at=work.now,
