@@ -13,7 +13,7 @@ import os
 import socket
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Final, Protocol
+from typing import TYPE_CHECKING, Annotated, Final, Protocol, Self
 
 import msgspec
 from msgspec import Meta
@@ -79,6 +79,9 @@ class WorkerObserver(Protocol):
 class Worker:
     """Claims and runs executions of some lanes until it is told to stop. It is used once.
 
+    ``async with ff.worker():`` runs it in the background. The end of the block drains it, and an
+    exception in the block gives running work back at once.
+
     Args:
         engine: what it works with.
         handlers: what it can run, by kind.
@@ -132,6 +135,21 @@ class Worker:
         self._at_once = False
         self._loop: asyncio.AbstractEventLoop | None = None
         """Where it works."""
+
+    async def __aenter__(self) -> Self:
+        self._background = asyncio.create_task(self._run_in_background(), name="flowfabric worker")
+        return self
+
+    async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        self.stop(at_once=error_type is not None)
+        await self._background
+
+    async def _run_in_background(self) -> None:
+        try:
+            await self.run()
+        except Exception:  # the block may go on for days before it raises this
+            log.exception("worker %s has stopped", self.instance_id)
+            raise
 
     def stop(self, *, at_once: bool = False) -> None:
         """Claim nothing more, and let ``run`` return once running handlers are done. Any thread may call it.
