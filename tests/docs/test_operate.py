@@ -71,6 +71,7 @@ def test_a_dashboard_that_is_stale_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(build, "PAGES", {})
+    monkeypatch.setattr(build, "render_scenarios", str)
     monkeypatch.setattr(build, "DASHBOARD", tmp_path / "flowfabric-ops.json")
     assert build.main(["--check"]) == 1
     assert "flowfabric-ops.json is not up to date" in capsys.readouterr().out

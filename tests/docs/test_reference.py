@@ -2,6 +2,7 @@
 
 import ast
 import re
+import tomllib
 from collections.abc import Iterator
 from importlib import import_module
 from operator import attrgetter
@@ -9,11 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from docs import build
+from docs import api, build
 from flowfabric import errors
 from flowfabric.engine.layers import operation_name
 from flowfabric.engine.scanners.duties import DUTIES
 from flowfabric.settings import EVERYTHING, OTHERS, REPLACED
+from flowfabric.testing.conformance.callers import command_types
+from flowfabric.testing.conformance.expectations import table_text
+from flowfabric.testing.scenarios import TEST_FOLDERS
 from tests.project.tree import ROOT
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
@@ -47,6 +51,8 @@ def test_a_stale_page_is_reported_and_left_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(build, "REFERENCE", tmp_path)
+    monkeypatch.setattr(build, "SCENARIOS", tmp_path / "scenarios.md")
+    monkeypatch.setattr(build, "render_scenarios", str)
     monkeypatch.setattr(build, "PAGES", {"errors.md": build.render_errors})
     (tmp_path / "errors.md").write_text("stale")
     assert build.main(["--check"]) == 1
@@ -63,8 +69,24 @@ def test_every_operation_has_a_row_without_an_empty_cell() -> None:
     assert [row for row in found if not all(cell.strip("`") for cell in row)] == []
 
 
+def test_every_operation_is_tested() -> None:
+    """By name, in the conformance table, or by the tests of its module of rules."""
+    code = "".join(path.read_text() for folder in TEST_FOLDERS for path in folder.rglob("*.py"))
+    named = set(re.findall(r"\w+", code))
+    in_table = {command_types()[name][0] for name in tomllib.loads(table_text())}
+    for command in set(build.public_commands()) - in_table:
+        rules = ROOT / "tests" / "core" / f"test_{build.deciding_function(command).split('.')[-2]}.py"
+        assert {command.__name__, operation_name(command)} & named or rules.exists(), command
+
+
+@pytest.mark.parametrize("module", [*api.MODULES, "flowfabric.sync"])
+def test_every_exported_name_has_an_entry(module: str) -> None:
+    page = (build.REFERENCE / "api.md").read_text(encoding="utf-8")
+    assert [name for name in import_module(module).__all__ if f"\n### {name}\n" not in page] == []
+
+
 def test_every_test_that_stands_for_an_invariant_is_there() -> None:
-    page = (ROOT / "docs" / "invariants.md").read_text(encoding="utf-8")
+    page = (ROOT / "tests" / "invariants.md").read_text(encoding="utf-8")
     folders = [ROOT / "tests", ROOT / "src" / "flowfabric" / "testing" / "conformance"]
     code = "".join(path.read_text() for folder in folders for path in folder.rglob("*.py"))
     named = set(re.findall(r"`(test_\w+)`", page))

@@ -20,7 +20,7 @@ from flowfabric.urls import store_for
 from tests.project.tree import ROOT
 
 SOURCES = sorted((ROOT / "src" / "flowfabric").rglob("*.py"))
-PAGE = (ROOT / "docs" / "security.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "tests" / "threats.md").read_text(encoding="utf-8")
 RUNS_CODE = {"cloudpickle", "dill", "jsonpickle", "marshal", "pickle", "shelve", "yaml"}
 SECRET = re.compile(r"(^|_)(token|secret|mac|signature|password)$")
 DIGEST_OF_SECRET = re.compile(r"(^|_)(token|secret|mac|signature|password|digest|sha256)$")

@@ -1,6 +1,6 @@
 """The acceptance scenarios: which are covered, which are replaced, and which belong to later parts.
 
-The list is data, in ``docs/reference/scenarios.toml``. A test covers a scenario by carrying its
+The list is data, in ``tests/scenarios.toml``. A test covers a scenario by carrying its
 number: ``@pytest.mark.scenario("LIFE-001")``. A scenario that does not apply as it stands is
 replaced: the list says why, and names the test of what holds instead.
 """
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 ROOT: Final = Path(__file__).parents[3]
 """The folder that holds the sources, the tests and the documentation."""
 
-LIST: Final = ROOT / "docs" / "reference" / "scenarios.toml"
+LIST: Final = ROOT / "tests" / "scenarios.toml"
 TEST_FOLDERS: Final = (ROOT / "tests", ROOT / "src" / "flowfabric" / "testing" / "conformance")
 
 
