@@ -22,8 +22,14 @@ RETURNED = [
     "flowfabric.engine.feeds.FeedOptions",
     "flowfabric.worker.Worker",
     "flowfabric.worker.WorkerOptions",
+    "flowfabric.sync.Each",
+    "flowfabric.sync.Engine",
+    "flowfabric.sync.Feed",
 ]
 """What programs get or fill in without importing it."""
+
+SUMMARY_ONLY = {"Bed", "SyncTask"}
+"""The methods of the first are for authors of stores, and those of the second repeat ``Task``."""
 
 INTRODUCTION = """# Python API
 
@@ -61,7 +67,7 @@ def entry(name: str, value: object) -> Iterator[str]:
     bases = [base for base in reversed(value.__mro__) if base.__module__.startswith("flowfabric.")]
     body = [statement for base in bases for statement in definition_of(base).body]
     methods = {one.name: one for one in body if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)}
-    if issubclass(value, Exception) and len(bases) > 1:
+    if name in SUMMARY_ONLY or (issubclass(value, Exception) and len(bases) > 1):
         yield description(node)
         return
     if "__init__" in methods and "Args:" in (value.__doc__ or ""):
@@ -99,7 +105,7 @@ def signature(name: str, function: ast.FunctionDef | ast.AsyncFunctionDef) -> st
     returns = ast.unparse(function.returns)
     if any(ast.unparse(one).endswith("property") for one in function.decorator_list):
         return f"```text\n{name}: {returns}\n```"
-    parameters = re.sub(r"^(self|cls)(, /)?(, )?", "", ast.unparse(function.args))
+    parameters = re.sub(r"^(self|cls)(, /)?(, )?", "", ast.unparse(function.args)).replace("=", " = ")
     prefix = "async " if isinstance(function, ast.AsyncFunctionDef) else ""
     lines = [""]
     for piece in re.split(r"(?<=,) (?=\*|\w+:)", f"{prefix}{name}({parameters}) -> {returns}"):
