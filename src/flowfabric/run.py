@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.keyring import WaitpointToken
     from flowfabric.contracts.suspensions import PendingWaitpointInfo
     from flowfabric.engine.interface import AnyEngine
+    from flowfabric.task.children import Group
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -259,6 +260,27 @@ class Run(Generic[T]):
         """True if the execution has ended without an attempt of this index."""
         view = await self.view()
         return view.public_state in ENDED and index >= view.total_attempt_count
+
+
+class ChildRun(Run[T]):
+    """A child as its parent's handler holds it: waiting for it leaves the worker, and outlives crashes."""
+
+    group: Group
+
+    async def result(self, timeout: timedelta | float | None = None) -> T:
+        """See ``Run.result``. The timeout counts from the first time that the handler got here."""
+        if not self.group.is_attended:
+            return await super().result(timeout)
+        result: T = await self.group.result(seconds(timeout, "timeout"))
+        return result
+
+    async def wait(self) -> RunView:
+        """See ``Run.wait``."""
+        return await (self.group.wait() if self.group.is_attended else super().wait())
+
+    async def cancel(self, reason: str = "cancelled by its parent") -> None:
+        """Cancel the child. One that has ended stays as it is."""
+        await (self.group.cancel(reason) if self.group.is_attended else super().cancel(reason))
 
 
 def decoded_result(view: RunView, result_type: Any) -> Any:

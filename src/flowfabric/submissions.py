@@ -15,10 +15,11 @@ from flowfabric.contracts.limits import TAGS_MAX
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.handlers import Handler, require_handler
 from flowfabric.minting import new_execution_id
-from flowfabric.run import Run
+from flowfabric.run import ChildRun, Run
 
 if TYPE_CHECKING:
     from flowfabric.engine.interface import AnyEngine, Clock
+    from flowfabric.task.children import Group
 
 
 EARLY: Final = ("routing_requirements", "timeout_policy", "budget_ids", "quota_policy_id")
@@ -166,6 +167,24 @@ class Submissions:
             result_type=Any if known is None else known.result_type,
             duplicate=duplicate,
         )
+
+    def require_child(self, handler: Handler[..., Any] | str, options: SubmitOptions) -> None:
+        """Refuse what cannot be submitted as a child."""
+        require_handler(handler)
+        require_options(options)
+        for name in ("idempotency_key", "execution_id", "key_window"):
+            if (value := options.get(name)) is not None:
+                raise refusal(name, value, "absent: a child is known by its place in its parent's handler")
+
+    def child_run(
+        self, engine: AnyEngine, handler: Handler[..., Any] | str, execution_id: str, group: Group
+    ) -> Run[Any]:
+        """The run of a child, for the handler that has submitted it."""
+        known = self._known(handler)
+        result_type = Any if known is None else known.result_type
+        run: ChildRun[Any] = ChildRun(lambda: engine, execution_id, self.namespace, result_type=result_type)
+        run.group = group
+        return run
 
     def _known(self, handler: Handler[..., Any] | str) -> Handler[..., Any] | None:
         require_handler(handler)

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.blocking import *
     from flowfabric.contracts.branches import *
     from flowfabric.contracts.budgets import *
+    from flowfabric.contracts.children import *
     from flowfabric.contracts.conditions import *
     from flowfabric.contracts.cursors import *
     from flowfabric.contracts.events import *
@@ -50,6 +51,7 @@ else:
         "executions", "explaining", "flows", "handles", "history", "ids", "journal", "keyring", "lanes",
         "leases", "limits", "partitions", "policy", "quotas", "reads", "retention", "runs", "signals",
         "states", "streams", "suspensions", "workers",
+        "children",
     )  # fmt: skip
 
     _INTERNAL: Final = frozenset({

@@ -18,8 +18,9 @@ from flowfabric.contracts.ids import (
     WaitpointId,
 )
 from flowfabric.contracts.journal import JournalEntry, Ordinal
-from flowfabric.contracts.limits import BRANCH_WAITS_MAX, WAITPOINTS_PER_SUSPENSION_MAX
+from flowfabric.contracts.limits import BRANCH_WAITS_MAX, CHILDREN_MAX, WAITPOINTS_PER_SUSPENSION_MAX
 from flowfabric.contracts.suspensions import SuspensionReasonCode, UnreadableSignal, WaitpointBinding
+from flowfabric.errors import InvalidInput
 
 
 class BranchWait(Value):
@@ -40,6 +41,8 @@ class BranchesAnswered(Outcome, tag="Answered"):
     """These waits are over and on record, and the lease still holds."""
 
     entries: tuple[JournalEntry, ...] = ()
+    child_groups: tuple[Ordinal, ...] = ()
+    """Those that are decided."""
 
 
 class BranchesSuspended(Outcome, tag="Suspended"):
@@ -56,7 +59,9 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     fence: LeaseFence
     attempt_index: AttemptIndex
     suspension_id: SuspensionId
-    waits: Annotated[tuple[BranchWait, ...], Meta(min_length=1, max_length=BRANCH_WAITS_MAX)]
+    waits: Annotated[tuple[BranchWait, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
+    child_groups: Annotated[tuple[Ordinal, ...], Meta(max_length=CHILDREN_MAX)] = ()
+    """The groups of children that are waited for."""
     wake_at: TimestampMs | None = None
     """When the handler wants to go on at the latest, whatever comes."""
     reason_code: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL
@@ -67,6 +72,8 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
 
     def validate(self) -> None:
         """Check the conditions, which need no clock."""
+        if not (self.waits or self.child_groups):
+            raise InvalidInput(field="waits", value="()", rule="something to wait for")
         for wait in self.waits:
             check_matchers(wait.resume_condition)
             validate_composite(wait.resume_condition)

@@ -22,6 +22,8 @@ class WaitingReason(Word):
     PAUSED_BY_OPERATOR = "paused_by_operator"
     LANE_NOT_OPEN = "lane_not_open"
     UPSTREAMS_OPEN = "upstreams_open"
+    CHILDREN_OPEN = "children_open"
+    SIBLINGS_FIRST = "siblings_first"
     NOT_DUE = "not_due"
     BUDGET_EXHAUSTED = "budget_exhausted"
     QUOTA_EXHAUSTED = "quota_exhausted"

@@ -139,7 +139,8 @@ def _legal_situation(held: Held) -> Iterator[str]:
         yield "two blockers of one kind"
     for blocker in execution.blockers:
         ends = blocker.until_ms is not None
-        if blocker.kind is not BlockerKind.ROUTE and ends is not (blocker.kind is BlockerKind.TIME):
+        may_end = blocker.kind in (BlockerKind.ROUTE, BlockerKind.CHILDREN, BlockerKind.BUDGET)
+        if not may_end and ends is not (blocker.kind is BlockerKind.TIME):
             yield f"a {blocker.kind} blocker until {blocker.until_ms}"
     if execution.pause_reason is not None and execution.phase not in PAUSABLE:
         yield f"is to be paused although {execution.phase}"

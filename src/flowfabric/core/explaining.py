@@ -6,6 +6,7 @@ change it. Everything here is a pure function of facts; who gathers them is no m
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -18,6 +19,7 @@ from flowfabric.core.conditions import unmet_nodes
 from flowfabric.core.instants import shown_time
 from flowfabric.core.records import (
     Blocker,
+    ChildGroup,
     Edge,
     EdgeGroup,
     Execution,
@@ -57,6 +59,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """Those incoming edges whose upstream has not ended."""
     cause: Execution | None = None
     """Of a skipped execution: what failed, or was cancelled, so that it could not run any more."""
+    child_groups: tuple[ChildGroup, ...] = ()
+    """Those that it waits for."""
     suspension: Suspension | None = None
     mailbox: Waitpoint | None = None
     """Signals that have come and that nothing has waited for."""
@@ -194,6 +198,8 @@ def _suspended(facts: Facts) -> Reason:
         wanted = "an operator"
     else:
         wanted = " and ".join(map(_unmet_words, unmet[:NAMES_SHOWN_MAX]))
+    if facts.child_groups:
+        wanted += f", or for {_open_children(facts)[0]}"
     kept = () if facts.mailbox is None else tuple(signal.signal_name for signal in facts.mailbox.buffered)
     others = ", ".join(map(repr, dict.fromkeys(kept[:NAMES_SHOWN_MAX])))
     came = f" What has come is not waited for: {others}." if others else ""
@@ -382,6 +388,38 @@ def _by_dependencies(facts: Facts, blocker: Blocker) -> Reason:
     )
 
 
+def _by_children(facts: Facts, blocker: Blocker) -> Reason:
+    words, children = _open_children(facts)
+    instant = (
+        "" if blocker.until_ms is None else f" It goes on at {shown_time(blocker.until_ms)} in any case."
+    )
+    return Reason(
+        WaitingReason.CHILDREN_OPEN,
+        f"It waits for {words}.",
+        f"They end; have one of them explained to see what holds it up.{instant}",
+        {**_blocker_details(facts, blocker), "children": children},
+    )
+
+
+def _open_children(facts: Facts) -> tuple[str, tuple[str, ...]]:
+    """The children that are waited for in words, and the ids of the first ones."""
+    groups = facts.child_groups
+    total, ended = sum(group.size for group in groups), sum(group.ended_count for group in groups)
+    ids = (one.child_id(at) for one in groups for at in range(one.submitted) if not one.has_ended(at))
+    children = tuple(islice(ids, NAMES_SHOWN_MAX))
+    shown = ", ".join(children[:3]) + (" and others" if children[3:] else "")
+    return f"{total - ended} of {total} children: {shown}", children
+
+
+def _by_siblings(facts: Facts, blocker: Blocker) -> Reason:
+    return Reason(
+        WaitingReason.SIBLINGS_FIRST,
+        f"It waits for its turn: {blocker.detail}.",
+        "The children before it end.",
+        {**_blocker_details(facts, blocker), "parent_id": facts.execution.parent_id},
+    )
+
+
 def _by_time(facts: Facts, blocker: Blocker) -> Reason:
     until = blocker.until_ms or 0
     if until <= facts.now:
@@ -453,6 +491,8 @@ _BLOCKERS: Final[dict[BlockerKind, Callable[[Facts, Blocker], Reason]]] = {
     BlockerKind.OPERATOR: _by_operator,
     BlockerKind.LANE: _by_lane,
     BlockerKind.DEPENDENCIES: _by_dependencies,
+    BlockerKind.CHILDREN: _by_children,
+    BlockerKind.SIBLINGS: _by_siblings,
     BlockerKind.TIME: _by_time,
     BlockerKind.BUDGET: _by_budget,
     BlockerKind.QUOTA: _by_quota,

@@ -86,6 +86,7 @@ LAPSED: Final = "lapsed"
 WAITPOINTS: Final = "waitpoints"
 LANES: Final = "lanes"
 JOURNAL: Final = "journal"
+CHILDREN: Final = "children"
 ATTACHED: Final = "attached"
 WAITING: Final = "waiting"
 WORKERS: Final = "workers"
@@ -129,6 +130,7 @@ NAMES: Final = PRIMARY | {
     WAITPOINTS,
     LANES,
     JOURNAL,
+    CHILDREN,
     ATTACHED,
     WAITING,
     FLOWS,
@@ -232,6 +234,8 @@ def _eligible_row(execution: Execution) -> IndexRow:
         or execution.held_back
     )
     order = claim_order(execution.priority, execution.last_transition_at, returns=returns)
+    if execution.parent is not None:
+        order += execution.parent.queue_lag_ms
     return ELIGIBLE, eligible_scope(execution), order, execution.execution_id
 
 
@@ -241,6 +245,8 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
         return _retention_rows(execution)
     lane = scope_of(execution.namespace, execution.lane_id)
     rows: set[IndexRow] = {(CREATED, execution.namespace, execution.created_at, member)}
+    if execution.parent is not None and execution.parent.depth:
+        rows.add((CHILDREN, execution.parent.execution_id, execution.created_at, member))
     match execution.phase:
         case LifecyclePhase.RUNNABLE:
             rows |= _runnable_rows(execution, lane, member)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import asdict, replace
 
 from flowfabric.contracts.ids import budget_id_of, quota_policy_id_of
-from flowfabric.contracts.limits import IDEMPOTENCY_WINDOW_MS, SAFE_INTEGER_MAX
+from flowfabric.contracts.limits import BUDGETS_PER_EXECUTION_MAX, IDEMPOTENCY_WINDOW_MS, SAFE_INTEGER_MAX
 from flowfabric.contracts.policy import (
     ExecutionPolicy,
     ExponentialBackoff,
@@ -104,6 +104,10 @@ def adopt_policy(execution: Execution, handler: ExecutionPolicy | None) -> None:
     had_timeouts = execution.policy is not None and execution.policy.timeout_policy is not None
     adopted = resolve_names(_sparing(execution, handler), execution.namespace)
     execution.policy = merge_policies(execution.policy, adopted)
+    if execution.adopts_budgets and execution.policy is not None and adopted is not None:
+        budget_ids = tuple(dict.fromkeys((*(execution.policy.budget_ids or ()), *(adopted.budget_ids or ()))))
+        execution.policy = replace(execution.policy, budget_ids=budget_ids[:BUDGETS_PER_EXECUTION_MAX])
+        execution.adopts_budgets = False
     timeouts = None if execution.policy is None else execution.policy.timeout_policy
     if had_timeouts or timeouts is None or timeouts.execution_deadline_ms is None:
         return

@@ -11,6 +11,7 @@ a default, so that records written by another version can be read.
 from __future__ import annotations
 
 import hashlib
+import uuid
 from functools import cache, lru_cache
 from typing import Any, ClassVar, Final, TypeVar
 
@@ -168,6 +169,19 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     generation: int = 0
 
 
+class ParentLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """Whose handler has submitted an execution."""
+
+    execution_id: str
+    group: int
+    position: int
+    depth: int
+    """How many ancestors it has; 0 if it is detached."""
+    lease_epoch: int
+    """Of the parent, when it asked for the child last. An earlier cancellation does not reach the child."""
+    queue_lag_ms: int = 0
+
+
 class PastAttempt(Record):
     """An attempt that another one has followed."""
 
@@ -237,6 +251,17 @@ class Execution(Record):
     flow_id: str | None = None
     flow_position: int = -1
     """The place among the members of the flow."""
+    parent: ParentLink | None = None
+    child_count: int = 0
+    """How many children its journal has, without detached ones."""
+    next_child: int = 0
+    """The number of its next child. Numbers are never used again."""
+    awaited_groups: tuple[int, ...] = ()
+    """The groups of children of which any wakes it."""
+    adopts_budgets: bool = False
+    """Whether its budgets are all its parent's, so that those of its handler are still to be added."""
+    fork_ids: tuple[str, ...] = ()
+    """Forks that read the results of its children."""
     deadline_at: int | None = None
     started_at: int | None = None
     completed_at: int | None = None
@@ -287,6 +312,11 @@ class Execution(Record):
     @property
     def identity(self) -> str:
         return self.execution_id
+
+    @property
+    def parent_id(self) -> str | None:
+        """Whose child it is. A detached one is nobody's."""
+        return self.parent.execution_id if self.parent is not None and self.parent.depth else None
 
     @property
     def capabilities(self) -> tuple[str, ...]:
@@ -773,6 +803,89 @@ class EdgeGroup(Record):
         return self.execution_id
 
 
+class ChildGroup(Record):
+    """The children that one call of a handler has submitted, and which of them have ended."""
+
+    KIND = "child_group"
+
+    execution_id: str
+    """The parent."""
+    parent_created_at: int
+    first: int
+    """The number of its first child."""
+    size: int
+    lease_epoch: int
+    """Of the parent, when it opened the group."""
+    generation: int = 0
+    """How often the parent had been replayed when it sent the group last."""
+    concurrency: int | None = None
+    waits_for_all: bool = False
+    result_name: str | None = None
+    submitted: int = 0
+    started: int = 0
+    """How many children the concurrency has let through."""
+    ended: bytes = b""
+    """A bit for each position."""
+    failed: int | None = None
+    """The position of the child whose failure has decided the group."""
+    has_failures: bool = False
+    is_stopped: bool = False
+    """Whether its children are being cancelled, so that none is let through."""
+    abandoned_in: int | None = None
+    """How many attempts the parent had made when its handler cancelled the group."""
+    replays_failures: bool = False
+    """Whether children that have failed run again, and not only those that their parent has cancelled."""
+    is_final: bool = False
+    """Whether the parent never runs these children again."""
+
+    @property
+    def identity(self) -> str:
+        return f"{self.execution_id}/{self.first}"
+
+    @property
+    def ended_count(self) -> int:
+        """How many children have ended."""
+        return int.from_bytes(self.ended).bit_count()
+
+    @property
+    def running(self) -> int:
+        """How many children were let through and have not ended."""
+        return self.started - (int.from_bytes(self.ended) & ((1 << self.started) - 1)).bit_count()
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether the parent has nothing left to wait for."""
+        return self.failed is not None or self.ended_count == self.size
+
+    def has_ended(self, position: int) -> bool:
+        """Whether the child at a position has ended."""
+        return bool(int.from_bytes(self.ended) >> position & 1)
+
+    def mark(self, position: int, *, has_ended: bool) -> None:
+        """Note whether the child at a position has ended."""
+        bits = int.from_bytes(self.ended) & ~(1 << position) | has_ended << position
+        self.ended = bits.to_bytes((bits.bit_length() + 7) // 8)
+
+    def child_id(self, position: int) -> str:
+        """The id of the child at a position."""
+        return child_id(self.execution_id, self.parent_created_at, self.first + position)
+
+
+def child_id(parent_id: str, parent_created_at: int, number: int) -> str:
+    """The id of a child, in its parent's partition. The instant tells apart parents that have had one id."""
+    partition, _, own = parent_id.rpartition(":")
+    return f"{partition}:{uuid.uuid5(uuid.UUID(own), f'{parent_created_at}/{number}')}"
+
+
+class ChildCancellation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """The order to cancel children, from the number in ``Message.position`` to before ``behind``."""
+
+    behind: int
+    reason: str
+    lease_epoch: int
+    spares_detached: bool
+
+
 class Message(Record):
     """What one commit owes to other records of its partition. It is removed when it is delivered."""
 
@@ -782,12 +895,13 @@ class Message(Record):
     """The member it is about; the identity of the flow if it is about a whole flow."""
     about: str
     """``changed``: it ended, or runs again. ``unneeded``: a join does not wait for it any more.
-    ``cancelled``: the members of the flow are to be cancelled."""
+    ``cancelled``: the members of the flow are to be cancelled. ``children``: see ``cancellation``."""
     cause: str
     """Makes the identity unique."""
     due_at: int
     position: int = 0
     """How many of the outgoing edges, or of the flow's members, were seen to before."""
+    cancellation: ChildCancellation | None = None
 
     @property
     def identity(self) -> str:
@@ -1124,6 +1238,7 @@ RECORD_TYPES: Final[dict[str, type[Record]]] = {
         FlowNode,
         Edge,
         EdgeGroup,
+        ChildGroup,
         Message,
         WorkerRegistration,
         WorkerDeath,

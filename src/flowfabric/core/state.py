@@ -38,9 +38,11 @@ ELIGIBILITY_OF_BLOCKER: Final = {
     BlockerKind.OPERATOR: EligibilityState.BLOCKED_BY_OPERATOR,
     BlockerKind.LANE: EligibilityState.BLOCKED_BY_LANE_STATE,
     BlockerKind.DEPENDENCIES: EligibilityState.BLOCKED_BY_DEPENDENCIES,
+    BlockerKind.CHILDREN: EligibilityState.BLOCKED_BY_DEPENDENCIES,
     BlockerKind.TIME: EligibilityState.NOT_ELIGIBLE_UNTIL_TIME,
     BlockerKind.BUDGET: EligibilityState.BLOCKED_BY_BUDGET,
     BlockerKind.QUOTA: EligibilityState.BLOCKED_BY_QUOTA,
+    BlockerKind.SIBLINGS: EligibilityState.BLOCKED_BY_QUOTA,
     BlockerKind.ROUTE: EligibilityState.BLOCKED_BY_ROUTE,
 }
 

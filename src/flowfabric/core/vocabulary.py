@@ -11,9 +11,11 @@ class BlockerKind(StrEnum):
     OPERATOR = "operator"
     LANE = "lane"
     DEPENDENCIES = "dependencies"
+    CHILDREN = "children"
     TIME = "time"
     BUDGET = "budget"
     QUOTA = "quota"
+    SIBLINGS = "siblings"
     ROUTE = "route"
 
 

@@ -4,6 +4,7 @@ from flowfabric.core import rules
 from flowfabric.engine import (
     admission,
     backend,
+    children,
     claiming,
     creating,
     explaining,
@@ -21,6 +22,7 @@ from flowfabric.engine import (
 __all__ = [
     "admission",
     "backend",
+    "children",
     "claiming",
     "creating",
     "explaining",

@@ -10,6 +10,7 @@ from flowfabric.core import indexes
 from flowfabric.core.explaining import Facts, explain
 from flowfabric.core.indexes import eligible_scope, index_rows, scope_of
 from flowfabric.core.records import (
+    ChildGroup,
     Edge,
     EdgeGroup,
     Execution,
@@ -73,6 +74,7 @@ async def explain_execution(
             mailbox=mailbox if isinstance(mailbox, Waitpoint) else None,
             open_edges=tuple(edge for edge in edges if edge.state == PENDING),
             cause=await _cause(engine, execution),
+            child_groups=await _awaited_groups(engine, execution),
             workers=workers,
             ahead=ahead,
             ahead_is_all=ahead_is_all,
@@ -92,6 +94,12 @@ async def _records_beside(engine: Engine, execution: Execution) -> list[Record |
             key_for(Lane, lane_identity(execution.namespace, execution.lane_id)),
         ],
     )
+
+
+async def _awaited_groups(engine: Engine, execution: Execution) -> tuple[ChildGroup, ...]:
+    keys = [key_for(ChildGroup, f"{execution.execution_id}/{group}") for group in execution.awaited_groups]
+    found = await load_records(engine.store, keys) if keys else []
+    return tuple(group for group in found if isinstance(group, ChildGroup))
 
 
 async def _cause(engine: Engine, execution: Execution) -> Execution | None:

@@ -81,8 +81,8 @@ _LAST: Final = "\U0010ffff"
 
 BLOCKERS_OF_STATE: Final = {
     PublicState.WAITING: (BlockerKind.OPERATOR, BlockerKind.LANE, BlockerKind.ROUTE),
-    PublicState.RATE_LIMITED: (BlockerKind.BUDGET, BlockerKind.QUOTA),
-    PublicState.WAITING_CHILDREN: (BlockerKind.DEPENDENCIES,),
+    PublicState.RATE_LIMITED: (BlockerKind.BUDGET, BlockerKind.QUOTA, BlockerKind.SIBLINGS),
+    PublicState.WAITING_CHILDREN: (BlockerKind.DEPENDENCIES, BlockerKind.CHILDREN),
 }
 
 

@@ -20,6 +20,7 @@ from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX, NAME_CHARS_MAX
 from flowfabric.interrupts import LeaseLostInterrupt
 from flowfabric.leased import Window
 from flowfabric.task.branches import current_branch, current_caller, journal_name
+from flowfabric.task.children import Children
 from flowfabric.task.failures import FailedStep, FailedSteps, Place
 from flowfabric.task.handler_run import HandlerRun, NoSlot
 from flowfabric.task.steps import step_bytes, step_value
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.leased import LeasedEngine
+    from flowfabric.submissions import Submissions
 
 
 class Claimed:
@@ -51,6 +53,7 @@ class Claimed:
         claim: ClaimedWork,
         journal: tuple[JournalEntry, ...] = (),
         run: HandlerRun | None = None,
+        submissions: Submissions | None = None,
     ) -> None:
         self.execution_id = claim.execution_id
         self.attempt = claim.attempt_index
@@ -79,6 +82,7 @@ class Claimed:
         self._lock = threading.Lock()
         self._journal = {(entry.name, entry.ordinal): entry for entry in journal}
         self.failed_steps = FailedSteps(self._journal, self._record_step)
+        self._children = Children(journal, submissions)
         self._waits = Waits(run, leased, self._leased_work, self._journal, self._record_sleep)
 
     @property

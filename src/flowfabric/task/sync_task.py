@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import threading
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, overload
 
 from flowfabric.contracts.budgets import UsageAlreadyApplied, UsageApplied, UsageSoftBreach
 from flowfabric.contracts.conditions import ResumeCondition
@@ -22,6 +22,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from datetime import timedelta
 
+    from flowfabric.handlers import Handler
+    from flowfabric.submissions import SubmitOptions
+    from flowfabric.sync.runs import Run
     from flowfabric.task.task import Task
 
 P = ParamSpec("P")
@@ -105,6 +108,50 @@ class SyncTask(Claimed):
         """See ``Task.report_usage``."""
         self._go_on()
         return self._wait(self._task.report_usage(budget, *others, **amounts))
+
+    @overload
+    def call(self, handler: Handler[..., T], input: Any = None, **options: Unpack[SubmitOptions]) -> T: ...
+
+    @overload
+    def call(self, handler: str, input: Any = None, **options: Unpack[SubmitOptions]) -> Any: ...
+
+    def call(
+        self,
+        handler: Handler[..., Any] | str,
+        input: Any = None,  # noqa: A002 - the word users know
+        **options: Unpack[SubmitOptions],
+    ) -> Any:
+        """See ``Task.call``."""
+        return self._wait_without_work(self._task.call(handler, input, **options))
+
+    @overload
+    def submit(
+        self,
+        handler: Handler[..., T],
+        input: Any = None,
+        *,
+        detach: bool = False,
+        **options: Unpack[SubmitOptions],
+    ) -> Run[T]: ...
+
+    @overload
+    def submit(
+        self, handler: str, input: Any = None, *, detach: bool = False, **options: Unpack[SubmitOptions]
+    ) -> Run[Any]: ...
+
+    def submit(
+        self,
+        handler: Handler[..., Any] | str,
+        input: Any = None,  # noqa: A002 - the word users know
+        *,
+        detach: bool = False,
+        **options: Unpack[SubmitOptions],
+    ) -> Run[Any]:
+        """See ``Task.submit``."""
+        from flowfabric.sync.children import blocking_run  # noqa: PLC0415 - that package imports this one
+
+        submitting = self._task.submit(handler, input, detach=detach, **options)
+        return self._wait(blocking_run(submitting, self._wait_without_work))
 
     def resume_signals(self) -> tuple[ResumeSignal, ...]:
         """See ``Task.resume_signals``."""

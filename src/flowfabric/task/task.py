@@ -13,7 +13,7 @@ import logging
 import uuid
 from collections.abc import Awaitable, Coroutine
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, overload
 
 from msgspec.structs import replace
 
@@ -57,6 +57,7 @@ from flowfabric.core.journal_pointer import journal_pointer
 from flowfabric.interrupts import ExecutionSuspendedInterrupt
 from flowfabric.links import make_link
 from flowfabric.minting import new_suspension_id, new_waitpoint_id
+from flowfabric.task import children
 from flowfabric.task.branches import current_branch, inside_step, is_inside_step
 from flowfabric.task.failures import Place, beside
 from flowfabric.task.places import Claimed
@@ -74,6 +75,10 @@ from flowfabric.task.waits import Wait
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+
+    from flowfabric.handlers import Handler
+    from flowfabric.run import Run
+    from flowfabric.submissions import SubmitOptions
 
 _WAITPOINTS: Final = uuid.UUID("6b5f6f6d-5a0e-4f0e-9a53-0a35c4c3a7c5")
 
@@ -457,6 +462,74 @@ class Task(Claimed):
         return UsageSoftBreach(
             dimension=breach.dimension, current_usage=breach.current_usage, soft_limit=breach.hard_limit
         )
+
+    @overload
+    def call(
+        self, handler: Handler[..., T], input: Any = None, **options: Unpack[SubmitOptions]
+    ) -> Coroutine[Any, Any, T]: ...
+
+    @overload
+    def call(
+        self, handler: str, input: Any = None, **options: Unpack[SubmitOptions]
+    ) -> Coroutine[Any, Any, Any]: ...
+
+    def call(
+        self,
+        handler: Handler[..., Any] | str,
+        input: Any = None,  # noqa: A002 - the word users know
+        **options: Unpack[SubmitOptions],
+    ) -> Coroutine[Any, Any, Any]:
+        """Have a handler run as a child, and return its result. No worker is held meanwhile.
+
+        The child is submitted once, however often this handler runs. It shares this execution's budgets
+        and limits, and is cancelled if this execution is cancelled, fails for good or expires.
+
+        Args:
+            handler: a handler, or the kind of one that another program has.
+            input: what it is called with.
+            **options: those of ``FlowFabric.submit``, without ``idempotency_key`` and ``execution_id``.
+
+        Raises:
+            RunFailed, RunCancelled, RunExpired: the child has ended so.
+            InvalidInput: the input or an option is wrong, or there are too many children or levels of them.
+        """
+        return children.call_child(self, handler, input, options)
+
+    @overload
+    def submit(
+        self,
+        handler: Handler[..., T],
+        input: Any = None,
+        *,
+        detach: bool = False,
+        **options: Unpack[SubmitOptions],
+    ) -> Coroutine[Any, Any, Run[T]]: ...
+
+    @overload
+    def submit(
+        self, handler: str, input: Any = None, *, detach: bool = False, **options: Unpack[SubmitOptions]
+    ) -> Coroutine[Any, Any, Run[Any]]: ...
+
+    def submit(
+        self,
+        handler: Handler[..., Any] | str,
+        input: Any = None,  # noqa: A002 - the word users know
+        *,
+        detach: bool = False,
+        **options: Unpack[SubmitOptions],
+    ) -> Coroutine[Any, Any, Run[Any]]:
+        """Submit a child like ``call``, and go on. It outlives this execution if that completes.
+
+        Args:
+            handler: a handler, or the kind of one that another program has.
+            input: what it is called with.
+            detach: make it nobody's child: it is not cancelled along, and shares no budgets or limits.
+            **options: see ``call``.
+
+        Returns:
+            Its run, the same in every run of this handler. Its ``result()`` waits like ``call``.
+        """
+        return children.submit_child(self, handler, input, options, detach=detach)
 
     async def resume_signals(self) -> tuple[ResumeSignal, ...]:
         """The signals that resumed this attempt; empty if it was not resumed by signals."""

@@ -60,18 +60,20 @@ class RecordSleep(Protocol):
 
 
 class Wait:
-    """What one branch waits for: a time, signals, or that a command which ends the run can be sent."""
+    """What one branch waits for: a time, signals, children, or its turn to send a command that leaves."""
 
     def __init__(
         self,
         *,
         wake_at: int | None = None,
         signals: BranchWait | None = None,
+        group: int | None = None,
         command: SuspendExecutionArgs | DelayExecutionArgs | None = None,
         reason: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL,
     ) -> None:
         self.wake_at = wake_at
         self.signals = signals
+        self.group = group
         self.command = command
         self.reason = reason
         self.caller: object = asyncio.current_task()
@@ -163,6 +165,7 @@ class Waits:
         if slept:
             return self._end((wait, None) for wait in slept)
         asked = [wait for wait in waits if wait.signals is not None][:BRANCH_WAITS_MAX]
+        asked += [wait for wait in waits if wait.group is not None]
         instants = [wait.wake_at for wait in waits if wait.wake_at is not None]
         if (patience_s := self._patience_s()) > 0:
             if asked and (ended := await self._ask(asked, keep_lease=True)):
@@ -191,14 +194,15 @@ class Waits:
 
     async def _ask(
         self, waits: list[Wait], *, wake_at: int | None = None, keep_lease: bool = False
-    ) -> list[tuple[Wait, JournalEntry]]:
-        """Which waits for signals are over. If none is, the lease is given up unless it is to be kept."""
+    ) -> list[tuple[Wait, JournalEntry | None]]:
+        """Which waits are over. If none is, the lease is given up unless it is to be kept."""
         given_up, self._given_up = self._given_up[:BRANCH_WAITS_MAX], self._given_up[BRANCH_WAITS_MAX:]
         outcome = await self._leased.execute(
             SuspendBranchesArgs(
                 **self._leased_work,
                 suspension_id=new_suspension_id(),
                 waits=tuple(wait.signals for wait in waits if wait.signals is not None),
+                child_groups=tuple({wait.group: None for wait in waits if wait.group is not None}),
                 wake_at=wake_at,
                 reason_code=waits[0].reason,
                 given_up=tuple(given_up),
@@ -208,7 +212,11 @@ class Waits:
         if not isinstance(outcome, BranchesAnswered):
             return []
         by_place = {(wait.signals.name, wait.signals.ordinal): wait for wait in waits if wait.signals}
-        return [(by_place[entry.name, entry.ordinal], entry) for entry in outcome.entries]
+        decided = set(outcome.child_groups)
+        return [
+            *((by_place[entry.name, entry.ordinal], entry) for entry in outcome.entries),
+            *((wait, None) for wait in waits if wait.group in decided),
+        ]
 
     def _patience_s(self) -> float:
         """For how long the handler still has to stay for a step or another branch that is at work."""

@@ -32,6 +32,7 @@ from flowfabric.interrupts import Interrupt
 from flowfabric.leased import LEASE_LOST, LeasedEngine
 from flowfabric.observability.logs import bind
 from flowfabric.outages import execute_patiently
+from flowfabric.submissions import Submissions
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.branches import branching, own_branch
 from flowfabric.worker.failures import category_of, describe, held_back_reason, printable
@@ -63,6 +64,9 @@ class RunTracing(Protocol):
     ) -> AbstractContextManager[Callable[[str], None]]:
         """The span of a run. Yields what to call with a category if the attempt fails."""
 
+    def carried(self) -> dict[str, str]:
+        """The tags in which the current trace goes on in what is submitted now."""
+
 
 class Runner:
     """Runs handlers for one worker."""
@@ -85,6 +89,7 @@ class Runner:
         self._instance_id = instance_id
         self._release = release
         self._tracing = tracing
+        self._submissions = Submissions(handlers, namespace, dict if tracing is None else tracing.carried)
 
     async def run(self, lease: HeldLease, slot: Slot) -> None:
         """Run what was claimed to its end, its suspension, or the loss of its lease, in a task of its own.
@@ -157,7 +162,7 @@ class Runner:
                 leased.hold_back(f"the input does not fit the handler's type: {error}")
             arguments.append(value)
         with branching(slot) as run:
-            task = Task(leased, claim, journal, run)
+            task = Task(leased, claim, journal, run, self._submissions)
             if handler.takes_task:
                 own = task if handler.is_async else SyncTask(task, asyncio.get_running_loop())
                 arguments.insert(0, own)

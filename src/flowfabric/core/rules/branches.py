@@ -25,7 +25,7 @@ from flowfabric.contracts.branches import (
 from flowfabric.contracts.conditions import Composite, Count, CountKind
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.policy import TimeoutBehavior
-from flowfabric.contracts.states import LifecyclePhase, WaitpointState
+from flowfabric.contracts.states import BlockingReason, LifecyclePhase, WaitpointState
 from flowfabric.contracts.suspensions import (
     ResumePolicy,
     SuspensionRequester,
@@ -38,6 +38,8 @@ from flowfabric.core.events import Family
 from flowfabric.core.journal_pointer import journal_pointer
 from flowfabric.core.records import (
     KEYRING_ID,
+    Blocker,
+    ChildGroup,
     Execution,
     JournalRecord,
     Key,
@@ -51,16 +53,26 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.fencing import fenced
 from flowfabric.core.rules.journal import journal_entry, journal_wait
+from flowfabric.core.rules.pausing import WAITING_CHILDREN, give_lease_up
 from flowfabric.core.rules.payloads import put_aside
-from flowfabric.core.rules.resuming import RESUMED, TIMED_OUT
+from flowfabric.core.rules.resuming import RESUMED, TIMED_OUT, resume
 from flowfabric.core.rules.suspending import (
     BLOCKING_REASON_OF,
     apply_early_signals,
     open_fresh,
     use_pending,
 )
-from flowfabric.core.rules.transitions import close_waitpoints, publish, suspend_attempt
+from flowfabric.core.rules.transitions import (
+    close_waitpoints,
+    forget_awaited,
+    forget_losses,
+    mark_transition,
+    publish,
+    remove_blocker,
+    suspend_attempt,
+)
 from flowfabric.core.rules.waitpoints import find_waitpoint, open_again
+from flowfabric.core.vocabulary import BlockerKind
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -79,7 +91,8 @@ def _branch_keys(args: SuspendBranchesArgs) -> tuple[Key, ...]:
     """What the rule is sure to read. Nearly always the journal is in its first generation."""
     place = args.execution_id
     return (
-        key_for(Keyring, KEYRING_ID),
+        *([key_for(Keyring, KEYRING_ID)] if args.waits else []),
+        *(key_for(ChildGroup, f"{place}/{group}") for group in args.child_groups),
         *(
             key_for(Waitpoint, f"{place}/{one.waitpoint_id}")
             for wait in args.waits
@@ -116,14 +129,49 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
         entry = _entry(work, execution, wait) or _end_or_wait(work, execution, wait, waiting)
         if entry is not None:
             over.append(entry)
-    if over or args.keep_lease:
+    decided = tuple(group for group in args.child_groups if child_group(work, execution, group).is_decided)
+    if over or decided or args.keep_lease:
         for waitpoint in waiting:
             waitpoint.state = WaitpointState.PENDING
         if not (over or work.events) and execution.open_waitpoint_ids == before:
             work.discard()  # whoever looks again and again need not write each time
-        return BranchesAnswered(entries=tuple(map(journal_entry, over)))
-    _suspend(work, execution, args, waiting)
+        return BranchesAnswered(entries=tuple(map(journal_entry, over)), child_groups=decided)
+    if waiting:
+        _suspend(work, execution, args, waiting)
+    else:
+        forget_losses(execution)
+        give_lease_up(work, execution, WAITING_CHILDREN, _blocker(args))
+    execution.awaited_groups = args.child_groups
     return BranchesSuspended()
+
+
+def wake(work: Work, execution: Execution, cause: str) -> None:
+    """Let a handler go on, because something else than a signal has ended a wait. ``execution`` is a copy."""
+    forget_awaited(execution)
+    if execution.phase is LifecyclePhase.SUSPENDED:
+        resume(work, execution, RESUMED, cause=cause)
+    elif execution.blockers:
+        remove_blocker(execution, BlockerKind.CHILDREN)
+        mark_transition(work, execution)
+
+
+def child_group(work: Work, parent: Execution, first: int) -> ChildGroup:
+    """The group of children that begins with this number.
+
+    Raises:
+        InvalidInput: the parent has none.
+    """
+    group = work.read(ChildGroup, f"{parent.execution_id}/{first}")
+    if group is None:
+        raise errors.InvalidInput(field="group", value=first, rule="a group of children of this execution")
+    return group
+
+
+def _blocker(args: SuspendBranchesArgs) -> Blocker:
+    """What holds an execution that waits for no signal."""
+    return Blocker(
+        kind=BlockerKind.CHILDREN, reason=BlockingReason.WAITING_FOR_CHILDREN, until_ms=args.wake_at
+    )
 
 
 def _entry(work: Work, execution: Execution, wait: BranchWait) -> JournalRecord | None:

@@ -16,6 +16,7 @@ import msgspec
 from flowfabric.core.commands import DeliverMessageArgs, MessageDelivered
 from flowfabric.core.records import Execution, Flow, FlowMember, FlowNode, Message, key_for
 from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.children import cancel_some_children, follow_child
 from flowfabric.core.rules.joins import cancel_if_unneeded, count_member, follow_upstream
 
 if TYPE_CHECKING:
@@ -51,7 +52,13 @@ def deliver_message(work: Work, args: DeliverMessageArgs) -> MessageDelivered:
     if message.about == "cancelled":
         _mark_members(work, message)
         return MessageDelivered(action="delivered")
+    if message.cancellation is not None:
+        if (position := cancel_some_children(work, message)) is not None:
+            _go_on(work, message, position)
+        return MessageDelivered(action="delivered")
     member = work.read(Execution, message.execution_id)
+    if member is not None:
+        follow_child(work, member)
     if member is None or member.flow_id is None:
         return MessageDelivered(action="delivered")
     if message.about == "unneeded":

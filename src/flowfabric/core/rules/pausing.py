@@ -67,7 +67,7 @@ def delay_execution(work: Work, args: DelayExecutionArgs) -> DelayExecutionResul
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
     execution = work.edit(execution)
     blocker = delay_blocker(work, args.delay_until, BlockingReason.WAITING_FOR_DELAY)
-    _put_aside(work, execution, WORKER_DELAY, blocker)
+    give_lease_up(work, execution, WORKER_DELAY, blocker)
     outcome = ExecutionDelayed(execution_id=args.execution_id, public_state=public_state(execution))
     remember_answer(execution, lease, attempt, args, outcome)
     return outcome
@@ -94,7 +94,7 @@ def hold_back_execution(work: Work, args: HoldBackExecutionArgs) -> HoldBackExec
         detail=args.reason,
         until_ms=retry_at,
     )
-    _put_aside(work, execution, HELD_BACK, blocker)
+    give_lease_up(work, execution, HELD_BACK, blocker)
     execution.held_back_count, execution.held_back_by = times + 1, args.release
     outcome = ExecutionHeldBack(
         execution_id=args.execution_id, public_state=public_state(execution), retry_at=retry_at
@@ -117,13 +117,14 @@ def move_to_waiting_children(work: Work, args: MoveToWaitingChildrenArgs) -> Mov
         return answered
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
     execution = work.edit(execution)
-    _put_aside(work, execution, WAITING_CHILDREN)
+    give_lease_up(work, execution, WAITING_CHILDREN)
     outcome = MovedToWaitingChildren(execution_id=args.execution_id, public_state=public_state(execution))
     remember_answer(execution, lease, attempt, args, outcome)
     return outcome
 
 
-def _put_aside(work: Work, execution: Execution, reason: str, blocker: Blocker | None = None) -> None:
+def give_lease_up(work: Work, execution: Execution, reason: str, blocker: Blocker | None = None) -> None:
+    """Let the execution wait for its next claim, which continues the attempt."""
     release_lease(work, execution, reason)
     interrupt_attempt(work, execution, reason)
     make_runnable(work, execution, blocker)

@@ -7,6 +7,7 @@ The rules this module keeps:
   through that record.
 - A member goes with its flow, because other members may read its result; a flow goes once it has
   ended and is old itself.
+- A child is kept at least as long as its parent, and a parent as long as its forks.
 - What has failed or expired may be kept longer than the rest, because somebody has to look at it.
 - Nobody's wish shortens the retention of the deployment: a policy's ``retention_ttl_ms`` and the
   window of an idempotency key only lengthen it.
@@ -80,8 +81,7 @@ def _may_go(work: Work, execution: Execution, args: RemoveExecutionArgs) -> bool
     if flow is not None:
         return flow.removing_since is not None
     completed_at, until = execution.completed_at or 0, kept_until(execution)
-    has_failed = execution.outcome in (TerminalOutcome.FAILED, TerminalOutcome.EXPIRED)
-    due_at = min(max(completed_at + _kept_ms(args, has_failed=has_failed), until), SAFE_INTEGER_MAX)
+    due_at = _due_at(work, execution, args)
     if due_at <= work.now:
         return True
     # Those with a date of their own are looked at then, all others a retention after the one they have.
@@ -90,6 +90,21 @@ def _may_go(work: Work, execution: Execution, args: RemoveExecutionArgs) -> bool
     if looked_at <= work.now < due_at - POSTPONED_FROM_MS:
         work.edit(execution).retention_from = due_at - grace_ms
     return False
+
+
+def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
+    """When an execution may go: not before its ancestors and their forks, which may read its result."""
+    due_at, holders = 0, [execution]
+    while holders:
+        holder = holders.pop()
+        if not is_terminal(holder) or (holder is not execution and holder.flow_id is not None):
+            return min(work.now + max(args.retention_ms, 2 * POSTPONED_FROM_MS), SAFE_INTEGER_MAX)
+        has_failed = holder.outcome in (TerminalOutcome.FAILED, TerminalOutcome.EXPIRED)
+        kept_ms = _kept_ms(args, has_failed=has_failed)
+        due_at = max(due_at, (holder.completed_at or 0) + kept_ms, kept_until(holder))
+        others = work.read_all(Execution, filter(None, (holder.parent_id, *holder.fork_ids)))
+        holders += [one for one in others if one is not None and one.removing_since is None]
+    return min(due_at, SAFE_INTEGER_MAX)
 
 
 def _kept_ms(args: RemoveExecutionArgs | RemoveFlowArgs, *, has_failed: bool) -> int:

@@ -24,6 +24,8 @@ from flowfabric.core.policies import idempotency_window_ms
 from flowfabric.core.records import (
     Attempt,
     Blocker,
+    ChildCancellation,
+    ChildGroup,
     Execution,
     GivenBack,
     Lease,
@@ -95,18 +97,42 @@ def publish_tags(work: Work, execution: Execution, name: str, tags: dict[str, st
 
 
 def tell_flow(work: Work, execution: Execution, cause: str) -> None:
-    """Owe the flow of a member the news that it has ended or runs again.
+    """Owe the flow of a member, or the parent of a child, the news that it has ended or runs again.
 
     The identity holds the generation, which ends once and is reopened once, so the message is new
     without having been looked for.
     """
-    if execution.flow_id is not None:
+    if execution.flow_id is not None or execution.parent is not None:
         work.add(news_for_flow(execution.execution_id, cause, execution.replay_count, work.now))
 
 
 def news_for_flow(execution_id: str, cause: str, generation: int, due_at: int) -> Message:
     """The message that tells the flow of a member."""
     return Message(execution_id=execution_id, about=CHANGED, cause=f"{cause}/{generation}", due_at=due_at)
+
+
+def cancel_children(work: Work, parent: Execution, reason: str, group: ChildGroup | None = None) -> None:
+    """Have the children of one group cancelled, or all that are not detached, by a message."""
+    if not parent.next_child:
+        return
+    first, behind = (0, parent.next_child) if group is None else (group.first, group.first + group.size)
+    message = Message(
+        execution_id=parent.execution_id,
+        about="children",
+        cause=f"children/{'all' if group is None else first}/{parent.lease_epoch}",
+        due_at=work.now,
+        position=first,
+        cancellation=ChildCancellation(
+            behind=behind, reason=reason, lease_epoch=parent.lease_epoch, spares_detached=group is None
+        ),
+    )
+    work.read_new(Message, message.identity)
+    work.add(message)
+
+
+def forget_awaited(execution: Execution) -> None:
+    """The handler goes on or has ended, so what it has waited for wakes it no more."""
+    execution.awaited_groups = ()
 
 
 def mark_transition(work: Work, execution: Execution) -> None:
@@ -215,6 +241,7 @@ def grant_lease(
     execution.blockers = ()
     execution.continuation = Continuation.NONE
     execution.grant = None
+    forget_awaited(execution)
     execution.held_back = False
     if attempt.timeout_ms is not None:
         timeout_at = min(work.now + attempt.timeout_ms, SAFE_INTEGER_MAX)
@@ -534,6 +561,9 @@ def end_execution(
         failure_category=failure_category or None,
     )
     tell_flow(work, execution, MEMBER_ENDED)
+    forget_awaited(execution)
+    if outcome is not TerminalOutcome.SUCCESS:
+        cancel_children(work, execution, f"its parent has ended as {outcome}")
 
 
 def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) -> None:
@@ -557,6 +587,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     execution.has_result = False
     if not keep_journal:
         execution.journal_generation = execution.replay_count
+        execution.child_count = 0
         if execution.version:
             execution.set_version(0)
         execution.published_waitpoint_ids = ()

@@ -2,6 +2,7 @@
 
 from flowfabric.testing.model.generators import (
     budgets,
+    children,
     executions,
     feeds,
     flows,
@@ -16,6 +17,7 @@ from flowfabric.testing.model.generators import (
 
 __all__ = [
     "budgets",
+    "children",
     "executions",
     "feeds",
     "flows",

@@ -1,0 +1,416 @@
+"""Children: submitting them, counting their ends, waking their parent, and cancelling them with it.
+
+The rules this module keeps:
+
+- A child lives in its parent's partition, and its id follows from its number. So it is submitted and
+  journalled in one commit, and no record has to list the children.
+- The end of a child changes its group only. The parent is touched once, when the group is decided.
+- Children run again when their parent comes back to them after a replay, and not before: it sends the group
+  once more, and each child is created, replayed or left alone.
+- One commit sees to a bounded number of children.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.children import (
+    CancelChildrenArgs,
+    CancelChildrenResult,
+    ChildGroupEntry,
+    ChildGroupView,
+    ChildrenCancelled,
+    ChildrenSubmitted,
+    ReadChildGroupArgs,
+    SubmitChildrenArgs,
+    SubmitChildrenResult,
+)
+from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.limits import (
+    BUDGETS_PER_EXECUTION_MAX,
+    CHILD_DEPTH_MAX,
+    CHILDREN_MAX,
+    CHILDREN_PER_COMMIT,
+)
+from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.runs import ReadRunArgs
+from flowfabric.contracts.states import BlockingReason, LifecyclePhase, TerminalOutcome
+from flowfabric.core.events import Family
+from flowfabric.core.records import (
+    Blocker,
+    ChildGroup,
+    Execution,
+    ExecutionResult,
+    JournalRecord,
+    Message,
+    ParentLink,
+    child_id,
+    journal_identity,
+    key_for,
+)
+from flowfabric.core.registry import execution_subject, no_subject, rule
+from flowfabric.core.rules.branches import child_group, wake
+from flowfabric.core.rules.creation import create_execution
+from flowfabric.core.rules.ending import cancel
+from flowfabric.core.rules.fencing import fenced
+from flowfabric.core.rules.reading import read_run
+from flowfabric.core.rules.replaying import replay_execution
+from flowfabric.core.rules.transitions import (
+    add_blocker,
+    cancel_children,
+    forget_losses,
+    mark_transition,
+    publish,
+    remove_blocker,
+)
+from flowfabric.core.state import is_terminal
+from flowfabric.core.vocabulary import BlockerKind
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+PARENT_CASCADE: Final = "parent_cascade"
+"""Who has cancelled a child that its parent has no use for."""
+
+QUEUE_SPACING_MS: Final = 100
+"""Each child of a group queues as if it had come so much later than the one before it. So work that is
+submitted after ten thousand children does not wait for all of them."""
+
+JOURNALLED_RESULT_BYTES_MAX: Final = 16 * 1024
+RESULTS_PER_PAGE: Final = 100
+
+
+# Submitting
+
+
+@rule(SubmitChildrenArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
+def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResult:
+    """Submit the next children of a group. Others than the next ones change nothing.
+
+    Raises:
+        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the parent.
+        InvalidInput: the parent has too many children or ancestors, or another namespace.
+        JournalMismatch: the journal has something else at this place.
+        BudgetNotFound, QuotaPolicyNotFound, LaneClosed: see ``create_execution``.
+    """
+    parent = work.execution(args.execution_id)
+    fenced(work, parent, args.fence, attempt_index=args.attempt_index)
+    entry = _recorded_group(work, parent, args) or _open_group(work, work.edit(parent), args)
+    group = child_group(work, parent, entry.group)
+    if _submit_from(parent, group) != args.offset:
+        return ChildrenSubmitted(entry=entry, submit_from=_submit_from(parent, group))
+    group = work.edit(group)
+    ids = [group.child_id(args.offset + index) for index in range(len(args.children))]
+    if _runs_again(parent, group):
+        group.replays_failures = group.generation != parent.replay_count
+        group.generation = parent.replay_count
+        group.submitted = group.started = 0
+        group.ended, group.failed, group.abandoned_in, group.is_stopped = b"", None, None, False
+    if group.lease_epoch != parent.lease_epoch:  # they may exist
+        work.read_all(Execution, ids)
+    for position, (execution_id, creation) in enumerate(zip(ids, args.children, strict=True), args.offset):
+        child = work.read_new(Execution, execution_id)
+        if child is None:
+            child = _create(work, parent, replace(creation, execution_id=execution_id), detach=args.detach)
+        elif child.parent is None or child.removing_since is not None:
+            raise errors.InvalidInput(field="execution_id", value=execution_id, rule="is in use")
+        elif is_terminal(child) and child.outcome is not TerminalOutcome.SUCCESS:
+            _replay(work, group, child)
+        child = work.edit(child)
+        child.parent = ParentLink(
+            execution_id=parent.execution_id,
+            group=group.first,
+            position=position,
+            depth=0 if args.detach else _depth(parent) + 1,
+            lease_epoch=parent.lease_epoch,
+            queue_lag_ms=0 if group.concurrency else position * QUEUE_SPACING_MS,
+        )
+        group.submitted += 1
+        if is_terminal(child):
+            _count(work, group, child)
+        elif group.concurrency and child.phase is LifecyclePhase.RUNNABLE:
+            detail = f"{group.concurrency} of these {group.size} children run at a time"
+            add_blocker(
+                child,
+                Blocker(kind=BlockerKind.SIBLINGS, reason=BlockingReason.WAITING_FOR_QUOTA, detail=detail),
+            )
+            child.grant = None
+    _start_next(work, group)
+    return ChildrenSubmitted(entry=entry, submit_from=_submit_from(parent, group))
+
+
+def _recorded_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> ChildGroupEntry | None:
+    identity = journal_identity(parent.execution_id, parent.journal_generation, args.name, args.ordinal)
+    record = (work.read if args.offset else work.read_new)(JournalRecord, identity)
+    if record is None:
+        return None
+    entry = group_entry(record.value)
+    if entry is None or (entry.parent_id, entry.size) != (parent.execution_id, args.size):
+        raise errors.JournalMismatch(
+            name=args.name, ordinal=args.ordinal, recorded_kind=record.kind, requested_kind="children"
+        )
+    return entry
+
+
+def group_entry(value: bytes | None) -> ChildGroupEntry | None:
+    """The group that a journal entry with this value stands for; None if it is something else."""
+    try:
+        data, _ = msgspec.msgpack.decode(value or b"", type=tuple[bytes, str])
+        return msgspec.json.decode(data, type=ChildGroupEntry)
+    except msgspec.MsgspecError:
+        return None
+
+
+def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> ChildGroupEntry:
+    """Give a new group its numbers and its entry in the journal. ``parent`` is a copy."""
+    if not args.detach:
+        parent.child_count += args.size
+        if parent.child_count > CHILDREN_MAX:
+            advice = f"at most {CHILDREN_MAX} of one parent; let children have children, or detach them"
+            raise errors.InvalidInput(field="children", value=parent.child_count, rule=advice)
+        if _depth(parent) >= CHILD_DEPTH_MAX:
+            advice = f"at most {CHILD_DEPTH_MAX} levels of children; go on in a detached one"
+            raise errors.InvalidInput(field="depth", value=_depth(parent) + 1, rule=advice)
+    group = ChildGroup(
+        execution_id=parent.execution_id,
+        parent_created_at=parent.created_at,
+        first=parent.next_child,
+        size=args.size,
+        lease_epoch=parent.lease_epoch,
+        generation=parent.replay_count,
+        concurrency=args.concurrency,
+        waits_for_all=args.waits_for_all,
+        is_final=args.detach,
+        result_name=args.result_name if args.size == 1 else None,
+    )
+    work.add(group)
+    parent.next_child += args.size
+    forget_losses(parent)
+    entry = ChildGroupEntry(
+        parent_id=parent.execution_id,
+        group=group.first,
+        size=group.size,
+        first_child_id=group.child_id(0),
+        attempt_index=args.attempt_index,
+        lineage=args.lineage,
+    )
+    _journal(work, parent, args.name, args.ordinal, (msgspec.json.encode(entry), "json"))
+    return entry
+
+
+def _create(work: Work, parent: Execution, creation: CreateExecutionArgs, *, detach: bool) -> Execution:
+    """Create a child. The budgets of its parent count besides its own."""
+    if creation.namespace != parent.namespace:
+        raise errors.InvalidInput(field="namespace", value=creation.namespace, rule="that of the parent")
+    create_execution(work, creation)
+    child = work.edit(work.execution(creation.execution_id))
+    if not detach and parent.policy is not None and parent.policy.budget_ids:
+        policy = child.policy or ExecutionPolicy()
+        budget_ids = tuple(dict.fromkeys((*parent.policy.budget_ids, *(policy.budget_ids or ()))))
+        if len(budget_ids) > BUDGETS_PER_EXECUTION_MAX:
+            advice = f"at most {BUDGETS_PER_EXECUTION_MAX}, with those of the parent"
+            raise errors.InvalidInput(field="budgets", value=len(budget_ids), rule=advice)
+        child.policy = replace(policy, budget_ids=budget_ids)
+        child.adopts_budgets = policy.budget_ids is None
+    return child
+
+
+def _replay(work: Work, group: ChildGroup, child: Execution) -> None:
+    """Run a child again that has not succeeded. If that is refused, its parent learns how it has ended."""
+    if not group.replays_failures and child.cancelled_by != PARENT_CASCADE:
+        return
+    with suppress(errors.MaxReplaysExhausted):
+        try:
+            replay_execution(work, ReplayExecutionArgs(execution_id=child.execution_id, keep_journal=True))
+        except errors.ReplayNotAllowed:  # what its journal tells of was rolled back
+            replay_execution(work, ReplayExecutionArgs(execution_id=child.execution_id))
+
+
+def _submit_from(parent: Execution, group: ChildGroup) -> int | None:
+    if _runs_again(parent, group):
+        return 0
+    return None if group.failed is not None or group.submitted == group.size else group.submitted
+
+
+def _runs_again(parent: Execution, group: ChildGroup) -> bool:
+    """Whether the parent was replayed since it sent the group, or an earlier attempt has abandoned it."""
+    has_succeeded = group.is_decided and group.failed is None and not group.has_failures
+    if group.is_final or has_succeeded:
+        return False
+    return group.generation != parent.replay_count or group.abandoned_in not in (None, parent.attempt_count)
+
+
+def _depth(execution: Execution) -> int:
+    return 0 if execution.parent is None else execution.parent.depth
+
+
+def _journal(work: Work, parent: Execution, name: str, ordinal: int, value: tuple[bytes, str]) -> None:
+    """Record a value with its encoding, as a step would that had returned it."""
+    record = JournalRecord(
+        execution_id=parent.execution_id,
+        generation=parent.journal_generation,
+        name=name,
+        ordinal=ordinal,
+        kind=JournalKind.STEP,
+        recorded_at=work.now,
+        value=msgspec.msgpack.encode(value),
+    )
+    if work.read_new(JournalRecord, record.identity) is None:
+        work.add(record)
+
+
+# Ends
+
+
+def follow_child(work: Work, child: Execution) -> None:
+    """Let the group of a child know that it has ended or runs again, and wake the parent if that decides."""
+    link = child.parent
+    group = None if link is None else work.read(ChildGroup, f"{link.execution_id}/{link.group}")
+    if link is None or group is None or link.position >= group.submitted:
+        return
+    if group.child_id(link.position) != child.execution_id:  # its parent is gone, and another has that id
+        return
+    was_decided = group.is_decided
+    group = work.edit(group)
+    _count(work, group, child)
+    _start_next(work, group)
+    if was_decided or not group.is_decided:
+        return
+    parent = work.read(Execution, link.execution_id)
+    if parent is None or is_terminal(parent):
+        return
+    if (
+        group.result_name
+        and child.outcome is TerminalOutcome.SUCCESS
+        and group.generation >= parent.journal_generation
+    ):
+        # Otherwise each run of a handler that calls n children in a row would read n results.
+        view = read_run(work, ReadRunArgs(execution_id=child.execution_id))
+        data = b"null" if view.result is None else view.result
+        if len(data) <= JOURNALLED_RESULT_BYTES_MAX:
+            _journal(work, parent, group.result_name, 0, (data, view.result_encoding or "json"))
+    publish(work, parent, Family.EXECUTION, "children_ended", group=group.first)
+    if group.first in parent.awaited_groups:
+        wake(work, work.edit(parent), "children")
+
+
+def _count(work: Work, group: ChildGroup, child: Execution) -> None:
+    """Note how a child stands. Noting it twice does no harm. ``group`` is a copy."""
+    link = child.parent
+    assert link is not None
+    group.mark(link.position, has_ended=is_terminal(child))
+    if child.outcome in (TerminalOutcome.NONE, TerminalOutcome.SUCCESS):
+        if group.failed == link.position:
+            group.failed, group.is_stopped = None, False
+        return
+    group.has_failures = True
+    if child.cancelled_by == PARENT_CASCADE:
+        group.is_stopped = True
+    if group.failed is None and not group.waits_for_all:
+        group.failed = link.position
+        parent = None if group.is_stopped or group.size == 1 else work.read(Execution, link.execution_id)
+        if parent is not None:
+            group.is_stopped = True
+            cancel_children(work, parent, f"its sibling {child.execution_id} has not succeeded", group)
+
+
+def _start_next(work: Work, group: ChildGroup) -> None:
+    """Unblock children, in their order, as long as the concurrency has room. ``group`` is a copy."""
+    if group.concurrency is None or group.is_stopped:
+        return
+    while group.started < group.submitted and group.running < group.concurrency:
+        child = (
+            None if group.has_ended(group.started) else work.read(Execution, group.child_id(group.started))
+        )
+        group.started += 1
+        if child is not None and child.blockers:
+            child = work.edit(child)
+            remove_blocker(child, BlockerKind.SIBLINGS)
+            mark_transition(work, child)
+
+
+@rule(
+    ReadChildGroupArgs,
+    reads=lambda args: (key_for(ChildGroup, f"{args.execution_id}/{args.group}"),),
+    query=True,
+)
+def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
+    """What is left to submit of a group, and how its children have ended once it is decided.
+
+    Raises:
+        ExecutionNotFound: there is no such parent.
+        InvalidInput: it has no such group, or a child is not kept any more.
+    """
+    parent = work.execution(args.execution_id)
+    group = child_group(work, parent, args.group)
+    submit_from = _submit_from(parent, group)
+    if not group.is_decided or not args.with_results:
+        return ChildGroupView(submit_from=submit_from)
+    page = range(args.offset, min(args.offset + RESULTS_PER_PAGE, group.size))
+    ids = [group.child_id(position) for position in (page if group.failed is None else [group.failed])]
+    work.load(
+        *(key_for(Execution, one) for one in ids), *(key_for(ExecutionResult, f"{one}/0") for one in ids)
+    )
+    children = [
+        one for one in work.read_all(Execution, ids) if one is not None and one.removing_since is None
+    ]
+    if len(children) < len(ids):
+        raise errors.InvalidInput(field="group", value=args.group, rule="one whose children are still kept")
+    if not all(map(is_terminal, children)):  # one was replayed just now
+        return ChildGroupView(submit_from=submit_from)
+    work.read_all(ExecutionResult, [f"{one.execution_id}/{one.replay_count}" for one in children])
+    views = tuple(read_run(work, ReadRunArgs(execution_id=one)) for one in ids)
+    if group.failed is not None:
+        return ChildGroupView(submit_from=submit_from, failure=views[0])
+    return ChildGroupView(submit_from=submit_from, ended=views)
+
+
+# Cancelling
+
+
+@rule(CancelChildrenArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
+def cancel_child_group(work: Work, args: CancelChildrenArgs) -> CancelChildrenResult:
+    """Cancel the children of a group that is not decided.
+
+    Raises:
+        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the parent.
+        InvalidInput: it has no such group.
+    """
+    parent = work.execution(args.execution_id)
+    fenced(work, parent, args.fence, attempt_index=args.attempt_index)
+    group = child_group(work, parent, args.group)
+    if not group.is_decided and group.abandoned_in is None:
+        group = work.edit(group)
+        group.abandoned_in, group.is_stopped = parent.attempt_count, True
+        group.is_final |= args.for_good
+        cancel_children(work, parent, args.reason, group)
+    return ChildrenCancelled()
+
+
+def cancel_some_children(work: Work, message: Message) -> int | None:
+    """Cancel the next children that a message names. Returns the number to go on with, if any are left."""
+    parent, order = work.read(Execution, message.execution_id), message.cancellation
+    if parent is None or order is None:
+        return None
+    behind = min(message.position + CHILDREN_PER_COMMIT, order.behind)
+    ids = [
+        child_id(parent.execution_id, parent.created_at, number) for number in range(message.position, behind)
+    ]
+    for child in work.read_all(Execution, ids):
+        if child is None or child.parent is None or child.removing_since is not None:
+            continue
+        if child.parent.lease_epoch > order.lease_epoch or (
+            child.parent_id is None and order.spares_detached
+        ):
+            continue
+        if not is_terminal(child):
+            cancel(work, work.edit(child), order.reason, PARENT_CASCADE)
+        elif child.outcome is TerminalOutcome.SUCCESS:
+            cancel_children(work, child, order.reason)
+    return behind if behind < order.behind else None

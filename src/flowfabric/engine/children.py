@@ -1,0 +1,52 @@
+"""Listing the children of an execution."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from flowfabric import errors
+from flowfabric.contracts.children import ChildInfo, ChildrenPage, ListChildrenArgs
+from flowfabric.core.indexes import CHILDREN
+from flowfabric.core.state import public_state
+from flowfabric.engine.listing import load_executions
+from flowfabric.engine.operations import operation
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.engine import Engine
+
+
+@operation(ListChildrenArgs)
+async def list_children(engine: Engine, args: ListChildrenArgs, envelope: Envelope) -> ChildrenPage:
+    """A page of an execution's children, those of its earlier replays included.
+
+    Raises:
+        ExecutionNotFound: there is no such execution, or none that ``after`` names.
+    """
+    named = [args.execution_id] if args.after is None else [args.execution_id, args.after]
+    found = await load_executions(engine, named, envelope.namespace)
+    if len(found) < len(named):
+        raise errors.ExecutionNotFound(execution_id=named[-1])
+    if not found[0].next_child:
+        return ChildrenPage(parent_id=found[0].parent_id)
+    after = None if args.after is None else (found[1].created_at, args.after)
+    rows = await engine.store.read_index(CHILDREN, args.execution_id, after=after, limit=args.limit + 1)
+    ids = [member for _, member in rows[: args.limit]]
+    children = await load_executions(engine, ids, found[0].namespace)
+    return ChildrenPage(
+        parent_id=found[0].parent_id,
+        total=await engine.store.count_index(CHILDREN, args.execution_id),
+        children=tuple(
+            ChildInfo(
+                execution_id=child.execution_id,
+                execution_kind=child.execution_kind,
+                public_state=public_state(child),
+                created_at=child.created_at,
+                started_at=child.started_at,
+                completed_at=child.completed_at,
+                child_count=child.child_count,
+            )
+            for child in children
+        ),
+        next_after=ids[-1] if len(rows) > args.limit else None,
+    )

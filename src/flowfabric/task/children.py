@@ -1,0 +1,339 @@
+"""The children of a handler: submitting them once, waiting for them without a worker, reading their results.
+
+The journal has one entry for all children of one call. Their results stay with them, and each run of the
+handler reads them again; only a small result of an only child is copied into the journal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from flowfabric import errors
+from flowfabric.arguments import refusal
+from flowfabric.codec import Undecodable
+from flowfabric.contracts.children import (
+    CancelChildrenArgs,
+    ChildGroupEntry,
+    ChildGroupView,
+    ReadChildGroupArgs,
+    SubmitChildrenArgs,
+)
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
+from flowfabric.core.rules.children import group_entry
+from flowfabric.task.branches import current_branch, current_caller, current_lineage
+from flowfabric.task.failures import Place, beside
+from flowfabric.task.waits import Wait
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Coroutine, Iterable, Sequence
+    from datetime import timedelta
+
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.contracts.runs import RunView
+    from flowfabric.handlers import Handler
+    from flowfabric.run import Run
+    from flowfabric.submissions import Submissions, SubmitOptions
+    from flowfabric.task.task import Task
+
+RESULT: Final = " result"
+"""What follows the place of a child in the name of the entry that has its result."""
+_NO_RESULT: Final = msgspec.msgpack.encode((b"null", "json"))
+
+FORK_POLL_MS: Final = 60_000
+"""How often a fork looks at open children of its original, which wake nobody but their parent."""
+
+
+def call_child(
+    task: Task, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions
+) -> Coroutine[Any, Any, Any]:
+    """See ``Task.call``."""
+    return Group(task, handler, [value], options, is_single=True).call()
+
+
+def submit_child(
+    task: Task, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions, *, detach: bool
+) -> Coroutine[Any, Any, Run[Any]]:
+    """See ``Task.submit``."""
+    return Group(task, handler, [value], options, is_single=True).start(detach=detach)
+
+
+def map_children(
+    task: Task,
+    handler: Handler[..., Any] | str,
+    items: Iterable[Any],
+    *,
+    concurrency: int | None,
+    return_exceptions: bool,
+) -> Coroutine[Any, Any, list[Any]]:
+    """See ``Task.map``."""
+    inputs = list(itertools.islice(items, CHILDREN_MAX + 1))
+    if len(inputs) > CHILDREN_MAX:
+        raise refusal("items", len(inputs), f"at most {CHILDREN_MAX}; map over batches of them")
+    if concurrency is not None and concurrency >= len(inputs):
+        concurrency = None
+    return Group(task, handler, inputs, {}, is_single=False).map(
+        concurrency, return_exceptions=return_exceptions
+    )
+
+
+async def cancel_children_of(task: Task, lost: Collection[str]) -> bool:
+    """Cancel the children that these branches have submitted in any run. Returns whether there were any."""
+    children = task._children
+    if children.sending:
+        await asyncio.wait(children.sending)
+    entries = children.take_groups_of(lost)
+    for entry in entries:
+        if entry.parent_id == task.execution_id:
+            reason = "the branch of its parent that waited for it was cancelled"
+            await task._leased.execute(
+                CancelChildrenArgs(**task._leased_work, group=entry.group, reason=reason)
+            )
+    return bool(entries)
+
+
+class Children:
+    """What one run of a handler knows of its children.
+
+    Attributes:
+        submissions: makes their commands and runs; None if the handler is called without a worker.
+        sending: submissions on their way. They outlive a branch that is cancelled, so that no child is
+            submitted that nobody knows of.
+    """
+
+    def __init__(self, journal: Iterable[JournalEntry], submissions: Submissions | None) -> None:
+        self.submissions = submissions
+        self.sending: set[asyncio.Task[Any]] = set()
+        self._unread = iter(journal)
+        self._in_branches: dict[str, ChildGroupEntry] = {}
+
+    def add(self, entry: ChildGroupEntry | None) -> None:
+        """Keep a group in mind that is cancelled with its branch."""
+        if entry is not None and entry.lineage:
+            self._in_branches[entry.first_child_id] = entry
+
+    def take_groups_of(self, branches: Collection[str]) -> list[ChildGroupEntry]:
+        """The groups of these branches, each of them once."""
+        for recorded in self._unread:
+            self.add(group_entry(recorded.value))
+        labels = set(branches)
+        found = [key for key, entry in self._in_branches.items() if labels.intersection(entry.lineage)]
+        return [self._in_branches.pop(key) for key in found]
+
+
+class Group:
+    """The children of one ``call``, ``submit`` or ``map``. Making it takes its place in the journal."""
+
+    _entry: ChildGroupEntry
+    """Known once the group is submitted."""
+
+    def __init__(
+        self,
+        task: Task,
+        handler: Handler[..., Any] | str,
+        inputs: Sequence[Any],
+        options: SubmitOptions,
+        *,
+        is_single: bool,
+    ) -> None:
+        submissions = task._children.submissions
+        if submissions is None:
+            raise RuntimeError("children need a worker; in tests, use flowfabric.testing.simulate")
+        submissions.require_child(handler, options)
+        self._task, self._submissions = task, submissions
+        self._handler, self._inputs, self._options = handler, inputs, options
+        self._kind = handler if isinstance(handler, str) else handler.kind
+        self._place = task._next_place(
+            f"{'child' if is_single else 'children'} {self._kind}"[:NAME_CHARS_MAX]
+        )
+        self._result_place = beside(self._place, RESULT, 0) if is_single else None
+        self._is_new = False
+        """Whether it was submitted just now, so that there is nothing to read yet."""
+
+    async def call(self) -> Any:
+        """Submit the only child and return its result."""
+        self._raise_recorded()
+        with self._task.failed_steps.noted(self._place):
+            await self._submit()
+            return await self._only_result(None)
+
+    async def start(self, *, detach: bool) -> Run[Any]:
+        """Submit the only child and return its run."""
+        self._raise_recorded()
+        with self._task.failed_steps.noted(self._place):
+            await self._submit(detach=detach)
+        return self._run(self._entry.first_child_id)
+
+    async def map(self, concurrency: int | None, *, return_exceptions: bool) -> list[Any]:
+        """Submit all children and return their results."""
+        self._raise_recorded()
+        if not self._inputs and self._place not in self._task._journal:
+            return []
+        results = []
+        with self._task.failed_steps.noted(self._place):
+            await self._submit(concurrency=concurrency, waits_for_all=return_exceptions)
+            for view in await self._until_decided(None):
+                try:
+                    results.append(self._result_of(view))
+                except errors.RunEnded as error:
+                    if not return_exceptions:
+                        await self._task._go_on()
+                        raise
+                    results.append(error)
+        return results
+
+    # What the run of an only child asks for
+
+    async def result(self, timeout: timedelta | float | None) -> Any:
+        """Its result. This is a place of its own, so that a caught failure or timeout is recorded."""
+        task = self._task
+        place = task._next_place(f"result of child {self._entry.group}", alike=str(timeout))
+        task.failed_steps.raise_recorded(place, None)
+        with task.failed_steps.noted(place):
+            return await self._only_result(None if timeout is None else (place, timeout))
+
+    async def wait(self) -> RunView:
+        """How it has ended."""
+        return (await self._until_decided(None))[0]
+
+    async def cancel(self, reason: str) -> None:
+        """Cancel it, unless it has ended."""
+        task, entry = self._task, self._entry
+
+        async def send() -> None:
+            if entry.parent_id == task.execution_id:
+                await task._leased.execute(
+                    CancelChildrenArgs(**task._leased_work, group=entry.group, reason=reason, for_good=True)
+                )
+
+        await task.step(f"cancel child {entry.group}", send)
+
+    @property
+    def is_attended(self) -> bool:
+        """Whether the code that asks is a part of the parent's handler."""
+        branch = current_branch()
+        return not self._task._run.is_over and (branch is None or branch.run is self._task._run)
+
+    def _raise_recorded(self) -> None:
+        self._task._entry(*self._place, JournalKind.STEP)
+        self._task.failed_steps.raise_recorded(self._place, None)
+
+    async def _submit(
+        self, *, detach: bool = False, concurrency: int | None = None, waits_for_all: bool = False
+    ) -> None:
+        """Send the children that the engine does not have, or has to run again."""
+        task, size = self._task, len(self._inputs)
+        offset = await self._submit_from()
+        if offset is None:
+            return
+        creations = await self._submissions.creations(task, self._handler, self._inputs, self._options)
+        while offset is not None:
+            piece = creations[offset : offset + CHILDREN_PER_COMMIT]
+            sizes = itertools.accumulate(len(creation.input_payload) for creation in piece)
+            command = SubmitChildrenArgs(
+                **task._leased_work,
+                name=self._place[0],
+                ordinal=self._place[1],
+                size=size,
+                offset=offset,
+                children=tuple(piece[: max(1, sum(total <= PAYLOAD_BYTES_MAX for total in sizes))]),
+                concurrency=concurrency,
+                waits_for_all=waits_for_all,
+                detach=detach,
+                result_name=None if self._result_place is None else self._result_place[0],
+                lineage=() if detach else current_lineage(),
+            )
+            await task._go_on()
+            sending = asyncio.create_task(self._send(command), name="flowfabric children")
+            task._children.sending.add(sending)
+            sending.add_done_callback(task._children.sending.discard)
+            with task._run.in_step(current_caller()):
+                offset = await asyncio.shield(sending)
+        self._is_new = True
+
+    async def _send(self, command: SubmitChildrenArgs) -> int | None:
+        submitted = await self._task._leased.execute(command)
+        self._entry = submitted.entry
+        self._task._children.add(submitted.entry)
+        return submitted.submit_from
+
+    async def _submit_from(self) -> int | None:
+        """The position of the first child that has to be sent; None if earlier runs have done it all."""
+        task = self._task
+        recorded = task._entry(*self._place, JournalKind.STEP)
+        if recorded is None:
+            return 0
+        self._entry = entry = task._step_value(recorded, ChildGroupEntry)
+        if entry.size != len(self._inputs):
+            raise errors.JournalMismatch(
+                f"{recorded.name!r} had {entry.size} items before, and has {len(self._inputs)} now. "
+                "Take the items from the input or from a step.",
+                name=recorded.name,
+            )
+        if entry.parent_id != task.execution_id or self._result_place in task._journal:
+            return None
+        if entry.size == 1 and entry.attempt_index == task.attempt:
+            return None
+        return (await self._read(0, with_results=False)).submit_from
+
+    async def _only_result(self, timeout: tuple[Place, timedelta | float] | None) -> Any:
+        task = self._task
+        recorded = None if self._result_place is None else task._journal.get(self._result_place)
+        if recorded is not None:
+            returns = self._run(self._entry.first_child_id)._result_type
+            return None if recorded.value == _NO_RESULT else task._step_value(recorded, returns)
+        [view] = await self._until_decided(timeout)
+        try:
+            return self._result_of(view)
+        except errors.RunEnded:
+            await task._go_on()  # a parent that is cancelled itself stops here instead
+            raise
+
+    async def _until_decided(self, timeout: tuple[Place, timedelta | float] | None) -> list[RunView]:
+        """All children once they have ended, or only the one whose failure has decided the group.
+
+        Raises:
+            TimeoutError: the time was over first.
+        """
+        task, entry = self._task, self._entry
+        views: list[RunView] = []
+        while len(views) < entry.size:
+            page = ChildGroupView() if self._is_new else await self._read(len(views))
+            self._is_new = False
+            if page.failure is not None:
+                return [page.failure]
+            views += page.ended
+            if page.ended:
+                continue
+            await task._go_on()
+            deadline = None if timeout is None else await task._deadline(*timeout)
+            if deadline is not None and deadline <= await task.now():
+                raise TimeoutError(f"the child {entry.first_child_id} has not ended in time")
+            if entry.parent_id == task.execution_id:
+                await task._waits.until_over(Wait(wake_at=deadline, group=entry.group))
+            else:
+                await task._waits.until_over(Wait(wake_at=await task.now() + FORK_POLL_MS))
+        return views
+
+    async def _read(self, offset: int, *, with_results: bool = True) -> ChildGroupView:
+        entry = self._entry
+        return await self._task._leased.execute(
+            ReadChildGroupArgs(
+                execution_id=entry.parent_id, group=entry.group, offset=offset, with_results=with_results
+            )
+        )
+
+    def _result_of(self, view: RunView) -> Any:
+        try:
+            return self._run(view.execution_id).result_of(view)
+        except Undecodable as error:
+            self._task._leased.hold_back(
+                f"the result of the child {self._kind!r} does not fit its type: {error}"
+            )
+
+    def _run(self, execution_id: str) -> Run[Any]:
+        return self._submissions.child_run(self._task._leased._engine, self._handler, execution_id, self)
