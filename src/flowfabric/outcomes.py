@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from datetime import datetime, timedelta
+
+from flowfabric import arguments
+
 
 class Fatal(Exception):
     """This failure is final: no retry, whatever the policy says."""
@@ -13,8 +17,28 @@ class Retry(Exception):
     Args:
         message: what went wrong.
         category: matched against the policy's retryable categories.
+        after: when to try again, in place of the backoff: seconds, a timedelta, or a datetime with a
+            zone. More than 30 days count as 30 days.
+
+    Raises:
+        InvalidInput: ``after`` is none of these.
     """
 
-    def __init__(self, message: str = "", *, category: str = "transient") -> None:
+    after: datetime | timedelta | float | None = None
+    # The same as numbers, which come back from the journal as they went in.
+    delay_ms: int | None = None
+    instant_ms: int | None = None
+
+    def __init__(
+        self,
+        message: str = "",
+        *,
+        category: str = "transient",
+        after: datetime | timedelta | float | None = None,
+    ) -> None:
         super().__init__(message)
         self.category = category
+        if isinstance(after, datetime):
+            self.after, self.instant_ms = after, arguments.instant_ms(after, "after")
+        elif (seconds := arguments.seconds(after, "after")) is not None:
+            self.after, self.delay_ms = after, arguments.milliseconds(max(seconds, 0.0), "after")

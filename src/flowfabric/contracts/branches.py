@@ -35,6 +35,8 @@ class BranchWait(Value):
     timeout_at: TimestampMs | None = None
     instead_of: UnreadableSignal | None = None
     """Put this signal aside, which has ended the wait before, and go on waiting for another one."""
+    groups: Annotated[tuple[Name, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
+    """The groups of branches that it waits in. Its new waitpoints are closed when one of them ends."""
 
 
 class BranchesAnswered(Outcome, tag="Answered"):

@@ -134,6 +134,8 @@ class FailExecutionArgs(Command[FailExecutionResult]):
     failure_category: OptionalName
     retry_policy_json: JsonText = ""
     next_attempt_policy_json: JsonText = ""
+    retry_after_ms: Amount | None = None
+    """How long to wait before the next attempt, in place of the policy's backoff."""
     source: CancelSource = OPERATOR_OVERRIDE
 
 

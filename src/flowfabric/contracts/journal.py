@@ -13,9 +13,15 @@ from flowfabric.contracts.ids import (
     ExecutionId,
     LeaseFence,
     Name,
+    Text,
     TimestampMs,
 )
-from flowfabric.contracts.limits import JOURNAL_BYTES_MAX, U32_MAX
+from flowfabric.contracts.limits import (
+    BRANCH_WAITS_MAX,
+    JOURNAL_BYTES_MAX,
+    SIGNALS_PER_EXECUTION_MAX,
+    U32_MAX,
+)
 from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.contracts.words import Word
 
@@ -29,6 +35,21 @@ class JournalKind(Word):
     STEP = "step"
     WAIT = "wait"
     SLEEP = "sleep"
+
+
+class FailedTry(Value):
+    """One try of a step that has failed. It is recorded as the sleep until the next one."""
+
+    step: Name
+    number: Amount
+    """Which try of its series it was, from 1."""
+    series: Annotated[tuple[Amount, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
+    """The same for all tries that count against one limit."""
+    error: Text
+    is_last: bool = False
+    """Whether its error has reached the handler."""
+    is_hinted: bool = False
+    """Whether the error has named the time of the next try."""
 
 
 class JournalEntry(Value):
@@ -47,6 +68,7 @@ class JournalEntry(Value):
     """Whether the signals of a wait had the type that it asked for when they were accepted."""
     started_at: TimestampMs | None = None
     """When a step began; of one that was tried several times, when this try did."""
+    failed_try: FailedTry | None = None
 
 
 class JournalPage(Value):
@@ -76,6 +98,10 @@ class RecordStepArgs(Command[RecordStepResult]):
     value: StepValue
     took_ms: Amount | None = None
     """For how long the step has run."""
+    ends_group: Name | None = None
+    """A group of branches that is over with this entry, so that its waits are closed."""
+    unused_signals: Annotated[tuple[Amount, ...], Meta(max_length=SIGNALS_PER_EXECUTION_MAX)] = ()
+    """The sequence numbers of signals that its losers have received. They go back to the mailbox."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):
@@ -87,6 +113,9 @@ class RecordSleepArgs(Command[RecordStepResult]):
     name: Name
     ordinal: Ordinal
     wake_at: TimestampMs
+    failed_try: FailedTry | None = None
+    took_ms: Amount | None = None
+    """For how long that try has run."""
 
 
 class ReadJournalArgs(Command[JournalPage]):

@@ -266,6 +266,9 @@ class ClaimedWork(Value):
     attempt_timeout_at: TimestampMs | None = None
     generation: Amount = 0
     """How often the execution was replayed; each generation has a journal of its own."""
+    replay_count: Amount = 0
+    retry_count: Amount = 0
+    """How many attempts have failed since the last replay."""
     lost_leases: Amount = 0
     """How many workers in a row have fallen silent while they ran it. After two it should run alone."""
     version: Amount = 1

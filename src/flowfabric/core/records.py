@@ -20,6 +20,7 @@ import msgspec
 from flowfabric.contracts.budgets import EnforcementMode, OnHardLimit, OnSoftLimit
 from flowfabric.contracts.flows import AllOfEdges, EdgeDependencyPolicy, EdgeGroupState
 from flowfabric.contracts.ids import flow_partition
+from flowfabric.contracts.journal import FailedTry
 from flowfabric.contracts.partitions import (
     BUDGET_PARTITIONS,
     QUOTA_PARTITIONS,
@@ -536,6 +537,8 @@ class Waitpoint(Record):
     last_signal_at: int | None = None
     buffered: tuple[BufferedSignal, ...] = ()
     """Signals that came while the waitpoint was pending, and those kept for its next suspension."""
+    groups: tuple[str, ...] = ()
+    """The handler's groups of branches that it is closed with."""
 
     @property
     def identity(self) -> str:
@@ -638,6 +641,7 @@ class JournalRecord(Record):
     wake_at: int | None = None
     timed_out: bool = False
     is_checked: bool = False
+    failed_try: FailedTry | None = None
     started_at: int | None = None
 
     @property

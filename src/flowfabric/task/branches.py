@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
 
     from flowfabric.task.handler_run import WorkerSlot
+    from flowfabric.task.ordering import WakeOrder
 
 T = TypeVar("T")
 
@@ -50,17 +51,69 @@ class ExitInBranch(BaseException):
     """A branch of the handler called ``sys.exit``, or was interrupted. Only its work has failed."""
 
 
-class Member:
+class CancelScope:
+    """A part of a handler that can be stopped while the rest goes on.
+
+    Attributes:
+        is_stopped: whether nothing new may begin in it.
+        tasks: the asyncio tasks that are cancelled when it is stopped.
+        recording: how many journal entries it is writing.
+    """
+
+    def __init__(self) -> None:
+        self.is_stopped = False
+        self.tasks: set[asyncio.Task[Any]] = set()
+        self.recording = 0
+        self._is_to_cancel = False
+
+    def stop(self) -> None:
+        """Cancel it, as soon as what it has finished is on record."""
+        self.is_stopped = True
+        self._is_to_cancel = self.recording > 0
+        if not self._is_to_cancel:
+            for task in self.tasks:
+                task.cancel()
+
+    def recorded(self) -> None:
+        """An entry is written. The code behind it gets one turn, in which it may register a compensation."""
+        self.recording -= 1
+        if self._is_to_cancel and not self.recording:
+            self._is_to_cancel = False
+            asyncio.get_running_loop().call_soon(self.stop)
+
+
+class Member(CancelScope):
     """One of the branches that were handed to ``gather``, ``race``, ``quorum`` or ``map``.
 
     Attributes:
         group: names the call that it was handed to.
         label: names the member. Both names are the same in every run of the handler.
+        order: in which its waits end; None unless it takes part in a race that is not decided.
+        is_behind: whether it is still on its way to a place where it waits or works.
+        unused_signals: the sequence numbers of signals that reached it after it had lost.
     """
 
     def __init__(self, group: str, index: int) -> None:
+        super().__init__()
         self.group = group
         self.label = f"{group}/{index}"
+        self.order: WakeOrder | None = None
+        self.is_behind = True
+        self.unused_signals: list[int] = []
+
+
+class Try(CancelScope):
+    """One call of a step's function.
+
+    Attributes:
+        index: how many failed tries of the step are on record before it.
+        names: those of the places that it has used.
+    """
+
+    def __init__(self, index: int) -> None:
+        super().__init__()
+        self.index = index
+        self.names: set[str] = set()
 
 
 class Branch:
@@ -74,7 +127,17 @@ class Branch:
         is_in_step: whether it runs as a part of a step.
     """
 
-    __slots__ = ("_begun", "begun_at", "begun_by", "caller", "is_in_step", "members", "path", "run")
+    __slots__ = (
+        "_begun",
+        "begun_at",
+        "begun_by",
+        "caller",
+        "is_in_step",
+        "is_member",
+        "path",
+        "run",
+        "scopes",
+    )
 
     def __init__(
         self,
@@ -90,8 +153,9 @@ class Branch:
         self.caller = caller
         self.begun_by = begun_by
         self.is_in_step = is_in_step
-        self.members: tuple[Member, ...] = () if begun_by is None else begun_by.members
-        """The members of groups that it runs in, the outermost first."""
+        self.is_member = False
+        self.scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.scopes
+        """The members of groups and the tries of steps that it runs in, the outermost first."""
         self.begun_at = next_moment()
         self._begun: dict[str, int] = {}
         """How many branches were begun here, by the function that they run."""
@@ -258,10 +322,60 @@ def current_branch() -> Branch | None:
     return _current.get()
 
 
+def begin_member(
+    run: HandlerRun, member: Member, path: str, coroutine: Coroutine[Any, Any, None]
+) -> asyncio.Task[None]:
+    """Run a member of a group as a branch. It is at work from now on, although it has not had a turn yet."""
+    branch = Branch(run, path, None, _current.get(), is_in_step=is_inside_step())
+    branch.is_member = run.has_branches = True
+    branch.scopes += (member,)
+    task = asyncio.create_task(BranchCoroutine(coroutine, branch), name=member.label)
+    if not task.done():
+        run.add(task, branch)
+        member.tasks.add(task)
+    return task
+
+
+def reach_present() -> None:
+    """Note that this code has come to a place that the journal does not answer at once.
+
+    Raises:
+        CancelledError: it has lost a race, or belongs to a try that was given up.
+    """
+    for scope in current_scopes():
+        if scope.is_stopped:
+            raise asyncio.CancelledError
+        if isinstance(scope, Member):
+            scope.is_behind = False
+
+
+@contextmanager
+def recording() -> Iterator[None]:
+    """Write a journal entry. Whoever stops this code meanwhile waits for it."""
+    scopes = current_scopes()
+    for scope in scopes:
+        scope.recording += 1
+    try:
+        yield
+    finally:
+        for scope in scopes:
+            scope.recorded()
+
+
+def current_scopes() -> tuple[CancelScope, ...]:
+    """Everything that this code can be stopped with."""
+    branch = _current.get()
+    return () if branch is None else branch.scopes
+
+
 def current_members() -> tuple[Member, ...]:
     """The members of groups that this code runs in, the outermost first."""
-    branch = _current.get()
-    return () if branch is None else branch.members
+    return tuple(scope for scope in current_scopes() if isinstance(scope, Member))
+
+
+def current_tries() -> tuple[Try, ...]:
+    """The tries of steps that this code runs in, the outermost first."""
+    return tuple(scope for scope in current_scopes() if isinstance(scope, Try))
 
 
 def current_lineage() -> tuple[str, ...]:
@@ -300,9 +414,10 @@ def own_branch(function: Callable[..., Any], *arguments: Any) -> Any:
 
 
 @contextmanager
-def inside_step(run: HandlerRun, name: str, ordinal: int) -> Iterator[None]:
+def inside_step(run: HandlerRun, name: str, ordinal: int, *scopes: CancelScope) -> Iterator[None]:
     """Run code in a step: what it journals has the step in its name."""
     branch = Branch(run, step_path(name, ordinal), current_caller(), _current.get(), is_in_step=True)
+    branch.scopes += scopes
     token = _current.set(branch)
     try:
         yield

@@ -27,6 +27,7 @@ from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_
 from flowfabric.core.rules.children import group_entry
 from flowfabric.task.branches import current_branch, current_caller, current_lineage
 from flowfabric.task.failures import Place, beside
+from flowfabric.task.ordering import wake_in_order
 from flowfabric.task.waits import Wait
 
 if TYPE_CHECKING:
@@ -284,6 +285,7 @@ class Group:
         task = self._task
         recorded = None if self._result_place is None else task._journal.get(self._result_place)
         if recorded is not None:
+            await wake_in_order(recorded.recorded_at)
             returns = self._run(self._entry.first_child_id)._result_type
             return None if recorded.value == _NO_RESULT else task._step_value(recorded, returns)
         [view] = await self._until_decided(timeout)
@@ -317,6 +319,7 @@ class Group:
                 await task._waits.until_over(Wait(wake_at=deadline, group=entry.group))
             else:
                 await task._waits.until_over(Wait(wake_at=await task.now() + FORK_POLL_MS))
+        await wake_in_order(max((view.completed_at or 0 for view in views), default=0))
         return views
 
     async def _read(self, offset: int, *, with_results: bool = True) -> ChildGroupView:

@@ -14,6 +14,7 @@ import asyncio
 import logging
 import sys
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
@@ -22,7 +23,14 @@ import msgspec
 from flowfabric.codec import Unencodable, encode_value
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
 from flowfabric.interrupts import Interrupt
-from flowfabric.task.branches import Branch, current_branch, journal_name, next_moment, step_path
+from flowfabric.task.branches import (
+    Branch,
+    current_branch,
+    current_scopes,
+    journal_name,
+    next_moment,
+    step_path,
+)
 from flowfabric.task.steps import step_value
 
 if TYPE_CHECKING:
@@ -34,6 +42,11 @@ log = logging.getLogger("flowfabric.worker")
 
 Place = tuple[str, int]
 """The name of an entry in the journal, and its ordinal."""
+
+OnCaught = Callable[[], Awaitable[None]]
+"""What has to be done once a failure is on record."""
+
+SUMMARY_CHARS_MAX: Final = 1_000
 
 FAILED: Final = " failed"
 """What follows a step's place in the name of its failure. Programs that do not know it run the step again."""
@@ -56,6 +69,7 @@ class FailedStep(NamedTuple):
     branch: Branch | None
     moment: int
     after_ms: int
+    on_caught: OnCaught | None
 
 
 class FailedSteps:
@@ -72,7 +86,7 @@ class FailedSteps:
         """Which step has raised what, the innermost first."""
 
     @contextmanager
-    def noted(self, place: Place) -> Iterator[None]:
+    def noted(self, place: Place, on_caught: OnCaught | None = None) -> Iterator[None]:
         """Run a step, and keep in mind what it raises."""
         begun = time.monotonic()
         try:
@@ -80,11 +94,20 @@ class FailedSteps:
         except (Interrupt, GeneratorExit):
             raise
         except BaseException as error:
+            if any(scope.is_stopped for scope in current_scopes()):
+                raise  # nobody goes on after it
             after_ms = round((time.monotonic() - begun) * 1_000)
-            self._pending.append(FailedStep(place, error, current_branch(), next_moment(), after_ms))
+            self._pending.append(
+                FailedStep(place, error, current_branch(), next_moment(), after_ms, on_caught)
+            )
             self._origins.append((error, place[0]))
             raise
-        finally:  # what was raised and caught inside is the step's own affair
+        finally:
+            self._forget_inside(place)
+
+    def _forget_inside(self, place: Place) -> None:
+        """What was raised inside of a step is the step's own affair."""
+        if self._pending:
             inside = step_path(*place)
             self._pending = [one for one in self._pending if not one.place[0].startswith(inside)]
 
@@ -101,7 +124,7 @@ class FailedSteps:
 
     async def record(self, caught: list[FailedStep]) -> None:
         """Put failures on record."""
-        for place, error, _, _, after_ms in caught:
+        for place, error, _, _, after_ms, on_caught in caught:
             failure = failure_of(error)
             if failure is None:
                 log.warning(
@@ -113,9 +136,12 @@ class FailedSteps:
             else:
                 if isinstance(error, asyncio.CancelledError):
                     failure = msgspec.structs.replace(failure, cancelled_after_ms=after_ms)
-                count = self._ended_attempts(place)
+                failure = msgspec.structs.replace(failure, inner=self._notes_for(error))
+                count = self.ended_attempts(place)
                 await self._record(*beside(place, FAILED, count), failure, StepFailure)
                 self._recorded.append((error, beside(place, BEGUN_ANEW, count)))
+                if on_caught is not None:
+                    await on_caught()
             # Not earlier: whoever comes here meanwhile must not go on before it is on record.
             self._pending = [one for one in self._pending if one.error is not error]
 
@@ -126,7 +152,7 @@ class FailedSteps:
             For how many seconds it should wait first, because it was cancelled: whoever did so does it
             again, after as long at most. If not, the handler has taken another way.
         """
-        count = self._ended_attempts(place)
+        count = self.ended_attempts(place)
         entry = self._journal.get(beside(place, FAILED, count))
         if entry is None:
             return 0.0
@@ -135,26 +161,38 @@ class FailedSteps:
             return 1.0 + 2 * failure.cancelled_after_ms / 1_000
         module = str(getattr(function, "__module__", ""))
         error = error_of(failure, module)
-        self._recorded.append((error, beside(place, BEGUN_ANEW, count)))
+        self._recorded += [(error, note) for note in (*failure.inner, beside(place, BEGUN_ANEW, count))]
         self._origins.append((error, place[0]))
         raise error
 
     async def end_attempt(self, error: BaseException) -> None:
         """Note which failures on record the attempt ends with. The next one begins their steps anew."""
-        ended_with = list(_leaves(error))
-        for known, place in self._recorded:
-            if any(known is leaf for leaf in ended_with):
-                await self._record(*place, None, Any)
+        for note in self._notes_for(error):
+            await self._record(*note, None, Any)
+
+    async def end_try(self, place: Place, error: BaseException) -> None:
+        """The same for one try of a step, and the steps inside of it."""
+        self._forget_inside(place)
+        await self.end_attempt(error)
+
+    async def end_run(self) -> None:
+        """The handler has returned, so it has caught whatever failed. Do what that leaves to be done."""
+        await self.record([one for one in self._pending if one.on_caught is not None])
+
+    def _notes_for(self, error: BaseException) -> tuple[Place, ...]:
+        """The places of the notes that have everything begin anew which is on record with this exception."""
+        raised = {id(leaf) for leaf in leaves(error)}
+        return tuple(note for known, note in self._recorded if id(known) in raised)
 
     def step_of(self, error: BaseException) -> str | None:
         """The name of the step that an exception, its cause, or a member of its group has come from."""
-        for leaf in _leaves(error):
+        for leaf in leaves(error):
             for raised, name in self._origins:
                 if raised is leaf or raised is leaf.__cause__:
                     return name
         return None
 
-    def _ended_attempts(self, place: Place) -> int:
+    def ended_attempts(self, place: Place) -> int:
         """How many attempts have ended with a failure on record of this step."""
         count = 0
         while beside(place, BEGUN_ANEW, count) in self._journal:
@@ -168,11 +206,12 @@ def beside(place: Place, what: str, count: int) -> Place:
     return journal_name(f"{name}[{ordinal}]", what), count
 
 
-def _leaves(error: BaseException) -> Iterator[BaseException]:
+def leaves(error: BaseException) -> Iterator[BaseException]:
+    """An exception, and all that it has in it if it is a group."""
     yield error
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions:
-            yield from _leaves(member)
+            yield from leaves(member)
 
 
 class StepFailure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -187,6 +226,14 @@ class StepFailure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """What an exception group has in it."""
     cancelled_after_ms: int | None = None
     """For how long the step had run when it was cancelled, if it was."""
+    inner: tuple[Place, ...] = ()
+    """Where to note that the places inside begin anew, too, which are on record with the same exception."""
+
+
+def summary(error: BaseException) -> str:
+    """Class and message of an exception, for people."""
+    text = f"{type(error).__name__}: {_text(error)}".removesuffix(": ")
+    return text.replace("\0", "")[:SUMMARY_CHARS_MAX]
 
 
 def failure_of(error: BaseException) -> StepFailure | None:

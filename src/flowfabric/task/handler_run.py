@@ -59,6 +59,15 @@ class NoSlot:
         """There is nothing to wait for."""
 
 
+class Join(asyncio.Future[None]):
+    """What a task awaits while other tasks or threads of the handler work for it. That is no work itself."""
+
+    def wake(self) -> None:
+        """One of them has ended."""
+        if not self.done():
+            self.set_result(None)
+
+
 class HandlerRun:
     """Who takes part in one run of a handler.
 
@@ -71,6 +80,7 @@ class HandlerRun:
         has_branches: whether anybody else has taken part.
         waiting: all who wait for ``task`` at the moment, as callers.
         awaiting_others: all who wait for other executions.
+        threads: the branches that run in threads which ``task`` has started.
         moves: grows whenever a branch goes on.
         changed: set when a branch has ended.
         is_over: whether the handler has ended.
@@ -86,6 +96,7 @@ class HandlerRun:
         self.has_branches = False
         self.waiting: Counter[object] = Counter()
         self.awaiting_others: Counter[object] = Counter()
+        self.threads: set[Branch] = set()
         self.moves = 0
         self.changed = asyncio.Event()
         self.is_over = False
@@ -199,8 +210,12 @@ class HandlerRun:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._loop))
 
     def _in_steps(self) -> list[asyncio.Task[Any]]:
-        """The branches that run a step, or a part of one."""
-        return [task for task, branch in self._branches.items() if self._steps[task] or branch.is_in_step]
+        """The branches that run a step, a part of one, or a member of a group."""
+        return [
+            task
+            for task, branch in self._branches.items()
+            if self._steps[task] or branch.is_in_step or branch.is_member
+        ]
 
     def needs_slot(self) -> bool:
         """Whether the handler or a step is at work, and not only waits for something.
@@ -216,7 +231,8 @@ class HandlerRun:
         Args:
             lending: take waiting for other executions for waiting as well.
         """
-        threads = [caller for caller in list(self._steps) if isinstance(caller, int)]
+        threads = [branch.caller for branch in self.threads]
+        threads += [caller for caller in list(self._steps) if isinstance(caller, int)]
         if not all(self._waits(thread, lending=lending) for thread in threads):
             return True
         own = [self.task] if self._steps[self.task] else []
@@ -243,7 +259,7 @@ class HandlerRun:
             return True
         gathered = getattr(awaited, "_children", (awaited,) if isinstance(awaited, asyncio.Task) else None)
         if gathered is None:
-            return not _joins(task)
+            return not (isinstance(awaited, Join) or _joins(task))
         return not all(
             one.done() or one in self._branches or self._waits(one, lending=lending) for one in gathered
         )

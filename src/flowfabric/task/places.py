@@ -19,10 +19,18 @@ from flowfabric.contracts.journal import (
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX, NAME_CHARS_MAX
 from flowfabric.interrupts import LeaseLostInterrupt
 from flowfabric.leased import Window
-from flowfabric.task.branches import current_branch, current_caller, journal_name
+from flowfabric.task.branches import (
+    current_branch,
+    current_caller,
+    current_tries,
+    journal_name,
+    reach_present,
+    recording,
+)
 from flowfabric.task.children import Children
-from flowfabric.task.failures import FailedStep, FailedSteps, Place
+from flowfabric.task.failures import FailedStep, FailedSteps, OnCaught, Place
 from flowfabric.task.handler_run import HandlerRun, NoSlot
+from flowfabric.task.retries import NO_OPTIONS
 from flowfabric.task.steps import step_bytes, step_value
 from flowfabric.task.waits import Waits
 
@@ -63,6 +71,8 @@ class Claimed:
         self.lane = claim.lane_id
         self.version = claim.version
         self._leased = leased
+        self._options = NO_OPTIONS
+        self._claimed_at = claim.lease_expires_at - claim.lease_ttl_ms
         self._run = run = run or HandlerRun(NoSlot())
         self._frames = Window(EARLIER_REQUESTS_MAX)
         self._generation = claim.generation
@@ -124,6 +134,8 @@ class Claimed:
                 self._run.has_branches = True
                 self._used_once.add(full_name)
             self._ordinals[full_name] = ordinal + 1
+            for enclosing in current_tries():
+                enclosing.names.add(full_name)
         return full_name, ordinal
 
     def _entry(self, name: str, ordinal: int, kind: JournalKind) -> JournalEntry | None:
@@ -133,17 +145,18 @@ class Claimed:
         return entry
 
     def _usage_key(self, place: tuple[str, int], run: int | None = None) -> str:
-        """The key of the report at this place: for all runs of the handler, or for one."""
-        key = "/".join(map(str, place if run is None else (*place, run)))
+        """The key of the report at this place: for all runs of the handler, or for one try in one run."""
+        tries = (enclosing.index for enclosing in current_tries())
+        key = "/".join(map(str, place if run is None else (*place, run, *tries)))
         room = NAME_CHARS_MAX - len(self.idempotency_key) - 1
         if len(key) > room:
             key = hashlib.sha256(key.encode()).hexdigest()
         return f"{self.idempotency_key}/{key}"
 
     @contextmanager
-    def _running_step(self, place: Place) -> Iterator[None]:
+    def _running_step(self, place: Place, on_caught: OnCaught | None = None) -> Iterator[None]:
         """Run a step until it is recorded. Nobody leaves the handler meanwhile, and failures are noted."""
-        with self._run.in_step(current_caller()), self.failed_steps.noted(place):
+        with self._run.in_step(current_caller()), self.failed_steps.noted(place, on_caught):
             yield
 
     def _require_recordable(self, name: str, ordinal: int, returns: Any) -> None:
@@ -156,13 +169,16 @@ class Claimed:
         require_type(returns, f"the result of step {name!r}")
         check(self._recording(name, ordinal, b""))
 
-    async def _record_step(self, name: str, ordinal: int, value: Any, returns: Any) -> JournalEntry:
-        return (
-            await self._leased.execute(self._recording(name, ordinal, step_bytes(name, value, returns)))
-        ).entry
+    async def _record_step(
+        self, name: str, ordinal: int, value: Any, returns: Any, **more: Any
+    ) -> JournalEntry:
+        """Record a value; ``more`` are further fields of the command."""
+        command = self._recording(name, ordinal, step_bytes(name, value, returns), **more)
+        with recording():
+            return (await self._leased.execute(command)).entry
 
-    def _recording(self, name: str, ordinal: int, value: bytes) -> RecordStepArgs:
-        return RecordStepArgs(**self._leased_work, name=name, ordinal=ordinal, value=value)
+    def _recording(self, name: str, ordinal: int, value: bytes, **more: Any) -> RecordStepArgs:
+        return RecordStepArgs(**self._leased_work, name=name, ordinal=ordinal, value=value, **more)
 
     async def _record_sleep(self, place: Place, wake_at: int) -> JournalEntry:
         name, ordinal = place
@@ -175,6 +191,7 @@ class Claimed:
         Raises:
             LeaseLostInterrupt: the handler has ended, or another worker runs it now.
         """
+        reach_present()
         if self._run.has_branches:
             await self._waits.may_begin()
         if self._run.awaiting_others:

@@ -3,23 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
+import functools
 import inspect
 import threading
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, overload
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, overload
 
 from flowfabric.contracts.budgets import UsageAlreadyApplied, UsageApplied, UsageSoftBreach
 from flowfabric.contracts.conditions import ResumeCondition
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.engine.ownership import running_loop
-from flowfabric.task.branches import continued, inside_step, is_inside_step
+from flowfabric.task.branches import continued, current_scopes
+from flowfabric.task.groups import in_order, is_handler, map_items
 from flowfabric.task.places import Claimed
+from flowfabric.task.retries import Tries
 from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal
 from flowfabric.task.steps import return_type
+from flowfabric.task.threads import run_branch_in_thread
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
     from datetime import timedelta
 
     from flowfabric.handlers import Handler
@@ -29,6 +35,8 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+MAP_THREADS: Final = 64
 
 
 class SyncTask(Claimed):
@@ -58,16 +66,70 @@ class SyncTask(Claimed):
         if entry is None:
             self._require_recordable(name, ordinal, returns)
             self.failed_steps.raise_recorded((name, ordinal), function)
-            self._go_on()
+            self._begin_step()
             if self._leased.lease.has_run_out():
                 self._wait(self._leased.confirm())
             with self._running_step((name, ordinal)):
-                with inside_step(self._run, name, ordinal):
-                    value = function(*args, **kwargs)
-                    if inspect.iscoroutine(value):
-                        value = self._wait(value)
-                entry = self._wait(self._record_step(name, ordinal, value, returns))
+                tries = Tries(self._task, (name, ordinal))
+                call = functools.partial(function, *args, **kwargs)
+                if self._options.in_callers_thread:
+                    value = self._until_success(tries, call)
+                else:
+                    value = self._wait_without_work(tries.until_success(call))
+                entry = self._wait(self._record_step(name, ordinal, value, returns, took_ms=tries.took_ms))
         return self._step_value(entry, returns)
+
+    def _until_success(self, tries: Tries, call: Callable[[], Any]) -> Any:
+        """``Tries.until_success`` in this thread, to which the function's connections may belong."""
+        while True:
+            if tries.next_at is not None:
+                self._wait_without_work(tries.until_due())
+            try:
+                with tries.running():
+                    value = call()
+                    return self._wait(value) if inspect.iscoroutine(value) else value
+            except Exception as error:
+                if not (self._options.retries and self._wait(tries.retry_after(error))):
+                    raise
+
+    def with_options(self, **options: Any) -> SyncTask:
+        """See ``Task.with_options``."""
+        return SyncTask(self._task.with_options(**options), self._loop)
+
+    def gather(self, *branches: Callable[[], Any], return_exceptions: bool = False) -> list[Any]:
+        """See ``Task.gather``. A branch is a function without arguments, and runs in a thread."""
+        return self._join(self._task.gather(*_in_threads(branches), return_exceptions=return_exceptions))
+
+    def race(self, *branches: Callable[[], T]) -> T:
+        """See ``Task.race``. A thread cannot be cancelled: a loser ends at its next step or wait."""
+        return self._join(self._task.race(*_in_threads(branches)))
+
+    def quorum(self, k: int, branches: Iterable[Callable[[], T]]) -> list[T]:
+        """See ``Task.quorum``."""
+        return self._join(self._task.quorum(k, _in_threads(branches)))
+
+    def map(
+        self,
+        function_or_handler: Callable[..., Any] | str,
+        items: Iterable[Any],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool = False,
+    ) -> list[Any]:
+        """See ``Task.map``. A function runs in threads, in 64 at once unless ``concurrency`` is given."""
+        items = in_order(items, "items")  # a cursor may belong to this thread
+        if concurrency is None and not is_handler(function_or_handler):
+            concurrency = MAP_THREADS
+        return self._join(
+            map_items(
+                self._task,
+                lambda *step: run_branch_in_thread(functools.partial(self.step, *step)),
+                function_or_handler,
+                items,
+                concurrency=concurrency,
+                return_exceptions=return_exceptions,
+            )
+        )
 
     def wait_for_signal(self, name: str, **options: Any) -> ReceivedSignal:
         """See ``Task.wait_for_signal``."""
@@ -166,26 +228,64 @@ class SyncTask(Claimed):
         return self._wait(self._task.now())
 
     def _go_on(self) -> None:
-        """See ``Task._go_on``. Only this thread knows which branch it belongs to."""
-        caught = self.failed_steps.caught()
-        if caught or self._run.has_branches or self._leased.gone:
+        """Record what this thread has caught, before it goes on to a place. Only it knows its branch."""
+        if caught := self.failed_steps.caught():
             self._wait(self._go_on_after(caught))
-        if self._pausing and not is_inside_step():
+
+    def _begin_step(self) -> None:
+        """See ``Task._go_on``. Most steps need not ask the event loop for it."""
+        self._go_on()
+        if self._run.has_branches or self._leased.gone or self._pausing or current_scopes():
             self._wait(self._task._go_on())
+
+    def _join(self, group: Coroutine[Any, Any, T]) -> T:
+        self._go_on()
+        return self._wait_without_work(group)
 
     def _wait_without_work(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Wait for what may take long, so that other threads of the handler need not stay for this one."""
-        thread = threading.get_ident()
-        self._run.waiting[thread] += 1
-        try:
-            return self._wait(coroutine)
-        finally:
-            self._run.waiting[thread] -= 1
+        return self._wait(coroutine, idle_thread=threading.get_ident())
 
-    def _wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _wait(self, coroutine: Coroutine[Any, Any, T], idle_thread: int | None = None) -> T:
         if running_loop() is self._loop:  # in an async function that a step of a plain handler calls
             coroutine.close()
             raise RuntimeError(
                 "a blocking call would stop the worker here; make this function plain, or the handler async"
             )
-        return asyncio.run_coroutine_threadsafe(continued(coroutine), self._loop).result()
+        in_loop = continued(self._for_thread(coroutine, idle_thread))
+        answer = asyncio.run_coroutine_threadsafe(in_loop, self._loop)
+        try:
+            return answer.result()
+        except concurrent.futures.CancelledError:
+            if not answer.cancelled():
+                raise
+            raise asyncio.CancelledError from None  # which passes through ``except Exception``
+
+    async def _for_thread(self, coroutine: Coroutine[Any, Any, T], idle_thread: int | None) -> T:
+        """Carry a thread's call out. It is cancelled with the thread's branch.
+
+        An idle thread and its call change places here in the loop, so there is no moment at which neither
+        counts as work, and the handler could leave without knowing what the thread waits for.
+        """
+        task, scopes = asyncio.current_task(), current_scopes()
+        assert task is not None
+        with ExitStack() as stack:
+            for scope in scopes:
+                scope.tasks.add(task)
+                stack.callback(scope.tasks.discard, task)
+            if idle_thread is not None:
+                stack.enter_context(self._run.in_step(task))
+                self._run.waiting[idle_thread] += 1
+                stack.callback(self._run.waiting.subtract, [idle_thread])
+            return await coroutine
+
+
+def _in_threads(branches: Iterable[Callable[[], T]]) -> list[Coroutine[Any, Any, T]]:
+    functions = in_order(branches, "branches")
+    for function in functions:
+        if not callable(function) or inspect.iscoroutinefunction(function):
+            raise TypeError(
+                "a branch of a plain handler is a plain function without arguments, such as "
+                f"lambda: task.step(...), not {type(function).__name__}"
+            )
+    return [run_branch_in_thread(function) for function in functions]

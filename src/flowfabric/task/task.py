@@ -7,13 +7,13 @@ runs again only if it died before it was recorded; code outside steps runs again
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
-import inspect
 import logging
 import uuid
 from collections.abc import Awaitable, Coroutine
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from msgspec.structs import replace
 
@@ -39,7 +39,7 @@ from flowfabric.contracts.journal import (
     ReadJournalArgs,
 )
 from flowfabric.contracts.limits import U32_MAX
-from flowfabric.contracts.policy import TimeoutBehavior
+from flowfabric.contracts.policy import Backoff, TimeoutBehavior
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.signals import ObserveSignalsArgs, ResumeSignal
 from flowfabric.contracts.streams import AppendFrameArgs
@@ -57,10 +57,12 @@ from flowfabric.core.journal_pointer import journal_pointer
 from flowfabric.interrupts import ExecutionSuspendedInterrupt
 from flowfabric.links import make_link
 from flowfabric.minting import new_suspension_id, new_waitpoint_id
-from flowfabric.task import children
-from flowfabric.task.branches import current_branch, inside_step, is_inside_step
+from flowfabric.task import children, groups
+from flowfabric.task.branches import current_branch, is_inside_step
 from flowfabric.task.failures import Place, beside
+from flowfabric.task.ordering import receive_in_order, wake_in_order
 from flowfabric.task.places import Claimed
+from flowfabric.task.retries import Tries, step_options
 from flowfabric.task.signals import (
     PublishedWaitpoint,
     ReceivedSignal,
@@ -74,7 +76,7 @@ from flowfabric.task.steps import return_type
 from flowfabric.task.waits import Wait
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from flowfabric.handlers import Handler
     from flowfabric.run import Run
@@ -145,12 +147,93 @@ class Task(Claimed):
             await self._go_on()
             await self._leased.confirm()
             with self._running_step((name, ordinal)):
-                with inside_step(self._run, name, ordinal):
-                    value = call()
-                    if inspect.isawaitable(value):
-                        value = await value
-                entry = await self._record_step(name, ordinal, value, returns)
+                tries = Tries(self, (name, ordinal))
+                value = await tries.until_success(call)
+                entry = await self._record_step(name, ordinal, value, returns, took_ms=tries.took_ms)
         return self._step_value(entry, returns)
+
+    def with_options(
+        self,
+        *,
+        retries: int = 0,
+        backoff: Backoff | timedelta | float | None = None,
+        timeout: timedelta | float | None = None,
+    ) -> Task:
+        """The same task, with other options for the steps that are run through it.
+
+        Args:
+            retries: how often a step is tried again before its error reaches the handler. ``Fatal`` and
+                ``BudgetExceeded`` reach it at once. No worker is held between two tries.
+            backoff: how long to wait between them: a backoff policy, or a fixed time; 1, 2, 4 … 60 seconds
+                when absent. ``Retry(after=...)`` and a ``Retry-After`` in ``error.response.headers`` win.
+            timeout: seconds or a timedelta, after which one try fails with ``TimeoutError``. An async
+                function is cancelled. A plain one runs in a thread, whose late result is thrown away.
+        """
+        task = copy.copy(self)
+        task._options = step_options(retries, backoff, timeout)
+        return task
+
+    @overload
+    async def gather(self, *branches: Awaitable[T], return_exceptions: Literal[False] = False) -> list[T]: ...
+
+    @overload
+    async def gather(self, *branches: Awaitable[T], return_exceptions: bool) -> list[T | BaseException]: ...
+
+    async def gather(self, *branches: Awaitable[Any], return_exceptions: bool = False) -> list[Any]:
+        """Run coroutines at the same time, and return their results in the order of the arguments.
+
+        Args:
+            *branches: each finds its own steps and waits again in later runs, by its position.
+            return_exceptions: wait for all, and return errors in place of results. Otherwise the first
+                failure cancels the others and is raised; if it is caught, later runs raise it again.
+        """
+        return await groups.gather(self, branches, return_exceptions=return_exceptions)
+
+    async def race(self, *branches: Awaitable[T]) -> T:
+        """Run coroutines at the same time, and return the result of the first that succeeds.
+
+        The winner is recorded, and later runs run only the winner. The others are cancelled with their
+        children, and their waits are closed.
+
+        Raises:
+            ExceptionGroup: all have failed.
+        """
+        winner: T = (await groups.quorum(self, "race", 1, branches))[0]
+        return winner
+
+    async def quorum(self, k: int, branches: Iterable[Awaitable[T]]) -> list[T]:
+        """A ``race`` with ``k`` winners, whose results are in the order of ``branches``.
+
+        Raises:
+            ExceptionGroup: so many have failed that ``k`` cannot succeed.
+        """
+        return await groups.quorum(self, "quorum", k, groups.in_order(branches, "branches"))
+
+    async def map(
+        self,
+        function_or_handler: Callable[..., Any] | str,
+        items: Iterable[Any],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool = False,
+    ) -> list[Any]:
+        """Call a function or a handler for each item, and return the results in the order of the items.
+
+        Args:
+            function_or_handler: a function runs here, as one step for each item. A handler runs on any
+                worker, as one child for each item.
+            items: the same in every run: take them from the input or from a step.
+            concurrency: how many run at once; all when absent.
+            return_exceptions: as for ``gather``.
+        """
+        return await groups.map_items(
+            self,
+            self.step,
+            function_or_handler,
+            items,
+            concurrency=concurrency,
+            return_exceptions=return_exceptions,
+        )
 
     async def wait_for_signal(
         self,
@@ -196,6 +279,7 @@ class Task(Claimed):
                     reason=reason,
                     instead_of=unreadable,
                 )
+            await receive_in_order(self, entry)
             try:
                 return received(entry, name, payload_type)
             except Undecodable as error:
@@ -214,16 +298,22 @@ class Task(Claimed):
         """
         place = self._next_place(name, alike=f"{_milliseconds(duration)} ms")
         entry = self._entry(*place, JournalKind.SLEEP)
-        now = await self.now()
+        now = None
         if entry is None:
             await self._go_on()
+            now = await self.now()
             entry = await self._record_sleep(place, now + _milliseconds(duration))
-        wake_at = entry.wake_at or 0
-        if wake_at <= now:
+        await self._sleep_until(entry.wake_at or 0, now)
+        await wake_in_order(entry.wake_at or 0)
+
+    async def _sleep_until(self, wake_at: int, now: int | None = None) -> None:
+        """Wait for an instant that is on record. The store is not asked about one before the claim."""
+        if wake_at <= (now or self._claimed_at):
             return
+        await self._go_on()
         if self._run.has_branches:
             await self._waits.until_over(Wait(wake_at=wake_at))
-        else:
+        elif wake_at > (now or await self.now()):
             await self._give_back(wake_at)
 
     async def suspend(
@@ -264,6 +354,7 @@ class Task(Claimed):
                 resume_policy=resume_policy,
                 reason=reason,
             )
+        await receive_in_order(self, entry)
         return entry.signals
 
     async def create_waitpoint(
@@ -403,7 +494,7 @@ class Task(Claimed):
         if is_inside_step():
             await self._go_on()
             return await self._report_spent(budgets, amounts, place, is_again=True)
-        counted: UsageApplied | UsageSoftBreach | UsageAlreadyApplied = await self._step(
+        counted: UsageApplied | UsageSoftBreach | UsageAlreadyApplied = await self.with_options()._step(
             *place, functools.partial(self._report_spent, budgets, amounts, place, is_again=False)
         )
         await self._go_on()

@@ -13,7 +13,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from msgspec.structs import replace
 
 from flowfabric.contracts.branches import BranchesAnswered, BranchWait, SuspendBranchesArgs
 from flowfabric.contracts.executions import DelayExecutionArgs
@@ -28,6 +31,7 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.engine.topics import execution_topic
 from flowfabric.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.minting import new_suspension_id
+from flowfabric.task.branches import current_members
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -103,9 +107,14 @@ class Waits:
         self._leaving = asyncio.Lock()
         """Held while the lease is given up: whatever a branch began then would not be recorded."""
         self._patient_since: float | None = None
+        self._looking = asyncio.Lock()
+        """Held while the store is asked, and until its answers are handed out."""
+        self._unanswered: list[Wait] = []
 
     async def until_over(self, wait: Wait) -> Any:
         """Wait for something. The handler may be left meanwhile, and does not come back here then."""
+        if wait.signals is not None:
+            wait.signals = replace(wait.signals, groups=tuple(member.group for member in current_members()))
         self._waits[wait] = None
         self._run.waiting[wait.caller] += 1
         self._run.changed.set()
@@ -131,6 +140,21 @@ class Waits:
         async with self._leaving:
             self._leased.require()
 
+    async def deliver(self) -> None:
+        """Let the answers that are on their way from the store reach their branches."""
+        async with self._looking:
+            await self._run.settle()
+
+    async def look_for_new(self) -> None:
+        """End the waits for signals that are over by now, unless nothing has changed since the last call."""
+        async with self._looking:
+            asked = [wait for wait in self._waits if wait.signals is not None][:BRANCH_WAITS_MAX]
+            if asked and asked != self._unanswered:
+                with suppress(Interrupt, Exception):  # the next look meets it again, and deals with it
+                    self._end(await self._ask(asked, keep_lease=True))
+                self._unanswered = [wait for wait in asked if not wait.over.done()]
+            await self._run.settle()
+
     async def _attend(self) -> None:
         """End waits for as long as there are any, or leave with all of them."""
         notifier = self._leased.notifier
@@ -139,7 +163,8 @@ class Waits:
             while self._waits:
                 await self._run.settle()
                 try:
-                    pause_s = await self._look()
+                    async with self._looking:
+                        pause_s = await self._look()
                 except Interrupt:
                     self._leave()
                     return
@@ -251,6 +276,7 @@ class Waits:
         return (await self._record_sleep((LEFT_AT_WORK, count), wake_at)).wake_at or wake_at
 
     def _end(self, ended: Iterable[tuple[Wait, Any]]) -> float:
+        self._unanswered = []
         for wait, outcome in ended:
             if not wait.over.done():
                 wait.over.set_result(outcome)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec.structs import replace
@@ -35,10 +36,11 @@ from flowfabric.outages import execute_patiently
 from flowfabric.submissions import Submissions
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.branches import branching, own_branch
+from flowfabric.task.retries import timed_retry, wait_ms_of
+from flowfabric.task.threads import run_in_thread
 from flowfabric.worker.failures import category_of, describe, held_back_reason, printable
 from flowfabric.worker.heartbeat import HeldLease, Stop
 from flowfabric.worker.isolation import GIVEN_BACK_MS, is_suspect, isolation_here
-from flowfabric.worker.threads import run_in_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -146,7 +148,7 @@ class Runner:
         if lease.stopped is not None:
             return _expired(lease.claim, ExpireReason(lease.stopped))
         lease.error = error
-        return result if error is None else _failed(lease.claim, error)
+        return result if error is None else await _with_hint(_failed(lease.claim, error), error, leased)
 
     async def _call(self, claim: ClaimedWork, leased: LeasedEngine, slot: Slot) -> Any:
         handler = self._handlers.get(claim.execution_kind)
@@ -268,6 +270,17 @@ def _failed(claim: ClaimedWork, error: BaseException) -> FailExecutionArgs:
         failure_category=category_of(error),
         source=LEASE_HOLDER,
     )
+
+
+async def _with_hint(
+    failure: FailExecutionArgs, error: BaseException, leased: LeasedEngine
+) -> FailExecutionArgs:
+    """The failure with the time that a ``Retry(after=...)`` names for the next attempt."""
+    if retry := timed_retry(error):
+        with suppress(Interrupt, errors.FlowFabricError):  # reporting it meets the same, and deals with it
+            now_ms = (await leased.execute(ServerTimeArgs())).now_ms
+            return replace(failure, retry_after_ms=wait_ms_of(retry, now_ms))
+    return failure
 
 
 async def _given_back_for_a_while(claim: ClaimedWork, leased: LeasedEngine) -> DelayExecutionArgs:

@@ -52,7 +52,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.fencing import fenced
-from flowfabric.core.rules.journal import journal_entry, journal_wait
+from flowfabric.core.rules.journal import GIVEN_UP, journal_entry, journal_wait
 from flowfabric.core.rules.pausing import WAITING_CHILDREN, give_lease_up
 from flowfabric.core.rules.payloads import put_aside
 from flowfabric.core.rules.resuming import RESUMED, TIMED_OUT, resume
@@ -76,9 +76,6 @@ from flowfabric.core.vocabulary import BlockerKind
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
-
-GIVEN_UP: Final = "given_up"
-"""Why a waitpoint is closed at which the handler waits no more."""
 
 KEEP_SIGNALS: Final = ResumePolicy(
     consume_matched_signals=False, retain_signal_buffer_until_closed=True, close_waitpoint_on_resume=False
@@ -210,6 +207,8 @@ def _end_or_wait(
         waitpoint.required_signal_names = required_signal_names(
             wait.resume_condition, waitpoint.waitpoint_key
         )
+        if not isinstance(binding, UsePendingWaitpoint):
+            waitpoint.groups = wait.groups
         waitpoints.append(waitpoint)
     if apply_early_signals(work, execution, episode, waitpoints) is None:
         if episode.timeout_at is None or episode.timeout_at > work.now:

@@ -317,6 +317,8 @@ def claimed_work(execution: Execution, payload: Payload, *, resumed: bool) -> Cl
         execution_deadline_at=execution.deadline_at,
         attempt_timeout_at=attempt.timeout_at,
         generation=execution.journal_generation,
+        replay_count=execution.replay_count,
+        retry_count=execution.retry_count,
         lost_leases=execution.lost_leases,
         version=execution.version,
     )

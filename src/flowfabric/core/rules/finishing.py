@@ -81,7 +81,9 @@ def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
     policy = retry_policy_of(execution, args.retry_policy_json)
     outcome: FailExecutionResult
     if policy is not None and may_retry(policy, args.failure_category, execution.retry_count):
-        outcome = schedule_retry(work, execution, policy, args.failure_reason, args.failure_category)
+        outcome = schedule_retry(
+            work, execution, policy, args.failure_reason, args.failure_category, delay_ms=args.retry_after_ms
+        )
     else:
         end_execution(
             work,
@@ -109,11 +111,13 @@ def schedule_retry(
     reason: str,
     category: str,
     *,
+    delay_ms: int | None = None,
     release_reason: str = RETRIED,
     stream_reason: str = "attempt_failure",
 ) -> RetryScheduled:
     """End the attempt, and wait before the next one is opened at its claim."""
-    delay_ms = retry_delay_ms(policy.backoff, execution.retry_count, work.envelope.random)
+    if delay_ms is None:
+        delay_ms = retry_delay_ms(policy.backoff, execution.retry_count, work.envelope.random)
     delay_until = min(work.now + delay_ms, SAFE_INTEGER_MAX)
     release_lease(work, execution, release_reason)
     forget_losses(execution)

@@ -13,6 +13,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.contracts.journal import (
+    FailedTry,
     JournalEntry,
     JournalKind,
     RecordSleepArgs,
@@ -27,13 +28,15 @@ from flowfabric.core.records import (
     JournalRecord,
     Signal,
     Suspension,
+    Waitpoint,
     decoder_of,
     journal_identity,
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.fencing import hold_lease
-from flowfabric.core.rules.transitions import forget_losses
+from flowfabric.core.rules.mailbox import buffered_signal, find_mailbox, keep_unused
+from flowfabric.core.rules.transitions import close_waitpoints, forget_losses
 
 if TYPE_CHECKING:
     from flowfabric.contracts.keyring import WaitpointToken
@@ -43,6 +46,8 @@ if TYPE_CHECKING:
 
 TIMED_OUT: Final = "timed_out"
 """How the close reason of a suspension begins whose deadline struck."""
+GIVEN_UP: Final = "given_up"
+"""Why a waitpoint is closed at which the handler waits no more."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _encode_json = msgspec.json.Encoder().encode
@@ -69,7 +74,7 @@ def record_step(work: Work, args: RecordStepArgs) -> RecordStepResult:
         ExecutionNotActive, LeaseRevoked, StaleLease: the caller's lease is not alive.
         JournalMismatch: the place is taken by a wait or a sleep.
     """
-    return _record(work, args, JournalKind.STEP, value=args.value, took_ms=args.took_ms)
+    return _record(work, args, JournalKind.STEP, value=args.value)
 
 
 @rule(RecordSleepArgs, subject=no_subject, reads=_reads, makes=_made)
@@ -81,7 +86,7 @@ def record_sleep(work: Work, args: RecordSleepArgs) -> RecordStepResult:
         ExecutionNotActive, LeaseRevoked, StaleLease: the caller's lease is not alive.
         JournalMismatch: the place is taken by a step or a wait.
     """
-    return _record(work, args, JournalKind.SLEEP, wake_at=args.wake_at)
+    return _record(work, args, JournalKind.SLEEP, wake_at=args.wake_at, failed_try=args.failed_try)
 
 
 def _record(
@@ -91,7 +96,7 @@ def _record(
     *,
     value: bytes | None = None,
     wake_at: int | None = None,
-    took_ms: int | None = None,
+    failed_try: FailedTry | None = None,
 ) -> StepRecorded:
     execution = work.execution(args.execution_id)
     lease, attempt = hold_lease(work, execution, args.fence)
@@ -108,9 +113,12 @@ def _record(
             recorded_at=work.now,
             value=value,
             wake_at=wake_at,
-            started_at=None if took_ms is None else max(work.now - took_ms, lease.acquired_at),
+            failed_try=failed_try,
+            started_at=None if args.took_ms is None else max(work.now - args.took_ms, lease.acquired_at),
         )
         work.add(entry)
+        if isinstance(args, RecordStepArgs) and args.ends_group is not None:
+            _end_group(work, execution, args)
         if execution.lost_leases:
             forget_losses(work.edit(execution))
     elif entry.kind != kind:
@@ -118,6 +126,19 @@ def _record(
             name=args.name, ordinal=args.ordinal, recorded_kind=entry.kind, requested_kind=kind
         )
     return StepRecorded(entry=journal_entry(entry))
+
+
+def _end_group(work: Work, execution: Execution, args: RecordStepArgs) -> None:
+    """Close the waits of a group of branches, and keep the signals that they have not used."""
+    own = execution.execution_id
+    waitpoints = work.read_all(Waitpoint, [f"{own}/{one}" for one in execution.open_waitpoint_ids])
+    if lost := tuple(one.waitpoint_id for one in waitpoints if one and args.ends_group in one.groups):
+        close_waitpoints(work, work.edit(execution), lost, GIVEN_UP)
+    if args.unused_signals:
+        mailbox = find_mailbox(work, execution)
+        kept = set() if mailbox is None else {signal.sequence for signal in mailbox.buffered}
+        signals = work.read_all(Signal, [f"{own}/{one}" for one in sorted({*args.unused_signals} - kept)])
+        keep_unused(work, execution, "", [buffered_signal(signal) for signal in signals if signal])
 
 
 def _entry_at(work: Work, execution: Execution, name: str, ordinal: int) -> JournalRecord | None:
@@ -256,4 +277,5 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
         timed_out=record.timed_out,
         is_checked=record.is_checked,
         started_at=record.started_at,
+        failed_try=record.failed_try,
     )
