@@ -17,9 +17,13 @@ if TYPE_CHECKING:
     from flowfabric.flows import Flow, FlowRun, Member, all_of, any_of, quorum
     from flowfabric.outcomes import Fatal, Retry
     from flowfabric.run import Run
+    from flowfabric.schedules import Schedule
     from flowfabric.task import PublishedWaitpoint, ReceivedSignal, SignalTimeout, SyncTask, Task
+    from flowfabric.timing import Cron, Every
 
 __all__ = [
+    "Cron",
+    "Every",
     "ExponentialBackoff",
     "Fatal",
     "FixedBackoff",
@@ -36,6 +40,7 @@ __all__ = [
     "RunExpired",
     "RunFailed",
     "RunSkipped",
+    "Schedule",
     "SignalTimeout",
     "SyncTask",
     "Task",
@@ -45,7 +50,17 @@ __all__ = [
 ]
 
 if not TYPE_CHECKING:  # or every name would seem to be there
-    _HOMES: Final = ("outcomes", "errors", "contracts.policy", "run", "task", "flows", "app")
+    _HOMES: Final = (
+        "outcomes",
+        "errors",
+        "contracts.policy",
+        "run",
+        "task",
+        "flows",
+        "timing",
+        "schedules",
+        "app",
+    )
 
     def __getattr__(name: str) -> object:
         found = load_name(__name__, name, _HOMES if name in __all__ else ())

@@ -28,9 +28,11 @@ from flowfabric.flows import Flow, FlowRun, require_flow
 from flowfabric.handlers import Handler
 from flowfabric.registering import Registering
 from flowfabric.run import Run
+from flowfabric.schedules import Schedule, Schedules, schedule_creation
 from flowfabric.settings import DEFAULT_URL, says_nothing, variable
 from flowfabric.starting import Engines
 from flowfabric.submissions import Submissions, SubmitOptions, require_options_for_many
+from flowfabric.timing import Cron, Every
 
 if TYPE_CHECKING:
     from flowfabric.contracts.events import AnyEvent, Family
@@ -397,6 +399,43 @@ class FlowFabric(Registering):
         """The quota policy of this name."""
         _ = self.engine
         return Quota(self._engines, self.namespace, name)
+
+    async def create_schedule(
+        self,
+        name: str,
+        when: Cron | Every,
+        handler: Handler[..., Any] | str,
+        input: Any = None,  # noqa: A002 - the word users know
+        **options: Unpack[SubmitOptions],
+    ) -> Schedule:
+        """Submit an execution at each of some times from now on, unless the same schedule exists.
+
+        Args:
+            name: unique in the namespace.
+            when: the times.
+            handler: a registered handler, or the name of a kind that some worker handles.
+            input: what the handler gets each time.
+            **options: those of ``submit``, except ``execution_id``, ``idempotency_key`` and ``deadline``.
+
+        Raises:
+            ScheduleConflict: there is one with this name and another definition.
+            InvalidInput: a value breaks a rule.
+        """
+        if isinstance(handler, str):
+            handler = self.handlers.get(handler, handler)
+        creation = await schedule_creation(
+            self.engine, self.namespace, name, when, handler=handler, value=input, options=options
+        )
+        await self.engine.execute(creation)
+        return self.schedule(name)
+
+    def schedule(self, name: str) -> Schedule:
+        """The schedule of this name. One that a handler declares is named like the handler."""
+        return Schedule(self._engine_of_runs, self._submissions, name)
+
+    def schedules(self) -> Schedules:
+        """All schedules of the namespace: ``async for schedule in ff.schedules()``, or ``await`` a list."""
+        return Schedules(self._engine_of_runs, self._submissions)
 
     async def pause_lane(self, lane: str, *, reason: str = "") -> None:
         """Give none of a lane's work to workers. What runs goes on, and submissions are taken."""

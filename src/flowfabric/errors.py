@@ -383,6 +383,10 @@ class QuotaPolicyNotFound(NotFound):
     """The quota policy does not exist. Create it first."""
 
 
+class ScheduleNotFound(NotFound):
+    """The schedule does not exist. Create it, or start a worker whose handler declares it."""
+
+
 # Conflicts
 
 
@@ -436,6 +440,10 @@ class BudgetConflict(Conflict):
 
 class QuotaPolicyConflict(Conflict):
     """The quota policy exists with other limits. Use another name."""
+
+
+class ScheduleConflict(Conflict):
+    """The schedule exists with another definition. Change it, delete it, or use another name."""
 
 
 # Refusals by state

@@ -25,6 +25,7 @@ from flowfabric.contracts.policy import (
     check_capabilities,
     policy_from_builtins,
 )
+from flowfabric.contracts.schedules import ScheduleTiming
 from flowfabric.errors import InvalidInput
 from flowfabric.task import SyncTask, Task
 
@@ -53,6 +54,7 @@ class Handler(Generic[P, R]):
         priority: int,
         policy: ExecutionPolicy | None,
         version: int | None = None,
+        schedule: ScheduleTiming | None = None,
     ) -> None:
         self.function = function
         self.kind = kind
@@ -60,6 +62,7 @@ class Handler(Generic[P, R]):
         self.priority = priority
         self.policy = policy
         self.version = version
+        self.schedule = schedule
         self.is_async = _is_async(function)
         self.takes_task, parameter, hints = _signature(function, Task if self.is_async else SyncTask)
         self.takes_input = parameter is not None
@@ -71,6 +74,13 @@ class Handler(Generic[P, R]):
         if self.takes_input and not self.has_default:
             require_type(self.input_type, f"the input of handler {kind!r}")
         require_type(self.result_type, f"the result of handler {kind!r}")
+        if schedule is not None:
+            try:
+                self.encode_input(None)
+            except InvalidInput:
+                raise TypeError(
+                    f"schedule= gives {kind!r} no input; give its input a default, or use ff.create_schedule"
+                ) from None
         self.__doc__ = function.__doc__
         self.__name__ = getattr(function, "__name__", kind)
 

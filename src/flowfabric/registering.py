@@ -12,6 +12,7 @@ from flowfabric.contracts.limits import LANE_BYTES_MAX, NAME_CHARS_MAX
 from flowfabric.contracts.policy import Backoff
 from flowfabric.flows import Flow
 from flowfabric.handlers import Handler, handler_policy
+from flowfabric.timing import Cron, Every, timing_of
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -61,6 +62,7 @@ class Registering:
         quota: str | None = None,
         max_frames: int | None = None,
         version: int | None = None,
+        schedule: Cron | Every | None = None,
     ) -> Registration: ...
 
     def handler(
@@ -81,6 +83,7 @@ class Registering:
         quota: str | None = None,
         max_frames: int | None = None,
         version: int | None = None,
+        schedule: Cron | Every | None = None,
     ) -> Any:
         """Register a function as the handler of an execution kind.
 
@@ -101,6 +104,7 @@ class Registering:
                 kept unless you say so. Readers are told how many were removed.
             version: raise it when you change the handler's steps. ``task.version`` says with which version
                 an execution began, and one whose journal does not fit the code is held back.
+            schedule: when it is submitted by itself, once a worker with this handler has started.
 
         Raises:
             TypeError: the function cannot be a handler; the message says what to change.
@@ -110,6 +114,7 @@ class Registering:
         require(priority, int, "priority", "a whole number")
         if version is not None:
             require(version, Version, "version", "a whole number from 1 on")
+        timing = None if schedule is None else timing_of(schedule, "schedule")
         policy = handler_policy(
             retries=retries,
             backoff=backoff,
@@ -136,7 +141,13 @@ class Registering:
             if kind in self.handlers:
                 raise ValueError(f"there is already a handler named {kind!r}")
             made: Handler[..., Any] = Handler(
-                target, kind=kind, lane=lane, priority=priority, policy=policy, version=version
+                target,
+                kind=kind,
+                lane=lane,
+                priority=priority,
+                policy=policy,
+                version=version,
+                schedule=timing,
             )
             self.handlers[kind] = made
             return made

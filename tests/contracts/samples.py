@@ -11,7 +11,7 @@ from typing import Annotated, Any, NewType, Union, get_args, get_origin, get_typ
 import msgspec
 
 import flowfabric.contracts
-from flowfabric.contracts import ids, keyring, partitions, policy, streams
+from flowfabric.contracts import ids, keyring, partitions, policy, schedules, streams
 from flowfabric.contracts.base import Command, Outcome, Value
 from flowfabric.contracts.cursors import StreamCursor
 
@@ -20,6 +20,7 @@ UUID = "11111111-2222-4333-8444-555555555555"
 BY_HINT: dict[Any, Any] = {
     ids.ExecutionId: f"{{fp:7}}:{UUID}",
     partitions.PartitionKey: "{fp:7}",
+    schedules.ScheduleTiming: schedules.ScheduleTiming(cron="0 0 1 1 *"),
     ids.TagKey: "team.name",
     keyring.SecretHex: "ab" * 32,
     StreamCursor: StreamCursor("12-3"),

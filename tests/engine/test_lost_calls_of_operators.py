@@ -7,10 +7,12 @@ from flowfabric.contracts.executions import SetExecutionTagsArgs
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.policy import ExecutionPolicy, StreamPolicy
+from flowfabric.contracts.schedules import DescribeScheduleArgs, Overlap, TriggerScheduleArgs
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.streams import BestEffortMode
 from flowfabric.contracts.workers import DeregisterWorkerArgs
 from flowfabric.testing.bed import INSTANCE, LANE, NAMESPACE, TTL_MS
+from flowfabric.testing.conformance.schedules import NAMED, PERIOD_MS, scheduling
 from flowfabric.testing.conformance.situations import signal
 from flowfabric.testing.conformance.workers import heartbeat, marking_dead, registering
 from tests.engine.lost_calls import (
@@ -81,6 +83,18 @@ async def a_worker_that_is_marked_dead(caller):
         await completed(caller, await claimed(caller, claim.execution_id))
 
 
+# Schedules
+
+
+async def a_schedule_whose_times_queue(caller):
+    await caller.ask(scheduling(caller.bed, overlap=Overlap.QUEUE))
+    await caller.pass_time(2 * PERIOD_MS)
+    [run] = (await caller.ask(DescribeScheduleArgs(**NAMED))).runs
+    await completed(caller, await claimed(caller, run.execution_id))
+    await caller.pass_time(0)
+    await caller.ask(TriggerScheduleArgs(**NAMED))
+
+
 # Retention
 
 
@@ -117,6 +131,7 @@ SCENARIOS = [
     a_worker_that_is_marked_dead,
     forgetting_an_execution_with_a_past,
     forgetting_what_had_a_date_of_its_own,
+    a_schedule_whose_times_queue,
     forgetting_a_flow,
 ]
 

@@ -13,6 +13,8 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
+from flowfabric import Every
+from flowfabric.contracts import schedules
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.blocking import (
     BlockExecutionArgs,
@@ -68,6 +70,7 @@ from flowfabric.minting import (
     new_suspension_id,
     new_uuid4,
 )
+from flowfabric.schedules import schedule_creation
 from flowfabric.server.access import Role
 from flowfabric.server.permissions import NEEDED
 from tests.engine.lost_calls import STORES
@@ -275,6 +278,19 @@ async def creating_a_quota(engine: Engine) -> Command[Any]:
     )
 
 
+async def creating_a_schedule(engine: Engine) -> Command[Any]:
+    return await schedule_creation(engine, NAMESPACE, "s", Every(60), handler="kind", value=None, options={})
+
+
+def on_a_paused_schedule(kind: Any, **fields: Any) -> Scene:
+    async def scene(engine: Engine) -> Command[Any]:
+        await engine.execute(await creating_a_schedule(engine))
+        await engine.execute(schedules.PauseScheduleArgs(namespace=NAMESPACE, name="s"))
+        return kind(namespace=NAMESPACE, name="s", reason="why", **fields)
+
+    return scene
+
+
 async def rotating(engine: Engine) -> Command[Any]:
     return RotateWaitpointHmacSecretArgs(new_kid="k2", new_secret_hex="ab" * 32, grace_ms=1)
 
@@ -310,6 +326,37 @@ ACTS: Final[dict[str, tuple[Scene, str, dict[str, object]]]] = {
     "revoke_lease": (revoking, "lease_revoked", {"old": "w-1", "reason": "why"}),
     "rotate_waitpoint_hmac_secret": (rotating, "key_rotated", {"old": "k1", "new": "k2"}),
     "rotate_waitpoint_hmac_secret_all": (rotating_everywhere, "key_rotated", {"old": "k1", "new": "k2"}),
+    "create_schedule": (creating_a_schedule, "schedule_created", {"new": "every 1m"}),
+    "backfill_schedule": (
+        on_a_paused_schedule(schedules.BackfillScheduleArgs, start=0, end=1),
+        "schedule_backfilled",
+        {"reason": "why"},
+    ),
+    "change_schedule": (
+        on_a_paused_schedule(schedules.ChangeScheduleArgs, timing=Every(5).timing),
+        "schedule_changed",
+        {"reason": "why"},
+    ),
+    "delete_schedule": (
+        on_a_paused_schedule(schedules.DeleteScheduleArgs),
+        "schedule_deleted",
+        {"reason": "why"},
+    ),
+    "pause_schedule": (
+        on_a_paused_schedule(schedules.PauseScheduleArgs),
+        "schedule_paused",
+        {"reason": "why"},
+    ),
+    "resume_schedule": (
+        on_a_paused_schedule(schedules.ResumeScheduleArgs),
+        "schedule_resumed",
+        {"reason": "why"},
+    ),
+    "trigger_schedule": (
+        on_a_paused_schedule(schedules.TriggerScheduleArgs),
+        "schedule_triggered",
+        {"reason": "why"},
+    ),
     "set_lane_state": (changing_a_lane, "lane_state_set", {"old": "active", "new": "paused"}),
     "trim_retention": (trimming, "retention_trimmed", {"retention_ms": 86_400_000}),
     "unblock_execution": (unblocking, "unblocked", {"blocking_reason": "paused_by_operator"}),

@@ -26,6 +26,7 @@ from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.packed import JSON, pack
 from flowfabric.contracts.quotas import CreateQuotaPolicyArgs
+from flowfabric.contracts.schedules import CreateScheduleArgs, ScheduleTiming
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.wire import to_wire
 from flowfabric.contracts.workers import RegisterWorkerArgs
@@ -99,6 +100,12 @@ def everything() -> list[Command[Any]]:
             quota_policy_id=OTHERS, window_seconds=60, max_requests_per_window=1, max_concurrent=1
         ),
         RegisterWorkerArgs(worker_id=OTHERS, worker_instance_id=OTHERS, namespace="other", lanes=(OTHERS,)),
+        CreateScheduleArgs(
+            namespace="other",
+            name=OTHERS,
+            timing=ScheduleTiming(cron="0 0 1 1 *"),
+            submission=creation(execution_id),
+        ),
         SetLaneStateArgs(namespace="other", lane_id=OTHERS, state=LaneState.DRAINING),
     ]
 
@@ -145,6 +152,8 @@ def command_of(operation: str, *, full: bool) -> str:
     kind = operations()[operation]
     raw = json.loads(pack(struct(kind, full=full), JSON))
     named = {name: value for name, value in NAMED.items() if name in raw}
+    if operation.endswith("_schedule"):
+        named["name"] = UUID
     return json.dumps({**raw, **named, **({"namespace": "demo"} if "namespace" in raw else {})})
 
 
@@ -227,7 +236,7 @@ def body_of(route: Route) -> str | None:
     return json.dumps({name: value for name, value in raw.items() if name not in in_path})
 
 
-WITH_IDS = [route for route in ROUTES if "_id}" in route.path]
+WITH_IDS = [route for route in ROUTES if "_id}" in route.path or "/schedules/" in route.path]
 
 
 @pytest.mark.parametrize("route", WITH_IDS, ids=lambda route: f"{route.method} {route.path}")

@@ -122,7 +122,7 @@ def build_parser() -> Parser:
         add(verbs)
     for add in (_pause, _unpause, _budget, _quota, _flow, _lane, _workers, _audit, _retention, _migrate):
         add(verbs)
-    for add in (_backup, _log, _keys, _server, _new_token):
+    for add in (_schedule, _backup, _log, _keys, _server, _new_token):
         add(verbs)
     return parser
 
@@ -462,6 +462,40 @@ def _link(verbs: Any) -> None:
         help="something to choose, with what it sends; may be repeated (a text is asked for)",
     )
     add("--public-url", metavar="URL", help="where outsiders reach the server (FF_PUBLIC_URL)")
+
+
+def _schedule(verbs: Any) -> None:
+    summary = "create, show and operate schedules, or say when a cron expression runs"
+    add = _verb(verbs, "schedule", summary, "schedules:manage_schedules").add_argument
+    actions = ("list", "show", "create", "change", "pause", "resume", "trigger", "backfill", "delete", "next")
+    add("action", choices=actions, metavar="ACTION", help=f"{', '.join(actions[:-1])} or {actions[-1]}")
+    add("name", metavar="NAME", nargs="?", help="the schedule; next: a cron expression, which needs no store")
+    add(
+        "first",
+        metavar="KIND/START",
+        nargs="?",
+        help="create: what to submit; backfill: from when (ISO 8601)",
+    )
+    add(
+        "second",
+        metavar="INPUT/END",
+        nargs="?",
+        help="create: JSON, @file or - (null); backfill: until (now)",
+    )
+    add("--cron", metavar="EXPRESSION", help="when it runs: five fields")
+    add("--tz", metavar="ZONE", help="the zone of the expression (UTC)")
+    add("--every", type=values.duration_ms, metavar="TIME", help="when it runs: a period")
+    add("--overlap", default="skip", metavar="WORD", help="skip, queue, cancel or allow (skip)")
+    add("--catch-up", default="latest", metavar="WORD", help="missed times: latest, none or all (latest)")
+    add("--jitter", type=values.duration_ms, default=0, metavar="TIME", help="begin up to so much later")
+    add("--lane", metavar="NAME", help="where its runs wait for a worker (default)")
+    add("--priority", type=int, metavar="N", help="of its runs, 0 to 9000 (0)")
+    add(
+        "--tag", type=values.tag, metavar="KEY=VALUE", action="append", default=[], help="a label of its runs"
+    )
+    add("--reason", type=str, default="", metavar="TEXT", help="why, for the record")
+    add("--after", metavar="INSTANT", help="next: from when on, in ISO 8601 with a zone (now)")
+    add("--count", type=values.positive, default=5, metavar="N", help="next: how many times (5)")
 
 
 def _lane(verbs: Any) -> None:

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.reads import *
     from flowfabric.contracts.retention import *
     from flowfabric.contracts.runs import *
+    from flowfabric.contracts.schedules import *
     from flowfabric.contracts.signals import *
     from flowfabric.contracts.states import *
     from flowfabric.contracts.streams import *
@@ -47,12 +48,39 @@ if TYPE_CHECKING:
     from flowfabric.contracts.workers import *
 else:
     _SUBJECTS: Final = (
-        "backend", "base", "blocking", "branches", "budgets", "conditions", "cursors", "events",
-        "executions", "explaining", "flows", "handles", "history", "ids", "journal", "keyring", "lanes",
-        "leases", "limits", "partitions", "policy", "quotas", "reads", "retention", "runs", "signals",
-        "states", "streams", "suspensions", "workers",
+        "backend",
+        "base",
+        "blocking",
+        "branches",
+        "budgets",
         "children",
-    )  # fmt: skip
+        "conditions",
+        "cursors",
+        "events",
+        "executions",
+        "explaining",
+        "flows",
+        "handles",
+        "history",
+        "ids",
+        "journal",
+        "keyring",
+        "lanes",
+        "leases",
+        "limits",
+        "partitions",
+        "policy",
+        "quotas",
+        "reads",
+        "retention",
+        "runs",
+        "schedules",
+        "signals",
+        "states",
+        "streams",
+        "suspensions",
+        "workers",
+    )
 
     _INTERNAL: Final = frozenset({
         "Detail", "EventsLimit", "FrozenMeta", "Lanes", "NewExecutions", "PayloadSchema", "Result",

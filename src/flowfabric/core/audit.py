@@ -39,6 +39,7 @@ from flowfabric.core.records import (
     Payload,
     QuotaPolicy,
     Reservation,
+    Schedule,
     StreamMeta,
     Suspension,
     Waitpoint,
@@ -707,6 +708,8 @@ def owner_key(row: IndexRow) -> Key:
     execution names.
     """
     index, scope, _, member = row
+    if index == indexes.SCHEDULES:
+        member = member.rpartition(" ")[2]
     if index == indexes.WAITPOINTS:
         return key_for(Waitpoint, f"{scope}/{member}")
     if index == indexes.DUE_HEADROOM:
@@ -733,6 +736,8 @@ _OWNERS: Final[dict[str, type[Record]]] = {
     indexes.DUE_GIVEN_BACK: GivenBack,
     indexes.LANES: Lane,
     indexes.FLOWS: Flow,
+    indexes.SCHEDULES: Schedule,
+    indexes.DUE_SCHEDULE: Schedule,
     indexes.WORKERS: WorkerRegistration,
     indexes.WORKER_LANES: WorkerRegistration,
     indexes.DUE_WORKER: WorkerRegistration,

@@ -11,6 +11,7 @@ from flowfabric.contracts.ids import BudgetId, ExecutionId, QuotaPolicyId
 from flowfabric.contracts.leases import ClaimedWork, MarkLeaseExpiredResult
 from flowfabric.contracts.limits import RETENTION_MS
 from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.schedules import ScheduleUpdated
 
 
 class KeyReserved(Outcome, tag="Reserved"):
@@ -84,6 +85,12 @@ class ClaimCandidateArgs(Command[ClaimCandidateResult]):
     """The versions of these handlers; 1 where absent."""
     policies: dict[str, ExecutionPolicy] = msgspec.field(default_factory=dict)
     """The worker's own policies by execution kind, for executions that bring none."""
+
+
+class TickScheduleArgs(Command[ScheduleUpdated]):
+    """Submit what is due of a schedule and move it on, in one commit."""
+
+    schedule_identity: str
 
 
 class LiveFramesSettled(Outcome, tag="Settled"):

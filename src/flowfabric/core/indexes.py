@@ -34,6 +34,7 @@ from flowfabric.core.records import (
     QuotaPolicy,
     Record,
     Reservation,
+    Schedule,
     StreamMeta,
     Suspension,
     Waitpoint,
@@ -117,6 +118,9 @@ RETENTION: Final = "retention"
 OWN_SCOPE: Final = "own"
 FLOW_SCOPE: Final = "flow"
 
+SCHEDULES: Final = "schedules"
+DUE_SCHEDULE: Final = "due_schedule"
+
 DUE_WORKER: Final = "due_worker"
 DUE_WORKER_DEATH: Final = "due_worker_death"
 
@@ -154,6 +158,8 @@ NAMES: Final = PRIMARY | {
     DUE_ADMISSION,
     DUE_GIVEN_BACK,
     RETENTION,
+    SCHEDULES,
+    DUE_SCHEDULE,
     DUE_WORKER,
     DUE_WORKER_DEATH,
 }
@@ -414,6 +420,18 @@ def _lane_rows(lane: Lane) -> set[IndexRow]:
     return {(LANES, scope_of(lane.namespace, lane.lane_id, lane.state), lane.changed_at, lane.identity)}
 
 
+def _schedule_rows(schedule: Schedule) -> set[IndexRow]:
+    if schedule.ended:
+        return set()
+    identity = schedule.identity
+    rows = {
+        (SCHEDULES, scope, 0, f"{schedule.name} {identity}") for scope in (schedule.namespace, EVERYWHERE)
+    }
+    if schedule.due_at is not None:
+        rows.add((DUE_SCHEDULE, "", schedule.due_at, identity))
+    return rows
+
+
 def _worker_rows(worker: WorkerRegistration) -> set[IndexRow]:
     member = worker.identity
     rows: set[IndexRow] = {
@@ -447,6 +465,7 @@ _ROWS: Final[dict[type[Record], Callable[..., set[IndexRow]]]] = {
     GivenBack: _given_back_rows,
     FlowProgress: _progress_rows,
     Lane: _lane_rows,
+    Schedule: _schedule_rows,
     WorkerRegistration: _worker_rows,
     WorkerDeath: _worker_death_rows,
 }

@@ -18,8 +18,9 @@ from typing import Any, ClassVar, Final, TypeVar
 import msgspec
 
 from flowfabric.contracts.budgets import EnforcementMode, OnHardLimit, OnSoftLimit
+from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.flows import AllOfEdges, EdgeDependencyPolicy, EdgeGroupState
-from flowfabric.contracts.ids import flow_partition
+from flowfabric.contracts.ids import flow_partition, hyphenate
 from flowfabric.contracts.journal import FailedTry
 from flowfabric.contracts.partitions import (
     BUDGET_PARTITIONS,
@@ -28,6 +29,7 @@ from flowfabric.contracts.partitions import (
     partition_index,
 )
 from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.schedules import SCHEDULE_TAG, ScheduledRun, ScheduleOmission, ScheduleTiming
 from flowfabric.contracts.states import (
     AttemptLifecycle,
     AttemptType,
@@ -332,6 +334,11 @@ class Execution(Record):
         if required and VERSION_MARK in required[0]:
             return int(required[0].partition(VERSION_MARK)[2])
         return int(self.attempt is not None and self.attempt.generation >= self.journal_generation)
+
+    @property
+    def schedule(self) -> str | None:
+        """The name of the schedule that submitted it."""
+        return self.tags.get(SCHEDULE_TAG)
 
     def set_version(self, version: int) -> None:
         """Require a handler of this version or a later one; with 0 the next claim sets the version.
@@ -1107,6 +1114,68 @@ class GivenBack(Record):
         return f"{self.execution_id}/{self.round}"
 
 
+class RunQueue(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """Times of a schedule that wait, and the executions that have to end before the first of them begins."""
+
+    times: tuple[int, ...] = ()
+    running: tuple[str, ...] = ()
+
+
+class Schedule(Record):
+    """When executions are submitted, and how far that has come. They are in its partition."""
+
+    KIND = "schedule"
+
+    namespace: str
+    name: str
+    timing: ScheduleTiming = ScheduleTiming()
+    execution_kind: str = ""
+    lane_id: str = ""
+    version: int = 0
+    """Of the handler that declares it; 0 if it was created by a command."""
+    ended: bool = False
+    """Whether that version has no schedule. The record stays for the sake of its version and its pause."""
+    pause_reason: str | None = None
+    next_at: int | None = None
+    """The first time that has been neither queued, missed nor skipped."""
+    due_at: int | None = None
+    """When there is something to do next."""
+    queue: RunQueue = RunQueue()
+    backfill: RunQueue = RunQueue()
+    served: tuple[tuple[int, int], ...] = ()
+    """The times that have run; see ``timetable.Spans``."""
+    missed: int = 0
+    skipped: int = 0
+    runs: tuple[ScheduledRun, ...] = ()
+    omissions: tuple[ScheduleOmission, ...] = ()
+
+    @property
+    def identity(self) -> str:
+        return schedule_identity(self.namespace, self.name)
+
+
+class ScheduleTemplate(Record):
+    """What a schedule submits. It holds the input, so it is kept apart from what each tick writes."""
+
+    KIND = "schedule_template"
+    LARGE = True
+
+    namespace: str
+    name: str
+    submission: CreateExecutionArgs
+    delay_ms: int = 0
+
+    @property
+    def identity(self) -> str:
+        return schedule_identity(self.namespace, self.name)
+
+
+def schedule_identity(namespace: str, name: str) -> str:
+    """The identity of a schedule and of its template."""
+    digest = hashlib.sha256(f"schedule/{len(namespace)}/{namespace}/{name}".encode()).digest()[:16]
+    return f"{{fp:{partition_index(digest)}}}:{hyphenate(digest.hex())}"
+
+
 class WorkerRegistration(Record):
     """A worker that has said that it is there, and what it offers."""
 
@@ -1244,6 +1313,8 @@ RECORD_TYPES: Final[dict[str, type[Record]]] = {
         EdgeGroup,
         ChildGroup,
         Message,
+        Schedule,
+        ScheduleTemplate,
         WorkerRegistration,
         WorkerDeath,
         Keyring,

@@ -15,6 +15,7 @@ from flowfabric.engine import (
     listing,
     retention,
     scheduler,
+    schedules,
     streams,
     workers,
 )
@@ -34,6 +35,7 @@ __all__ = [
     "retention",
     "rules",
     "scheduler",
+    "schedules",
     "streams",
     "workers",
 ]

@@ -15,5 +15,6 @@ from flowfabric.sync.app import FlowFabric
 from flowfabric.sync.engine import Engine, Feed
 from flowfabric.sync.portal import Each
 from flowfabric.sync.runs import Budget, FlowRun, Quota, Run
+from flowfabric.sync.schedules import Schedule
 
-__all__ = ["Budget", "Each", "Engine", "Feed", "FlowFabric", "FlowRun", "Quota", "Run"]
+__all__ = ["Budget", "Each", "Engine", "Feed", "FlowFabric", "FlowRun", "Quota", "Run", "Schedule"]

@@ -13,6 +13,8 @@ from flowfabric.registering import Registering
 from flowfabric.sync.engine import Engine, Feed
 from flowfabric.sync.portal import Portal
 from flowfabric.sync.runs import Budget, FlowRun, Quota, Run
+from flowfabric.sync.schedules import Schedule
+from flowfabric.timing import Cron, Every
 from flowfabric.transactions import SyncTransaction
 from flowfabric.worker.signals import SIGNALS
 
@@ -198,6 +200,30 @@ class FlowFabric(Registering):
     def quota(self, name: str) -> Quota:
         """The quota policy of this name."""
         return Quota(self._portal, self._app.quota(name))
+
+    def create_schedule(
+        self,
+        name: str,
+        when: Cron | Every,
+        handler: Handler[..., Any] | str,
+        input: Any = None,  # noqa: A002 - the word users know
+        **options: Unpack[SubmitOptions],
+    ) -> Schedule:
+        """Create a schedule, unless there is the same one already; see ``flowfabric.FlowFabric``."""
+        self._portal.call(lambda: self._app.create_schedule(name, when, handler, input, **options))
+        return self.schedule(name)
+
+    def schedule(self, name: str) -> Schedule:
+        """The schedule of this name. One that a handler declares is named like the handler."""
+        return Schedule(self._portal, self._app.schedule(name))
+
+    def schedules(self) -> list[Schedule]:
+        """All schedules of the namespace."""
+
+        async def listed() -> list[Schedule]:
+            return [Schedule(self._portal, schedule) async for schedule in self._app.schedules()]
+
+        return self._portal.call(listed)
 
     def pause_lane(self, lane: str, *, reason: str = "") -> None:
         """Give none of a lane's work to workers. What runs goes on, and submissions are taken."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import threading
 from contextlib import contextmanager
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from flowfabric import errors
@@ -17,6 +18,7 @@ from flowfabric.contracts.journal import (
     RecordStepArgs,
 )
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX, NAME_CHARS_MAX
+from flowfabric.contracts.schedules import SCHEDULED_AT_TAG
 from flowfabric.interrupts import LeaseLostInterrupt
 from flowfabric.leased import Window
 from flowfabric.task.branches import (
@@ -99,6 +101,12 @@ class Claimed:
     def idempotency_key(self) -> str:
         """The same for every run of this execution: hand it to services that can use one."""
         return f"{self.execution_id}/{self._generation}"
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The time on the schedule that this execution is for, in its zone; None without a schedule."""
+        text = self.tags.get(SCHEDULED_AT_TAG)
+        return None if text is None else datetime.fromisoformat(text)
 
     @property
     def fence(self) -> tuple[str, int, str]:

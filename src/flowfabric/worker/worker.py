@@ -117,7 +117,7 @@ class Worker:
         self._outage = Outage()
         self._heartbeat = Heartbeat(engine, namespace, self.options.lease_ttl_ms, self._outage)
         self._watchdog = Watchdog(self._heartbeat, namespace, open_engine)
-        self._registration = Registration(engine, self._make_registration())
+        self._registration = Registration(engine, self._make_registration(), handlers)
         self._runner = Runner(
             engine,
             handlers,

@@ -31,8 +31,10 @@ from flowfabric.core.records import (
     Lease,
     Message,
     PastAttempt,
+    Schedule,
     Waitpoint,
     in_order,
+    schedule_identity,
 )
 from flowfabric.core.rules.mailbox import keep_unused
 from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState
@@ -104,6 +106,17 @@ def tell_flow(work: Work, execution: Execution, cause: str) -> None:
     """
     if execution.flow_id is not None or execution.parent is not None:
         work.add(news_for_flow(execution.execution_id, cause, execution.replay_count, work.now))
+
+
+def _wake_schedule(work: Work, execution: Execution) -> None:
+    """Make the execution's schedule due if one of its times waits for this end."""
+    name = execution.schedule
+    schedule = None if name is None else work.read(Schedule, schedule_identity(execution.namespace, name))
+    if schedule is not None and any(
+        queue.times and execution.execution_id in queue.running
+        for queue in (schedule.queue, schedule.backfill)
+    ):
+        work.edit(schedule).due_at = work.now
 
 
 def news_for_flow(execution_id: str, cause: str, generation: int, due_at: int) -> Message:
@@ -564,6 +577,8 @@ def end_execution(
     forget_awaited(execution)
     if outcome is not TerminalOutcome.SUCCESS:
         cancel_children(work, execution, f"its parent has ended as {outcome}")
+    if execution.tags:
+        _wake_schedule(work, execution)
 
 
 def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) -> None:

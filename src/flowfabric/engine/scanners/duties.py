@@ -26,6 +26,7 @@ from flowfabric.core.commands import (
     SettleAdmissionArgs,
     SettleReservationArgs,
     SettleWorkerDeathArgs,
+    TickScheduleArgs,
 )
 from flowfabric.core.rules.creation import RESERVATION_GRACE_MS
 from flowfabric.engine.deliveries import cancel_member, deliver, forget_given_back, give_back
@@ -169,6 +170,12 @@ _ALWAYS: Final = (
         interval_ms=15_000,
         command=give_back,
         forget=forget_given_back,
+    ),
+    Duty(
+        name="schedules",
+        index=indexes.DUE_SCHEDULE,
+        interval_ms=1_000,
+        command=lambda member: TickScheduleArgs(schedule_identity=member),
     ),
     Duty(
         name="worker_registry_ttl_sweep",

@@ -10,6 +10,7 @@ from flowfabric.server.routes import (
     live,
     metrics,
     runs,
+    schedules,
     streams,
     views,
 )
@@ -27,6 +28,7 @@ __all__ = [
     "live",
     "metrics",
     "runs",
+    "schedules",
     "streams",
     "views",
 ]

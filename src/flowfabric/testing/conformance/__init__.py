@@ -25,6 +25,7 @@ pytest.register_assert_rewrite(
     "flowfabric.testing.conformance.model",
     "flowfabric.testing.conformance.retention",
     "flowfabric.testing.conformance.scenarios",
+    "flowfabric.testing.conformance.schedules",
     "flowfabric.testing.conformance.workers",
 )
 
@@ -40,6 +41,7 @@ from flowfabric.testing.conformance.model import ModelConformance  # noqa: E402
 from flowfabric.testing.conformance.protocol import ProtocolConformance  # noqa: E402
 from flowfabric.testing.conformance.retention import RetentionConformance  # noqa: E402
 from flowfabric.testing.conformance.scenarios import ScenarioConformance  # noqa: E402
+from flowfabric.testing.conformance.schedules import ScheduleConformance  # noqa: E402
 from flowfabric.testing.conformance.workers import DeathConformance, WorkerConformance  # noqa: E402
 
 __all__ = [
@@ -56,6 +58,7 @@ __all__ = [
     "ProtocolConformance",
     "RetentionConformance",
     "ScenarioConformance",
+    "ScheduleConformance",
     "StoreConformance",
     "WorkerConformance",
 ]
@@ -73,6 +76,7 @@ class StoreConformance(
     LaneConformance,
     FeedConformance,
     FlowNewsConformance,
+    ScheduleConformance,
     WorkerConformance,
     DeathConformance,
     ModelConformance,

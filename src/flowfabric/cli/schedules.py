@@ -1,0 +1,170 @@
+"""``schedule``: create schedules, look at them, and operate them."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from flowfabric.cli.exits import OK, UsageError
+from flowfabric.cli.output import print_fields, print_json, print_note, print_table, printable
+from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.values import json_payload
+from flowfabric.contracts.schedules import DeleteScheduleArgs, DescribeScheduleArgs
+from flowfabric.errors import InvalidInput, ScheduleNotFound
+from flowfabric.schedules import Schedule, all_schedules, schedule_creation, view_of
+from flowfabric.submissions import Submissions, SubmitOptions
+from flowfabric.timing import Cron, Every
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from flowfabric.schedules import ScheduleView
+
+
+def manage_schedules(arguments: Namespace) -> int:
+    """Carry out ``schedule``."""
+    action = arguments.action
+    if (arguments.name is None) != (action == "list"):
+        wanted = {"list": "no name", "next": "a cron expression in quotes"}.get(action, "a schedule's name")
+        raise UsageError(f"schedule {action} takes {wanted}.")
+    if arguments.first is not None and action not in ("create", "backfill"):
+        raise UsageError(f"schedule {action} takes one argument; put it in quotes if it has spaces.")
+    if action == "next":
+        after = _instant(arguments.after) if arguments.after else datetime.now(UTC)
+        for moment in _when(arguments, arguments.name).upcoming(arguments.count, after=after):
+            (print_json if arguments.json else print)(moment.isoformat())
+    else:
+        run({"list": _list, "show": _show, "create": _create}.get(action, _operate)(arguments))
+    return OK
+
+
+async def _list(arguments: Namespace) -> None:
+    async with open_engine(arguments) as engine:
+        views = [view_of(info, str) async for info in all_schedules(engine, arguments.namespace)]
+    if arguments.json:
+        for view in views:
+            print_json(msgspec.to_builtins(view))
+    elif views:
+        rows = [
+            [one.name, one.kind, one.when, _next(one), str(one.missed), str(one.skipped)] for one in views
+        ]
+        print_table(["NAME", "KIND", "WHEN", "NEXT", "MISSED", "SKIPPED"], rows, flexible=1)
+    else:
+        print_note("there are no schedules")
+
+
+async def _show(arguments: Namespace) -> None:
+    async with open_engine(arguments) as engine:
+        info = await engine.execute(DescribeScheduleArgs(namespace=arguments.namespace, name=arguments.name))
+    view = view_of(info, str)
+    if arguments.json:
+        print_json(msgspec.to_builtins(view))
+        return
+    print_fields(
+        [
+            ("name", view.name + (" (declared in code)" if view.declared else "")),
+            ("kind", view.kind),
+            ("when", view.when),
+            ("options", f"overlap {view.overlap}, catch up {view.catch_up}, jitter {view.jitter:g}s"),
+            ("next", _next(view)),
+            *(("", str(moment)) for moment in view.upcoming[1:]),
+            ("last run", view.last_run or "none"),
+            ("not run", f"{view.queued} queued, {view.missed} missed, {view.skipped} skipped"),
+            *(
+                (one.what, f"{one.count} from {one.first_at} to {one.last_at}: {one.reason}")
+                for one in view.omissions
+            ),
+        ]
+    )
+
+
+async def _create(arguments: Namespace) -> None:
+    if arguments.first is None:
+        raise UsageError("write: schedule create NAME KIND [INPUT] --cron EXPRESSION.")
+    when = _when(arguments, arguments.cron)
+    value = msgspec.json.decode(json_payload(arguments.second or "null", "the input"))
+    options = SubmitOptions(lane=arguments.lane, priority=arguments.priority, tags=dict(arguments.tag))
+    async with open_engine(arguments, create=True) as engine:
+        creation = await schedule_creation(
+            engine,
+            arguments.namespace,
+            arguments.name,
+            when,
+            handler=arguments.first,
+            value=value,
+            options=options,
+        )
+        created = (await engine.execute(creation)).changed
+    _report(arguments, "was created" if created else "existed before", created=created)
+
+
+async def _operate(arguments: Namespace) -> None:
+    namespace, name, reason = arguments.namespace, arguments.name, arguments.reason
+    async with open_engine(arguments) as engine:
+        schedule = Schedule(lambda: engine, Submissions({}, namespace), name)
+        match arguments.action:
+            case "pause":
+                await schedule.pause(reason)
+                _report(arguments, "is paused", paused=True)
+            case "resume":
+                await schedule.resume(reason)
+                _report(arguments, "goes on", paused=False)
+            case "change":
+                when = _when(arguments, arguments.cron)
+                await schedule.change(when, reason)
+                _report(arguments, f"runs {when.timing} from now on", when=str(when.timing))
+            case "trigger":
+                execution_id = (await schedule.trigger(reason)).execution_id
+                _report(arguments, f"has submitted {execution_id}", execution_id=execution_id)
+            case "backfill":
+                if arguments.first is None:
+                    raise UsageError("write: schedule backfill NAME START [END].")
+                end = _instant(arguments.second) if arguments.second else datetime.now(UTC)
+                count = await schedule.backfill(_instant(arguments.first), end, reason)
+                _report(arguments, f"has queued {count} of its times", count=count)
+            case "delete":
+                deletion = DeleteScheduleArgs(namespace=namespace, name=name, reason=reason)
+                if not (await engine.execute(deletion)).changed:
+                    raise ScheduleNotFound(name=name)
+                _report(arguments, "was deleted", deleted=True)
+
+
+def _when(arguments: Namespace, expression: str | None) -> Cron | Every:
+    if (expression is None) == (arguments.every is None) or (arguments.every and arguments.tz):
+        raise UsageError('say when it runs: either --cron "0 8 * * *", with or without --tz, or --every 6h.')
+    options = {
+        "overlap": arguments.overlap,
+        "catch_up": arguments.catch_up,
+        "jitter": arguments.jitter / 1_000,
+    }
+    try:
+        if expression is None:
+            return Every(arguments.every / 1_000, **options)
+        return Cron(expression, tz=arguments.tz or "UTC", **options)
+    except InvalidInput as error:
+        raise UsageError(str(error)) from error
+
+
+def _instant(text: str) -> datetime:
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        moment = None
+    if moment is None or moment.tzinfo is None:
+        raise UsageError(f"{text!r} is no time with a zone; write one like 2027-03-01T00:00+01:00.")
+    return moment
+
+
+def _next(view: ScheduleView[str]) -> str:
+    if view.paused:
+        return f"paused: {view.pause_reason}" if view.pause_reason else "paused"
+    return str(view.next_at or "never")
+
+
+def _report(arguments: Namespace, done: str, **fields: Any) -> None:
+    if arguments.json:
+        print_json({"name": arguments.name, **fields})
+    else:
+        print(printable(f"schedule {arguments.name} {done}"))

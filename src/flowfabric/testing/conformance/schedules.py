@@ -1,0 +1,73 @@
+"""Schedules: one execution for each time, whoever ticks."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from flowfabric.contracts.schedules import (
+    CreateScheduleArgs,
+    DescribeScheduleArgs,
+    ListSchedulesArgs,
+    Overlap,
+    ScheduleTiming,
+    TriggerScheduleArgs,
+)
+from flowfabric.core.commands import TickScheduleArgs
+from flowfabric.core.indexes import CREATED
+from flowfabric.core.records import schedule_identity
+from flowfabric.engine.engine import Engine
+from flowfabric.testing.bed import NAMESPACE, Bed
+from flowfabric.testing.conformance.base import StoreSuite
+from flowfabric.testing.conformance.lanes import OpenStore
+
+PERIOD_MS = 10_000
+NAMED = {"namespace": NAMESPACE, "name": "sweep"}
+
+
+def scheduling(bed: Bed, name: str = "sweep", **timing: Any) -> CreateScheduleArgs:
+    """The command for a schedule that runs every ten seconds."""
+    return CreateScheduleArgs(
+        namespace=NAMESPACE,
+        name=name,
+        timing=ScheduleTiming(every_ms=PERIOD_MS, **timing),
+        submission=bed.creation(),
+    )
+
+
+class ScheduleConformance(StoreSuite):
+    """What schedules need of a store."""
+
+    async def test_of_engines_that_tick_at_once_one_submits(self, bed: Bed) -> None:
+        await bed.execute(scheduling(bed, overlap=Overlap.ALLOW))
+        tick = TickScheduleArgs(schedule_identity=schedule_identity(**NAMED))
+        async with Engine(OpenStore(bed.store)) as one, Engine(OpenStore(bed.store)) as other:
+            for count in range(1, 6):
+                bed.clock.advance(PERIOD_MS)
+                answers = await asyncio.gather(one.execute(tick), other.execute(tick))
+                assert sum(answer.changed for answer in answers) == 1
+                assert await bed.store.count_index(CREATED, NAMESPACE) == count
+
+    async def test_the_end_of_a_run_lets_the_next_queued_time_begin(self, bed: Bed) -> None:
+        await bed.execute(scheduling(bed, overlap=Overlap.QUEUE))
+        await bed.advance(3 * PERIOD_MS)
+        [first] = (await bed.execute(DescribeScheduleArgs(**NAMED))).runs
+        await bed.complete(await bed.claim(first.execution_id))
+        await bed.settle()
+        info = await bed.execute(DescribeScheduleArgs(**NAMED))
+        assert (info.runs[0].scheduled_at, info.queued) == (first.scheduled_at + PERIOD_MS, 1)
+
+    async def test_a_repeated_trigger_submits_nothing_more(self, bed: Bed) -> None:
+        await bed.execute(scheduling(bed))
+        first = await bed.execute(TriggerScheduleArgs(**NAMED), request_id="once")
+        assert await bed.execute(TriggerScheduleArgs(**NAMED)) != first
+        await bed.advance(PERIOD_MS)
+        assert await bed.unchanging(TriggerScheduleArgs(**NAMED), request_id="once") == first
+
+    async def test_schedules_are_listed_by_name_in_pages(self, bed: Bed) -> None:
+        names = ["a", "b {fp:1}/ c", "\U0001f600" * 256]
+        await bed.execute_many([scheduling(bed, name) for name in reversed(names)])
+        first = await bed.execute(ListSchedulesArgs(limit=2))
+        last = await bed.execute(ListSchedulesArgs(cursor=first.next_cursor))
+        assert [one.name for one in first.schedules + last.schedules] == names
+        assert last.next_cursor is None

@@ -1,0 +1,129 @@
+"""Schedules, with times so far apart that long steps of the clock stay cheap."""
+
+from __future__ import annotations
+
+from flowfabric import errors
+from flowfabric.contracts.limits import DAY_MS
+from flowfabric.contracts.schedules import (
+    BackfillScheduleArgs,
+    CatchUp,
+    ChangeScheduleArgs,
+    CreateScheduleArgs,
+    DeclareScheduleArgs,
+    DeleteScheduleArgs,
+    DescribeScheduleArgs,
+    ListSchedulesArgs,
+    Overlap,
+    PauseScheduleArgs,
+    ResumeScheduleArgs,
+    ScheduleTiming,
+    TriggerScheduleArgs,
+)
+from flowfabric.core.commands import TickScheduleArgs
+from flowfabric.core.records import Schedule
+from flowfabric.testing.bed import NAMESPACE
+from flowfabric.testing.model.draw import Draw, generator
+
+
+@generator(CreateScheduleArgs)
+def create_schedule(draw: Draw, name: str = "") -> CreateScheduleArgs:
+    """Under one of a few names."""
+    return CreateScheduleArgs(
+        namespace=NAMESPACE,
+        name=name or draw.pick(("digest", "sweep / all")),
+        timing=_timing(draw),
+        submission=draw.creation(),
+    )
+
+
+@generator(CreateScheduleArgs, provokes=errors.ScheduleConflict)
+def create_schedule_again(draw: Draw) -> CreateScheduleArgs:
+    """With another definition."""
+    return create_schedule(draw, _schedule(draw).name)
+
+
+@generator(DeclareScheduleArgs)
+def declare_schedule(draw: Draw) -> DeclareScheduleArgs:
+    """By an earlier or a later version, with a schedule or without."""
+    timing, submission = (_timing(draw), draw.creation()) if draw.chance(0.7) else (None, None)
+    return DeclareScheduleArgs(
+        namespace=NAMESPACE, name="nightly", version=draw.pick((1, 2)), timing=timing, submission=submission
+    )
+
+
+@generator(ChangeScheduleArgs)
+def change_schedule(draw: Draw) -> ChangeScheduleArgs:
+    """To any timing."""
+    return ChangeScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name, timing=_timing(draw))
+
+
+@generator(PauseScheduleArgs)
+def pause_schedule(draw: Draw) -> PauseScheduleArgs:
+    """Paused or not."""
+    return PauseScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name)
+
+
+@generator(ResumeScheduleArgs)
+def resume_schedule(draw: Draw) -> ResumeScheduleArgs:
+    """Paused or not."""
+    return ResumeScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name)
+
+
+@generator(TriggerScheduleArgs)
+def trigger_schedule(draw: Draw) -> TriggerScheduleArgs:
+    """Whatever runs."""
+    return TriggerScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name)
+
+
+@generator(BackfillScheduleArgs)
+def backfill_schedule(draw: Draw) -> BackfillScheduleArgs:
+    """Over the last two days."""
+    return BackfillScheduleArgs(
+        namespace=NAMESPACE, name=_schedule(draw).name, start=draw.later() - 2 * DAY_MS, end=draw.later()
+    )
+
+
+@generator(DeleteScheduleArgs)
+def delete_schedule(draw: Draw) -> DeleteScheduleArgs:
+    """With or without runs."""
+    return DeleteScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name)
+
+
+@generator(DescribeScheduleArgs)
+def describe_schedule(draw: Draw) -> DescribeScheduleArgs:
+    """One that exists."""
+    return DescribeScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name)
+
+
+@generator(DescribeScheduleArgs, provokes=errors.ScheduleNotFound)
+def describe_unknown_schedule(draw: Draw) -> DescribeScheduleArgs:
+    """One that nobody has created."""
+    return DescribeScheduleArgs(namespace=NAMESPACE, name=draw.new_id())
+
+
+@generator(ListSchedulesArgs)
+def list_schedules(draw: Draw) -> ListSchedulesArgs:
+    """A short page or all."""
+    return ListSchedulesArgs(limit=draw.pick((1, 100)))
+
+
+@generator(TickScheduleArgs, unbounded=True)
+def tick_schedule(draw: Draw) -> TickScheduleArgs:
+    """Due or not."""
+    return TickScheduleArgs(schedule_identity=_schedule(draw).identity)
+
+
+def _schedule(draw: Draw) -> Schedule:
+    return draw.one_of([one for one in draw.world.all(Schedule) if not one.ended], CreateScheduleArgs)
+
+
+def _timing(draw: Draw) -> ScheduleTiming:
+    cron, every_ms = draw.pick((("15 23 * * *", 0), ("", DAY_MS)))
+    return ScheduleTiming(
+        cron=cron,
+        tz="Europe/Berlin",
+        every_ms=every_ms,
+        overlap=draw.pick(tuple(Overlap)),
+        catch_up=draw.pick(tuple(CatchUp)),
+        jitter_ms=draw.pick((0, 5_000)),
+    )
