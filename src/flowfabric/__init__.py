@@ -12,6 +12,7 @@ from flowfabric.loading import load_name
 
 if TYPE_CHECKING:
     from flowfabric.app import FlowFabric
+    from flowfabric.approvals import Answer, Approval, ApprovalRequest, Decision, OpenApproval
     from flowfabric.contracts.policy import ExponentialBackoff, FixedBackoff
     from flowfabric.errors import FlowFabricError, RunCancelled, RunExpired, RunFailed, RunSkipped
     from flowfabric.flows import Flow, FlowRun, Member, all_of, any_of, quorum
@@ -22,7 +23,11 @@ if TYPE_CHECKING:
     from flowfabric.timing import Cron, Every
 
 __all__ = [
+    "Answer",
+    "Approval",
+    "ApprovalRequest",
     "Cron",
+    "Decision",
     "Every",
     "ExponentialBackoff",
     "Fatal",
@@ -32,6 +37,7 @@ __all__ = [
     "FlowFabricError",
     "FlowRun",
     "Member",
+    "OpenApproval",
     "PublishedWaitpoint",
     "ReceivedSignal",
     "Retry",
@@ -54,6 +60,7 @@ if not TYPE_CHECKING:  # or every name would seem to be there
         "outcomes",
         "errors",
         "contracts.policy",
+        "approvals",
         "run",
         "task",
         "flows",

@@ -17,10 +17,11 @@ from typing import (
     overload,
 )
 
+from flowfabric.approvals import OpenApproval, open_approvals
 from flowfabric.arguments import milliseconds, require
 from flowfabric.budgeting import Amounts, Budget, Quota, budget_creation, quota_creation
 from flowfabric.contracts.durations import parse_duration_ms
-from flowfabric.contracts.ids import DEFAULT_NAMESPACE
+from flowfabric.contracts.ids import DEFAULT_NAMESPACE, Name
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import FAILED_RETENTION_MS, RETENTION_MS, SAFE_INTEGER_MAX
 from flowfabric.contracts.states import LaneState
@@ -314,13 +315,43 @@ class FlowFabric(Registering):
         inside = Inside(borrow_store(store, connection), self._submissions, lambda: self.engine)
         return Transaction(inside) if inside.is_awaited else SyncTransaction(inside)
 
-    def run(self, execution_id: str, *, result_type: Any = Any) -> Run[Any]:
-        """The run of an execution that was submitted before, here or elsewhere."""
+    def run(
+        self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: Any = Any
+    ) -> Run[Any]:
+        """The run of an execution that was submitted before, here or elsewhere, by its id or by its key.
+
+        A key is looked up at the first call of the run, which raises ``ExecutionNotFound`` until something
+        was submitted with it.
+
+        Raises:
+            TypeError: both are given, or neither.
+        """
+        if (execution_id is None) == (idempotency_key is None):
+            raise TypeError("name the run by one of execution_id and idempotency_key")
         require(
-            execution_id, str, "execution_id", "the id of an execution, which a run has as run.execution_id"
+            execution_id,
+            str | None,
+            "execution_id",
+            "the id of an execution, which a run has as run.execution_id",
         )
+        require(idempotency_key, Name | None, "idempotency_key", "the key that the run was submitted with")
         _ = self.engine
-        return Run(self._engine_of_runs, execution_id, self.namespace, result_type=result_type)
+        return Run(
+            self._engine_of_runs,
+            execution_id,
+            self.namespace,
+            idempotency_key=idempotency_key or "",
+            result_type=result_type,
+        )
+
+    def approvals(self, *, of: str | None = None) -> AsyncIterator[OpenApproval]:
+        """The open approvals, the earliest deadline first: ``async for approval in ff.approvals()``.
+
+        Args:
+            of: only those that this person may answer now and has not answered.
+        """
+        _ = self.engine
+        return open_approvals(self._engine_of_runs, self.namespace, of)
 
     async def create_budget(
         self,

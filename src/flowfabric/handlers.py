@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import typing
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Generic, ParamSpec, TypeVar
 
@@ -28,6 +28,7 @@ from flowfabric.contracts.policy import (
 from flowfabric.contracts.schedules import ScheduleTiming
 from flowfabric.errors import InvalidInput
 from flowfabric.task import SyncTask, Task
+from flowfabric.task.signals import declared_schemas
 
 __all__ = ["RETRIES_DEFAULT", "Handler", "P", "R", "handler_policy", "milliseconds", "require_handler"]
 
@@ -174,6 +175,7 @@ def handler_policy(
     timeout: timedelta | float | None = None,
     deadline: timedelta | float | None = None,
     capabilities: Iterable[str] = (),
+    signals: Mapping[str, Any] | Iterable[str] | None = None,
     budgets: Iterable[str] = (),
     quota: str | None = None,
     max_frames: int | None = None,
@@ -201,6 +203,7 @@ def handler_policy(
         if timeout is not None or deadline is not None
         else None,
         routing_requirements=RoutingRequirements(required_capabilities=required) if required else None,
+        signal_schemas=declared_schemas(signals),
         budget_ids=names(budgets, "budgets") or None,
         quota_policy_id=quota,
         stream_policy=None if max_frames is None else StreamPolicy(retention_maxlen=max_frames),

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from flowfabric.core.tokens import personal_token
 from flowfabric.errors import InvalidInput
 from flowfabric.settings import variable
 
@@ -37,6 +38,7 @@ class _Fragment(msgspec.Struct, omit_defaults=True):
     name: str = msgspec.field(default="", name="n")
     question: str = msgspec.field(default="", name="q")
     choices: dict[str, Any] = msgspec.field(default_factory=dict, name="c")
+    person: str = msgspec.field(default="", name="p")
 
 
 def make_link(
@@ -48,6 +50,7 @@ def make_link(
     question: str = "",
     choices: Mapping[str, Any] | None = None,
     public_url: str | None = None,
+    person: str | None = None,
 ) -> str:
     """The link that answers a waitpoint. Treat it like the token that is in it: as a secret.
 
@@ -60,6 +63,7 @@ def make_link(
         choices: what can be chosen, with the payload that each choice sends; without any, the page
             asks for a text.
         public_url: where outsiders reach the server; ``FF_PUBLIC_URL`` when absent.
+        person: the only name under which the link answers; it is a part of what is signed.
 
     Raises:
         InvalidInput: nobody has said where the server is, or the link would be too long.
@@ -75,7 +79,8 @@ def make_link(
     told = _Fragment(
         execution_id=execution_id,
         waitpoint_id=waitpoint_id,
-        token=token,
+        token=token if person is None else personal_token(token, person),
+        person=person or "",
         name=name,
         question=question,
         choices=dict(choices or {}),

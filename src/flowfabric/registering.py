@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, ParamSpec, Protocol, TypeVar, overload
 
@@ -58,6 +58,7 @@ class Registering:
         timeout: timedelta | float | None = None,
         deadline: timedelta | float | None = None,
         capabilities: Iterable[str] = (),
+        signals: Mapping[str, Any] | Iterable[str] | None = None,
         budgets: Iterable[str] = (),
         quota: str | None = None,
         max_frames: int | None = None,
@@ -79,6 +80,7 @@ class Registering:
         timeout: timedelta | float | None = None,
         deadline: timedelta | float | None = None,
         capabilities: Iterable[str] = (),
+        signals: Mapping[str, Any] | Iterable[str] | None = None,
         budgets: Iterable[str] = (),
         quota: str | None = None,
         max_frames: int | None = None,
@@ -98,6 +100,8 @@ class Registering:
             timeout: seconds or timedelta that one attempt may hold its lease in all.
             deadline: seconds or timedelta from submission to the latest end.
             capabilities: what a worker must offer to run it.
+            signals: the signals that it takes, each with the type of its payload. From the submission on,
+                senders are refused another type, and another name unless it is being waited for.
             budgets: names of the budgets that must have headroom before it runs.
             quota: the name of the quota policy that must admit each claim.
             max_frames: how many frames of an attempt are kept, the newest; 0 keeps all, and 10,000 are
@@ -122,6 +126,7 @@ class Registering:
             timeout=timeout,
             deadline=deadline,
             capabilities=capabilities,
+            signals=signals,
             budgets=budgets,
             quota=quota,
             max_frames=max_frames,

@@ -7,11 +7,13 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from flowfabric import errors
-from flowfabric.arguments import seconds
+from flowfabric.arguments import require, seconds
 from flowfabric.codec import decode_value, encode_value
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.executions import CancelExecutionArgs
-from flowfabric.contracts.runs import ReadRunArgs, RunView
+from flowfabric.contracts.ids import Name
+from flowfabric.contracts.questions import AnswerQuestionArgs, RevokeAnswerArgs
+from flowfabric.contracts.runs import FindRunArgs, ReadRunArgs, RunView
 from flowfabric.contracts.signals import DeliverSignalResult, SendSignalArgs
 from flowfabric.contracts.states import PublicState, WaitpointState
 from flowfabric.contracts.streams import StreamFrame, TailFramesArgs
@@ -56,26 +58,28 @@ class Run(Generic[T]):
 
     Args:
         engine: gives the engine to ask; called whenever the run is used.
-        execution_id: the execution.
+        execution_id: the execution; None to find it by ``idempotency_key`` at the first call.
         namespace: the one it belongs to.
         result_type: what its result is decoded into.
         duplicate: True if submitting found that it existed already.
+        idempotency_key: the key that it was submitted with.
 
     Attributes:
-        execution_id: the execution.
         duplicate: True if submitting found that it existed already.
     """
 
     def __init__(
         self,
         engine: Callable[[], AnyEngine],
-        execution_id: str,
+        execution_id: str | None,
         namespace: str,
         *,
         result_type: Any = Any,
         duplicate: bool = False,
+        idempotency_key: str = "",
     ) -> None:
-        self.execution_id = execution_id
+        self._execution_id = execution_id
+        self._idempotency_key = idempotency_key
         self.duplicate = duplicate
         self._engine_now = engine
         self._namespace = namespace
@@ -86,7 +90,20 @@ class Run(Generic[T]):
         return self._engine_now()
 
     def __repr__(self) -> str:
-        return f"<Run {self.execution_id}>"
+        return f"<Run {self._execution_id or f'with the key {self._idempotency_key!r}'}>"
+
+    @property
+    def execution_id(self) -> str:
+        """The id of the execution. A run that was named by its key has it after its first call."""
+        if self._execution_id is None:
+            raise RuntimeError(f"{self!r} has not been looked up yet; call its view() first")
+        return self._execution_id
+
+    async def _id(self) -> str:
+        if self._execution_id is None:
+            find = FindRunArgs(namespace=self._namespace, idempotency_key=self._idempotency_key)
+            self._execution_id = await self._engine.execute(find, namespace=self._namespace)
+        return self._execution_id
 
     async def view(self) -> RunView:
         """How the execution stands.
@@ -95,7 +112,7 @@ class Run(Generic[T]):
             ExecutionNotFound: there is no such execution.
         """
         return await self._engine.execute(
-            ReadRunArgs(execution_id=self.execution_id), namespace=self._namespace
+            ReadRunArgs(execution_id=await self._id()), namespace=self._namespace
         )
 
     async def state(self) -> PublicState:
@@ -118,7 +135,7 @@ class Run(Generic[T]):
 
     async def wait(self) -> RunView:
         """Wait for the end, whatever it is. A handler that waits here holds no place of its worker."""
-        with self._engine.notifier.subscribe(ended_topic(self.execution_id)) as changes:
+        with self._engine.notifier.subscribe(ended_topic(await self._id())) as changes:
             view = await self.view()
             if view.public_state not in ENDED:
                 async with waiting_for_others():
@@ -138,14 +155,14 @@ class Run(Generic[T]):
                 result: T = decoded_result(view, self._result_type)
                 return result
             case PublicState.CANCELLED:
-                raise RunCancelled(execution_id=self.execution_id, reason=view.cancellation_reason)
+                raise RunCancelled(execution_id=view.execution_id, reason=view.cancellation_reason)
             case PublicState.EXPIRED:
-                raise RunExpired(execution_id=self.execution_id, reason=view.failure_reason)
+                raise RunExpired(execution_id=view.execution_id, reason=view.failure_reason)
             case PublicState.SKIPPED:
-                raise RunSkipped(execution_id=self.execution_id)
+                raise RunSkipped(execution_id=view.execution_id)
             case _:
                 raise RunFailed(
-                    execution_id=self.execution_id,
+                    execution_id=view.execution_id,
                     reason=view.failure_reason,
                     category=view.failure_category,
                     attempts=view.total_attempt_count,
@@ -158,7 +175,7 @@ class Run(Generic[T]):
             ExecutionNotActive: it has ended otherwise already.
         """
         await self._engine.execute(
-            CancelExecutionArgs(execution_id=self.execution_id, reason=reason), namespace=self._namespace
+            CancelExecutionArgs(execution_id=await self._id(), reason=reason), namespace=self._namespace
         )
 
     async def signal(
@@ -185,18 +202,58 @@ class Run(Generic[T]):
             ExecutionNotFound: there is no such execution, or not yet.
             ExecutionNotActive: it has ended.
             IdempotencyConflict: the key was used for another signal.
-            InvalidInput: several waitpoints take any signal; send it under the key of one.
+            InvalidInput: the payload has another type, the handler declares other names, or several
+                waitpoints take any signal: send it under the key of one.
             SignalLimitExceeded: the execution has received too many, or keeps too many.
         """
         return await send_signal(
             self._engine,
             self._namespace,
-            self.execution_id,
+            await self._id(),
             name,
             payload,
             source_identity=source_identity,
             idempotency_key=idempotency_key,
         )
+
+    async def approve(self, name: str = "approval", /, *, by: str, **fields: Any) -> DeliverSignalResult:
+        """Approve in a person's name, in place of their earlier answer. It is on disk when this returns.
+
+        Args:
+            name: of the approval, or the ``waitpoint_id`` that the inbox gives it.
+            by: who approves. You vouch for it: authenticate them first.
+            fields: the other fields of the approval's ``payload_type``, such as ``comment``.
+
+        Raises:
+            Unauthorized: this person is not asked, or was revoked.
+            InvalidInput: the fields do not fit the type; nothing was counted.
+            WaitpointNotFound, WaitpointClosed, ExecutionNotActive: no such approval is open.
+        """
+        return await self._answer(name, by, fields, approved=True)
+
+    async def refuse(self, name: str = "approval", /, *, by: str, **fields: Any) -> DeliverSignalResult:
+        """Refuse in a person's name, which decides the approval; see ``approve``."""
+        return await self._answer(name, by, fields, approved=False)
+
+    async def _answer(
+        self, name: str, by: str, fields: dict[str, Any], *, approved: bool
+    ) -> DeliverSignalResult:
+        require(by, Name, "by", "the name of whoever answers")
+        if "approved" in fields:
+            raise TypeError("approve() and refuse() set the field `approved`; call the one that you mean")
+        payload, _ = encode_value({"approved": approved, **fields})
+        answer = AnswerQuestionArgs(execution_id=await self._id(), name=name, by=by, payload=payload)
+        return await self._engine.execute(answer, namespace=self._namespace)
+
+    async def revoke(self, name: str, person: str) -> None:
+        """Take a person out of an open approval: their answer, their link and later answers count nothing.
+
+        Raises:
+            InvalidInput: the approval does not name this person.
+            WaitpointNotFound, ExecutionNotActive: no such approval is open; a decision stands.
+        """
+        revocation = RevokeAnswerArgs(execution_id=await self._id(), name=name, person=person)
+        await self._engine.execute(revocation, namespace=self._namespace)
 
     async def waitpoint_link(
         self,
@@ -205,6 +262,7 @@ class Run(Generic[T]):
         question: str = "",
         choices: Mapping[str, Any] | None = None,
         public_url: str | None = None,
+        person: str | None = None,
     ) -> str:
         """The link with which somebody outside sends this signal in a browser, once.
 
@@ -214,15 +272,16 @@ class Run(Generic[T]):
             WaitpointNotFound: nothing waits for such a signal now.
             InvalidInput: several waitpoints take it, or nobody has said where the server is.
         """
-        waitpoint_id, token = await held_token(self._engine, self._namespace, self.execution_id, name)
+        waitpoint_id, token = await held_token(self._engine, self._namespace, await self._id(), name)
         return make_link(
-            self.execution_id,
+            await self._id(),
             waitpoint_id,
             token.value,
             name=name,
             question=question,
             choices=choices,
             public_url=public_url,
+            person=person,
         )
 
     async def stream(self, attempt: int | None = None) -> AsyncIterator[StreamFrame]:
@@ -244,7 +303,7 @@ class Run(Generic[T]):
         after, block_ms = BEGINNING, 0
         while True:
             look = TailFramesArgs(
-                execution_id=self.execution_id, attempt_index=index, after=after, block_ms=block_ms
+                execution_id=await self._id(), attempt_index=index, after=after, block_ms=block_ms
             )
             async with waiting_for_others() if block_ms else nullcontext():
                 page = await self._engine.execute(look, namespace=self._namespace)

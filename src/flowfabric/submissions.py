@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from flowfabric.task.children import Group
 
 
-EARLY: Final = ("routing_requirements", "timeout_policy", "budget_ids", "quota_policy_id")
+EARLY: Final = ("routing_requirements", "signal_schemas", "timeout_policy", "budget_ids", "quota_policy_id")
 """The parts of a handler's policy that count from the submission on."""
 
 

@@ -115,6 +115,7 @@ def build_parser() -> Parser:
         _cancel,
         _replay,
         _approve,
+        _approvals,
         _signal,
         _token,
         _link,
@@ -400,28 +401,38 @@ def _quota(verbs: Any) -> None:
 
 
 def _approve(verbs: Any) -> None:
-    parser = _verb(
-        verbs, "approve", "send an operator's decision to an execution that waits", "signalling:approve"
+    for verb, approved in (("approve", True), ("refuse", False)):
+        parser = _verb(verbs, verb, f"{verb} what an execution waits for", "signalling:approve")
+        parser.set_defaults(approved=approved)
+        _id(parser)
+        add = parser.add_argument
+        add("--signal", default="approval", metavar="NAME", help="the approval or signal (approval)")
+        add("--payload", metavar="JSON", help="JSON text, @file or -: the fields of the answer")
+        add("--as", dest="identity", metavar="WHO", help="who decides (the token's name, else the user's)")
+
+
+def _approvals(verbs: Any) -> None:
+    parser = _verb(verbs, "approvals", "list the approvals that wait for answers", "approvals:list_approvals")
+    parser.add_argument("--of", metavar="PERSON", help="only those that wait for this person")
+    acts = parser.add_subparsers(
+        metavar="[ACT]", parser_class=Parser, help="revoke ID NAME PERSON [--reason TEXT]"
     )
-    _id(parser)
-    add = parser.add_argument
-    add("--signal", default="approval", metavar="NAME", help="the signal it waits for (approval)")
-    add(
-        "--payload",
-        default='{"approved": true}',
-        metavar="JSON",
-        help='JSON text, @file or - ({"approved": true})',
+    revoke = _verb(
+        acts, "revoke", "take a person out of an approval, with answer and link", "approvals:revoke"
     )
-    add(
-        "--as", dest="identity", metavar="WHO", help="who decides, for the record (the user who is logged in)"
-    )
+    _id(revoke)
+    revoke.add_argument("name", metavar="NAME", help="the approval")
+    revoke.add_argument("person", metavar="PERSON", help="who has no more say in it")
+    revoke.add_argument("--reason", metavar="TEXT", help="why, for the record")
 
 
 def _signal(verbs: Any) -> None:
     parser = _verb(verbs, "signal", "send a signal to an execution", "signalling:send_signal")
-    _id(parser)
     add = parser.add_argument
-    add("name", metavar="NAME", help="the signal's name")
+    add("first", metavar="ID", help="the execution's full id; left out with --key")
+    # Not nargs="?" for the id: argparse would then take it for the name whenever an option follows it.
+    add("second", metavar="NAME", help="the signal's name").required = False
+    add("--key", metavar="KEY", help="name the execution by the idempotency key it was submitted with")
     add("--payload", metavar="JSON", help="JSON text, @file, or - for standard input")
     add(
         "--waitpoint",
@@ -461,6 +472,7 @@ def _link(verbs: Any) -> None:
         metavar="LABEL=JSON",
         help="something to choose, with what it sends; may be repeated (a text is asked for)",
     )
+    add("--person", metavar="WHO", help="the only name under which the link answers")
     add("--public-url", metavar="URL", help="where outsiders reach the server (FF_PUBLIC_URL)")
 
 

@@ -1,4 +1,4 @@
-"""``approve``, ``signal``, ``token`` and ``link``: telling a waiting execution what it waits for.
+"""``approve``, ``refuse``, ``signal``, ``token`` and ``link``: telling an execution what it waits for.
 
 Without a token the server looks one up, which is for operators: whoever can open the store may
 do that. With a token nothing is looked up, so a wrong one is refused like anyone else's.
@@ -7,16 +7,23 @@ do that. With a token nothing is looked up, so a wrong one is refused like anyon
 from __future__ import annotations
 
 import getpass
+from argparse import ArgumentTypeError
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from flowfabric import errors
+from flowfabric.cli import values
 from flowfabric.cli.exits import OK, UsageError
 from flowfabric.cli.output import print_json, print_note
 from flowfabric.cli.session import open_engine, run
 from flowfabric.cli.values import json_payload
 from flowfabric.contracts.ids import ExecutionId, WaitpointId
 from flowfabric.contracts.keyring import WaitpointToken
+from flowfabric.contracts.questions import AnswerQuestionArgs
 from flowfabric.contracts.reads import DescribeExecutionArgs
+from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.contracts.signals import (
     DeliverApprovalSignalArgs,
     DeliverSignalArgs,
@@ -27,6 +34,7 @@ from flowfabric.contracts.signals import (
 from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWaitpointTokenArgs
 from flowfabric.minting import new_signal_id
 from flowfabric.run import Run
+from flowfabric.settings import variable
 from flowfabric.urls import is_server
 
 if TYPE_CHECKING:
@@ -48,13 +56,27 @@ EFFECTS: Final = {
 
 
 def approve(arguments: Namespace) -> int:
-    """Carry out ``approve``."""
-    payload = json_payload(arguments.payload, "the payload")
-    return run(_approve(arguments, payload))
+    """Carry out ``approve`` and ``refuse``."""
+    given = None if arguments.payload is None else json_payload(arguments.payload, "the payload")
+    fields = msgspec.json.decode(given or b"{}")
+    if isinstance(fields, dict):
+        fields = {"approved": arguments.approved, **fields}
+        if fields["approved"] and not arguments.approved:
+            raise UsageError("the payload of a refusal says that it is approved. Leave that field out.")
+    answer = msgspec.json.encode(fields)
+    return run(_approve(arguments, answer, given if given and arguments.approved else answer))
 
 
-async def _approve(arguments: Namespace, payload: bytes) -> int:
+async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
+    """Answer the question of that name; where none is open, send ``payload`` to a plain wait."""
+    has_token = is_server(arguments.url) and variable("FF_TOKEN")
+    by = arguments.identity or ("" if has_token else _user_name())
     async with open_engine(arguments) as engine:
+        with suppress(errors.WaitpointNotFound, errors.ExecutionNotActive):
+            answering = AnswerQuestionArgs(
+                execution_id=arguments.execution_id, name=arguments.signal, by=by, payload=answer
+            )
+            return _report(await engine.execute(answering), as_json=arguments.json)
         snapshot = await engine.execute(DescribeExecutionArgs(execution_id=arguments.execution_id))
         if snapshot is None:
             raise errors.ExecutionNotFound(arguments.execution_id)
@@ -76,6 +98,8 @@ async def _approve(arguments: Namespace, payload: bytes) -> int:
 
 def send_signal(arguments: Namespace) -> int:
     """Carry out ``signal``."""
+    if (arguments.key is None) == (arguments.second is None):
+        raise UsageError("name one execution and the signal: signal ID NAME, or signal --key KEY NAME.")
     if arguments.token is not None and arguments.waitpoint is None:
         raise UsageError(
             "--token needs --waitpoint: a token does not say which waitpoint it is for. Add --waitpoint ID."
@@ -85,10 +109,13 @@ def send_signal(arguments: Namespace) -> int:
 
 
 async def _send_signal(arguments: Namespace, payload: bytes | None) -> int:
+    try:
+        execution_id = None if arguments.key else values.execution_id(arguments.first)
+    except ArgumentTypeError as error:
+        raise UsageError(f"{error}. For an idempotency key, add --key.") from error
     said: dict[str, Any] = {
-        "execution_id": arguments.execution_id,
         "signal_id": new_signal_id(),
-        "signal_name": arguments.name,
+        "signal_name": arguments.second or arguments.first,
         "signal_category": "",
         "source_type": "operator" if arguments.token is None else "external",
         "source_identity": arguments.identity or _user_name(),
@@ -97,11 +124,14 @@ async def _send_signal(arguments: Namespace, payload: bytes | None) -> int:
         "idempotency_key": arguments.idempotency_key,
     }
     async with open_engine(arguments) as engine:
+        said["execution_id"] = execution_id or await engine.execute(
+            FindRunArgs(namespace=arguments.namespace, idempotency_key=arguments.key)
+        )
         if arguments.waitpoint is None:
             outcome = await engine.execute(SendSignalArgs(**said))
         else:
             if arguments.token is None:
-                held = await read_token(engine, arguments.execution_id, arguments.waitpoint)
+                held = await read_token(engine, said["execution_id"], arguments.waitpoint)
             else:
                 held = WaitpointToken(arguments.token)
             outcome = await engine.execute(
@@ -143,6 +173,7 @@ async def _link(arguments: Namespace) -> int:
                 arguments.name,
                 question=arguments.question,
                 choices=dict(arguments.choices),
+                person=arguments.person,
                 public_url=arguments.public_url or (arguments.url if is_server(arguments.url) else None),
             )
         except errors.InvalidInput as error:

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.limits import *
     from flowfabric.contracts.partitions import *
     from flowfabric.contracts.policy import *
+    from flowfabric.contracts.questions import *
     from flowfabric.contracts.quotas import *
     from flowfabric.contracts.reads import *
     from flowfabric.contracts.retention import *
@@ -70,6 +71,7 @@ else:
         "limits",
         "partitions",
         "policy",
+        "questions",
         "quotas",
         "reads",
         "retention",

@@ -19,6 +19,7 @@ from flowfabric.contracts.base import Value
 from flowfabric.contracts.ids import (
     Amount,
     DurationMs,
+    JsonText,
     Name,
     OptionalName,
     PositiveMs,
@@ -30,6 +31,7 @@ from flowfabric.contracts.limits import (
     CAPS_MAX_BYTES,
     CAPS_MAX_TOKENS,
     CATEGORIES_MAX,
+    DECLARED_SIGNALS_MAX,
     JSON_CHARS_MAX,
     RECLAIM_COUNT_MAX,
     REPLAY_COUNT_MAX,
@@ -135,6 +137,8 @@ class ExecutionPolicy(Value):
     dedup_window_ms: DurationMs | None = None
     stream_policy: StreamPolicy | None = None
     max_signals_per_execution: Amount = SIGNALS_PER_EXECUTION_MAX
+    signal_schemas: Annotated[dict[Name, JsonText], Meta(max_length=DECLARED_SIGNALS_MAX)] | None = None
+    """The signals that may be sent before anything waits for them, each with a JSON Schema or nothing."""
     budget_ids: Annotated[tuple[Name, ...], Meta(max_length=BUDGETS_PER_EXECUTION_MAX)] | None = None
     """Ids or names of the budgets that must have headroom before the execution is claimed."""
     quota_policy_id: Name | None = None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from flowfabric.contracts.base import Command, Value
-from flowfabric.contracts.ids import Amount, AttemptIndex, ExecutionId, TimestampMs
+from flowfabric.contracts.ids import Amount, AttemptIndex, ExecutionId, Name, Namespace, TimestampMs
 from flowfabric.contracts.states import PublicState
 
 
@@ -31,3 +31,10 @@ class ReadRunArgs(Command[RunView]):
     """Read how an execution stands and, once it has ended, how it ended."""
 
     execution_id: ExecutionId
+
+
+class FindRunArgs(Command[str]):
+    """Find the id of the execution that an idempotency key is bound to."""
+
+    namespace: Namespace
+    idempotency_key: Name

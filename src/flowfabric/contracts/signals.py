@@ -104,6 +104,8 @@ class SendSignalArgs(Command[DeliverSignalResult]):
     correlation_id: OptionalName | None = None
     idempotency_key: IdempotencyKey | None = None
     target_scope: OptionalName = "execution"
+    declared_only: bool = False
+    """Refuse a name that the execution has not declared, even if it waits for it."""
 
 
 class BufferSignalArgs(Command[BufferSignalResult]):

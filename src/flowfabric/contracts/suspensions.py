@@ -39,6 +39,7 @@ from flowfabric.contracts.ids import (
 from flowfabric.contracts.journal import Ordinal
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.limits import (
+    CHOICES_MAX,
     PAGE_ROWS_MAX,
     PAYLOAD_SCHEMA_CHARS_MAX,
     PENDING_WAITPOINTS_PAGE,
@@ -94,12 +95,29 @@ PayloadSchema: TypeAlias = Annotated[str, Meta(max_length=PAYLOAD_SCHEMA_CHARS_M
 """A JSON Schema as text; empty for payloads of any type."""
 
 
+class Choice(Value):
+    """An answer that people can pick."""
+
+    label: Name
+    payload: Text
+    """The JSON that picking it sends."""
+
+
+class Prompt(Value):
+    """What a wait asks of people. With it the wait is in the inbox."""
+
+    signal_name: Name
+    question: Text = ""
+    choices: Annotated[tuple[Choice, ...], Meta(max_length=CHOICES_MAX)] = ()
+
+
 class FreshWaitpoint(Value, tag="Fresh"):
     """A waitpoint that the suspension creates."""
 
     waitpoint_id: WaitpointId
     waitpoint_key: OptionalName
     payload_schema: PayloadSchema = ""
+    prompt: Prompt | None = None
 
 
 class UsePendingWaitpoint(Value, tag="UsePending"):
@@ -108,6 +126,7 @@ class UsePendingWaitpoint(Value, tag="UsePending"):
     waitpoint_id: WaitpointId
     payload_schema: PayloadSchema = ""
     """Empty to keep what was said when it was created."""
+    prompt: Prompt | None = None
 
 
 WaitpointBinding: TypeAlias = FreshWaitpoint | UsePendingWaitpoint

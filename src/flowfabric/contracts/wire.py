@@ -43,7 +43,13 @@ from flowfabric.contracts.policy import (
 )
 from flowfabric.contracts.reads import ExecutionInfo, ExecutionSummary
 from flowfabric.contracts.streams import FrameAppended, StreamFrame, StreamFrames
-from flowfabric.contracts.suspensions import PendingWaitpointInfo, ResumePolicy, SuspendExecutionArgs
+from flowfabric.contracts.suspensions import (
+    FreshWaitpoint,
+    PendingWaitpointInfo,
+    ResumePolicy,
+    SuspendExecutionArgs,
+    UsePendingWaitpoint,
+)
 from flowfabric.errors import InvalidInput
 
 T = TypeVar("T")
@@ -72,6 +78,8 @@ OMITTED: dict[_Struct, tuple[str, ...]] = {
     StreamPolicy: _ALL,
     ResumePolicy: ("resume_delay_ms",),
     Count: ("matcher",),
+    FreshWaitpoint: ("prompt",),
+    UsePendingWaitpoint: ("prompt",),
     SuspendExecutionArgs: ("timeout_at", "continuation_metadata_pointer", "idempotency_key"),
     PendingWaitpointInfo: ("activated_at", "expires_at"),
     ExecutionInfo: ("started_at", "completed_at"),

@@ -724,6 +724,8 @@ SUSPENSION_INDEXES: Final = frozenset({indexes.SUSPENDED, indexes.DUE_SUSPENSION
 
 _OWNERS: Final[dict[str, type[Record]]] = {
     indexes.DUE_WAITPOINT: Waitpoint,
+    indexes.QUESTIONS: Waitpoint,
+    indexes.ASKED: Waitpoint,
     indexes.DUE_RESERVATION: Reservation,
     indexes.DUE_DEDUP: Dedup,
     indexes.JOURNAL: JournalRecord,

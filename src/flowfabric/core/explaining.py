@@ -15,6 +15,7 @@ from flowfabric.contracts.conditions import OperatorOnly, TimeoutOnly
 from flowfabric.contracts.explaining import Detail, Explanation, WaitingReason
 from flowfabric.contracts.policy import missing_capabilities
 from flowfabric.contracts.states import LifecyclePhase
+from flowfabric.core import questions
 from flowfabric.core.conditions import unmet_nodes
 from flowfabric.core.instants import shown_time
 from flowfabric.core.records import (
@@ -25,6 +26,7 @@ from flowfabric.core.records import (
     Execution,
     Flow,
     Lane,
+    Question,
     Suspension,
     Waitpoint,
     WorkerRegistration,
@@ -64,6 +66,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     suspension: Suspension | None = None
     mailbox: Waitpoint | None = None
     """Signals that have come and that nothing has waited for."""
+    waitpoints: tuple[Waitpoint, ...] = ()
+    """Those that are open."""
     workers: tuple[WorkerRegistration, ...] = ()
     """Those on record that are alive and claim from the execution's lane, up to a bound."""
     ahead: int = 0
@@ -192,6 +196,9 @@ def _suspended(facts: Facts) -> Reason:
         return Reason(WaitingReason.SUSPENDED, words, "An operator resumes it.", {})
     condition = resume_condition(suspension)
     unmet = tuple(unmet_nodes(condition, suspension.satisfiers))
+    asked = [question for one in facts.waitpoints if (question := questions.open_question(one))]
+    if asked:
+        return _asking(facts, suspension, asked)
     if isinstance(condition, TimeoutOnly):
         wanted = "its deadline"
     elif isinstance(condition, OperatorOnly) or not unmet:
@@ -218,6 +225,29 @@ def _suspended(facts: Facts) -> Reason:
             "kept_signals": kept[:NAMES_SHOWN_MAX],
             "timeout_at": deadline,
             "timeout_behavior": suspension.timeout_behavior,
+        },
+    )
+
+
+def _asking(facts: Facts, suspension: Suspension, asked: list[Question]) -> Reason:
+    """A wait for people. The timeout of its suspension may be a mere reminder, so it is not shown."""
+    missing = [questions.in_words(question, facts.now) for question in asked]
+    for waitpoint in facts.waitpoints:
+        if waitpoint.question is None:
+            missing += [f"the signal {name!r}" for name in waitpoint.required_signal_names]
+    deadline = min((one.deadline for one in asked if one.deadline is not None), default=None)
+    ends = "" if deadline is None else f" Time is up at {shown_time(deadline)}."
+    return Reason(
+        WaitingReason.SUSPENDED,
+        f"It waits for {'; and for '.join(missing[:NAMES_SHOWN_MAX])}.{ends}",
+        "An answer: in the inbox, by a link, or with `flowfabric approve`, `refuse` or `signal`.",
+        {
+            "suspension_id": suspension.suspension_id,
+            "reason_code": suspension.reason_code,
+            "waitpoints": suspension.waitpoint_keys,
+            "waitpoint_ids": suspension.waitpoint_ids,
+            "missing": tuple(missing[:NAMES_SHOWN_MAX]),
+            "timeout_at": deadline,
         },
     )
 

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.contracts.ids import flow_partition
 from flowfabric.contracts.limits import PRIORITY_MAX
 from flowfabric.contracts.states import LifecyclePhase
+from flowfabric.core.questions import is_for_anybody, open_question, people_missing
 from flowfabric.core.records import (
     Admission,
     Budget,
@@ -31,6 +32,7 @@ from flowfabric.core.records import (
     JournalRecord,
     Lane,
     Message,
+    Question,
     QuotaPolicy,
     Record,
     Reservation,
@@ -85,6 +87,10 @@ TERMINAL: Final = "terminal"
 WORKER_LEASES: Final = "worker_leases"
 LAPSED: Final = "lapsed"
 WAITPOINTS: Final = "waitpoints"
+QUESTIONS: Final = "questions"
+ASKED: Final = "asked"
+"""Open questions by namespace and by each person who has still to answer, or by ``ANYBODY``."""
+ANYBODY: Final = ""
 LANES: Final = "lanes"
 JOURNAL: Final = "journal"
 CHILDREN: Final = "children"
@@ -132,6 +138,8 @@ NAMES: Final = PRIMARY | {
     WORKER_LEASES,
     LAPSED,
     WAITPOINTS,
+    QUESTIONS,
+    ASKED,
     LANES,
     JOURNAL,
     CHILDREN,
@@ -338,7 +346,17 @@ def _waitpoint_rows(waitpoint: Waitpoint) -> set[IndexRow]:
     rows: set[IndexRow] = {(WAITPOINTS, waitpoint.execution_id, waitpoint.created_at, waitpoint.waitpoint_id)}
     if waitpoint.state == "pending" and waitpoint.expires_at is not None:
         rows.add((DUE_WAITPOINT, "", waitpoint.expires_at, waitpoint.identity))
+    if (question := open_question(waitpoint)) is not None:
+        order = question_order(question)
+        people = (ANYBODY,) if is_for_anybody(question) else people_missing(question, FOREVER)
+        rows.add((QUESTIONS, question.namespace, order, waitpoint.identity))
+        rows |= {(ASKED, scope_of(question.namespace, one), order, waitpoint.identity) for one in people}
     return rows
+
+
+def question_order(question: Question) -> int:
+    """The sort value of the inbox: by deadline, and behind those by age."""
+    return FOREVER + question.asked_at if question.deadline is None else question.deadline
 
 
 def _reservation_rows(reservation: Reservation) -> set[IndexRow]:

@@ -29,6 +29,7 @@ from flowfabric.contracts.partitions import (
     partition_index,
 )
 from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.questions import ApprovalTerms
 from flowfabric.contracts.schedules import SCHEDULE_TAG, ScheduledRun, ScheduleOmission, ScheduleTiming
 from flowfabric.contracts.states import (
     AttemptLifecycle,
@@ -514,6 +515,31 @@ class BufferedSignal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Of the waitpoint that had it before, if the work ended while it waited there."""
 
 
+class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A person's latest answer to an approval. Its payload is in the signal with this sequence number."""
+
+    by: str
+    approved: bool
+    sequence: int
+
+
+class Question(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """What a waitpoint asks of people. With terms it is an approval."""
+
+    namespace: str
+    name: str
+    asked_at: int
+    text: str = ""
+    choices: tuple[tuple[str, str], ...] = ()
+    """Labels, each with the JSON that it sends."""
+    deadline: int | None = None
+    terms: ApprovalTerms | None = None
+    place: tuple[str, int] = ("", 0)
+    """Where the decision goes in the journal."""
+    votes: tuple[Vote, ...] = ()
+    revoked: tuple[str, ...] = ()
+
+
 class Waitpoint(Record):
     """A place where signals for an execution arrive."""
 
@@ -534,6 +560,7 @@ class Waitpoint(Record):
     required_signal_names: tuple[str, ...] = ()
     payload_schema: str = ""
     """The JSON Schema of what is asked for; empty if anything will do."""
+    question: Question | None = None
     activated_at: int | None = None
     satisfied_at: int | None = None
     closed_at: int | None = None

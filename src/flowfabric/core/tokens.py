@@ -8,6 +8,7 @@ The rules this module keeps:
 
 - A token verifies only for the waitpoint it was made for, under a key that is current or in grace.
 - Macs are compared in constant time, and an unknown waitpoint costs as much as a wrong token.
+- A personal token is derived from that of the waitpoint and a name, and answers under this name only.
 - A waitpoint stores a digest of its mac. The token is computed again from the key when it is read.
 """
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Keyring, SigningKey
 
 PURPOSE: Final = b"flowfabric/waitpoint/1"
+PERSONAL: Final = "person"
 _SHAPE: Final = re.compile(r"([^:]{1,256}):([0-9a-f]{64})")
 _LENGTH_BYTES: Final = 4
 _NOBODYS_WAITPOINT: Final = Waitpoint(
@@ -93,6 +95,17 @@ def token_message(*parts: str) -> bytes:
     return b"".join(len(part).to_bytes(_LENGTH_BYTES, "big") + part for part in encoded)
 
 
+def personal_token(token: str, person: str) -> str:
+    """The token of one person for the waitpoint that ``token`` opens; ``token`` cannot be told from it."""
+    kid, _, mac = token.partition(":")
+    return f"{kid}:{hmac.new(mac.encode(), token_message(PERSONAL, person), hashlib.sha256).hexdigest()}"
+
+
+def is_personal(waitpoint: Waitpoint, token: WaitpointToken) -> bool:
+    """Whether a token that ``check_token`` has accepted is that of a person."""
+    return not hmac.compare_digest(waitpoint.token_digest, mac_digest(token.mac))
+
+
 def mac_digest(mac: str) -> str:
     """What is stored of a mac."""
     return hashlib.sha256(mac.encode()).hexdigest()
@@ -128,9 +141,15 @@ def token_of(ring: Keyring | None, namespace: str, waitpoint: Waitpoint, now: in
 
 
 def check_token(
-    ring: Keyring | None, namespace: str, waitpoint: Waitpoint | None, token: WaitpointToken, now: int
+    ring: Keyring | None,
+    namespace: str,
+    waitpoint: Waitpoint | None,
+    token: WaitpointToken,
+    now: int,
+    *,
+    person: str = "",
 ) -> Waitpoint:
-    """Make sure that the token is the waitpoint's; returns the waitpoint.
+    """Make sure that the token is the waitpoint's, or that of this person for it; returns the waitpoint.
 
     An unknown waitpoint is refused like a wrong token, after the same work.
 
@@ -153,18 +172,20 @@ def check_token(
         raise errors.InvalidToken
     if not verifies(key, now):
         raise errors.TokenExpired(kid=kid)
-    if not _is_token_of(key, namespace, waitpoint, mac) or waitpoint is None:
+    if not _is_token_of(key, namespace, waitpoint, mac, person) or waitpoint is None:
         raise errors.InvalidToken
     return waitpoint
 
 
-def _is_token_of(key: SigningKey, namespace: str, waitpoint: Waitpoint | None, mac: str) -> bool:
+def _is_token_of(key: SigningKey, namespace: str, waitpoint: Waitpoint | None, mac: str, person: str) -> bool:
     """Compare the signature, and the digest that was stored when the waitpoint was signed."""
     expected = waitpoint_mac(key, namespace, _NOBODYS_WAITPOINT if waitpoint is None else waitpoint)
     stored = mac_digest(expected) if waitpoint is None else waitpoint.token_digest
     same_mac = hmac.compare_digest(expected.encode(), mac.encode())
-    same_digest = hmac.compare_digest(stored.encode(), mac_digest(mac).encode())
-    return same_mac and same_digest
+    personal = personal_token(f"{key.kid}:{expected}", person)
+    same_person = hmac.compare_digest(personal.encode(), f"{key.kid}:{mac}".encode())
+    same_digest = hmac.compare_digest(stored.encode(), mac_digest(expected).encode())
+    return (same_mac or same_person) and same_digest
 
 
 def current_key(ring: Keyring | None) -> SigningKey:

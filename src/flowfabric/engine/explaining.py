@@ -72,6 +72,7 @@ async def explain_execution(
             group=group if isinstance(group, EdgeGroup) else None,
             suspension=suspension if isinstance(suspension, Suspension) else None,
             mailbox=mailbox if isinstance(mailbox, Waitpoint) else None,
+            waitpoints=await _open_waitpoints(engine, execution),
             open_edges=tuple(edge for edge in edges if edge.state == PENDING),
             cause=await _cause(engine, execution),
             child_groups=await _awaited_groups(engine, execution),
@@ -100,6 +101,11 @@ async def _awaited_groups(engine: Engine, execution: Execution) -> tuple[ChildGr
     keys = [key_for(ChildGroup, f"{execution.execution_id}/{group}") for group in execution.awaited_groups]
     found = await load_records(engine.store, keys) if keys else []
     return tuple(group for group in found if isinstance(group, ChildGroup))
+
+
+async def _open_waitpoints(engine: Engine, execution: Execution) -> tuple[Waitpoint, ...]:
+    keys = [key_for(Waitpoint, f"{execution.execution_id}/{one}") for one in execution.open_waitpoint_ids]
+    return tuple(one for one in await load_records(engine.store, keys) if isinstance(one, Waitpoint))
 
 
 async def _cause(engine: Engine, execution: Execution) -> Execution | None:

@@ -170,7 +170,8 @@ def _served(route: Route, service: Service) -> StarletteRoute:
             return _respond(problem_of(role_missing(route.roles)))
         return await _answered(Call(request, route, service, principal))
 
-    return StarletteRoute(route.path, endpoint, methods=[route.method], name=route.answer.__name__)
+    path = route.path.replace("{key}", "{key:path}")  # an idempotency key may have slashes
+    return StarletteRoute(path, endpoint, methods=[route.method], name=route.answer.__name__)
 
 
 async def _answered(call: Call) -> Response:

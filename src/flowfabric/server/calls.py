@@ -27,6 +27,7 @@ from flowfabric.contracts.wire import from_wire, to_wire
 from flowfabric.core.registry import result_type_of
 from flowfabric.server.access import Role
 from flowfabric.server.masking import may_hold_tokens, without_tokens
+from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import Problem, plain_problem
 
 if TYPE_CHECKING:
@@ -126,7 +127,7 @@ class Call:
 
     async def execute(self, command: Command[R]) -> R:
         """Carry out a command for whoever asks, within the bounds of their token."""
-        return await self.told(command, await self.execute_unseen(command))
+        return await self.told(command, await self.execute_unseen(as_principal(self.principal, command)))
 
     async def execute_unseen(self, command: Command[R]) -> R:
         """The same, for an outcome that is not told to whoever asks."""

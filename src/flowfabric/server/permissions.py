@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final, TypeVar
 
-from flowfabric.server.access import Role
+from msgspec.structs import replace
+
+from flowfabric.contracts.base import Command
+from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs
+from flowfabric.contracts.signals import SendSignalArgs
+from flowfabric.errors import Unauthorized
+from flowfabric.server.access import Principal, Role
+
+C = TypeVar("C", bound=Command[Any])
 
 _READS: Final = frozenset({Role.READ})
 _SUBMITS: Final = frozenset({Role.SUBMIT})
@@ -107,13 +115,15 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "register_worker",
         "renew_lease",
         "report_usage",
+        "request_approval",
         "submit_children",
         "suspend_branches",
         "suspend_execution",
         "update_progress",
     ),
-    _SIGNALS: ("buffer_signal", "deliver_signal"),
     _WORKS | _OPERATES: ("create_schedule",),
+    _SIGNALS: ("answer_question", "buffer_signal", "deliver_signal", "send_signal"),
+    _READS | _SIGNALS: ("find_run", "list_questions"),
     _OPERATES: (
         "ack_cancel_member",
         "block_execution",
@@ -145,8 +155,8 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "reset_budget",
         "resolve_dependency",
         "resume_execution",
+        "revoke_answer",
         "revoke_lease",
-        "send_signal",
         "unblock_execution",
         "unpause_execution",
         "set_lane_state",
@@ -173,3 +183,26 @@ NEEDED: Final[dict[str, frozenset[Role]]] = {
 def roles_for(operation: str) -> frozenset[Role]:
     """The roles of which one is needed for an operation."""
     return NEEDED.get(operation, frozenset({Role.ADMIN}))
+
+
+def as_principal(principal: Principal, command: C) -> C:
+    """The command as this principal may have it carried out: only operators speak for other people.
+
+    Raises:
+        Unauthorized: it answers for somebody else, or asks for their inbox without the role ``read``.
+    """
+    if isinstance(command, AnswerQuestionArgs) and not principal.may(_OPERATES):
+        return replace(command, by=_own_name(principal, command.by))
+    if isinstance(command, ListQuestionsArgs) and not principal.may(_READS):
+        return replace(command, of=_own_name(principal, command.of))
+    if isinstance(command, SendSignalArgs) and not principal.may(_OPERATES):
+        return replace(command, source_identity=principal.name, declared_only=True)
+    return command
+
+
+def _own_name(principal: Principal, named: str | None) -> str:
+    if named and named != principal.name:
+        raise Unauthorized(
+            f"This token speaks for {principal.name!r} only. Naming others needs the role operator."
+        )
+    return principal.name

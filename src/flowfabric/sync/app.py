@@ -11,7 +11,7 @@ from flowfabric.app import FlowFabric as AsyncFlowFabric
 from flowfabric.errors import UnusableConnection
 from flowfabric.registering import Registering
 from flowfabric.sync.engine import Engine, Feed
-from flowfabric.sync.portal import Portal
+from flowfabric.sync.portal import Each, Portal
 from flowfabric.sync.runs import Budget, FlowRun, Quota, Run
 from flowfabric.sync.schedules import Schedule
 from flowfabric.timing import Cron, Every
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
     from types import FrameType
 
+    from flowfabric.approvals import OpenApproval
     from flowfabric.budgeting import Amounts
     from flowfabric.contracts.events import AnyEvent, Family
     from flowfabric.engine.feeds import Feed as AsyncFeed
@@ -160,9 +161,18 @@ class FlowFabric(Registering):
             raise UnusableConnection("This connection is awaited. Give a plain one.")
         return made
 
-    def run(self, execution_id: str, *, result_type: Any = Any) -> Run[Any]:
+    def run(
+        self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: Any = Any
+    ) -> Run[Any]:
         """The run of an execution that was submitted before, here or elsewhere."""
-        return Run(self._portal, self._app.run(execution_id, result_type=result_type))
+        return Run(
+            self._portal,
+            self._app.run(execution_id, idempotency_key=idempotency_key, result_type=result_type),
+        )
+
+    def approvals(self, *, of: str | None = None) -> Each[OpenApproval]:
+        """The open approvals, or those that wait for one person, the earliest deadline first."""
+        return Each(self._portal, self._app.approvals(of=of))
 
     def create_budget(
         self,

@@ -36,11 +36,15 @@ class Run(Generic[T]):
     def __init__(self, portal: Portal, run: AsyncRun[T]) -> None:
         self._portal = portal
         self._run = run
-        self.execution_id = run.execution_id
         self.duplicate = run.duplicate
 
     def __repr__(self) -> str:
         return repr(self._run)
+
+    @property
+    def execution_id(self) -> str:
+        """The id of the execution. A run that was named by its key has it after its first call."""
+        return self._run.execution_id
 
     def view(self) -> RunView:
         """How the execution stands."""
@@ -86,6 +90,18 @@ class Run(Generic[T]):
             )
         )
 
+    def approve(self, name: str = "approval", /, *, by: str, **fields: Any) -> DeliverSignalResult:
+        """Approve in a person's name; see ``flowfabric.Run.approve``."""
+        return self._portal.call(lambda: self._run.approve(name, by=by, **fields))
+
+    def refuse(self, name: str = "approval", /, *, by: str, **fields: Any) -> DeliverSignalResult:
+        """Refuse in a person's name, which decides the approval."""
+        return self._portal.call(lambda: self._run.refuse(name, by=by, **fields))
+
+    def revoke(self, name: str, person: str) -> None:
+        """Take a person out of an open approval, with their answer and their link."""
+        self._portal.call(lambda: self._run.revoke(name, person))
+
     def waitpoint_link(
         self,
         name: str,
@@ -93,10 +109,13 @@ class Run(Generic[T]):
         question: str = "",
         choices: Mapping[str, Any] | None = None,
         public_url: str | None = None,
+        person: str | None = None,
     ) -> str:
         """The link with which somebody outside sends this signal in a browser, once."""
         return self._portal.call(
-            lambda: self._run.waitpoint_link(name, question=question, choices=choices, public_url=public_url)
+            lambda: self._run.waitpoint_link(
+                name, question=question, choices=choices, public_url=public_url, person=person
+            )
         )
 
     def stream(self, attempt: int | None = None) -> Each[StreamFrame]:

@@ -2,19 +2,31 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from flowfabric.codec import Undecodable, decode_value
+from flowfabric.arguments import names
+from flowfabric.codec import Undecodable, decode_value, require_type
 from flowfabric.contracts.limits import PAYLOAD_SCHEMA_CHARS_MAX, TEXT_CHARS_MAX
-from flowfabric.contracts.suspensions import FreshWaitpoint, UnreadableSignal, UsePendingWaitpoint
+from flowfabric.contracts.suspensions import (
+    Choice,
+    FreshWaitpoint,
+    Prompt,
+    UnreadableSignal,
+    UsePendingWaitpoint,
+)
 from flowfabric.core.payload_schemas import payload_misfit
-from flowfabric.json_form import schema_of
+from flowfabric.json_form import schema_of, write_json
 from flowfabric.minting import new_waitpoint_id
 
 if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
+
+PLACES_OF_ONE_WAIT: Final = 1 << 18
+"""A wait whose answer could not be read goes on at another place in the journal, which keeps what it has:
+so far behind that no loop gets there, and more often than an execution takes signals."""
 
 
 class SignalTimeout(TimeoutError):
@@ -45,13 +57,15 @@ class PublishedWaitpoint(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def binding_for(
-    waitpoint: PublishedWaitpoint | None, key: str, schema: str
+    waitpoint: PublishedWaitpoint | None, key: str, schema: str, prompt: Prompt | None
 ) -> tuple[FreshWaitpoint | UsePendingWaitpoint, str]:
     """How a wait binds its waitpoint, and the waitpoint's key."""
     if waitpoint is None:
-        fresh = FreshWaitpoint(waitpoint_id=new_waitpoint_id(), waitpoint_key=key, payload_schema=schema)
+        fresh = FreshWaitpoint(
+            waitpoint_id=new_waitpoint_id(), waitpoint_key=key, payload_schema=schema, prompt=prompt
+        )
         return fresh, key
-    published = UsePendingWaitpoint(waitpoint_id=waitpoint.waitpoint_id, payload_schema=schema)
+    published = UsePendingWaitpoint(waitpoint_id=waitpoint.waitpoint_id, payload_schema=schema, prompt=prompt)
     return published, waitpoint.waitpoint_key
 
 
@@ -59,6 +73,34 @@ def payload_schema(payload_type: Any) -> str:
     """What senders are told of the type that a wait asks for; empty if they cannot be told."""
     schema = schema_of(payload_type)
     return schema if len(schema) <= PAYLOAD_SCHEMA_CHARS_MAX else ""
+
+
+def declared_schemas(signals: Mapping[str, Any] | Iterable[str] | None) -> dict[str, str] | None:
+    """The schemas of the signals that a handler declares; a name alone takes any payload.
+
+    Raises:
+        Unencodable: no payload can ever have one of the types.
+    """
+    if signals is None:
+        return None
+    types = signals if isinstance(signals, Mapping) else dict.fromkeys(names(signals, "signals"), Any)
+    for name, payload_type in types.items():
+        require_type(payload_type, f"the payload of {name!r}")
+    return {name: payload_schema(payload_type) for name, payload_type in types.items()}
+
+
+def prompt_for(name: str, question: str, choices: Mapping[str, Any] | Iterable[str] | None) -> Prompt:
+    """What the inbox shows of a wait. A choice without a payload sends its label."""
+    payloads = choices if isinstance(choices, Mapping) else {one: one for one in names(choices, "choices")}
+    offered = (Choice(label=label, payload=write_json(value).decode()) for label, value in payloads.items())
+    return Prompt(signal_name=name, question=question, choices=tuple(offered))
+
+
+def answer_schema(payload_type: Any, prompt: Prompt | None, schema: Mapping[str, Any] | None) -> str:
+    """What answers are checked against: the schema if one is given, else the choices, else the type."""
+    if schema is None and prompt is not None and prompt.choices:
+        schema = {"enum": [msgspec.Raw(choice.payload) for choice in prompt.choices]}
+    return payload_schema(payload_type) if schema is None else msgspec.json.encode(schema).decode()
 
 
 def is_of_another_release(entry: JournalEntry, schema: str) -> bool:

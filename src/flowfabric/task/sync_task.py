@@ -16,6 +16,7 @@ from flowfabric.contracts.conditions import ResumeCondition
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.engine.ownership import running_loop
+from flowfabric.task.approvals import ApprovalWait
 from flowfabric.task.branches import continued, current_scopes
 from flowfabric.task.groups import in_order, is_handler, map_items
 from flowfabric.task.places import Claimed
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from datetime import timedelta
 
+    from flowfabric.approvals import Decision
     from flowfabric.handlers import Handler
     from flowfabric.submissions import SubmitOptions
     from flowfabric.sync.runs import Run
@@ -135,6 +137,11 @@ class SyncTask(Claimed):
         """See ``Task.wait_for_signal``."""
         self._go_on()
         return self._wait_without_work(self._task.wait_for_signal(name, **options))
+
+    def wait_for_approval(self, name: str = "approval", **options: Any) -> Decision:
+        """See ``Task.wait_for_approval``."""
+        self._go_on()
+        return ApprovalWait(self._task, name, **options).blocking_decision(self)
 
     def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
         """See ``Task.sleep``."""

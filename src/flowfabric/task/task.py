@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypeVar, Unpac
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.approvals import Approval, ApprovalRequest, Decision
 from flowfabric.codec import Undecodable, decode_value, encode_value, require_type
 from flowfabric.contracts.branches import BranchWait
 from flowfabric.contracts.budgets import (
@@ -58,17 +59,21 @@ from flowfabric.interrupts import ExecutionSuspendedInterrupt
 from flowfabric.links import make_link
 from flowfabric.minting import new_suspension_id, new_waitpoint_id
 from flowfabric.task import children, groups
+from flowfabric.task.approvals import ApprovalWait
 from flowfabric.task.branches import current_branch, is_inside_step
 from flowfabric.task.failures import Place, beside
 from flowfabric.task.ordering import receive_in_order, wake_in_order
 from flowfabric.task.places import Claimed
 from flowfabric.task.retries import Tries, step_options
 from flowfabric.task.signals import (
+    PLACES_OF_ONE_WAIT,
     PublishedWaitpoint,
     ReceivedSignal,
+    answer_schema,
     binding_for,
     is_of_another_release,
     payload_schema,
+    prompt_for,
     received,
     unreadable_signal,
 )
@@ -91,10 +96,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 log = logging.getLogger("flowfabric.worker")
-
-PLACES_OF_ONE_WAIT: Final = 1 << 18
-"""A wait whose answer could not be read goes on at another place in the journal, which keeps what it has:
-so far behind that no loop gets there, and more often than an execution takes signals."""
 
 
 class Task(Claimed):
@@ -243,6 +244,9 @@ class Task(Claimed):
         payload_type: Any = Any,
         waitpoint: PublishedWaitpoint | None = None,
         reason: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL,
+        question: str = "",
+        choices: Mapping[str, Any] | Iterable[str] | None = None,
+        schema: Mapping[str, Any] | None = None,
     ) -> ReceivedSignal:
         """Wait until a signal with this name arrives. No worker is held meanwhile.
 
@@ -258,19 +262,24 @@ class Task(Claimed):
                 and told what is wrong; one that turns out wrong here is put aside, and the wait goes on.
             waitpoint: a waitpoint published before; without one a new waitpoint is made.
             reason: why the execution waits, for those who look at it.
+            question: what people are asked. With it, or with one of the next two, the wait is in the inbox.
+            choices: the only answers: texts, or labels with their payloads, ``{"Yes": True, "No": False}``.
+            schema: a JSON Schema for the payload and its form, where no ``payload_type`` describes it.
 
         Raises:
             SignalTimeout: the signal did not come in time.
             Unencodable: no payload can ever have this type.
         """
         require_type(payload_type, f"the payload of {name!r}")
-        (full_name, ordinal), schema = self._next_place(name), payload_schema(payload_type)
+        prompt = prompt_for(name, question, choices) if question or choices or schema else None
+        asked_for = answer_schema(payload_type, prompt, schema)
+        full_name, ordinal = self._next_place(name)
         unreadable: UnreadableSignal | None = None
         for place in range(ordinal, U32_MAX, PLACES_OF_ONE_WAIT):
             entry = self._entry(full_name, place, JournalKind.WAIT)
             if entry is None:
                 await self._go_on()
-                binding, key = binding_for(waitpoint, f"{name}:{ordinal}", schema)
+                binding, key = binding_for(waitpoint, f"{name}:{ordinal}", asked_for, prompt)
                 entry = await self._suspend(
                     (full_name, place),
                     Single(waitpoint_key=key, matcher=ByName(name=name)),
@@ -283,11 +292,60 @@ class Task(Claimed):
             try:
                 return received(entry, name, payload_type)
             except Undecodable as error:
-                if is_of_another_release(entry, schema):
+                if is_of_another_release(entry, asked_for):
                     self._leased.hold_back(f"the answer to {name!r} does not fit its type any more: {error}")
                 log.warning("the answer to %r is put aside, and the wait goes on: %s", name, error)
                 unreadable = unreadable_signal(entry, error)
         raise errors.LimitExceeded(signal=name, answers_of_another_type=U32_MAX // PLACES_OF_ONE_WAIT)
+
+    async def wait_for_approval(
+        self,
+        name: str = "approval",
+        *,
+        question: str = "",
+        of: Iterable[str] = (),
+        quorum: int = 1,
+        payload_type: Any = Approval,
+        timeout: timedelta | float | None = None,
+        notify: Callable[[ApprovalRequest], object] | None = None,
+        remind_every: timedelta | float | None = None,
+        escalate_after: timedelta | float | None = None,
+        escalate_to: Iterable[str] = (),
+    ) -> Decision:
+        """Wait until enough people have approved, or one has refused. No worker is held meanwhile.
+
+        Times are seconds or timedeltas, and count from when the question was first asked.
+
+        Args:
+            name: what ``Run.approve`` and the command line call it.
+            question: what people are asked.
+            of: who may answer; without it, anybody who gives a name.
+            quorum: how many different people must approve.
+            payload_type: the type of an answer; it has a field ``approved: bool``.
+            timeout: how long answers are taken; None waits for ever.
+            notify: tells one person. It runs as a step: at the start, at reminders, at the escalation.
+            remind_every: how often those who have not answered are notified again.
+            escalate_after: when the people of ``escalate_to`` are asked too.
+            escalate_to: who may answer from then on, besides ``of``.
+
+        Raises:
+            SignalTimeout: it was not decided in time.
+            InvalidInput: fewer people are named than the quorum needs, or another value breaks a rule.
+            TypeError: the type has no field ``approved``.
+        """
+        return await ApprovalWait(
+            self,
+            name,
+            question=question,
+            of=of,
+            quorum=quorum,
+            payload_type=payload_type,
+            timeout=timeout,
+            notify=notify,
+            remind_every=remind_every,
+            escalate_after=escalate_after,
+            escalate_to=escalate_to,
+        ).decision()
 
     async def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
         """Sleep without holding a worker. The handler runs again from the top afterwards.
@@ -406,6 +464,7 @@ class Task(Claimed):
         question: str = "",
         choices: Mapping[str, Any] | None = None,
         public_url: str | None = None,
+        person: str | None = None,
     ) -> str:
         """The link with which somebody outside answers a waitpoint in a browser, once.
 
@@ -416,6 +475,7 @@ class Task(Claimed):
             choices: what can be chosen, with the payload of each: ``{"Yes": True, "No": False}``;
                 without any, the page asks for a text.
             public_url: where outsiders reach the server; ``FF_PUBLIC_URL`` when absent.
+            person: makes the link theirs: it answers under this name and no other.
 
         Raises:
             InvalidInput: nobody has said where the server is, or the link would be too long.
@@ -428,6 +488,7 @@ class Task(Claimed):
             question=question,
             choices=choices,
             public_url=public_url,
+            person=person,
         )
 
     async def emit(self, frame_type: str, payload: Any = b"", *, correlation_id: str | None = None) -> None:

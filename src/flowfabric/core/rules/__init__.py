@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from flowfabric.core.rules import (
     acting,
+    approvals,
     attributes,
     blocking,
     branches,
@@ -29,6 +30,7 @@ from flowfabric.core.rules import (
     leasing,
     pausing,
     points,
+    questions,
     quotas,
     reading,
     reclaiming,
@@ -49,6 +51,7 @@ from flowfabric.core.rules import (
 
 __all__ = [
     "acting",
+    "approvals",
     "attributes",
     "blocking",
     "branches",
@@ -74,6 +77,7 @@ __all__ = [
     "leasing",
     "pausing",
     "points",
+    "questions",
     "quotas",
     "reading",
     "reclaiming",

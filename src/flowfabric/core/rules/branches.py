@@ -71,7 +71,7 @@ from flowfabric.core.rules.transitions import (
     remove_blocker,
     suspend_attempt,
 )
-from flowfabric.core.rules.waitpoints import find_waitpoint, open_again
+from flowfabric.core.rules.waitpoints import ask_at, find_waitpoint, open_again
 from flowfabric.core.vocabulary import BlockerKind
 
 if TYPE_CHECKING:
@@ -203,7 +203,7 @@ def _end_or_wait(
     for binding in wait.waitpoints:
         waitpoint = _open(work, execution, binding, episode)
         waitpoint.state = WaitpointState.ACTIVE
-        waitpoint.payload_schema = binding.payload_schema or waitpoint.payload_schema
+        ask_at(work, waitpoint, binding, episode)
         waitpoint.required_signal_names = required_signal_names(
             wait.resume_condition, waitpoint.waitpoint_key
         )

@@ -24,6 +24,7 @@ from flowfabric.contracts.limits import (
 )
 from flowfabric.contracts.partitions import FLOW_PARTITIONS, partition_index
 from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core import records
 from flowfabric.core.commands import (
@@ -176,9 +177,29 @@ def request_digest(args: CreateExecutionArgs) -> bytes:
         args.payload_encoding,
         args.priority,
         _own_tags(args.tags),
-        None if args.policy is None else replace(args.policy, delay_until=None),
+        *_digested_policy(args.policy),
     )
     return hashlib.sha256(_encode_sorted(content)).digest()
+
+
+_AlwaysDigested: Final = msgspec.defstruct("_AlwaysDigested", (
+    "priority", "delay_until", "retry_policy", "timeout_policy", "max_reclaim_count", "suspension_policy",
+    "max_replay_count", "routing_requirements", "dedup_window_ms", "stream_policy",
+    "max_signals_per_execution", "budget_ids", "quota_policy_id",
+))  # fmt: skip
+"""Stored digests have these fields of a policy, in this order. Any other counts only when it is set."""
+
+
+def _digested_policy(policy: ExecutionPolicy | None) -> tuple[object, ...]:
+    """What counts of a policy. Declared signals do not: a key must find its run after a deployment."""
+    if policy is None:
+        return (None,)
+    asked, default = replace(policy, delay_until=None, signal_schemas=None), ExecutionPolicy()
+    if policy.signal_schemas is not None and asked == default:
+        return (None,)
+    parts = msgspec.structs.asdict(asked)
+    always = _AlwaysDigested(*map(parts.pop, _AlwaysDigested.__struct_fields__))
+    return always, *sorted((name, part) for name, part in parts.items() if part != getattr(default, name))
 
 
 def _own_tags(tags: dict[str, str]) -> dict[str, str]:
@@ -193,7 +214,7 @@ def reservation_identity(namespace: str, idempotency_key: str) -> str:
     return records.reservation_identity(f"{{fp:{index}}}", namespace, idempotency_key)
 
 
-def _reservation_subject(args: ReserveIdempotencyKeyArgs) -> str:
+def _reservation_subject(args: ReserveIdempotencyKeyArgs | FindRunArgs) -> str:
     return key_for(Reservation, reservation_identity(args.namespace, args.idempotency_key))
 
 
@@ -224,6 +245,20 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
         )
     )
     return KeyReserved(execution_id=args.execution_id)
+
+
+@rule(FindRunArgs, subject=no_subject, reads=lambda args: (_reservation_subject(args),), query=True)
+def find_run(work: Work, args: FindRunArgs) -> str:
+    """The execution that a submission with this key would find.
+
+    Raises:
+        ExecutionNotFound: nothing was submitted with the key, or its window is over.
+    """
+    work.require_namespace(args.namespace)
+    bound = work.read(Reservation, reservation_identity(args.namespace, args.idempotency_key))
+    if bound is None or _bound_until(work, bound) <= work.now:
+        raise errors.ExecutionNotFound(idempotency_key=args.idempotency_key)
+    return work.execution(bound.execution_id).execution_id
 
 
 def _bound_until(work: Work, bound: Reservation) -> int:

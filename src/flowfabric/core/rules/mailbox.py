@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.core.conditions import Arrival, awaits
+from flowfabric.core.questions import is_approval
 from flowfabric.core.records import BufferedSignal, Signal, Waitpoint
 
 if TYPE_CHECKING:
@@ -135,6 +136,8 @@ def waitpoint_for(
 def _takes(
     waitpoint: Waitpoint, signal: BufferedSignal, condition: ResumeCondition, satisfiers: Satisfiers
 ) -> bool:
+    if is_approval(waitpoint):  # what was sent before the question is no answer to it
+        return False
     names = waitpoint.required_signal_names
     if waitpoint.state != WaitpointState.ACTIVE or (names and signal.signal_name not in names):
         return False

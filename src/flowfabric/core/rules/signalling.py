@@ -40,6 +40,8 @@ from flowfabric.contracts.signals import (
 )
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.core.events import Family
+from flowfabric.core.payload_schemas import payload_misfit
+from flowfabric.core.questions import is_approval, is_for_anybody
 from flowfabric.core.records import (
     KEYRING_ID,
     BufferedSignal,
@@ -54,6 +56,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.acting import log_act
+from flowfabric.core.rules.approvals import count_vote, record_decision, require_say
 from flowfabric.core.rules.fencing import check_lease, not_active
 from flowfabric.core.rules.journal import satisfying_signals
 from flowfabric.core.rules.mailbox import mailbox_identity, open_mailbox, waitpoint_for
@@ -70,12 +73,18 @@ from flowfabric.core.rules.resuming import (
     resume_policy,
 )
 from flowfabric.core.rules.transitions import publish
-from flowfabric.core.rules.waitpoints import find_waitpoint, is_expired, keyring, keyring_key
+from flowfabric.core.rules.waitpoints import (
+    find_question,
+    find_waitpoint,
+    is_expired,
+    keyring,
+    keyring_key,
+    open_waitpoints,
+)
 from flowfabric.core.state import is_terminal
-from flowfabric.core.tokens import check_token, token_of
+from flowfabric.core.tokens import check_token, is_personal, token_of
 
 if TYPE_CHECKING:
-    from flowfabric.contracts.keyring import WaitpointToken
     from flowfabric.core.work import Work
 
 APPROVAL_CATEGORY: Final = "approval"
@@ -139,8 +148,7 @@ def deliver_signal(work: Work, args: DeliverSignalArgs) -> DeliverSignalResult:
         InvalidInput: the payload has another type than the one that is waited for.
         SignalLimitExceeded: the execution, or the waitpoint's buffer, has its maximum.
     """
-    execution, waitpoint = _authenticated(work, args.execution_id, args.waitpoint_id, args.waitpoint_token)
-    return _receive(work, execution, waitpoint, _incoming(args))
+    return _with_token(work, args)
 
 
 @rule(BufferSignalArgs, reads=_signal_keys, makes=_own_key)
@@ -152,8 +160,7 @@ def buffer_signal(work: Work, args: BufferSignalArgs) -> BufferSignalResult:
     Raises:
         ExecutionNotFound and the others: see ``deliver_signal``.
     """
-    execution, waitpoint = _authenticated(work, args.execution_id, args.waitpoint_id, args.waitpoint_token)
-    outcome = _receive(work, execution, waitpoint, _incoming(args))
+    outcome = _with_token(work, args)
     return outcome if isinstance(outcome, SignalDuplicate) else SignalBuffered(signal_id=outcome.signal_id)
 
 
@@ -176,20 +183,58 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
         ExecutionNotFound: there is no such execution in the caller's namespace.
         ExecutionNotActive: the execution has ended.
         IdempotencyConflict: the key was used for another signal.
-        InvalidInput: several waitpoints take it equally well, or its payload has another type than
-            the one that is waited for.
+        InvalidInput: several waitpoints take it equally well, its name is neither declared nor waited
+            for where names are declared, or its payload has another type.
+        Unauthorized: the sender may send declared signals only, or has no say in this approval.
         SignalLimitExceeded: the execution, or its mailbox, has its maximum.
     """
     execution = work.execution(args.execution_id)
     incoming = _incoming(args)
     sender = mailbox_identity(args.execution_id, execution.journal_generation)
-    earlier = _received_before(work, args.execution_id, sender, incoming)
+    earlier = received_before(work, args.execution_id, sender, incoming)
     if earlier is not None:
         return SignalDuplicate(existing_signal_id=earlier)
     if is_terminal(execution):
         raise not_active(execution)
-    waitpoint = _awaiting(work, execution, incoming) or open_mailbox(work, execution)
-    return _accept(work, execution, waitpoint, incoming, sender)
+    name, schemas = args.signal_name, None if execution.policy is None else execution.policy.signal_schemas
+    if args.declared_only and name not in (schemas or ()):
+        raise errors.Unauthorized(
+            f"Only an operator may send {name!r} by name. Declare it with @ff.handler(signals=...)."
+        )
+    opened = open_waitpoints(work, args.execution_id, execution.open_waitpoint_ids)
+    if any(is_approval(one) and one.waitpoint_key == name for one in opened):
+        waitpoint = find_question(work, execution, name, args.source_identity)
+    else:
+        waitpoint = _awaiting(work, execution, incoming)
+    if schemas is not None:
+        _require_declared(schemas, incoming, waitpoint, opened)
+    return _accept(work, execution, waitpoint or open_mailbox(work, execution), incoming, sender)
+
+
+def _require_declared(
+    schemas: dict[str, str], incoming: Incoming, taker: Waitpoint | None, opened: list[Waitpoint]
+) -> None:
+    """Refuse a name that is neither declared nor waited for, and a payload of another type.
+
+    The type that a wait asks for wins over the declared one, which may be of an earlier release.
+    """
+    name = incoming.signal_name
+    known = {*schemas, *(awaited for waitpoint in opened for awaited in _names_at(waitpoint))}
+    if taker is None and name not in known:
+        names = ", ".join(map(repr, sorted(known))) or "none"
+        raise errors.InvalidInput(
+            field="signal_name", value=repr(name), rule=f"a signal that is declared or waited for: {names}"
+        )
+    if schemas.get(name) and not (taker and taker.payload_schema):
+        misfit = payload_misfit(schemas[name], incoming.payload, incoming.payload_encoding)
+        if misfit is not None:
+            raise errors.InvalidInput(field="payload", rule=misfit)
+
+
+def _names_at(waitpoint: Waitpoint) -> tuple[str, ...]:
+    """What is waited for there. Between two runs of a handler only the key tells, which is ``name:n``."""
+    key = waitpoint.waitpoint_key
+    return waitpoint.required_signal_names or (key.rpartition(":")[0] or key,)
 
 
 def _awaiting(work: Work, execution: Execution, incoming: Incoming) -> Waitpoint | None:
@@ -235,7 +280,7 @@ def deliver_approval_signal(work: Work, args: DeliverApprovalSignalArgs) -> Deli
         max_signals_per_execution=args.max_signals_per_execution,
         signal_maxlen=args.signal_maxlen,
     )
-    outcome = _receive(work, execution, waitpoint, incoming)
+    outcome = receive(work, execution, waitpoint, incoming)
     if not isinstance(outcome, SignalDuplicate):
         log_act(
             work,
@@ -267,13 +312,17 @@ def observe_signals(work: Work, args: ObserveSignalsArgs) -> ObservedSignals:
     return ObservedSignals(signals=satisfying_signals(work, suspension))
 
 
-def _authenticated(
-    work: Work, execution_id: str, waitpoint_id: str, token: WaitpointToken
-) -> tuple[Execution, Waitpoint]:
-    """The execution and the waitpoint that the token opens."""
-    execution = work.execution(execution_id)
-    waitpoint = find_waitpoint(work, execution_id, waitpoint_id)
-    return execution, check_token(keyring(work), execution.namespace, waitpoint, token, work.now)
+def _with_token(work: Work, args: DeliverSignalArgs | BufferSignalArgs) -> DeliverSignalResult:
+    """Receive a signal whose sender presents a token. A personal one proves the name, and works once."""
+    execution, incoming = work.execution(args.execution_id), _incoming(args)
+    found = find_waitpoint(work, args.execution_id, args.waitpoint_id)
+    token, person = args.waitpoint_token, args.source_identity
+    waitpoint = check_token(keyring(work), execution.namespace, found, token, work.now, person=person)
+    if is_personal(waitpoint, token):
+        incoming = msgspec.structs.replace(incoming, idempotency_key=f"person:{person}", dedup_ttl_ms=None)
+    elif waitpoint.question is not None and not is_for_anybody(waitpoint.question):
+        raise errors.Unauthorized("This approval is asked of people by name. Use the link of one of them.")
+    return receive(work, execution, waitpoint, incoming)
 
 
 def minted_signal_id(execution_id: str, cause: str) -> SignalId:
@@ -284,18 +333,18 @@ def minted_signal_id(execution_id: str, cause: str) -> SignalId:
 # Receiving
 
 
-def _receive(
+def receive(
     work: Work, execution: Execution, waitpoint: Waitpoint, incoming: Incoming
 ) -> DeliverSignalResult:
     """Receive a signal that was sent to a waitpoint, by somebody who is known to be entitled."""
-    earlier = _received_before(work, execution.execution_id, waitpoint.identity, incoming)
+    earlier = received_before(work, execution.execution_id, waitpoint.identity, incoming)
     if earlier is not None:
         return SignalDuplicate(existing_signal_id=earlier)
     _require_signalable(work, execution, waitpoint)
     return _accept(work, execution, waitpoint, incoming, waitpoint.identity)
 
 
-def _received_before(work: Work, execution_id: str, key_holder: str, incoming: Incoming) -> SignalId | None:
+def received_before(work: Work, execution_id: str, key_holder: str, incoming: Incoming) -> SignalId | None:
     """The id under which this signal, or one with its idempotency key, was received."""
     if recall(work, _id_scope(execution_id), incoming.signal_id) is not None:
         return incoming.signal_id
@@ -312,13 +361,18 @@ def _accept(
 
     Its key holds for the waitpoint it was sent to, or for all that is sent by name.
     """
+    if is_approval(waitpoint):
+        require_say(work, waitpoint, incoming.source_identity, incoming.signal_name)
     require_fitting(waitpoint, incoming.signal_name, incoming.payload, incoming.payload_encoding)
     _require_room(execution, waitpoint, incoming)
     execution, waitpoint = work.edit(execution), work.edit(waitpoint)
     sequence = next_sequence(execution)
     waitpoint.signal_count += 1
     waitpoint.last_signal_at = work.now
-    effect = _evaluate_or_keep(work, execution, waitpoint, _essence(sequence, incoming))
+    if is_approval(waitpoint):
+        effect = count_vote(waitpoint, incoming.source_identity, sequence, incoming.payload)
+    else:
+        effect = _evaluate_or_keep(work, execution, waitpoint, _essence(sequence, incoming))
     record_signal(work, execution, waitpoint, incoming, sequence=sequence, effect=effect)
     received_id = incoming.signal_id.encode()
     remember(work, _id_scope(execution.execution_id), incoming.signal_id, received_id, None)
@@ -326,7 +380,10 @@ def _accept(
         scope, digest = sender_key_scope(key_holder), _content_digest(incoming)
         remember(work, scope, incoming.idempotency_key, received_id, incoming.dedup_ttl_ms, digest=digest)
     if effect is SignalEffect.RESUME_CONDITION_SATISFIED:
-        _resume(work, execution, incoming)
+        if is_approval(waitpoint):
+            record_decision(work, execution, waitpoint)
+        else:
+            _resume(work, execution, incoming)
     return SignalAccepted(signal_id=incoming.signal_id, effect=effect)
 
 

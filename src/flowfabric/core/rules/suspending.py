@@ -72,8 +72,14 @@ from flowfabric.core.rules.transitions import (
     publish,
     suspend_attempt,
 )
-from flowfabric.core.rules.waitpoints import find_waitpoint, is_expired, keyring, open_again, open_waitpoint
-from flowfabric.core.tokens import find_key, sign_waitpoint, token_of, verifies
+from flowfabric.core.rules.waitpoints import (
+    ask_at,
+    find_waitpoint,
+    is_expired,
+    open_again,
+    open_waitpoint,
+    valid_token,
+)
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -285,7 +291,7 @@ def _bind_waitpoints(
         waitpoint.required_signal_names = required_signal_names(
             args.resume_condition, waitpoint.waitpoint_key
         )
-        waitpoint.payload_schema = binding.payload_schema or waitpoint.payload_schema
+        ask_at(work, waitpoint, binding, suspension)
         bound.append((waitpoint, token))
     suspension.waitpoint_keys = tuple(waitpoint.waitpoint_key for waitpoint, _ in bound)
     return bound
@@ -325,7 +331,7 @@ def use_pending(
     if not waitpoint.token_digest:
         raise errors.WaitpointNotTokenBound(waitpoint_id=binding.waitpoint_id)
     waitpoint = work.edit(waitpoint)
-    return waitpoint, _valid_token(work, execution, waitpoint)
+    return waitpoint, valid_token(work, execution, waitpoint)
 
 
 def _wait_where_time_is_over(
@@ -346,15 +352,6 @@ def _wait_where_time_is_over(
         waitpoint = work.edit(waitpoint)
         waitpoint.expires_at = None
     return waitpoint
-
-
-def _valid_token(work: Work, execution: Execution, waitpoint: Waitpoint) -> WaitpointToken:
-    """The waitpoint's token; a new one if the key of the old one verifies nothing any more."""
-    ring = keyring(work)
-    key = find_key(ring, waitpoint.token_kid)
-    if key is None or not verifies(key, work.now):
-        return sign_waitpoint(ring, execution.namespace, waitpoint)
-    return token_of(ring, execution.namespace, waitpoint, work.now)
 
 
 def _require_fitting_keys(args: SuspendExecutionArgs, waitpoints: list[Waitpoint]) -> None:

@@ -31,17 +31,28 @@ from flowfabric.contracts.suspensions import (
     PendingWaitpointCreated,
     PendingWaitpointInfo,
     ReadWaitpointTokenArgs,
+    WaitpointBinding,
     WaitpointWasClosed,
 )
 from flowfabric.core.commands import ExpireWaitpointArgs, WaitpointSettled
-from flowfabric.core.records import KEYRING_ID, Execution, Key, Keyring, Waitpoint, key_for
+from flowfabric.core.questions import is_approval, may_answer, open_question
+from flowfabric.core.records import (
+    KEYRING_ID,
+    Execution,
+    Key,
+    Keyring,
+    Question,
+    Suspension,
+    Waitpoint,
+    key_for,
+)
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.acting import log_act
 from flowfabric.core.rules.fencing import fenced
 from flowfabric.core.rules.journal import journal_waitpoint, journalled_waitpoint
 from flowfabric.core.rules.mailbox import find_mailbox
 from flowfabric.core.rules.transitions import close_waitpoints
-from flowfabric.core.tokens import sign_waitpoint, token_of
+from flowfabric.core.tokens import find_key, sign_waitpoint, token_of, verifies
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -93,6 +104,49 @@ def open_waitpoint(work: Work, execution: Execution, waitpoint: Waitpoint) -> Wa
     work.add(waitpoint)
     execution.open_waitpoint_ids = (*execution.open_waitpoint_ids, waitpoint.waitpoint_id)
     return token
+
+
+def valid_token(work: Work, execution: Execution, waitpoint: Waitpoint) -> WaitpointToken:
+    """The waitpoint's token; a new one if the key of the old one verifies nothing any more."""
+    ring = keyring(work)
+    key = find_key(ring, waitpoint.token_kid)
+    if key is None or not verifies(key, work.now):
+        return sign_waitpoint(ring, execution.namespace, work.edit(waitpoint))
+    return token_of(ring, execution.namespace, waitpoint, work.now)
+
+
+def ask_at(work: Work, waitpoint: Waitpoint, binding: WaitpointBinding, wait: Suspension) -> None:
+    """Store what a wait asks for on its waitpoint, which must be a copy that may be changed."""
+    waitpoint.payload_schema = binding.payload_schema or waitpoint.payload_schema
+    if binding.prompt is not None and not is_approval(waitpoint):
+        waitpoint.question = Question(
+            namespace=wait.namespace,
+            name=binding.prompt.signal_name,
+            text=binding.prompt.question,
+            choices=tuple((choice.label, choice.payload) for choice in binding.prompt.choices),
+            asked_at=work.now if waitpoint.question is None else waitpoint.question.asked_at,
+            deadline=wait.timeout_at,
+        )
+
+
+def find_question(work: Work, execution: Execution, name: str, person: str) -> Waitpoint | None:
+    """The open question with this name or waitpoint id; of several, the one that the person may answer.
+
+    Raises:
+        InvalidInput: they may answer several, and a guess could approve the wrong thing.
+    """
+    named = [
+        (waitpoint, question)
+        for waitpoint in open_waitpoints(work, execution.execution_id, execution.open_waitpoint_ids)
+        if (question := open_question(waitpoint)) and name in (question.name, waitpoint.waitpoint_id)
+    ]
+    found = [pair for pair in named if may_answer(pair[1], person, work.now)] or named[:1]
+    if len(found) > 1:
+        ids = ", ".join(waitpoint.waitpoint_id for waitpoint, _ in found)
+        raise errors.InvalidInput(
+            field="name", value=repr(name), rule=f"several open questions have it; give one id of: {ids}"
+        )
+    return found[0][0] if found else None
 
 
 def reopen_published(work: Work, execution: Execution) -> None:
@@ -238,7 +292,7 @@ def list_pending_waitpoints(work: Work, args: ListPendingWaitpointsArgs) -> List
     execution = work.execution(args.execution_id)
     after = args.after or ""
     waitpoint_ids = sorted(found for found in execution.open_waitpoint_ids if found > after)
-    shown = _open_waitpoints(work, args.execution_id, waitpoint_ids)
+    shown = open_waitpoints(work, args.execution_id, waitpoint_ids)
     page = shown[: args.limit]
     mailbox = None if after else find_mailbox(work, execution)
     return ListPendingWaitpointsResult(
@@ -252,7 +306,8 @@ def list_pending_waitpoints(work: Work, args: ListPendingWaitpointsArgs) -> List
     )
 
 
-def _open_waitpoints(work: Work, execution_id: str, waitpoint_ids: Iterable[str]) -> list[Waitpoint]:
+def open_waitpoints(work: Work, execution_id: str, waitpoint_ids: Iterable[str]) -> list[Waitpoint]:
+    """Those of some pending or active waitpoints whose time is not over."""
     found = work.read_all(Waitpoint, [f"{execution_id}/{waitpoint_id}" for waitpoint_id in waitpoint_ids])
     return [waitpoint for waitpoint in found if waitpoint is not None and not is_expired(waitpoint, work.now)]
 

@@ -2,7 +2,12 @@
 // in the bodies of requests; text goes into the page as text and never as markup.
 "use strict";
 
+const CLOSED = "This question is closed, or this link is not valid any more.";
+const ANSWERED = "This was answered before; nothing was changed.";
+const NOT_SENT = "Your answer may not have arrived. Please send it again.";
+
 const element = (id) => document.getElementById(id);
+const make = (tag, properties) => Object.assign(document.createElement(tag), properties);
 const say = (text) => { element("status").textContent = text; };
 
 function readLink() {
@@ -15,7 +20,7 @@ function readLink() {
 }
 
 async function post(path, link, more) {
-  const body = { execution_id: link.e, waitpoint_id: link.w, token: link.t, ...more };
+  const body = { execution_id: link.e, waitpoint_id: link.w, token: link.t, who: link.p, ...more };
   const answer = await fetch(path, {
     method: "POST",
     headers: { "Content-Type": "application/json" },
@@ -27,56 +32,82 @@ async function post(path, link, more) {
   return { status: answer.status, body: await answer.json() };
 }
 
-async function send(link, payload) {
-  const who = element("who").value.trim();
+async function send(link, answer) {
+  const who = link.p || element("who").value.trim();
   if (!who) {
     element("who").focus();
-    say("Please say who you are.");
-    return;
+    return "Please say who you are.";
   }
-  for (const button of document.querySelectorAll("button")) button.disabled = true;
-  const { status, body } = await post("answer", link, { name: link.n, payload, who });
+  if (!element("form").reportValidity()) return "";
+  const { status, body } = await post("answer", link, { name: link.n, who, ...answer });
   if (status === 400 && body.details && body.details.field === "payload") {
-    for (const button of document.querySelectorAll("button")) button.disabled = false;
-    say(`This answer does not fit what is asked for. ${body.details.rule}`);
-    return;
+    return `This answer does not fit what is asked for. ${body.details.rule}`;
   }
+  if (status === 429 || status >= 500) return NOT_SENT;
   element("form").hidden = true;
-  if (status === 200 && !body.duplicate) say("Thank you. Your answer has arrived.");
-  else if (status === 200 || status === 409) say("This was answered before; nothing was changed.");
-  else say("This link is not valid any more.");
+  if (status === 200 && !body.duplicate) return "Thank you. Your answer has arrived.";
+  if (status === 200 || body.code === "idempotency_conflict") return ANSWERED;
+  return CLOSED;
 }
 
-function addButton(link, label, payloadOf) {
-  const button = document.createElement("button");
-  button.type = "button";
-  button.textContent = label;
-  button.addEventListener("click", () => {
-    send(link, payloadOf()).catch(() => say("Nothing was sent. Is there a connection? Please open the link again."));
+function addButton(link, label, answerOf) {
+  const button = make("button", { type: "button", textContent: label });
+  button.addEventListener("click", async () => {
+    const buttons = document.querySelectorAll("button");
+    for (const one of buttons) one.disabled = true;
+    say(await send(link, answerOf()).catch(() => NOT_SENT));
+    for (const one of buttons) one.disabled = false;
   });
   element("choices").append(button);
 }
 
-function offer(link) {
-  const choices = Object.entries(link.c || {});
-  element("text").hidden = element("text-label").hidden = choices.length > 0;
-  for (const [label, payload] of choices) addButton(link, label, () => payload);
-  if (!choices.length) addButton(link, "Send", () => element("text").value);
+function addField(field, index) {
+  let input;
+  if (field.kind === "choice") {
+    input = make("select");
+    input.append(...["", ...field.options].map((option) => new Option(option, option)));
+  } else if (field.kind === "boolean") {
+    input = make("input", { type: "checkbox", checked: field.default === "true" });
+  } else if (field.kind === "integer" || field.kind === "number") {
+    input = make("input", { type: "number", step: field.kind === "integer" ? "1" : "any" });
+  } else {
+    input = make("textarea", { rows: 2, maxLength: 10000 });
+  }
+  Object.assign(input, { id: `field-${index}`, value: field.default, required: field.required });
+  const label = field.kind === "json" ? `${field.label} (JSON)` : field.label;
+  element("fields").append(make("label", { htmlFor: input.id, textContent: label }), input);
+  return () => [field.name, field.kind === "boolean" ? String(input.checked) : input.value];
+}
+
+function offer(link, asked) {
+  const choices = Object.entries(link.c || asked.choices || {});
+  element("text").hidden = element("text-label").hidden = choices.length > 0 || Boolean(asked.fields);
+  if (choices.length) {
+    for (const [label, payload] of choices) addButton(link, label, () => ({ payload }));
+  } else if (asked.fields) {
+    const readers = asked.fields.map(addField);
+    const form = () => Object.fromEntries(readers.map((read) => read()));
+    const buttons = asked.is_approval ? [["Approve", true], ["Refuse", false]] : [["Send", null]];
+    for (const [label, approved] of buttons) addButton(link, label, () => ({ form: form(), approved }));
+  } else {
+    addButton(link, "Send", () => ({ payload: element("text").value }));
+  }
+  if (link.p) Object.assign(element("who"), { value: link.p, readOnly: true });
   element("form").addEventListener("submit", (event) => event.preventDefault());
   element("form").hidden = false;
-  say("");
+  return asked.expires_at ? `Please answer by ${new Date(asked.expires_at).toLocaleString()}.` : "";
 }
 
 async function begin() {
   const link = readLink();
-  if (link.q) element("question").textContent = link.q;
-  const { status, body } = await post("question", link, {});
-  if (status !== 200) {
-    say("This link is not valid any more.");
-    return;
-  }
+  const { status, body } = await post("question", link, {}).catch(() => ({ status: 503 }));
+  if (status === 429 || status >= 500) return "The server does not answer. Please open the link again later.";
+  if (status !== 200) return CLOSED;
+  if (body.question || link.q) element("question").textContent = body.question || link.q;
   if (!link.n) link.n = body.required_signal_names[0] || "answer";
-  offer(link);
+  return body.is_answered ? ANSWERED : offer(link, body);
 }
 
-begin().catch(() => say("This link is not complete. Please open it again as you got it."));
+// Another link that is opened in this tab differs only behind the "#", which loads nothing by itself.
+addEventListener("hashchange", () => location.reload());
+begin().then(say, () => say("This link is not complete. Please open it again as you got it."));

@@ -2,6 +2,7 @@
 
 from flowfabric.server.routes import (
     admin,
+    approvals,
     budgets,
     commands,
     executions,
@@ -20,6 +21,7 @@ __all__ = [
     "ROUTES",
     "Route",
     "admin",
+    "approvals",
     "budgets",
     "commands",
     "executions",

@@ -28,7 +28,7 @@ from flowfabric.engine.layers import operation_name
 from flowfabric.engine.topics import EVENTS
 from flowfabric.server.access import Role, role_missing
 from flowfabric.server.calls import Refused, refused
-from flowfabric.server.permissions import roles_for
+from flowfabric.server.permissions import as_principal, roles_for
 from flowfabric.server.problems import UNEXPECTED, problem_of
 from flowfabric.server.routes.table import DATA_BODY_BYTES, route, text, whole_number
 
@@ -197,7 +197,7 @@ def _command_of(call: Call, operation: str, data: bytes | msgspec.Raw, form: str
     """
     command: Command[Any] = unpack(data, _permitted(call, operation), form)
     _require_fence(call, command)
-    return command
+    return as_principal(call.principal, command)
 
 
 def _permitted(call: Call, operation: str) -> type[Command[Any]]:

@@ -18,7 +18,9 @@ from flowfabric import errors
 from flowfabric.codec import encode_value
 from flowfabric.contracts.ids import parse_execution_id, parse_uuid
 from flowfabric.contracts.keyring import WaitpointToken
+from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.packed import JSON, unpack
+from flowfabric.contracts.questions import ListQuestionsArgs, QuestionInfo
 from flowfabric.contracts.schema import Form
 from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult, SignalDuplicate
 from flowfabric.contracts.suspensions import (
@@ -26,8 +28,10 @@ from flowfabric.contracts.suspensions import (
     PendingWaitpointInfo,
     ReadWaitpointTokenArgs,
 )
+from flowfabric.core.tokens import personal_token
 from flowfabric.minting import new_signal_id
 from flowfabric.server.calls import NO_STORE, refused
+from flowfabric.server.forms import FormField, form_fields, form_payload
 from flowfabric.server.routes.table import PageText, route
 
 if TYPE_CHECKING:
@@ -57,6 +61,8 @@ class HeldLink(msgspec.Struct):
     execution_id: str
     waitpoint_id: str
     token: str
+    who: str = ""
+    """The person of a personal link."""
 
 
 class LinkAnswer(HeldLink, kw_only=True):
@@ -65,14 +71,23 @@ class LinkAnswer(HeldLink, kw_only=True):
     name: str
     payload: Any = None
     who: str
+    form: dict[str, str] | None = None
+    """Instead of ``payload``: what was typed into the fields of the question."""
+    approved: bool | None = None
+    """With ``form``: the button of an approval."""
 
 
-class Question(msgspec.Struct):
+class Question(msgspec.Struct, omit_defaults=True):
     """What a waitpoint waits for."""
 
     waitpoint_key: str
     required_signal_names: list[str]
     expires_at: int | None
+    question: str = ""
+    choices: dict[str, Any] = {}
+    fields: list[FormField] | None = None
+    is_approval: bool = False
+    is_answered: bool = False
 
 
 class Received(msgspec.Struct):
@@ -104,9 +119,15 @@ async def read_answer_style(call: Call) -> Response:
 async def read_question(call: Call) -> Response:
     """Say what an open waitpoint waits for, to whoever holds its token."""
     held: HeldLink = await _held(call, HeldLink)
-    entry = await _open_waitpoint(call, held)
+    entry, asked = await _open_waitpoint(call, held)
     names = list(entry.required_signal_names)
     question = Question(entry.waitpoint_key, names, entry.expires_at)
+    if asked is not None:
+        question.question, question.expires_at = asked.question, asked.deadline
+        question.choices = {label: msgspec.Raw(payload) for label, payload in asked.choices.items()}
+        question.is_approval = asked.quorum > 0
+        question.fields = form_fields(asked.payload_schema, is_approval=question.is_approval)
+        question.is_answered = any(answer.by == held.who for answer in asked.answers)
     return Response(msgspec.json.encode(question), media_type=JSON, headers=NO_STORE)
 
 
@@ -114,7 +135,14 @@ async def read_question(call: Call) -> Response:
 async def answer_waitpoint(call: Call) -> Response:
     """Answer a waitpoint with its token, once; who answers is recorded with the signal."""
     given: LinkAnswer = await _held(call, LinkAnswer)
+    if not given.who.strip():
+        raise errors.InvalidInput(field="who", rule="the name of whoever answers")
     payload, encoding = encode_value(given.payload)
+    if given.form is not None:
+        _, asked = await _open_waitpoint(call, given)
+        if asked is None:
+            raise _not_valid()
+        payload = form_payload(asked.payload_schema, given.form, approved=given.approved)
     outcome = await _delivered(
         call,
         DeliverSignalArgs(
@@ -131,11 +159,14 @@ async def answer_waitpoint(call: Call) -> Response:
             waitpoint_token=WaitpointToken(given.token),
         ),
     )
-    if isinstance(outcome, SignalDuplicate):
-        received = Received(duplicate=True, effect=None)
-    else:
-        received = Received(duplicate=False, effect=outcome.effect)
-    return Response(msgspec.json.encode(received), media_type=JSON, headers=NO_STORE)
+    return received(outcome)
+
+
+def received(outcome: DeliverSignalResult) -> Response:
+    """The response that says what became of a signal."""
+    effect = None if isinstance(outcome, SignalDuplicate) else outcome.effect
+    told = Received(duplicate=effect is None, effect=effect)
+    return Response(msgspec.json.encode(told), media_type=JSON, headers=NO_STORE)
 
 
 async def _delivered(call: Call, signal: DeliverSignalArgs) -> DeliverSignalResult:
@@ -168,30 +199,31 @@ async def _held(call: Call, kind: type[Any]) -> Any:
         held.waitpoint_id = parse_uuid(held.waitpoint_id, "waitpoint_id")
     except errors.InvalidInput as error:
         raise _not_valid() from error
-    if getattr(held, "who", "?").strip() == "":
-        raise errors.InvalidInput(field="who", rule="the name of whoever answers")
     return held
 
 
-async def _open_waitpoint(call: Call, held: HeldLink) -> PendingWaitpointInfo:
-    """The waitpoint, if the token is its own. All else looks the same from outside.
+async def _open_waitpoint(call: Call, held: HeldLink) -> tuple[PendingWaitpointInfo, QuestionInfo | None]:
+    """The waitpoint and its question, if the token opens it. All else looks the same from outside.
 
     Raises:
         Refused: there is no such waitpoint, it is closed, or the token is wrong.
     """
-    where = {"execution_id": held.execution_id, "waitpoint_id": held.waitpoint_id}
+    where: dict[str, Any] = {"execution_id": held.execution_id, "waitpoint_id": held.waitpoint_id}
     try:
         token = await call.execute_unseen(ReadWaitpointTokenArgs(**where))
-        page = await call.execute(ListPendingWaitpointsArgs(execution_id=held.execution_id))
+        page = await call.execute(
+            ListPendingWaitpointsArgs(execution_id=held.execution_id, limit=PAGE_ROWS_MAX)
+        )
     except (errors.NotFound, errors.StateRefusal, errors.InvalidInput) as error:
         raise _not_valid() from error
-    presented = held.token.encode()
-    if token is None or not hmac.compare_digest(token.value.encode(), presented):
+    valid = () if token is None else (token.value, personal_token(token.value, held.who))
+    if not any(hmac.compare_digest(one.encode(), held.token.encode()) for one in valid):
         raise _not_valid()
     found = [entry for entry in page.entries if entry.waitpoint_id == held.waitpoint_id]
-    if not found:
+    asked = next(iter((await call.execute_unseen(ListQuestionsArgs(**where))).questions), None)
+    if not found or (asked is not None and held.who in asked.revoked):
         raise _not_valid()
-    return found[0]
+    return found[0], asked
 
 
 def _not_valid() -> Exception:

@@ -36,6 +36,7 @@ from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.packed import JSON, MSGPACK, pack, refusal_of
 from flowfabric.contracts.predicates import unwrap
+from flowfabric.contracts.questions import ListQuestionsArgs
 from flowfabric.contracts.quotas import ReadQuotaPolicyLimitsArgs
 from flowfabric.contracts.reads import (
     DescribeExecutionArgs,
@@ -212,6 +213,7 @@ view(f"{EXECUTION}/signals", ListSignalsArgs, "List the signals that an executio
 view(f"{EXECUTION}/waitpoints", ListPendingWaitpointsArgs, "List what an execution waits for.")
 view(f"{EXECUTION}/journal", ReadJournalArgs, "Read the journal of an execution's current generation.")
 view(f"{EXECUTION}/events", ListEventsArgs, "Read the history of an execution, the oldest events first.")
+view("/v1/view/inbox", ListQuestionsArgs, "List open questions and approvals, the earliest deadline first.")
 view("/v1/view/suspended", ListSuspendedArgs, "List suspended executions, the earliest deadline first.")
 view("/v1/view/expired-leases", ListExpiredLeasesArgs, "List lapsed leases, the oldest first.")
 view("/v1/view/flows", ListFlowsArgs, "List flows.")

@@ -160,6 +160,9 @@ def branch_wait(bed: Bed, name: str) -> BranchWait:
 _OWN_VALUES: Final[dict[str, dict[str, Any]]] = {
     "set_execution_tag": {"value": "text"},
     "record_step": {"value": b"value"},
+    "request_approval": {"journal_name": "approval"},
+    "answer_question": {"payload": b"{}"},
+    "revoke_answer": {"person": "ada"},
     "append_frame": {"payload": b"frame"},
     "record_spend": {"deltas": {"tokens": 1}},
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from flowfabric import errors
 from flowfabric.contracts.backend import CapabilitiesArgs, PingArgs
+from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.history import ListAttemptsArgs, ListSignalsArgs
 from flowfabric.contracts.leases import ScanEligibleArgs
@@ -26,10 +27,18 @@ from flowfabric.contracts.reads import (
     ResolveExecutionFlowIdArgs,
     ServerTimeArgs,
 )
-from flowfabric.contracts.runs import ReadRunArgs
+from flowfabric.contracts.runs import FindRunArgs, ReadRunArgs
 from flowfabric.contracts.states import PublicState
+from flowfabric.core.records import Reservation
 from flowfabric.testing.bed import LANE
 from flowfabric.testing.model.draw import PARTITION, Draw, generator
+
+
+@generator(FindRunArgs)
+def find_run(draw: Draw) -> FindRunArgs:
+    """By a key that is or was bound."""
+    bound = draw.one_of(draw.world.all(Reservation), CreateExecutionArgs)
+    return FindRunArgs(namespace=bound.namespace, idempotency_key=bound.idempotency_key)
 
 
 @generator(DescribeExecutionArgs)

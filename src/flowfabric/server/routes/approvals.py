@@ -1,0 +1,144 @@
+"""Approvals and signals in plain JSON, for web hooks and for pages of your own."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from starlette.responses import Response
+
+from flowfabric.approvals import OpenApproval, open_approval
+from flowfabric.contracts.ids import DEFAULT_NAMESPACE
+from flowfabric.contracts.limits import QUESTIONS_PAGE, QUESTIONS_PAGE_MAX
+from flowfabric.contracts.packed import JSON, unpack
+from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, RevokeAnswerArgs
+from flowfabric.contracts.runs import FindRunArgs
+from flowfabric.contracts.schema import Form
+from flowfabric.contracts.signals import SendSignalArgs
+from flowfabric.minting import new_signal_id
+from flowfabric.server.access import Role
+from flowfabric.server.calls import read_as, refused
+from flowfabric.server.permissions import as_principal
+from flowfabric.server.routes.executions import execution_id_of
+from flowfabric.server.routes.links import Received, received
+from flowfabric.server.routes.table import SIGNAL_BODY_BYTES, route, text, whole_number
+
+if TYPE_CHECKING:
+    from flowfabric.server.calls import Call
+
+
+class ApprovalsPage(msgspec.Struct):
+    """Open approvals, the earliest deadline first."""
+
+    approvals: list[OpenApproval]
+    next_cursor: str | None
+
+
+class AnswerDocument(msgspec.Struct):
+    """An answer. The other fields of its type stand beside these."""
+
+    approved: bool
+    by: str = ""
+    """Who answers; the name of the token when absent. Only operators may name somebody else."""
+
+
+class Revocation(msgspec.Struct, forbid_unknown_fields=True):
+    """Who has no more say, and why."""
+
+    person: str
+    reason: str = ""
+
+
+@route(
+    "GET",
+    "/v1/approvals",
+    Role.READ,
+    Role.SIGNAL,
+    statuses={200: ApprovalsPage},
+    form=Form.PLAIN,
+    query={
+        "of": text("only what waits for this person"),
+        "cursor": text("the next_cursor of the page before"),
+        "limit": whole_number("rows", 1, QUESTIONS_PAGE_MAX),
+    },
+)
+async def list_approvals(call: Call) -> Response:
+    """List open approvals; a token that only signals sees those that wait for its name."""
+    limit = call.query_number("limit", QUESTIONS_PAGE, QUESTIONS_PAGE_MAX)
+    asked = ListQuestionsArgs(
+        of=call.query("of"), approvals_only=True, cursor=call.query("cursor"), limit=limit
+    )
+    page = await call.execute(asked)
+    found = ApprovalsPage([open_approval(info) for info in page.questions], page.next_cursor)
+    return Response(msgspec.json.encode(found), media_type=JSON)
+
+
+@route(
+    "POST",
+    "/v1/approvals/{execution_id}/{name}",
+    Role.SIGNAL,
+    body=AnswerDocument,
+    statuses={200: Received},
+    form=Form.PLAIN,
+)
+async def answer_approval(call: Call) -> Response:
+    """Approve or refuse, in the name of the token."""
+    execution_id, document = execution_id_of(call), await call.json()
+    answer = AnswerQuestionArgs(
+        execution_id=execution_id,
+        name=call.path("name"),
+        by=read_as(AnswerDocument, document).by,
+        payload=msgspec.json.encode({name: value for name, value in document.items() if name != "by"}),
+    )
+    return received(await call.execute(answer))
+
+
+@route(
+    "POST",
+    "/v1/approvals/{execution_id}/{name}/revoke",
+    Role.OPERATOR,
+    body=Revocation,
+    statuses={204: None},
+    form=Form.PLAIN,
+)
+async def revoke_approver(call: Call) -> Response:
+    """Take a person out of an open approval, with their answer and their link."""
+    execution_id, given = execution_id_of(call), await call.command(Revocation)
+    await call.execute(
+        RevokeAnswerArgs(
+            execution_id=execution_id, name=call.path("name"), person=given.person, reason=given.reason
+        )
+    )
+    return Response(status_code=204)
+
+
+@route(
+    "POST",
+    "/v1/runs/by-key/{key}/signals/{name}",
+    Role.SIGNAL,
+    body=Any,
+    statuses={200: Received},
+    form=Form.PLAIN,
+    body_bytes_max=SIGNAL_BODY_BYTES,
+)
+async def signal_run_by_key(call: Call) -> Response:
+    """Send the body as a signal to the run with this idempotency key; Idempotency-Key is the signal's own."""
+    if call.content_type() != JSON:
+        raise refused(415, f"send Content-Type: {JSON}")
+    payload = await call.body() or None
+    if payload is not None:
+        unpack(payload, Any, JSON)
+    namespace = call.namespace or DEFAULT_NAMESPACE
+    signal = SendSignalArgs(
+        execution_id=await call.execute(FindRunArgs(namespace=namespace, idempotency_key=call.path("key"))),
+        signal_id=new_signal_id(),
+        signal_name=call.path("name"),
+        source_type="submitter",
+        source_identity=call.principal.name,
+        payload=payload,
+        payload_encoding=None if payload is None else "json",
+        idempotency_key=call.request_id,
+    )
+    # Not under the header as its request id: another body with the same key must be a conflict.
+    signal = as_principal(call.principal, signal)
+    return received(await call.engine.execute(signal, namespace=namespace, actor=call.principal.name))

@@ -1,0 +1,230 @@
+"""A handler's wait for an approval.
+
+The engine counts the answers and journals the decision. The handler runs in between only to notify people:
+who is due follows from the time of the question, and each notification is a step, so nobody gets one twice.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import logging
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from flowfabric.approvals import Answer, Approval, ApprovalRequest, Decision
+from flowfabric.arguments import milliseconds, names
+from flowfabric.codec import Undecodable, decode_value, require_type
+from flowfabric.contracts.branches import BranchWait
+from flowfabric.contracts.conditions import ByName, Single
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
+from flowfabric.contracts.suspensions import FreshWaitpoint, SuspensionReasonCode
+from flowfabric.links import PUBLIC_URL, make_link
+from flowfabric.settings import variable
+from flowfabric.task.branches import inside_step
+from flowfabric.task.signals import (
+    PLACES_OF_ONE_WAIT,
+    SignalTimeout,
+    is_of_another_release,
+    payload_schema,
+    unreadable_signal,
+)
+from flowfabric.task.waits import Wait
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable
+    from datetime import timedelta
+
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.task.sync_task import SyncTask
+    from flowfabric.task.task import Task
+
+log = logging.getLogger("flowfabric.worker")
+
+REMINDERS_MAX: Final = 500
+"""After so many the approval waits in silence: each one lengthens the journal that every run reads."""
+
+
+class ApprovalWait:
+    """One call of ``wait_for_approval``, which describes the arguments."""
+
+    def __init__(
+        self,
+        task: Task,
+        name: str,
+        *,
+        question: str = "",
+        of: Iterable[str] = (),
+        quorum: int = 1,
+        payload_type: Any = Approval,
+        timeout: timedelta | float | None = None,
+        notify: Callable[[ApprovalRequest], object] | None = None,
+        remind_every: timedelta | float | None = None,
+        escalate_after: timedelta | float | None = None,
+        escalate_to: Iterable[str] = (),
+    ) -> None:
+        if notify is not None and not callable(notify):
+            raise TypeError(f"notify must be a function that takes an ApprovalRequest, not {notify!r}")
+        schema = _answer_schema(payload_type, name)
+        terms = ApprovalTerms(
+            of=names(of, "of"),
+            quorum=quorum,
+            timeout_ms=milliseconds(timeout, "timeout"),
+            escalate_after_ms=milliseconds(escalate_after, "escalate_after"),
+            escalate_to=names(escalate_to, "escalate_to"),
+        )
+        self._task = task
+        self._payload_type = payload_type
+        self._notify = notify
+        self._remind_every_ms = milliseconds(remind_every, "remind_every", may_be_zero=False)
+        self._place = task._next_place(name)
+        self._waitpoint = task._lasting(self._place, FreshWaitpoint(waitpoint_id="", waitpoint_key=name))
+        self._request = RequestApprovalArgs(
+            **task._leased_work,
+            waitpoint_id=self._waitpoint.waitpoint_id,
+            name=name,
+            question=question,
+            terms=terms,
+            payload_schema=schema,
+            journal_name=self._place[0],
+            journal_ordinal=self._place[1],
+        )
+        self._notified: set[tuple[str, int]] = set()
+
+    async def decision(self) -> Decision:
+        """Wait for the decision in an async handler."""
+
+        async def notify(request: ApprovalRequest) -> None:
+            assert self._notify is not None
+            if inspect.isawaitable(sending := self._notify(request)):
+                await sending
+
+        while not isinstance(due := await self._advance(), Decision):
+            for request in due:
+                with inside_step(self._task._run, *self._place):
+                    await self._task.step(_step_name(request), notify, request)
+        return due
+
+    def blocking_decision(self, task: SyncTask) -> Decision:
+        """The same in a plain handler, in whose thread a plain ``notify`` runs."""
+
+        def notify(request: ApprovalRequest) -> Awaitable[None] | None:
+            assert self._notify is not None
+            return _discard(sending) if inspect.isawaitable(sending := self._notify(request)) else None
+
+        while not isinstance(due := task._wait_without_work(self._advance()), Decision):
+            for request in due:
+                with inside_step(task._run, *self._place):
+                    task.step(_step_name(request), notify, request)
+        return due
+
+    async def _advance(self) -> Decision | list[ApprovalRequest]:
+        """Wait until it is decided, or until people are to be notified."""
+        task = self._task
+        while True:
+            entry = task._entry(self._request.journal_name, self._request.journal_ordinal, JournalKind.WAIT)
+            if entry is None:
+                await task._go_on()
+                requested = await task._leased.execute(self._request)
+                if due := self._due_requests(requested):
+                    return due
+                entry = await task._waits.until_over(self._wait(requested))
+            if entry is not None and (decision := self._read(entry)) is not None:
+                return decision
+
+    def _due_requests(self, requested: ApprovalRequested) -> list[ApprovalRequest]:
+        """The latest notification of everybody who is missing. Reminders lost to an outage are skipped."""
+        if self._notify is None:
+            return []
+        terms, due = requested.terms, []
+        for person in requested.missing:
+            joined_after_ms = 0 if person in terms.of else terms.escalate_after_ms or 0
+            reminder = self._reminders(requested.now_ms - requested.asked_at) - self._reminders(
+                joined_after_ms
+            )
+            if (person, reminder) not in self._notified:
+                self._notified.add((person, reminder))
+                due.append(
+                    ApprovalRequest(person, requested.question, self._link(requested, person), reminder)
+                )
+        return due
+
+    def _reminders(self, elapsed_ms: int) -> int:
+        return min(elapsed_ms // self._remind_every_ms, REMINDERS_MAX) if self._remind_every_ms else 0
+
+    def _link(self, requested: ApprovalRequested, person: str) -> str:
+        if not variable(PUBLIC_URL):
+            return ""
+        request, token = self._request, requested.waitpoint_token.value
+        return make_link(request.execution_id, request.waitpoint_id, token, name=request.name, person=person)
+
+    def _wait(self, requested: ApprovalRequested) -> Wait:
+        """The wait for the decision, the deadline or the next notification, whichever comes first."""
+        request, terms, asked_at = self._request, requested.terms, requested.asked_at
+        elapsed_ms = requested.now_ms - asked_at
+        upcoming_ms = []
+        if terms.escalate_after_ms is not None and terms.escalate_after_ms > elapsed_ms:
+            upcoming_ms.append(terms.escalate_after_ms)
+        if self._remind_every_ms and requested.missing and self._reminders(elapsed_ms) < REMINDERS_MAX:
+            upcoming_ms.append((self._reminders(elapsed_ms) + 1) * self._remind_every_ms)
+        return Wait(
+            wake_at=asked_at + min(upcoming_ms) if upcoming_ms and self._notify else None,
+            signals=BranchWait(
+                name=request.journal_name,
+                ordinal=request.journal_ordinal,
+                waitpoints=(self._waitpoint,),
+                resume_condition=Single(waitpoint_key=request.name, matcher=ByName(name=request.name)),
+                timeout_at=None if terms.timeout_ms is None else asked_at + terms.timeout_ms,
+            ),
+            reason=SuspensionReasonCode.WAITING_FOR_APPROVAL,
+        )
+
+    def _read(self, entry: JournalEntry) -> Decision | None:
+        """The decision; None if the type refuses answers that its schema let through."""
+        request = self._request
+        if entry.timed_out or not entry.signals:
+            raise SignalTimeout(f"the approval {request.name!r} was not decided in time")
+        answers, unreadable = [], []
+        for signal in entry.signals:
+            try:
+                payload = decode_value(signal.payload or b"", None, self._payload_type)
+                answers.append(Answer(signal.source_identity, payload))
+            except Undecodable as error:
+                alone = replace(entry, signals=(signal,))
+                if is_of_another_release(alone, request.payload_schema):
+                    self._task._leased.hold_back(
+                        f"an answer to {request.name!r} no longer fits its type: {error}"
+                    )
+                log.warning("an answer to %r is put aside, and the wait goes on: %s", request.name, error)
+                unreadable.append(unreadable_signal(alone, error))
+        if unreadable:
+            ordinal = request.journal_ordinal + PLACES_OF_ONE_WAIT
+            self._request = replace(request, journal_ordinal=ordinal, unreadable=tuple(unreadable))
+            return None
+        return Decision(all(_approves(answer.payload) for answer in answers), answers)
+
+
+def _answer_schema(payload_type: Any, name: str) -> str:
+    require_type(payload_type, f"the answer to {name!r}")
+    schema = payload_schema(payload_type)
+    root = json.loads(schema or "{}")
+    top = root["$defs"][root["$ref"].rpartition("/")[2]] if "$ref" in root else root
+    if top.get("type", "object") != "object" or "approved" not in top.get("properties", ["approved"]):
+        raise TypeError(f"the payload_type of the approval {name!r} needs a field `approved: bool`")
+    return schema
+
+
+def _approves(payload: Any) -> bool:
+    return bool(payload["approved"] if isinstance(payload, Mapping) else payload.approved)
+
+
+def _step_name(request: ApprovalRequest) -> str:
+    return f"reminder {request.reminder} to {request.person}" if request.reminder else f"ask {request.person}"
+
+
+async def _discard(sending: Awaitable[object]) -> None:
+    """What a mail client returns is of no use in the journal, and often cannot be stored."""
+    await sending
