@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from flowfabric.flows import Flow, FlowRun, Member, all_of, any_of, quorum
     from flowfabric.outcomes import Fatal, Retry
     from flowfabric.run import Run
+    from flowfabric.runs import Runs
     from flowfabric.schedules import Schedule
     from flowfabric.task import PublishedWaitpoint, ReceivedSignal, SignalTimeout, SyncTask, Task
     from flowfabric.timing import Cron, Every
@@ -46,6 +47,7 @@ __all__ = [
     "RunExpired",
     "RunFailed",
     "RunSkipped",
+    "Runs",
     "Schedule",
     "SignalTimeout",
     "SyncTask",
@@ -62,6 +64,7 @@ if not TYPE_CHECKING:  # or every name would seem to be there
         "contracts.policy",
         "approvals",
         "run",
+        "runs",
         "task",
         "flows",
         "timing",

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
-from datetime import timedelta
+from datetime import datetime, timedelta
+from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -29,6 +30,7 @@ from flowfabric.flows import Flow, FlowRun, require_flow
 from flowfabric.handlers import Handler
 from flowfabric.registering import Registering
 from flowfabric.run import Run
+from flowfabric.runs import Runs, execution_filter
 from flowfabric.schedules import Schedule, Schedules, schedule_creation
 from flowfabric.settings import DEFAULT_URL, says_nothing, variable
 from flowfabric.starting import Engines
@@ -352,6 +354,47 @@ class FlowFabric(Registering):
         """
         _ = self.engine
         return open_approvals(self._engine_of_runs, self.namespace, of)
+
+    def runs(
+        self,
+        *,
+        kind: str | None = None,
+        state: str | None = None,
+        reason: str | None = None,
+        tags: Mapping[str, str] | None = None,
+        since: datetime | timedelta | float | None = None,
+        schedule: str | None = None,
+        version: int | None = None,
+        lane: str | None = None,
+    ) -> Runs:
+        """The runs that fit all conditions: to go through with ``async for``, count, replay or cancel.
+
+        Args:
+            kind: the name of the handler.
+            state: a public state, such as ``failed``; or ``open`` for what has not ended, or ``retrying``.
+            reason: a part of the reason why it failed, is retried or was cancelled, in upper or lower case.
+            tags: tags that it has, with these values.
+            since: a time, or seconds or a timedelta before now. It counts from the end of a run, or from its
+                submission while it has none.
+            schedule: the name of the schedule that submitted it.
+            version: the version of the handler that began it.
+            lane: the lane it was submitted to.
+
+        Raises:
+            InvalidInput: there is no such state, or a time has no zone.
+        """
+        wanted = execution_filter(
+            kind=kind,
+            state=state,
+            reason=reason,
+            tags=tags,
+            since=since,
+            schedule=schedule,
+            version=version,
+            lane=lane,
+        )
+        run_of = partial(self._submissions.run_of, self._engine_of_runs)
+        return Runs(lambda: self.engine, self.namespace, wanted, run_of)
 
     async def create_budget(
         self,

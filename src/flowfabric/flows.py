@@ -273,6 +273,7 @@ class Flow:
             flow_kind=self.kind,
             namespace=submissions.namespace,
             executions=tuple(executions),
+            member_names=tuple("".join(filter(str.isprintable, name))[:NAME_CHARS_MAX] for name in ids),
             edges=tuple(edge for downstream, join in joins for edge in _edges(downstream, join, ids)),
             groups=tuple(
                 GroupPolicy(downstream_execution_id=downstream, policy=join.policy)

@@ -94,6 +94,8 @@ class LeasedEngine:
 
     def __init__(self, engine: AnyEngine, namespace: str, lease: Lease, outage: Outage) -> None:
         self.gone = False
+        self.failure_step = ""
+        """The step whose error has ended the handler, if one has."""
         self.held_back: str | None = None
         self.namespace = namespace
         self.lease = lease

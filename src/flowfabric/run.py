@@ -10,7 +10,7 @@ from flowfabric import errors
 from flowfabric.arguments import require, seconds
 from flowfabric.codec import decode_value, encode_value
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
-from flowfabric.contracts.executions import CancelExecutionArgs
+from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.ids import Name
 from flowfabric.contracts.questions import AnswerQuestionArgs, RevokeAnswerArgs
 from flowfabric.contracts.runs import FindRunArgs, ReadRunArgs, RunView
@@ -177,6 +177,19 @@ class Run(Generic[T]):
         await self._engine.execute(
             CancelExecutionArgs(execution_id=await self._id(), reason=reason), namespace=self._namespace
         )
+
+    async def replay(self, *, keep_journal: bool = False) -> None:
+        """Run the execution again after its end, with the same id and input.
+
+        Args:
+            keep_journal: whether recorded steps answer from the journal instead of running again.
+
+        Raises:
+            ExecutionNotTerminal: it has not ended.
+            MaxReplaysExhausted: it was replayed as often as its policy allows.
+        """
+        replay = ReplayExecutionArgs(execution_id=await self._id(), keep_journal=keep_journal)
+        await self._engine.execute(replay, namespace=self._namespace)
 
     async def signal(
         self,

@@ -13,7 +13,7 @@ NOBODY = "{fp:7}:01997b3e-0000-7000-8000-000000000000"
 def test_submit_prints_the_id_and_list_shows_it(shell: Shell) -> None:
     execution_id = shell.submit("greet", "ada", "--priority", "5", "--tag", "team.name=media")
     header, row = shell.out("list").splitlines()
-    assert header.split() == ["EXECUTION", "STATE", "KIND", "LANE", "PRIORITY", "CREATED", "WHY"]
+    assert header.split() == ["EXECUTION", "STATE", "KIND", "LANE", "PRIORITY", "CREATED", "ENDED", "WHY"]
     assert row.split()[:5] == [execution_id, "waiting", "greet", "default", "5"]
 
 
@@ -136,7 +136,7 @@ def test_show_in_json_has_everything(shell: Shell) -> None:
     shown = shell.json("show", shell.submit("greet", "ada"))
     assert set(shown) == {
         "execution", "snapshot", "run", "explanation", "required_capabilities", "attempts", "waitpoints",
-        "mailbox", "journal", "timeline",
+        "input", "mailbox", "journal", "timeline",
     }  # fmt: skip
     assert shown["execution"]["state_vector"]["eligibility_state"] == "eligible_now"
     assert [event["name"] for event in shown["timeline"]] == ["created"]

@@ -30,6 +30,7 @@ from flowfabric.contracts.budgets import (
     OnSoftLimit,
     ResetBudgetArgs,
 )
+from flowfabric.contracts.bulk import BulkAct, StartBulkArgs, StopBulkArgs
 from flowfabric.contracts.conditions import Single
 from flowfabric.contracts.events import FROM_START, Family, HistoryEvent, TailEventsArgs
 from flowfabric.contracts.executions import (
@@ -39,6 +40,7 @@ from flowfabric.contracts.executions import (
     CreateExecutionArgs,
     ReplayExecutionArgs,
 )
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.flows import (
     CancelFlowArgs,
     CancelFlowHeaderArgs,
@@ -85,6 +87,8 @@ BY_THE_ENGINE: Final = "the duties do it too; it only carries out what was said 
 SPENDING: Final = "it is spending, which ledgers and the family of budgets tell of"
 NO_ACTS: Final = {
     "ack_cancel_member": BY_THE_ENGINE,
+    "advance_bulk": "each execution that it changes gets an entry in the name of who has started it",
+    "replay_flow": "each member that it replays gets an entry",
     "block_route": BY_THE_ENGINE,
     "cascade_completion": BY_THE_ENGINE,
     "check_admission": BY_THE_ENGINE,
@@ -208,6 +212,24 @@ async def replaying(engine: Engine) -> Command[Any]:
     return ReplayExecutionArgs(execution_id=await ended(engine))
 
 
+async def starting_a_bulk(engine: Engine) -> StartBulkArgs:
+    return StartBulkArgs(
+        bulk_id=new_uuid4(),
+        namespace=NAMESPACE,
+        act=BulkAct.REPLAY,
+        filter=ExecutionFilter(),
+        at_once=1,
+        reason="why",
+    )
+
+
+async def stopping_a_bulk(engine: Engine) -> Command[Any]:
+    for _ in range(2):
+        await ended(engine)
+    started = await engine.execute(await starting_a_bulk(engine))
+    return StopBulkArgs(bulk_id=started.bulk_id, reason="why")
+
+
 async def revoking(engine: Engine) -> Command[Any]:
     return RevokeLeaseArgs(execution_id=(await claimed(engine)).execution_id, reason="why")
 
@@ -321,6 +343,8 @@ ACTS: Final[dict[str, tuple[Scene, str, dict[str, object]]]] = {
     "mark_worker_dead": (declaring_dead, "worker_dead", {"worker_instance_id": "w-1", "reason": "why"}),
     "pause_execution": (pausing, "paused", {"old": "waiting", "reason": "why"}),
     "replay_execution": (replaying, "replayed", {"old": "success", "replay_count": 1}),
+    "start_bulk": (starting_a_bulk, "bulk_started", {"act": "replay", "reason": "why"}),
+    "stop_bulk": (stopping_a_bulk, "bulk_stopped", {"reason": "why"}),
     "reset_budget": (resetting, "budget_reset", {"period": 1}),
     "resume_execution": (resuming, "resumed", {"old": "suspended"}),
     "revoke_lease": (revoking, "lease_revoked", {"old": "w-1", "reason": "why"}),

@@ -20,7 +20,9 @@ import pytest
 
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.budgets import CreateBudgetArgs, EnforcementMode, OnHardLimit, OnSoftLimit
-from flowfabric.contracts.executions import CreateExecutionArgs
+from flowfabric.contracts.bulk import BulkAct, StartBulkArgs
+from flowfabric.contracts.executions import CreateExecutionArgs, FailExecutionArgs
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.flows import AddExecutionToFlowArgs, CreateFlowArgs, StageDependencyEdgeArgs
 from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs
 from flowfabric.contracts.lanes import SetLaneStateArgs
@@ -37,6 +39,7 @@ from flowfabric.server.routes import ROUTES, Route
 from flowfabric.server.routes.commands import operations
 from flowfabric.server.routes.table import PATH_FIELD
 from flowfabric.stores.memory import MemoryStore
+from flowfabric.testing import Bed
 from tests.contracts.samples import UUID, struct
 from tests.server.conftest import SECRET
 
@@ -48,7 +51,14 @@ VARIES = re.compile(r"\b1[0-9]{12}\b|\{fp:\d+\}")
 NAMED = {"worker_id": UUID, "worker_instance_id": UUID, "lane_id": UUID, "partition": 7}
 """Fields of free text that name something of a namespace as well."""
 
-CREATES = {"create_execution", "create_flow", "submit_flow", "create_budget", "create_quota_policy"}
+CREATES = {
+    "create_execution",
+    "create_flow",
+    "submit_flow",
+    "create_budget",
+    "create_quota_policy",
+    "start_bulk",
+}
 """An id that is taken cannot be taken again, and only that is said; ids are random, so nobody guesses one."""
 
 
@@ -75,6 +85,10 @@ def everything() -> list[Command[Any]]:
         creation(execution_id),
         creation(upstream),
         creation(downstream),
+        *failure_and_retry(),
+        StartBulkArgs(
+            bulk_id=OTHERS, namespace="other", act=BulkAct.PAUSE, filter=ExecutionFilter(kind="none")
+        ),
         CreateFlowArgs(flow_id=OTHERS, flow_kind="k", namespace="other"),
         *(AddExecutionToFlowArgs(flow_id=OTHERS, execution_id=id_) for id_ in (upstream, downstream)),
         StageDependencyEdgeArgs(
@@ -108,6 +122,23 @@ def everything() -> list[Command[Any]]:
         ),
         SetLaneStateArgs(namespace="other", lane_id=OTHERS, state=LaneState.DRAINING),
     ]
+
+
+def failure_and_retry() -> list[Command[Any]]:
+    """An execution that has failed, and one that waits for its second attempt."""
+    commands: list[Command[Any]] = []
+    for retries in (0, 1):
+        execution_id = new_execution_id()
+        claim = Bed(MemoryStore()).claiming(execution_id, lane_id="default")
+        failure = FailExecutionArgs(
+            execution_id=execution_id,
+            attempt_index=0,
+            failure_reason="secret",
+            failure_category="error",
+            retry_policy_json=json.dumps({"max_retries": retries}),
+        )
+        commands += [creation(execution_id), claim, failure]
+    return commands
 
 
 def creation(execution_id: str) -> CreateExecutionArgs:

@@ -1,11 +1,14 @@
-"""``cancel``, ``replay``, ``pause``, ``unpause``: one command for each id, with an answer for each."""
+"""``cancel``, ``replay``, ``pause``, ``unpause``: for each of some ids, or for all that fit a filter."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import asyncio
+import sys
+from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.cli.exits import OK, REFUSED, failure_to_wire, print_failure
-from flowfabric.cli.output import print_json
+from flowfabric.cli.exits import OK, REFUSED, UsageError, failure_to_wire, print_failure
+from flowfabric.cli.filters import filter_of
+from flowfabric.cli.output import print_json, print_note, printable
 from flowfabric.cli.session import open_engine, run
 from flowfabric.contracts.blocking import (
     ExecutionPaused,
@@ -13,14 +16,34 @@ from flowfabric.contracts.blocking import (
     PauseExecutionArgs,
     UnpauseExecutionArgs,
 )
+from flowfabric.contracts.bulk import (
+    BulkAct,
+    BulkState,
+    BulkView,
+    PreviewBulkArgs,
+    StartBulkArgs,
+    StopBulkArgs,
+)
 from flowfabric.contracts.executions import CancelExecutionArgs, ExecutionCancelled, ReplayExecutionArgs
+from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.core.instants import shown_time
 from flowfabric.errors import StoreError
+from flowfabric.minting import new_uuid4
+from flowfabric.runs import complete_bulk
 
 if TYPE_CHECKING:
     from argparse import Namespace
     from collections.abc import Callable
 
     from flowfabric.contracts.base import Command
+
+WORDS: Final = {
+    BulkAct.REPLAY: ("Run them again?", "replayed"),
+    BulkAct.CANCEL: ("Cancel them?", "cancelled"),
+    BulkAct.PAUSE: ("Pause them?", "paused"),
+    BulkAct.UNPAUSE: ("Let them go on?", "unpaused"),
+}
+"""What is asked before an act, and what is said after it."""
 
 
 def cancel(arguments: Namespace) -> int:
@@ -29,7 +52,7 @@ def cancel(arguments: Namespace) -> int:
     def command(execution_id: Any) -> Command[Any]:
         return CancelExecutionArgs(execution_id=execution_id, reason=arguments.reason)
 
-    return run(_execute_each(arguments, command))
+    return _operate(arguments, command)
 
 
 def replay(arguments: Namespace) -> int:
@@ -38,7 +61,7 @@ def replay(arguments: Namespace) -> int:
     def command(execution_id: Any) -> Command[Any]:
         return ReplayExecutionArgs(execution_id=execution_id, keep_journal=arguments.keep_journal)
 
-    return run(_execute_each(arguments, command))
+    return _operate(arguments, command)
 
 
 def pause(arguments: Namespace) -> int:
@@ -47,7 +70,7 @@ def pause(arguments: Namespace) -> int:
     def command(execution_id: Any) -> Command[Any]:
         return PauseExecutionArgs(execution_id=execution_id, reason=arguments.reason)
 
-    return run(_execute_each(arguments, command))
+    return _operate(arguments, command)
 
 
 def unpause(arguments: Namespace) -> int:
@@ -56,7 +79,18 @@ def unpause(arguments: Namespace) -> int:
     def command(execution_id: Any) -> Command[Any]:
         return UnpauseExecutionArgs(execution_id=execution_id)
 
-    return run(_execute_each(arguments, command))
+    return _operate(arguments, command)
+
+
+def _operate(arguments: Namespace, command: Callable[[Any], Command[Any]]) -> int:
+    wanted = filter_of(arguments)
+    if bool(arguments.execution_ids) == (wanted != ExecutionFilter()):
+        raise UsageError(f"{arguments.verb} takes either ids or a filter, such as --kind invoice.")
+    return (
+        run(_execute_each(arguments, command))
+        if arguments.execution_ids
+        else _act_on_filter(arguments, wanted)
+    )
 
 
 async def _execute_each(arguments: Namespace, command: Callable[[Any], Command[Any]]) -> int:
@@ -68,6 +102,72 @@ async def _execute_each(arguments: Namespace, command: Callable[[Any], Command[A
         for execution_id, answer in zip(ids, answers, strict=True)
     ]
     return max(codes)
+
+
+def _act_on_filter(arguments: Namespace, wanted: ExecutionFilter) -> int:
+    """Count, ask, and act on what was counted: nothing that ends or is submitted while somebody thinks."""
+    request, count, oldest_at = run(_prepare(arguments, wanted))
+    question, done = WORDS[request.act]
+    meant = f"{_executions(count)}, the oldest of {shown_time(oldest_at)}."
+    if count and not arguments.yes and not _is_confirmed(meant, question):
+        return REFUSED
+    bulk = run(_complete(arguments, request)) if count else None
+    count = 0 if bulk is None else bulk.done
+    if arguments.json:
+        print_json({"count": count})
+    else:
+        print(f"{done} {_executions(count)}")
+    if bulk is None or not (bulk.refused or bulk.state is BulkState.STOPPED):
+        return OK
+    for refusal in bulk.refusals:
+        print_note(printable(f"{refusal.execution_id}: {refusal.message} [{refusal.code}]"))
+    print_note(f"bulk action {bulk.bulk_id} is {bulk.state}; {bulk.refused} refused")
+    return REFUSED
+
+
+async def _prepare(arguments: Namespace, wanted: ExecutionFilter) -> tuple[StartBulkArgs, int, int]:
+    """The bulk action, how many executions it would act on, and the time of the oldest."""
+    async with open_engine(arguments) as engine:
+        now = await engine.now()
+        request = StartBulkArgs(
+            bulk_id=new_uuid4(),
+            namespace=arguments.namespace,
+            act=BulkAct(arguments.verb),
+            filter=wanted.at(now),
+            keep_journal=getattr(arguments, "keep_journal", False),
+            reason=getattr(arguments, "reason", ""),
+            as_of=now,
+        )
+        count, oldest_at, cursor = 0, now, None
+        while True:
+            part = await engine.execute(
+                PreviewBulkArgs(act=request.act, filter=request.filter, cursor=cursor)
+            )
+            count, oldest_at = count + part.count, min(oldest_at, part.oldest_at or now)
+            if (cursor := part.next_cursor) is None:
+                return request, count, oldest_at
+
+
+async def _complete(arguments: Namespace, request: StartBulkArgs) -> BulkView:
+    async with open_engine(arguments) as engine:
+        try:
+            return await complete_bulk(engine, request)
+        except asyncio.CancelledError:
+            # Ctrl-C means stop, and the workers would else finish it.
+            await engine.execute(StopBulkArgs(bulk_id=request.bulk_id, reason="interrupted"))
+            raise
+
+
+def _is_confirmed(meant: str, question: str) -> bool:
+    if sys.stdin is None or not sys.stdin.isatty():
+        print_note(f"{meant} Nobody is at the terminal, so nothing was changed. Add --yes to go ahead.")
+        return False
+    print(f"{meant} {question} [y/N] ", end="", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
+
+
+def _executions(count: int) -> str:
+    return "1 execution" if count == 1 else f"{count} executions"
 
 
 def _report(execution_id: str, answer: Any, *, as_json: bool) -> int:

@@ -262,10 +262,45 @@ def _submit(verbs: Any) -> None:
 def _list(verbs: Any) -> None:
     parser = _verb(verbs, "list", "list executions, the newest first", "listing:list_executions")
     add = parser.add_argument
-    add("--state", choices=STATES, metavar="STATE", help=f"only this state: {', '.join(STATES)}")
-    add("--lane", metavar="NAME", help="only this lane")
+    _filter_options(parser, by_reason=True)
     add("--limit", type=values.positive, metavar="N", default=50, help="how many at most (50)")
     add("--cursor", metavar="CURSOR", help="continue behind a list that said there is more")
+
+
+def _filter_options(parser: argparse.ArgumentParser, *, by_reason: bool) -> None:
+    """The conditions that choose executions; ``cli.filters`` reads them."""
+    add = parser.add_argument
+    add("--kind", metavar="KIND", help="only this kind")
+    add("--state", choices=STATES, metavar="STATE", help=f"only this state: {', '.join(STATES)}")
+    add("--lane", metavar="NAME", help="only this lane")
+    parser.set_defaults(failure_reason=None)
+    if by_reason:
+        add("--reason", dest="failure_reason", metavar="TEXT", help="only with this text in the reason")
+    add("--tag", type=values.tag, metavar="KEY=VALUE", action="append", default=[], help="only with this tag")
+    add(
+        "--since",
+        type=values.since,
+        metavar="TIME",
+        help="only what ended, or else was submitted, since then: 3d, or ISO 8601 with a zone",
+    )
+    add("--version", type=values.whole, metavar="N", help="only what began with this version of its handler")
+    add("--parent", type=values.execution_id, metavar="ID", help="only the children of this execution")
+    add("--schedule", metavar="NAME", help="only what this schedule has submitted")
+    add("--open", action="store_true", help="only what has not ended")
+    add("--retrying", action="store_true", help="only what has failed an attempt and tries again")
+
+
+def _ids_or_filter(parser: argparse.ArgumentParser, *, by_reason: bool = False) -> None:
+    add = parser.add_argument
+    add(
+        "execution_ids",
+        metavar="ID",
+        nargs="*",
+        type=values.execution_id,
+        help="ids, unless there is a filter",
+    )
+    _filter_options(parser, by_reason=by_reason)
+    add("--yes", action="store_true", help="act on all that fit the filter without asking")
 
 
 def _show(verbs: Any) -> None:
@@ -339,7 +374,7 @@ def _add_place(parser: argparse.ArgumentParser) -> None:
 
 def _cancel(verbs: Any) -> None:
     parser = _verb(verbs, "cancel", "cancel executions that have not ended", "operating:cancel")
-    parser.add_argument("execution_ids", metavar="ID", nargs="+", type=values.execution_id, help="full ids")
+    _ids_or_filter(parser)
     parser.add_argument(
         "--reason", default="cancelled by an operator", metavar="TEXT", help="why, for the record"
     )
@@ -347,13 +382,13 @@ def _cancel(verbs: Any) -> None:
 
 def _replay(verbs: Any) -> None:
     parser = _verb(verbs, "replay", "run ended executions again", "operating:replay")
-    parser.add_argument("execution_ids", metavar="ID", nargs="+", type=values.execution_id, help="full ids")
+    _ids_or_filter(parser, by_reason=True)
     parser.add_argument("--keep-journal", action="store_true", help="do not run again what was recorded")
 
 
 def _pause(verbs: Any) -> None:
     parser = _verb(verbs, "pause", "keep executions from being claimed until unpaused", "operating:pause")
-    parser.add_argument("execution_ids", metavar="ID", nargs="+", type=values.execution_id, help="full ids")
+    _ids_or_filter(parser)
     parser.add_argument(
         "--reason", default="paused by an operator", metavar="TEXT", help="why, for the record"
     )
@@ -361,7 +396,7 @@ def _pause(verbs: Any) -> None:
 
 def _unpause(verbs: Any) -> None:
     parser = _verb(verbs, "unpause", "end the pause of executions", "operating:unpause")
-    parser.add_argument("execution_ids", metavar="ID", nargs="+", type=values.execution_id, help="full ids")
+    _ids_or_filter(parser)
 
 
 def _budget(verbs: Any) -> None:

@@ -20,6 +20,7 @@ from flowfabric.cli.output import (
 )
 from flowfabric.cli.session import open_engine, run
 from flowfabric.cli.submitting import run_to_wire
+from flowfabric.cli.values import decoded_json
 from flowfabric.contracts.events import ListEventsArgs, family_of
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.history import AttemptInfo, ListAttemptsArgs
@@ -29,9 +30,11 @@ from flowfabric.contracts.reads import (
     DescribeExecutionArgs,
     ExecutionInfo,
     ExecutionSnapshot,
+    ReadExecutionContextArgs,
     ReadExecutionInfoArgs,
 )
 from flowfabric.contracts.runs import ReadRunArgs, RunView
+from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.suspensions import KeptSignal, ListPendingWaitpointsArgs, PendingWaitpointInfo
 from flowfabric.core.instants import shown_time
 
@@ -56,6 +59,7 @@ class Portrait(msgspec.Struct, frozen=True, kw_only=True):
     info: ExecutionInfo
     snapshot: ExecutionSnapshot
     view: RunView
+    input: bytes
     attempts: tuple[AttemptInfo, ...]
     explanation: Explanation
     waitpoints: tuple[PendingWaitpointInfo, ...]
@@ -97,6 +101,7 @@ async def gather(engine: AnyEngine, execution_id: ExecutionId) -> Portrait:
         info=info,
         snapshot=snapshot,
         view=await engine.execute(ReadRunArgs(execution_id=execution_id)),
+        input=(await engine.execute(ReadExecutionContextArgs(execution_id=execution_id))).input_payload,
         attempts=await _latest_attempts(engine, execution_id, snapshot.total_attempt_count),
         explanation=explanation,
         waitpoints=waitpoints.entries,
@@ -108,7 +113,9 @@ async def gather(engine: AnyEngine, execution_id: ExecutionId) -> Portrait:
 
 async def _latest_attempts(engine: AnyEngine, execution_id: str, count: int) -> tuple[AttemptInfo, ...]:
     cursor = count - ATTEMPTS_SHOWN - 1 if count > ATTEMPTS_SHOWN else None
-    ask = ListAttemptsArgs(execution_id=execution_id, cursor=cursor, limit=ATTEMPTS_SHOWN)
+    ask = ListAttemptsArgs(
+        execution_id=execution_id, cursor=cursor, limit=ATTEMPTS_SHOWN, with_tracebacks=True
+    )
     return (await engine.execute(ask)).attempts
 
 
@@ -133,6 +140,7 @@ def portrait_to_wire(portrait: Portrait) -> dict[str, Any]:
         "execution": portrait.info,
         "snapshot": portrait.snapshot,
         "run": run_to_wire(portrait.view),
+        "input": decoded_json(portrait.input, None),
         "explanation": portrait.explanation,
         "required_capabilities": list(portrait.snapshot.required_capabilities),
         "attempts": list(portrait.attempts),
@@ -180,6 +188,11 @@ def _print_portrait(portrait: Portrait) -> None:
     _print_section("signals that nothing has waited for", ["SIGNAL", "NAME", "FROM"], _mailbox_rows(portrait))
     _print_section("journal", ["RECORDED", "KIND", "NAME", "#"], _journal_rows(portrait))
     _print_section("timeline", ["AT", "FAMILY", "EVENT", "DETAIL"], _event_rows(portrait))
+    print(f"\ninput\n{shown_payload(portrait.input, RESULT_CHARS)}")
+    failed = [attempt for attempt in portrait.attempts if attempt.failure_traceback]
+    if failed and portrait.view.public_state is not PublicState.COMPLETED:
+        print(f"\ntraceback of attempt {failed[-1].attempt_index}")
+        print(*map(printable, failed[-1].failure_traceback.splitlines()), sep="\n")
     if portrait.view.result is not None:
         print(f"\nresult\n{shown_payload(portrait.view.result, RESULT_CHARS)}")
 
@@ -214,6 +227,7 @@ def _main_fields(portrait: Portrait) -> list[tuple[str, str]]:
         ("lease", _lease_text(portrait)),
         ("progress", progress or (view.progress_message or "")),
         ("failure", " ".join(part for part in (view.failure_category, view.failure_reason) if part)),
+        ("failed in step", view.failure_step),
         ("cancelled because", view.cancellation_reason),
     ]
     return [(name, value) for name, value in fields if value]

@@ -35,6 +35,20 @@ def duration_ms(text: str) -> int:
         raise ArgumentTypeError(str(error)) from error
 
 
+def since(text: str) -> str:
+    """Read a duration before now, or a time with its zone."""
+    from flowfabric.contracts.filters import parse_since
+    from flowfabric.errors import InvalidInput
+
+    if text.isdigit():  # somebody who has forgotten the unit does not mean 1970
+        raise ArgumentTypeError(f"{text!r} has no unit; write {text}h or {text}d")
+    try:
+        parse_since(text, 0)
+    except InvalidInput as error:
+        raise ArgumentTypeError(f"{text!r} is not {error.rule}") from error
+    return text
+
+
 def choice(text: str) -> tuple[str, Any]:
     """Read a choice: a label, and the JSON value that it sends.
 
@@ -104,11 +118,11 @@ def amount(text: str) -> tuple[str, int]:
 
 def execution_id(text: str) -> str:
     """Read a full execution id."""
-    from flowfabric.contracts.ids import parse_execution_id
+    from flowfabric.contracts.ids import parse_any_execution_id
     from flowfabric.errors import InvalidInput
 
     try:
-        return parse_execution_id(text)
+        return parse_any_execution_id(text)
     except InvalidInput as error:
         raise ArgumentTypeError(
             f"{text!r} is not an execution id ({error.rule}); write it whole, as in '{{fp:7}}:<uuid>'"

@@ -19,12 +19,15 @@ if TYPE_CHECKING:
     from flowfabric.contracts.blocking import *
     from flowfabric.contracts.branches import *
     from flowfabric.contracts.budgets import *
+    from flowfabric.contracts.bulk import *
     from flowfabric.contracts.children import *
     from flowfabric.contracts.conditions import *
+    from flowfabric.contracts.counts import *
     from flowfabric.contracts.cursors import *
     from flowfabric.contracts.events import *
     from flowfabric.contracts.executions import *
     from flowfabric.contracts.explaining import *
+    from flowfabric.contracts.filters import *
     from flowfabric.contracts.flows import *
     from flowfabric.contracts.handles import *
     from flowfabric.contracts.history import *
@@ -46,6 +49,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.states import *
     from flowfabric.contracts.streams import *
     from flowfabric.contracts.suspensions import *
+    from flowfabric.contracts.tallies import *
     from flowfabric.contracts.workers import *
 else:
     _SUBJECTS: Final = (
@@ -54,12 +58,15 @@ else:
         "blocking",
         "branches",
         "budgets",
+        "bulk",
         "children",
         "conditions",
+        "counts",
         "cursors",
         "events",
         "executions",
         "explaining",
+        "filters",
         "flows",
         "handles",
         "history",
@@ -81,6 +88,7 @@ else:
         "states",
         "streams",
         "suspensions",
+        "tallies",
         "workers",
     )
 

@@ -146,9 +146,9 @@ def _hiding(inner: _Checker) -> _Checker:
 
 def _union(members: tuple[Any, ...]) -> _Checker:
     structs = tuple(m for m in members if isinstance(m, type) and issubclass(m, msgspec.Struct))
-    others = tuple(_compile(m) for m in members if m is not NoneType and m not in structs)
-    inner = _nested(structs) if structs else others[0]
-    assert len(others) + bool(structs) == 1, "a union of structs, or one type, or None"
+    others = {unwrap(m)[0]: _compile(m) for m in members if m is not NoneType and m not in structs}
+    assert not (structs and others), "a union of structs or of plain types, and perhaps None"
+    inner = _nested(structs) if structs else _by_type(others)
     if NoneType not in members:
         return inner
 
@@ -157,6 +157,11 @@ def _union(members: tuple[Any, ...]) -> _Checker:
             inner(value)
 
     return check_optional
+
+
+def _by_type(checkers: dict[Any, _Checker]) -> _Checker:
+    first = next(iter(checkers.values()))
+    return lambda value: checkers.get(type(value), first)(value)
 
 
 def _nested(structs: tuple[type[msgspec.Struct], ...]) -> _Checker:

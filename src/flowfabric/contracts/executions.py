@@ -10,6 +10,7 @@ from msgspec import Meta
 from flowfabric.contracts.base import Command, Outcome
 from flowfabric.contracts.ids import (
     OPERATOR_OVERRIDE,
+    TEXT_PATTERN,
     Amount,
     AttemptId,
     AttemptIndex,
@@ -31,7 +32,7 @@ from flowfabric.contracts.ids import (
     Text,
     TimestampMs,
 )
-from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
+from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, TRACEBACK_BYTES_MAX
 from flowfabric.contracts.partitions import PartitionIndex
 from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
 from flowfabric.contracts.states import LifecyclePhase, PublicState
@@ -137,6 +138,9 @@ class FailExecutionArgs(Command[FailExecutionResult]):
     retry_after_ms: Amount | None = None
     """How long to wait before the next attempt, in place of the policy's backoff."""
     source: CancelSource = OPERATOR_OVERRIDE
+    failure_step: OptionalName = ""
+    """The step that raised the error, if one did."""
+    failure_traceback: Annotated[str, Meta(max_length=TRACEBACK_BYTES_MAX, pattern=TEXT_PATTERN)] = ""
 
 
 class ExecutionCancelled(Outcome, tag="Cancelled"):
@@ -309,6 +313,10 @@ class ReplayExecutionArgs(Command[ReplayExecutionResult]):
     execution_id: ExecutionId
     keep_journal: bool = False
     now: TimestampMs | None = None
+    reason: Text = ""
+    """For the operator log."""
+    generation: Amount | None = None
+    """Only if it was replayed exactly so often before: two who saw the same failure replay it once."""
 
 
 class DelayedPromoted(Outcome, tag="Promoted"):

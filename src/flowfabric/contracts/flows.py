@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Outcome, Value
+from flowfabric.contracts.bulk import BulkRefusal
 from flowfabric.contracts.executions import CreateExecutionArgs, TagsSet
 from flowfabric.contracts.ids import (
     Amount,
@@ -407,6 +408,8 @@ class SubmitFlowArgs(Command[SubmitFlowResult]):
     edges: Annotated[tuple[NewEdge, ...], Meta(max_length=EDGES_PER_REQUEST_MAX)] = ()
     groups: Annotated[tuple[GroupPolicy, ...], Meta(max_length=EDGES_PER_REQUEST_MAX)] = ()
     seal: bool = True
+    member_names: Annotated[tuple[OptionalName, ...], Meta(max_length=MEMBERS_PER_REQUEST_MAX)] = ()
+    """What lists and graphs call the members, in their order."""
 
     def validate(self) -> None:
         """Refuse what is named twice, what is too large, and idempotency keys.
@@ -580,6 +583,8 @@ class FlowMemberInfo(Value):
     """None for a member without incoming edges."""
     failure_reason: str = ""
     """The beginning of the reason why it failed, expired or was cancelled."""
+    name: str = ""
+    """Its name in the flow, if the submitter gave one."""
 
 
 class ListFlowMembersPage(Value):
@@ -617,6 +622,9 @@ class FlowSummary(Value):
     node_count: Amount = 0
     ended_count: Amount = 0
     """How many members have ended, in whatever way."""
+    failed_count: Amount = 0
+    """How many of these have failed or expired."""
+    namespace: str = ""
 
 
 class ListFlowsPage(Value):
@@ -637,6 +645,57 @@ class ListFlowsArgs(Command[ListFlowsPage]):
     partition: PartitionIndex | None = None
     cursor: FlowId | None = None
     limit: Annotated[int, Meta(ge=0, le=PAGE_ROWS_MAX)] = _PAGE
+
+
+class ListRecentFlowsPage(Value):
+    """Flows, the newest first. The cursor is opaque."""
+
+    flows: tuple[FlowSummary, ...]
+    next_cursor: str | None = None
+
+
+class ListRecentFlowsArgs(Command[ListRecentFlowsPage]):
+    """List flows after a cursor, the newest first."""
+
+    cursor: OptionalName | None = None
+    limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = _PAGE
+
+
+class GraphEdge(Value):
+    """The downstream waits for the upstream."""
+
+    upstream: ExecutionId
+    downstream: ExecutionId
+
+
+class FlowGraph(Value):
+    """All members of a flow in the order in which they were added, and all edges."""
+
+    members: tuple[FlowMemberInfo, ...]
+    edges: tuple[GraphEdge, ...]
+
+
+class ReadFlowGraphArgs(Command[FlowGraph | None]):
+    """Read the whole graph of a flow; ``None`` when the flow does not exist."""
+
+    flow_id: FlowId
+
+
+class FlowReplayed(Value):
+    """How many members run again, and how many could not."""
+
+    replayed: Amount
+    refused: Amount
+    refusals: tuple[BulkRefusal, ...] = ()
+    """The first hundred."""
+
+
+class ReplayFlowArgs(Command[FlowReplayed]):
+    """Replay the members that have failed or expired, and those that were skipped; upstreams first."""
+
+    flow_id: FlowId
+    keep_journal: bool = False
+    reason: Text = ""
 
 
 class EdgeSnapshot(Value):

@@ -43,6 +43,9 @@ class AttemptInfo(Value):
     resumed_at: TimestampMs | None = None
     failure_reason: str = ""
     failure_category: str = ""
+    failure_step: str = ""
+    failure_traceback: str = ""
+    """Empty unless tracebacks are asked for."""
     stream_closed_at: TimestampMs | None = None
     stream_closed_reason: str | None = None
 
@@ -60,6 +63,7 @@ class ListAttemptsArgs(Command[ListAttemptsPage]):
     execution_id: ExecutionId
     cursor: AttemptIndex | None = None
     limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = _PAGE
+    with_tracebacks: bool = False
 
 
 class SignalInfo(Value):

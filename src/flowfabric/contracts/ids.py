@@ -50,6 +50,7 @@ WaitpointId: TypeAlias = _Uuid
 SuspensionId: TypeAlias = _Uuid
 EdgeId: TypeAlias = _Uuid
 BudgetId: TypeAlias = _Uuid
+BulkId: TypeAlias = _Uuid
 QuotaPolicyId: TypeAlias = _Uuid
 WorkerId: TypeAlias = _Name
 WorkerInstanceId: TypeAlias = _Name
@@ -127,6 +128,21 @@ def parse_execution_id(text: str) -> ExecutionId:
     if canonical is None:
         raise ExecutionIdError(field="execution_id", value=_shown(text), rule="InvalidUuid")
     return f"{{fp:{int(digits)}}}:{canonical}"
+
+
+def short_execution_id(execution_id: ExecutionId) -> str:
+    """The id without braces, which addresses and shells would need escaped: ``86:0f2b…``."""
+    return execution_id.removeprefix("{fp:").replace("}", "", 1)
+
+
+def parse_any_execution_id(text: str) -> ExecutionId:
+    """Parse an execution id in its full or its short form.
+
+    Raises:
+        ExecutionIdError: it is neither.
+    """
+    partition, colon, rest = text.partition(":")
+    return parse_execution_id(f"{{fp:{partition}}}:{rest}" if colon and partition.isdigit() else text)
 
 
 def parse_uuid(text: str, field: str = "id") -> str:

@@ -83,6 +83,9 @@ def _union_term(members: tuple[Any, ...], first: str, var: str, names: dict[str,
 
 
 def _union_of(kinds: list[Any], first: str, var: str, names: dict[str, Any]) -> str:
+    if not all(isinstance(kind, msgspec.StructMeta) for kind in kinds):
+        terms = [_term(kind, var if place else first, var, names) for place, kind in enumerate(kinds)]
+        return f"({' or '.join(terms)})"
     any_of = ", ".join(_named(kind, names) for kind in kinds)
     return f"type({first}) in ({any_of}) and passes({var})"
 

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Value
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import (
     Amount,
     AttemptId,
@@ -201,7 +202,7 @@ class ListExecutionsArgs(Command[ListExecutionsPage]):
 
 
 class ExecutionSummary(Value):
-    """One row of a list; the time is a string of digits on the wire."""
+    """One row of a list; ``created_at`` is a string of digits on the wire."""
 
     execution_id: ExecutionId
     namespace: Namespace
@@ -212,6 +213,21 @@ class ExecutionSummary(Value):
     created_at: TimestampMs
     blocking_detail: str = ""
     """What keeps it from running, in words; empty where nothing does."""
+    changed_at: TimestampMs | None = None
+    """When its state last changed."""
+    started_at: TimestampMs | None = None
+    """Its first claim since the latest replay."""
+    ended_at: TimestampMs | None = None
+    attempts: Amount = 0
+    retrying: bool = False
+    reason: str = ""
+    """Why it has failed, was cancelled or is retried."""
+    reason_id: str = ""
+    failure_reason: str = ""
+    failure_step: str = ""
+    flow_id: FlowId | None = None
+    input_preview: str | None = None
+    """The first 512 bytes of the input as text, if they were asked for."""
 
 
 class ListExecutionsResult(Value):
@@ -220,10 +236,12 @@ class ListExecutionsResult(Value):
     executions: tuple[ExecutionSummary, ...]
     total_returned: Amount
     next_cursor: str | None = None
+    looked_back_to: TimestampMs | None = None
+    """How far back it has looked, if it stopped before the page was full."""
 
 
 class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
-    """List executions with what a list shows, filtered by lane and state when given.
+    """List the executions that fit a filter, with what a list shows.
 
     Without a state the newest come first; with one, the order in which that state is worked off,
     and for ended executions the latest end first. One call looks at about 5,000 executions at most,
@@ -234,6 +252,10 @@ class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
     public_state: PublicState | None = None
     cursor: OptionalName | None = None
     limit: PageLimit = _PAGE
+    filter: ExecutionFilter = msgspec.field(default_factory=ExecutionFilter)
+    newest_first: bool = False
+    """Also in states that are worked off. More than ten pages of them come in the reverse of that order."""
+    with_input: bool = False
 
 
 class SuspendedExecutionEntry(Value):

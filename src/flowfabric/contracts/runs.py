@@ -25,6 +25,11 @@ class RunView(Value):
     progress_pct: int | None = None
     progress_message: str | None = None
     completed_at: TimestampMs | None = None
+    failure_step: str = ""
+    """The step that raised the error, if one did."""
+    failure_traceback: str = ""
+    input: bytes | None = None
+    """As it is stored; only of what has failed or expired."""
 
 
 class ReadRunArgs(Command[RunView]):

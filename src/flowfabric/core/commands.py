@@ -7,11 +7,20 @@ from typing import TypeAlias
 import msgspec
 
 from flowfabric.contracts.base import Command, Outcome
-from flowfabric.contracts.ids import BudgetId, ExecutionId, QuotaPolicyId
+from flowfabric.contracts.ids import (
+    BudgetId,
+    BulkId,
+    ExecutionId,
+    Name,
+    Namespace,
+    QuotaPolicyId,
+    TimestampMs,
+)
 from flowfabric.contracts.leases import ClaimedWork, MarkLeaseExpiredResult
 from flowfabric.contracts.limits import RETENTION_MS
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.schedules import ScheduleUpdated
+from flowfabric.core.records import BulkProgress, TallyRow
 
 
 class KeyReserved(Outcome, tag="Reserved"):
@@ -134,6 +143,36 @@ class DedupForgotten(Outcome, tag="Settled"):
     """The remembered answer was removed (``forgotten``), is not due (``kept``), or was gone."""
 
     action: str
+
+
+class IndexExecutionArgs(Command[bool]):
+    """Give an execution of an earlier release the index rows that it lacks."""
+
+    execution_id: ExecutionId
+
+
+class SaveBulkArgs(Command[bool]):
+    """Save the progress of a bulk action, unless somebody else has since this revision."""
+
+    bulk_id: BulkId
+    revision: int
+    progress: BulkProgress
+    is_done: bool
+
+
+class SaveTallyArgs(Command[bool]):
+    """Save what a process has counted in one namespace and hour."""
+
+    tally_id: Name
+    namespace: Namespace
+    hour_at: TimestampMs
+    rows: tuple[TallyRow, ...]
+
+
+class ForgetTallyArgs(Command[bool]):
+    """Remove a tally that is old."""
+
+    tally_id: Name
 
 
 class ForgetDedupArgs(Command[DedupForgotten]):

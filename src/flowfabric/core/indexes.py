@@ -17,12 +17,14 @@ import hashlib
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.ids import flow_partition
-from flowfabric.contracts.limits import PRIORITY_MAX
+from flowfabric.contracts.limits import PRIORITY_MAX, TALLY_RETENTION_MS
 from flowfabric.contracts.states import LifecyclePhase
+from flowfabric.core.filters import digest, is_retrying, search_terms
 from flowfabric.core.questions import is_for_anybody, open_question, people_missing
 from flowfabric.core.records import (
     Admission,
     Budget,
+    Bulk,
     Dedup,
     Execution,
     Flow,
@@ -39,6 +41,7 @@ from flowfabric.core.records import (
     Schedule,
     StreamMeta,
     Suspension,
+    Tally,
     Waitpoint,
     WorkerDeath,
     WorkerRegistration,
@@ -100,6 +103,18 @@ WORKERS: Final = "workers"
 WORKER_LANES: Final = "worker_lanes"
 
 FLOWS: Final = "flows"
+FLOWS_CREATED: Final = "flows_created"
+
+FAILED: Final = "failed"
+"""What has failed or expired, by its end; a scope for each state and kind."""
+REASONS: Final = "reasons"
+"""The same, with a scope for each state and reason."""
+TAGGED: Final = "tagged"
+"""Executions by their submission; a scope for each of their search terms."""
+BULKS: Final = "bulks"
+DUE_BULK: Final = "due_bulk"
+TALLIES: Final = "tallies"
+DUE_TALLY: Final = "due_tally"
 
 DUE_DELAY: Final = "due_delay"
 DUE_LEASE: Final = "due_lease"
@@ -146,6 +161,14 @@ NAMES: Final = PRIMARY | {
     ATTACHED,
     WAITING,
     FLOWS,
+    FLOWS_CREATED,
+    FAILED,
+    REASONS,
+    TAGGED,
+    BULKS,
+    DUE_BULK,
+    TALLIES,
+    DUE_TALLY,
     WORKERS,
     WORKER_LANES,
     DUE_DELAY,
@@ -261,6 +284,8 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
     rows: set[IndexRow] = {(CREATED, execution.namespace, execution.created_at, member)}
     if execution.parent is not None and execution.parent.depth:
         rows.add((CHILDREN, execution.parent.execution_id, execution.created_at, member))
+    if execution.indexed and (execution.tags or execution.reason_id or execution.retry_count):
+        rows |= _search_rows(execution)
     match execution.phase:
         case LifecyclePhase.RUNNABLE:
             rows |= _runnable_rows(execution, lane, member)
@@ -277,6 +302,19 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
             rows.add((DUE_DEADLINE, "", execution.deadline_at, member))
         if execution.policy is not None and execution.policy.budget_ids:
             rows |= {(ATTACHED, found, execution.created_at, member) for found in execution.policy.budget_ids}
+    return rows
+
+
+def _search_rows(execution: Execution) -> set[IndexRow]:
+    namespace, member = execution.namespace, execution.execution_id
+    terms = search_terms(execution.tags, retrying=is_retrying(execution))
+    rows: set[IndexRow] = {
+        (TAGGED, scope_of(namespace, term), execution.created_at, member) for term in terms
+    }
+    if execution.reason_id:
+        state, ended_at = PUBLIC_OF_OUTCOME[execution.outcome], execution.completed_at or 0
+        rows.add((FAILED, scope_of(namespace, state, digest(execution.execution_kind)), ended_at, member))
+        rows.add((REASONS, scope_of(namespace, state, execution.reason_id), ended_at, member))
     return rows
 
 
@@ -389,9 +427,27 @@ def _flow_rows(flow: Flow) -> set[IndexRow]:
     if flow.removing_since is not None:
         return set()
     partition = str(flow_partition(flow.flow_id))
-    return {
+    rows: set[IndexRow] = {
         (FLOWS, scope_of(namespace, partition), 0, flow.identity)
         for namespace in (flow.namespace, EVERYWHERE)
+    }
+    if flow.indexed:
+        rows.add((FLOWS_CREATED, flow.namespace, flow.created_at, flow.identity))
+    return rows
+
+
+def _bulk_rows(bulk: Bulk) -> set[IndexRow]:
+    return {
+        (BULKS, bulk.namespace, bulk.started_at, bulk.identity),
+        (DUE_BULK, "", bulk.due_at, bulk.identity),
+    }
+
+
+def _tally_rows(tally: Tally) -> set[IndexRow]:
+    member = tally.identity
+    return {
+        (TALLIES, tally.namespace, tally.hour_at, member),
+        (DUE_TALLY, "", tally.hour_at + TALLY_RETENTION_MS, member),
     }
 
 
@@ -476,6 +532,8 @@ _ROWS: Final[dict[type[Record], Callable[..., set[IndexRow]]]] = {
     StreamMeta: _stream_rows,
     Message: _message_rows,
     Flow: _flow_rows,
+    Bulk: _bulk_rows,
+    Tally: _tally_rows,
     FlowMember: _member_rows,
     Budget: _budget_rows,
     QuotaPolicy: _quota_rows,

@@ -18,6 +18,7 @@ from typing import Any, ClassVar, Final, TypeVar
 import msgspec
 
 from flowfabric.contracts.budgets import EnforcementMode, OnHardLimit, OnSoftLimit
+from flowfabric.contracts.bulk import BulkRefusal, BulkState, StartBulkArgs
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.flows import AllOfEdges, EdgeDependencyPolicy, EdgeGroupState
 from flowfabric.contracts.ids import flow_partition, hyphenate
@@ -162,6 +163,7 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     stream_closed_reason: str | None = None
     failure_reason: str = ""
     failure_category: str = ""
+    failure_step: str = ""
     previous_attempt_index: int | None = None
     cause: str = ""
     """Why a retry, reclaim or replay attempt was opened."""
@@ -197,6 +199,21 @@ class PastAttempt(Record):
     @property
     def identity(self) -> str:
         return f"{self.execution_id}/{self.attempt.attempt_index}"
+
+
+class Traceback(Record):
+    """Where an attempt has failed. It is apart from the attempt, which every list loads."""
+
+    KIND = "traceback"
+    LARGE = True
+
+    execution_id: str
+    attempt_index: int
+    text: str
+
+    @property
+    def identity(self) -> str:
+        return f"{self.execution_id}/{self.attempt_index}"
 
 
 def in_order(tags: dict[str, str]) -> dict[str, str]:
@@ -281,6 +298,12 @@ class Execution(Record):
     """Whether the journal has the end of that suspension; earlier programs leave it to the claim."""
     failure_reason: str = ""
     failure_category: str = ""
+    reason_id: str = ""
+    """What similar failures have in common. Stored, so that its row outlives a change of the grouping."""
+    indexed: bool = False
+    """Whether it has rows in the indexes of tags and failures. Earlier releases wrote none."""
+    restarted_at: int | None = None
+    """Its first claim since the latest replay."""
     cancellation_reason: str = ""
     cancelled_by: str = ""
     cancelled_from: LifecyclePhase | None = None
@@ -715,6 +738,8 @@ class Flow(Record):
     cancelled_at: int | None = None
     cancel_reason: str | None = None
     cancellation_policy: str | None = None
+    indexed: bool = False
+    """Whether it has a row in the index by submission. Earlier releases wrote none."""
     removing_since: int | None = None
     """Set once its removal has begun. From then on it does not exist for anybody."""
 
@@ -761,6 +786,7 @@ class FlowMember(Record):
     flow_id: str
     position: int
     execution_id: str
+    name: str = ""
     counted: str = ""
     """As what the member is counted in the flow's progress; empty until it has ended."""
     lost_sink: bool = False
@@ -1291,6 +1317,71 @@ class Keyring(Record):
 KEYRING_ID: Final = "{fp:0}:waitpoint"
 
 
+class BulkProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """How far a bulk action has come."""
+
+    cursor: str | None = None
+    passes: int = 0
+    """How often the cursor has reached the end."""
+    batch: dict[str, int] = {}
+    """The executions of the round that has begun, with the generation at which each was chosen."""
+    in_flight: tuple[str, ...] = ()
+    """The replays that count against ``at_once``."""
+    done: int = 0
+    refused: int = 0
+    refusals: tuple[BulkRefusal, ...] = ()
+
+
+class Bulk(Record):
+    """An act on every execution that fits a filter."""
+
+    KIND = "bulk"
+
+    namespace: str
+    request: StartBulkArgs
+    started_by: str
+    started_at: int
+    due_at: int
+    """When the duty does its next round, or removes it."""
+    state: BulkState = BulkState.RUNNING
+    ended_at: int | None = None
+    progress: BulkProgress = msgspec.field(default_factory=BulkProgress)
+    revision: int = 0
+
+    @property
+    def identity(self) -> str:
+        return spread_identity(self.request.bulk_id)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it has ended, and so has its last round."""
+        return self.state is not BulkState.RUNNING and not self.progress.batch
+
+
+TallyRow = tuple[int, str, bool, int]
+"""A minute of the hour, a lane, whether they failed, and how many executions ended so."""
+
+
+class Tally(Record):
+    """The ends that one process has committed in one namespace and hour."""
+
+    KIND = "tally"
+
+    tally_id: str
+    namespace: str
+    hour_at: int
+    rows: tuple[TallyRow, ...]
+
+    @property
+    def identity(self) -> str:
+        return spread_identity(self.tally_id)
+
+
+def spread_identity(name: str) -> str:
+    """The identity of a record that belongs to no other, in the partition of its own name."""
+    return f"{Partition(index=partition_index(name.encode())).key}:{name}"
+
+
 class Lane(Record):
     """What an operator has said about a lane. A lane without a record is active."""
 
@@ -1322,6 +1413,9 @@ RECORD_TYPES: Final[dict[str, type[Record]]] = {
     for record_type in (
         Execution,
         PastAttempt,
+        Traceback,
+        Bulk,
+        Tally,
         Payload,
         ExecutionResult,
         Reservation,

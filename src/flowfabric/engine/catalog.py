@@ -4,8 +4,10 @@ from flowfabric.core import rules
 from flowfabric.engine import (
     admission,
     backend,
+    bulk,
     children,
     claiming,
+    counts,
     creating,
     explaining,
     feeds,
@@ -17,15 +19,19 @@ from flowfabric.engine import (
     retention,
     scheduler,
     schedules,
+    search,
     streams,
+    tallies,
     workers,
 )
 
 __all__ = [
     "admission",
     "backend",
+    "bulk",
     "children",
     "claiming",
+    "counts",
     "creating",
     "explaining",
     "feeds",
@@ -38,6 +44,8 @@ __all__ = [
     "rules",
     "scheduler",
     "schedules",
+    "search",
     "streams",
+    "tallies",
     "workers",
 ]

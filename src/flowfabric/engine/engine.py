@@ -37,6 +37,7 @@ from flowfabric.engine.pursuits import Pursuits
 from flowfabric.engine.questions import Questions
 from flowfabric.engine.reach import Requirements
 from flowfabric.engine.recent import RecentRecords
+from flowfabric.engine.tallies import Tallies
 from flowfabric.engine.turns import Turns
 from flowfabric.engine.underway import UnderWay
 from flowfabric.engine.watches import watch_durability, watch_store
@@ -118,6 +119,8 @@ class Engine(Subscribing, Owned):
         for layer in layers:
             self._door = layer(self._door)
         self.notifier = Notifier()
+        self.tallies = Tallies(self)
+        self.notifier.on_commit = self.tallies.count
         self.endings = Endings(store, self.notifier)
         self.lanes = KnownLanes()
         self.turns = Turns()
@@ -163,6 +166,7 @@ class Engine(Subscribing, Owned):
             ),
             asyncio.create_task(self.endings.watch(), name="flowfabric endings"),
             asyncio.create_task(watch_durability(self.attest), name="flowfabric durability"),
+            asyncio.create_task(self.tallies.save_regularly(), name="flowfabric tallies"),
         ]
         return self.durability
 
@@ -170,6 +174,7 @@ class Engine(Subscribing, Owned):
         """Finish the commands in flight and close the store."""
         self._closing = True
         await self._batches.drain()
+        await self.tallies.save_last()
         self.notifier.close()
         for watch in self._watches:
             watch.cancel()

@@ -1,9 +1,14 @@
-"""Cancelling a flow with its members, and listing flows."""
+"""Flows as a whole: cancelling, replaying, reading the graph, and listing them."""
 
 from __future__ import annotations
 
+from graphlib import TopologicalSorter
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.executions import ReplayExecutionArgs
 from flowfabric.contracts.flows import (
     CancelFlowArgs,
     CancelFlowHeaderArgs,
@@ -11,18 +16,32 @@ from flowfabric.contracts.flows import (
     CancellationScheduled,
     FlowAlreadyEnded,
     FlowCancelled,
+    FlowGraph,
+    FlowMemberInfo,
+    FlowReplayed,
     FlowStatus,
     FlowSummary,
+    GraphEdge,
+    ListFlowMembersArgs,
     ListFlowsArgs,
     ListFlowsPage,
+    ListRecentFlowsArgs,
+    ListRecentFlowsPage,
     PartiallyCancelled,
+    ReadFlowGraphArgs,
+    ReplayFlowArgs,
 )
+from flowfabric.contracts.limits import PAGE_ROWS_MAX
+from flowfabric.contracts.states import PublicState
 from flowfabric.core.commands import CancelFlowMemberArgs
-from flowfabric.core.indexes import EVERYWHERE, FLOWS, scope_of
-from flowfabric.core.records import Flow, FlowMember, FlowProgress, flow_identity, key_for
+from flowfabric.core.filters import FAILURES
+from flowfabric.core.indexes import EVERYWHERE, FLOWS, FLOWS_CREATED, scope_of
+from flowfabric.core.records import Flow, FlowMember, FlowNode, FlowProgress, flow_identity, key_for
 from flowfabric.core.rules.flows import CANCELLING
 from flowfabric.core.rules.graph import CANCELLED, COMPLETED, FAILED, flow_state
-from flowfabric.engine.listing import load_records
+from flowfabric.core.state import public_state
+from flowfabric.engine.bulk import REFUSALS_KEPT, refusals_among
+from flowfabric.engine.listing import load_executions, load_records, newest_records
 from flowfabric.engine.operations import operation
 from flowfabric.stores.base import split_tag
 
@@ -34,6 +53,8 @@ MEMBERS_PER_BATCH: Final = 256
 FLOWS_LOOKED_AT_MAX: Final = 5_000
 FLOW_KEYS: Final = key_for(Flow, "")
 """How the keys of flows begin."""
+
+REPLAYED_STATES: Final = (PublicState.FAILED, PublicState.EXPIRED, PublicState.SKIPPED)
 
 STATUS_OF_STATE: Final = {
     COMPLETED: FlowStatus.COMPLETED,
@@ -89,6 +110,81 @@ async def _cancel_members(engine: Engine, flow_id: str, count: int) -> tuple[str
     return tuple(member.execution_id for member in members if isinstance(member, FlowMember))
 
 
+@operation(ReplayFlowArgs)
+async def replay_flow(engine: Engine, args: ReplayFlowArgs, envelope: Envelope) -> FlowReplayed:
+    """Replay what has failed, expired or was skipped, layer by layer. Repeating it finishes what is left.
+
+    Raises:
+        FlowNotFound: there is no such flow.
+    """
+    graph = await read_flow_graph(engine, ReadFlowGraphArgs(flow_id=args.flow_id), envelope)
+    if graph is None:
+        raise errors.FlowNotFound(flow_id=args.flow_id)
+    ids = [member.execution_id for member in graph.members if member.public_state in REPLAYED_STATES]
+    generations = {
+        member.execution_id: member.replay_count
+        for member in await load_executions(engine, ids, envelope.namespace)
+        if public_state(member) in REPLAYED_STATES
+    }
+    order = TopologicalSorter[str](dict.fromkeys(generations, ()))
+    for edge in graph.edges:
+        if edge.upstream in generations and edge.downstream in generations:
+            order.add(edge.downstream, edge.upstream)
+    order.prepare()
+    refusals = []
+    while layer := order.get_ready():
+        replays = [
+            ReplayExecutionArgs(
+                execution_id=member,
+                keep_journal=args.keep_journal,
+                reason=args.reason,
+                generation=generations[member],
+            )
+            for member in layer
+        ]
+        answers = await engine.carry_out_many([(replay, envelope) for replay in replays])
+        refusals += refusals_among(dict(zip(layer, answers, strict=True)))
+        order.done(*layer)
+    return FlowReplayed(
+        replayed=len(generations) - len(refusals),
+        refused=len(refusals),
+        refusals=tuple(refusals[:REFUSALS_KEPT]),
+    )
+
+
+@operation(ReadFlowGraphArgs)
+async def read_flow_graph(engine: Engine, args: ReadFlowGraphArgs, envelope: Envelope) -> FlowGraph | None:
+    """All members and edges of a flow; None if there is no such flow."""
+    members: list[FlowMemberInfo] = []
+    edges: list[GraphEdge] = []
+    asked = ListFlowMembersArgs(flow_id=args.flow_id, limit=PAGE_ROWS_MAX)
+    while (page := await engine.carry_out(asked, envelope)) is not None:
+        members += page.members
+        keys = [key_for(FlowNode, member.execution_id) for member in page.members]
+        edges += [
+            GraphEdge(upstream=link.execution_id, downstream=node.execution_id)
+            for node in await load_records(engine.store, keys)
+            if isinstance(node, FlowNode)
+            for link in node.incoming
+        ]
+        if page.next_cursor is None:
+            return FlowGraph(members=tuple(members), edges=tuple(edges))
+        asked = replace(asked, cursor=page.next_cursor)
+    return None
+
+
+@operation(ListRecentFlowsArgs)
+async def list_recent_flows(
+    engine: Engine, args: ListRecentFlowsArgs, envelope: Envelope
+) -> ListRecentFlowsPage:
+    """A page of flows, the newest first."""
+    flows, cursor = await newest_records(
+        engine, FLOWS_CREATED, Flow, envelope.namespace, args.cursor, limit=args.limit
+    )
+    summaries = await _summaries(engine, [flow.identity for flow in flows])
+    return ListRecentFlowsPage(flows=tuple(summaries), next_cursor=cursor)
+
+
 @operation(ListFlowsArgs)
 async def list_flows(engine: Engine, args: ListFlowsArgs, envelope: Envelope) -> ListFlowsPage:
     """A page of flows, of one partition or of all."""
@@ -135,6 +231,8 @@ async def _summaries(
             public_flow_state=flow_state(flow, progress),
             node_count=flow.node_count,
             ended_count=sum(progress.outcomes.values()),
+            failed_count=sum(progress.outcomes.get(outcome, 0) for outcome in FAILURES),
+            namespace=flow.namespace,
         )
         for flow, progress in zip(flows, progresses, strict=True)
         if isinstance(flow, Flow) and isinstance(progress, FlowProgress) and flow.removing_since is None

@@ -13,12 +13,9 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from flowfabric.contracts.ids import ExecutionId
 from flowfabric.contracts.leases import EligibleExecutions, ScanEligibleArgs
 from flowfabric.contracts.reads import (
-    ExecutionSummary,
     ExpiredLeaseEntry,
     ListExecutionsArgs,
     ListExecutionsPage,
-    ListExecutionsResult,
-    ListExecutionSummariesArgs,
     ListExpiredLeasesArgs,
     ListExpiredLeasesPage,
     ListLanesArgs,
@@ -33,8 +30,7 @@ from flowfabric.contracts.states import LifecyclePhase, PublicState
 from flowfabric.core import indexes
 from flowfabric.core.indexes import SEPARATOR, scope_of
 from flowfabric.core.records import Execution, Lane, Suspension, key_for, lane_identity
-from flowfabric.core.rules.lanes import GIVES_NO_WORK, lane_info, under_lane
-from flowfabric.core.state import blocking_detail, public_state
+from flowfabric.core.rules.lanes import GIVES_NO_WORK, lane_info
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
 from flowfabric.engine.cursors import format_cursor, parse_cursor
 from flowfabric.engine.operations import operation
@@ -43,7 +39,7 @@ from flowfabric.errors import InvalidInput
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from flowfabric.core.records import Key, Record
+    from flowfabric.core.records import AnyRecord, Key, Record
     from flowfabric.core.work import Envelope
     from flowfabric.engine.engine import Engine
     from flowfabric.stores.base import Ledger
@@ -94,6 +90,8 @@ async def server_time(engine: Engine, args: ServerTimeArgs, envelope: Envelope) 
 
 async def load_records(store: Ledger, keys: list[str]) -> list[Record | None]:
     """The records with these keys, in order."""
+    if not keys:
+        return []
     loaded = await store.load(keys)
     found = {key: record for key, _, record in loaded.rows}
     return [found[key] for key in keys]
@@ -131,56 +129,7 @@ async def list_executions(engine: Engine, args: ListExecutionsArgs, envelope: En
     return ListExecutionsPage(executions=tuple(page), next_cursor=page[-1] if more and page else None)
 
 
-@operation(ListExecutionSummariesArgs)
-async def list_execution_summaries(
-    engine: Engine, args: ListExecutionSummariesArgs, envelope: Envelope
-) -> ListExecutionsResult:
-    """Executions with what a list shows."""
-    lanes = await _lanes_set(engine, envelope.namespace, args.lane_id)
-    scopes = await _scopes_of_summaries(engine, args, envelope.namespace, _closed(lanes))
-    descending = args.public_state is None or args.public_state not in INDEXES_OF_STATE
-
-    async def keep(rows: list[Row]) -> list[tuple[Row, ExecutionSummary]]:
-        executions = await load_executions(engine, [member for _, member in rows], envelope.namespace)
-        seen = [under_lane(found, lanes.get((found.namespace, found.lane_id))) for found in executions]
-        shown = {found.execution_id: summary_of(found) for found in seen if _matches(found, args)}
-        return [(row, shown[row[1]]) for row in rows if row[1] in shown]
-
-    read = merged(engine, scopes, descending=descending)
-    page, more, stopped_at = await walk_page(
-        read, keep, parse_cursor(args.cursor), args.limit, PLACES_PER_CALL
-    )
-    last = page[-1][0] if more and page else stopped_at
-    return ListExecutionsResult(
-        executions=tuple(summary for _, summary in page),
-        total_returned=len(page),
-        next_cursor=None if last is None else format_cursor(last),
-    )
-
-
-async def _scopes_of_summaries(
-    engine: Engine, args: ListExecutionSummariesArgs, namespace: str | None, closed: frozenset[Group]
-) -> list[Scope]:
-    """The scopes that hold the executions of the state that is asked for, and maybe others.
-
-    All that could be claimed sooner or later is ``waiting`` in a lane that is closed to workers.
-    """
-    state = args.public_state
-    if state is None:
-        created = [namespace] if namespace is not None else await scopes_in(engine, indexes.CREATED, None)
-        return [(indexes.CREATED, scope) for scope in created]
-    held = INDEXES_OF_STATE.get(state, (indexes.TERMINAL,))
-    if closed and state is PublicState.WAITING:
-        held = (*held, indexes.DELAYED)
-    return [
-        (index, scope)
-        for index in held
-        for scope in await scopes_in(engine, index, namespace, args.lane_id)
-        if _may_hold(index, scope, state, closed)
-    ]
-
-
-def _may_hold(index: str, scope: str, state: PublicState, closed: frozenset[Group]) -> bool:
+def may_hold(index: str, scope: str, state: PublicState, closed: frozenset[Group]) -> bool:
     """Whether executions of this state can have rows in this scope."""
     if index in (indexes.DELAYED, indexes.BLOCKED) and _group_of(scope) in closed:
         return state is PublicState.WAITING
@@ -191,26 +140,6 @@ def _may_hold(index: str, scope: str, state: PublicState, closed: frozenset[Grou
     if index == indexes.BLOCKED:
         return scope.split(SEPARATOR)[2] in BLOCKERS_OF_STATE[state]
     return True
-
-
-def _matches(execution: Execution, args: ListExecutionSummariesArgs) -> bool:
-    if args.lane_id is not None and execution.lane_id != args.lane_id:
-        return False
-    return args.public_state is None or public_state(execution) is args.public_state
-
-
-def summary_of(execution: Execution) -> ExecutionSummary:
-    """What a list shows of an execution."""
-    return ExecutionSummary(
-        execution_id=execution.execution_id,
-        namespace=execution.namespace,
-        lane_id=execution.lane_id,
-        execution_kind=execution.execution_kind,
-        public_state=public_state(execution),
-        priority=execution.priority,
-        created_at=execution.created_at,
-        blocking_detail=blocking_detail(execution),
-    )
 
 
 @operation(ListSuspendedArgs)
@@ -325,13 +254,13 @@ async def _load_lanes(engine: Engine, groups: Iterable[Group]) -> dict[Group, La
     return {(lane.namespace, lane.lane_id): lane for lane in records if isinstance(lane, Lane)}
 
 
-async def _lanes_set(engine: Engine, namespace: str | None, lane_id: str | None = None) -> dict[Group, Lane]:
+async def lanes_set(engine: Engine, namespace: str | None, lane_id: str | None = None) -> dict[Group, Lane]:
     """What operators have said about any lane, of one namespace or of all."""
     scopes = await scopes_in(engine, indexes.LANES, namespace, lane_id)
     return await _load_lanes(engine, [_group_of(scope) for scope in scopes])
 
 
-def _closed(lanes: dict[Group, Lane]) -> frozenset[Group]:
+def closed_lanes(lanes: dict[Group, Lane]) -> frozenset[Group]:
     """Those of the lanes that give no work."""
     return frozenset(group for group, lane in lanes.items() if lane.state in GIVES_NO_WORK)
 
@@ -342,7 +271,7 @@ async def scan_eligible(engine: Engine, args: ScanEligibleArgs, envelope: Envelo
 
     Lapsed leases that wait for a reclaim are left out.
     """
-    closed = _closed(await _lanes_set(engine, envelope.namespace, args.lane_id))
+    closed = closed_lanes(await lanes_set(engine, envelope.namespace, args.lane_id))
     found = await scopes_in(engine, indexes.ELIGIBLE, envelope.namespace, args.lane_id)
     scopes = [scope for scope in found if _group_of(scope) not in closed]
     tag = "" if args.partition is None else f"{args.partition.key}:"
@@ -445,18 +374,39 @@ async def walk_page(
 
 
 def merged(
-    engine: Engine, scopes: list[Scope], *, descending: bool = False
+    engine: Engine, scopes: list[Scope], *, descending: bool = False, upto: int | None = None
 ) -> Callable[[Row | None, int], Awaitable[list[Row]]]:
     """How to read several scopes as if they were one."""
 
     async def read(after: Row | None, limit: int) -> list[Row]:
         pages = [
-            await engine.store.read_index(index, scope, after=after, limit=limit, descending=descending)
+            await engine.store.read_index(
+                index, scope, after=after, upto=upto, limit=limit, descending=descending
+            )
             for index, scope in scopes
         ]
         return list(heapq.merge(*pages, reverse=descending))[:limit]
 
     return read
+
+
+async def newest_records(
+    engine: Engine,
+    index: str,
+    record_type: type[AnyRecord],
+    namespace: str | None,
+    cursor: str | None,
+    *,
+    limit: int,
+    since: int | None = None,
+) -> tuple[list[AnyRecord], str | None]:
+    """A page of the records in an index by time that has a scope for each namespace, and the next cursor."""
+    scopes = await scopes_in(engine, index, None) if namespace is None else [namespace]
+    read = merged(engine, [(index, scope) for scope in scopes], descending=True, upto=since)
+    rows = await read(parse_cursor(cursor), limit + 1)
+    records = await load_records(engine.store, [key_for(record_type, member) for _, member in rows[:limit]])
+    next_cursor = format_cursor(rows[limit - 1]) if len(rows) > limit else None
+    return [record for record in records if isinstance(record, record_type)], next_cursor
 
 
 async def scopes_in(

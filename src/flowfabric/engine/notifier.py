@@ -106,6 +106,8 @@ class Notifier:
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         """Where topics are published, once it is known."""
+        self.on_commit: Callable[[Commit], None] | None = None
+        """Is told of every commit, whoever waits."""
 
     def publish(self, topics: Iterable[str]) -> None:
         """Wake everyone who waits for one of the topics."""
@@ -115,6 +117,8 @@ class Notifier:
 
     def publish_commit(self, commit: Commit) -> None:
         """Wake everyone who waits for something that a commit has done."""
+        if self.on_commit is not None:
+            self.on_commit(commit)
         for kind, topics_of in _TOPICS_OF.items():
             if self._kinds[kind]:
                 self.publish(topics_of(commit))

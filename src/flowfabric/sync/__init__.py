@@ -14,7 +14,7 @@ The engine runs on an event loop in a thread of its own. Any number of threads m
 from flowfabric.sync.app import FlowFabric
 from flowfabric.sync.engine import Engine, Feed
 from flowfabric.sync.portal import Each
-from flowfabric.sync.runs import Budget, FlowRun, Quota, Run
+from flowfabric.sync.runs import Budget, FlowRun, Quota, Run, Runs
 from flowfabric.sync.schedules import Schedule
 
-__all__ = ["Budget", "Each", "Engine", "Feed", "FlowFabric", "FlowRun", "Quota", "Run", "Schedule"]
+__all__ = ["Budget", "Each", "Engine", "Feed", "FlowFabric", "FlowRun", "Quota", "Run", "Runs", "Schedule"]

@@ -12,15 +12,15 @@ from flowfabric.errors import UnusableConnection
 from flowfabric.registering import Registering
 from flowfabric.sync.engine import Engine, Feed
 from flowfabric.sync.portal import Each, Portal
-from flowfabric.sync.runs import Budget, FlowRun, Quota, Run
+from flowfabric.sync.runs import Budget, FlowRun, Quota, Run, Runs
 from flowfabric.sync.schedules import Schedule
 from flowfabric.timing import Cron, Every
 from flowfabric.transactions import SyncTransaction
 from flowfabric.worker.signals import SIGNALS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from datetime import timedelta
+    from collections.abc import Iterator, Mapping, Sequence
+    from datetime import datetime, timedelta
     from types import FrameType
 
     from flowfabric.approvals import OpenApproval
@@ -173,6 +173,31 @@ class FlowFabric(Registering):
     def approvals(self, *, of: str | None = None) -> Each[OpenApproval]:
         """The open approvals, or those that wait for one person, the earliest deadline first."""
         return Each(self._portal, self._app.approvals(of=of))
+
+    def runs(
+        self,
+        *,
+        kind: str | None = None,
+        state: str | None = None,
+        reason: str | None = None,
+        tags: Mapping[str, str] | None = None,
+        since: datetime | timedelta | float | None = None,
+        schedule: str | None = None,
+        version: int | None = None,
+        lane: str | None = None,
+    ) -> Runs:
+        """The runs that fit all conditions; see ``flowfabric.FlowFabric.runs``."""
+        found = self._app.runs(
+            kind=kind,
+            state=state,
+            reason=reason,
+            tags=tags,
+            since=since,
+            schedule=schedule,
+            version=version,
+            lane=lane,
+        )
+        return Runs(self._portal, found)
 
     def create_budget(
         self,

@@ -8,7 +8,7 @@ from flowfabric.contracts.flows import FlowCancellationPolicy
 from flowfabric.sync.portal import Each
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
     from datetime import timedelta
 
     from flowfabric.budgeting import Amounts
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from flowfabric.flows import FlowRun as AsyncFlowRun
     from flowfabric.flows import Member
     from flowfabric.run import Run as AsyncRun
+    from flowfabric.runs import Runs as AsyncRuns
     from flowfabric.sync.portal import Portal
 
 T = TypeVar("T")
@@ -75,6 +76,10 @@ class Run(Generic[T]):
         """Cancel the execution."""
         self._portal.call(lambda: self._run.cancel(reason))
 
+    def replay(self, *, keep_journal: bool = False) -> None:
+        """Run the execution again after its end; see ``flowfabric.Run.replay``."""
+        self._portal.call(lambda: self._run.replay(keep_journal=keep_journal))
+
     def signal(
         self,
         name: str,
@@ -121,6 +126,34 @@ class Run(Generic[T]):
     def stream(self, attempt: int | None = None) -> Each[StreamFrame]:
         """Frames as they are written; ends by itself when the stream is closed."""
         return Each(self._portal, self._run.stream(attempt))
+
+
+class Runs:
+    """The runs that fit a filter; see ``flowfabric.Runs``."""
+
+    def __init__(self, portal: Portal, runs: AsyncRuns) -> None:
+        self._portal = portal
+        self._runs = runs
+
+    def __repr__(self) -> str:
+        return repr(self._runs)
+
+    def __iter__(self) -> Iterator[Run[Any]]:
+        with Each(self._portal, aiter(self._runs)) as runs:
+            for run in runs:
+                yield Run(self._portal, run)
+
+    def count(self) -> int:
+        """How many there are."""
+        return self._portal.call(self._runs.count)
+
+    def replay(self, *, keep_journal: bool = False) -> int:
+        """Run those that have ended again, and return how many were replayed."""
+        return self._portal.call(lambda: self._runs.replay(keep_journal=keep_journal))
+
+    def cancel(self, reason: str = "cancelled by its submitter") -> int:
+        """Cancel those that have not ended, and return how many were cancelled."""
+        return self._portal.call(lambda: self._runs.cancel(reason))
 
 
 class FlowRun:

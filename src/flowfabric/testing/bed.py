@@ -76,6 +76,7 @@ class SteadyEngine(Engine):
         super().__init__(store, namespace=namespace)
         self.crowding = Crowding(choose=lambda _: 0)
         self._requests = requests or itertools.count(1)
+        self.notifier.on_commit = None  # tallies have random keys, and are saved by the real clock
 
     def envelope(self, request_id: str | None, namespace: str | None, actor: str) -> Envelope:
         envelope = super().envelope(request_id, namespace, actor)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
 from flowfabric.codec import Undecodable, Unencodable
-from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX
+from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX, TRACEBACK_BYTES_MAX
 from flowfabric.interrupts import HeldBackInterrupt
 from flowfabric.outcomes import Fatal, Retry
 
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 CAUSES_MAX: Final = 10
 """How many exceptions of a chain or a group are described."""
+_LEFT_OUT: Final = b"\n[...]\n"
 
 
 FINAL: Final[dict[type[BaseException], str]] = {
@@ -38,7 +39,7 @@ def category_of(error: BaseException) -> str:
         return errors.BudgetExceeded.code
     for leaf in leaves:
         if isinstance(leaf, Retry):
-            return "".join(filter(str.isprintable, str(leaf.category)))[:NAME_CHARS_MAX]
+            return printable_name(str(leaf.category))
     if isinstance(error, (Exception, asyncio.CancelledError)):
         return "handler_error"
     return "handler_panic"
@@ -58,6 +59,19 @@ def describe(error: BaseException) -> str:
         parts.append(_in_words(cause))
         cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
     return printable(": ".join(parts))
+
+
+def traceback_of(error: BaseException) -> str:
+    """The traceback as it can be stored. A long one loses its middle: the cause is first, the error last."""
+    try:
+        text = "".join(traceback.format_exception(error))
+    except Exception:  # noqa: BLE001 - the failure is reported all the same
+        return ""
+    data = text.replace("\x00", "").encode(errors="backslashreplace")
+    if len(data) > TRACEBACK_BYTES_MAX:
+        half = (TRACEBACK_BYTES_MAX - len(_LEFT_OUT)) // 2
+        data = data[:half] + _LEFT_OUT + data[-half:]
+    return data.decode(errors="ignore")
 
 
 def _in_words(error: BaseException) -> str:
@@ -81,3 +95,8 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
 def printable(text: str) -> str:
     """The text as it can be stored: not too long, lone surrogates as escapes, and without NUL."""
     return text.encode(errors="backslashreplace").decode().replace("\x00", "")[:TEXT_CHARS_MAX]
+
+
+def printable_name(text: str) -> str:
+    """The text as it can be stored where a name is asked for."""
+    return "".join(filter(str.isprintable, text))[:NAME_CHARS_MAX]

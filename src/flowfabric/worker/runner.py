@@ -38,7 +38,14 @@ from flowfabric.task import SyncTask, Task
 from flowfabric.task.branches import branching, own_branch
 from flowfabric.task.retries import timed_retry, wait_ms_of
 from flowfabric.task.threads import run_in_thread
-from flowfabric.worker.failures import category_of, describe, held_back_reason, printable
+from flowfabric.worker.failures import (
+    category_of,
+    describe,
+    held_back_reason,
+    printable,
+    printable_name,
+    traceback_of,
+)
 from flowfabric.worker.heartbeat import HeldLease, Stop
 from flowfabric.worker.isolation import GIVEN_BACK_MS, is_suspect, isolation_here
 
@@ -148,7 +155,9 @@ class Runner:
         if lease.stopped is not None:
             return _expired(lease.claim, ExpireReason(lease.stopped))
         lease.error = error
-        return result if error is None else await _with_hint(_failed(lease.claim, error), error, leased)
+        if error is None:
+            return result
+        return await _with_hint(_failed(lease.claim, error, leased.failure_step), error, leased)
 
     async def _call(self, claim: ClaimedWork, leased: LeasedEngine, slot: Slot) -> Any:
         handler = self._handlers.get(claim.execution_kind)
@@ -177,6 +186,7 @@ class Runner:
             except Interrupt:
                 raise
             except BaseException as error:
+                leased.failure_step = printable_name(task.failed_steps.step_of(error) or "")
                 await run.end()
                 await task.failed_steps.end_attempt(error)
                 raise
@@ -261,13 +271,15 @@ def _completed(claim: ClaimedWork, result: Any, expected: Any) -> CompleteExecut
     )
 
 
-def _failed(claim: ClaimedWork, error: BaseException) -> FailExecutionArgs:
+def _failed(claim: ClaimedWork, error: BaseException, step: str) -> FailExecutionArgs:
     return FailExecutionArgs(
         execution_id=claim.execution_id,
         fence=claim.fence,
         attempt_index=claim.attempt_index,
         failure_reason=describe(error),
         failure_category=category_of(error),
+        failure_step=step,
+        failure_traceback=traceback_of(error),
         source=LEASE_HOLDER,
     )
 

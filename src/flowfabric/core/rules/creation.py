@@ -118,6 +118,7 @@ def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now
         required_capabilities=(handler_for(args.execution_kind), *capabilities),
         requirement=requirement_of(capabilities),
         tags=args.tags,
+        indexed=True,
         deadline_at=_deadline(now, args),
         keyed_until=_keyed_until(now, args),
     )

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
     CompleteExecutionResult,
@@ -20,7 +22,7 @@ from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.policy import RetryPolicy, parse_retry_policy
 from flowfabric.contracts.states import AttemptLifecycle, BlockingReason, PublicState, TerminalOutcome
 from flowfabric.core.policies import may_retry, retry_delay_ms
-from flowfabric.core.records import Execution, ExecutionResult
+from flowfabric.core.records import Execution, ExecutionResult, Traceback
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.fencing import fenced, first_answer, remember_answer
 from flowfabric.core.rules.transitions import (
@@ -78,6 +80,7 @@ def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
         return answered
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
     execution = work.edit(execution)
+    _keep_failure_details(work, execution, args)
     policy = retry_policy_of(execution, args.retry_policy_json)
     outcome: FailExecutionResult
     if policy is not None and may_retry(policy, args.failure_category, execution.retry_count):
@@ -96,6 +99,14 @@ def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
         outcome = TerminalFailed()
     remember_answer(execution, lease, attempt, args, outcome)
     return outcome
+
+
+def _keep_failure_details(work: Work, execution: Execution, args: FailExecutionArgs) -> None:
+    assert execution.attempt is not None
+    execution.attempt = replace(execution.attempt, failure_step=args.failure_step)
+    if args.failure_traceback:
+        index = execution.attempt.attempt_index
+        work.add(Traceback(execution_id=args.execution_id, attempt_index=index, text=args.failure_traceback))
 
 
 def retry_policy_of(execution: Execution, fallback_json: str = "") -> RetryPolicy | None:

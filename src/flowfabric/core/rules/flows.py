@@ -101,6 +101,7 @@ def create_flow(work: Work, args: CreateFlowArgs) -> CreateFlowResult:
         flow_kind=args.flow_kind,
         created_at=work.now,
         last_mutation_at=work.now,
+        indexed=True,
     )
     work.add(flow)
     work.add(FlowProgress(flow_id=args.flow_id, namespace=args.namespace, retention_from=work.now))
@@ -340,6 +341,7 @@ def _member_info(member: FlowMember, execution: Execution | None, group: EdgeGro
         raise errors.StoreCorrupt(record=key_for(Execution, member.execution_id))
     return FlowMemberInfo(
         position=member.position,
+        name=member.name,
         execution_id=member.execution_id,
         execution_kind=execution.execution_kind,
         public_state=public_state(execution),

@@ -12,7 +12,7 @@ from flowfabric.contracts.history import (
     ListSignalsPage,
     SignalInfo,
 )
-from flowfabric.core.records import PastAttempt, Signal
+from flowfabric.core.records import PastAttempt, Signal, Traceback
 from flowfabric.core.registry import rule
 
 if TYPE_CHECKING:
@@ -33,8 +33,9 @@ def list_attempts(work: Work, args: ListAttemptsArgs) -> ListAttemptsPage:
     first = 0 if args.cursor is None else args.cursor + 1
     behind = min(execution.attempt_count, first + args.limit)
     attempts = _attempts(work, execution, range(first, behind))
+    tracebacks = tracebacks_of(work, execution, attempts) if args.with_tracebacks else [""] * len(attempts)
     return ListAttemptsPage(
-        attempts=tuple(map(_attempt_info, attempts)),
+        attempts=tuple(map(_attempt_info, attempts, tracebacks)),
         next_cursor=behind - 1 if first < behind < execution.attempt_count else None,
     )
 
@@ -48,7 +49,13 @@ def _attempts(work: Work, execution: Execution, indices: range) -> list[Attempt]
     return [*found, latest] if latest.attempt_index in indices else found
 
 
-def _attempt_info(attempt: Attempt) -> AttemptInfo:
+def tracebacks_of(work: Work, execution: Execution, attempts: list[Attempt]) -> list[str]:
+    """The traceback of each attempt; empty where there is none."""
+    identities = [f"{execution.execution_id}/{attempt.attempt_index}" for attempt in attempts]
+    return ["" if found is None else found.text for found in work.read_all(Traceback, identities)]
+
+
+def _attempt_info(attempt: Attempt, traceback: str) -> AttemptInfo:
     return AttemptInfo(
         attempt_id=attempt.attempt_id,
         attempt_index=attempt.attempt_index,
@@ -65,6 +72,8 @@ def _attempt_info(attempt: Attempt) -> AttemptInfo:
         resumed_at=attempt.resumed_at,
         failure_reason=attempt.failure_reason,
         failure_category=attempt.failure_category,
+        failure_step=attempt.failure_step,
+        failure_traceback=traceback,
         stream_closed_at=attempt.stream_closed_at,
         stream_closed_reason=attempt.stream_closed_reason,
     )

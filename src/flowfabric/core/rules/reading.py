@@ -20,8 +20,10 @@ from flowfabric.contracts.reads import (
 )
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import BlockingReason, PublicState
+from flowfabric.core.filters import FAILURES, failure_step_of
 from flowfabric.core.records import Execution, ExecutionResult, Payload, key_for
 from flowfabric.core.registry import rule
+from flowfabric.core.rules.history import tracebacks_of
 from flowfabric.core.rules.lanes import seen_in_lane
 from flowfabric.core.rules.resuming import awaited, current_suspension
 from flowfabric.core.state import blocking_detail, blocking_reason, is_terminal, public_state, state_vector
@@ -186,6 +188,11 @@ def read_run(work: Work, args: ReadRunArgs) -> RunView:
     """How an execution stands and, once it has ended, how it ended."""
     execution = work.execution(args.execution_id)
     result = _result_of(work, execution) if is_terminal(execution) else None
+    payload, traceback = None, ""
+    if execution.outcome in FAILURES:
+        payload = work.read(Payload, args.execution_id)
+        if execution.attempt is not None and execution.attempt.generation == execution.replay_count:
+            [traceback] = tracebacks_of(work, execution, [execution.attempt])
     return RunView(
         execution_id=execution.execution_id,
         execution_kind=execution.execution_kind,
@@ -201,4 +208,7 @@ def read_run(work: Work, args: ReadRunArgs) -> RunView:
         progress_pct=execution.progress_pct,
         progress_message=execution.progress_message,
         completed_at=execution.completed_at,
+        failure_step=failure_step_of(execution),
+        failure_traceback=traceback,
+        input=None if payload is None else payload.data,
     )

@@ -24,12 +24,17 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
     """Let an ended execution run again; the next claim opens a new attempt.
 
     Raises:
-        ExecutionNotFound, ExecutionNotTerminal, MaxReplaysExhausted: in this order.
+        ExecutionNotFound, ExecutionNotTerminal, ExecutionNotEligible, MaxReplaysExhausted: in this order.
         FlowAlreadyTerminal, DepsNotSatisfied: its flow was cancelled, or it would be skipped again.
     """
     execution = work.execution(args.execution_id)
     if not is_terminal(execution):
         raise errors.ExecutionNotTerminal(execution_id=args.execution_id, lifecycle_phase=execution.phase)
+    if args.generation not in (None, execution.replay_count):
+        raise errors.ExecutionNotEligible(
+            "It was replayed meanwhile. Look at how it has ended before you replay it again.",
+            execution_id=args.execution_id,
+        )
     cap = replay_cap(execution)
     if execution.replay_count >= cap:
         raise errors.MaxReplaysExhausted(execution_id=args.execution_id, max_replay_count=cap)
@@ -45,6 +50,7 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
         old=outcome,
         replay_count=execution.replay_count,
         keeps_journal=int(args.keep_journal),
+        reason=args.reason,
     )
     return ExecutionReplayed(public_state=public_state(execution))
 

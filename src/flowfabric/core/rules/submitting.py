@@ -39,7 +39,7 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.creation import create_execution, request_digest
 from flowfabric.core.rules.edges import add_edges
 from flowfabric.core.rules.flows import add_execution_to_flow, create_flow
-from flowfabric.core.rules.graph import flow_subject, the_flow
+from flowfabric.core.rules.graph import flow_subject, members_of, the_flow
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -107,6 +107,10 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
             raise errors.InvalidInput(field="execution_id", value=execution.execution_id, rule="is in use")
         joining = AddExecutionToFlowArgs(flow_id=args.flow_id, execution_id=execution.execution_id)
         add_execution_to_flow(work, joining)
+    for member, name in zip(
+        members_of(work, the_flow(work, args.flow_id), limit=len(ids)), args.member_names, strict=False
+    ):
+        work.edit(member).name = name
     add_edges(work, AddEdgesArgs(flow_id=args.flow_id, edges=args.edges, groups=args.groups, seal=args.seal))
     return FlowSubmitted(flow_id=args.flow_id, execution_ids=ids)
 

@@ -20,6 +20,7 @@ from flowfabric.contracts.states import (
     WaitpointState,
 )
 from flowfabric.core.events import Event, Family
+from flowfabric.core.filters import reason_id_of
 from flowfabric.core.policies import idempotency_window_ms
 from flowfabric.core.records import (
     Attempt,
@@ -261,6 +262,8 @@ def grant_lease(
         execution.attempt = replace(attempt, timeout_at=timeout_at)
     if execution.started_at is None:
         execution.started_at = work.now
+    if execution.replay_count and execution.restarted_at is None:
+        execution.restarted_at = work.now
     mark_transition(work, execution)
     publish(
         work,
@@ -559,6 +562,7 @@ def end_execution(
     execution.suspended_reason = BlockingReason.NONE
     execution.failure_reason = failure_reason
     execution.failure_category = failure_category
+    execution.reason_id = reason_id_of(execution)
     execution.completed_at = execution.retention_from = work.now
     if execution.keyed_until is not None:
         window_ms = idempotency_window_ms(execution.policy)
@@ -598,6 +602,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     execution.cancellation_reason = execution.cancelled_by = ""
     execution.cancelled_from = execution.completed_at = execution.resumed_suspension_id = None
     execution.retention_from = None
+    execution.reason_id, execution.restarted_at = "", None
     execution.progress_pct = execution.progress_message = execution.progress_updated_at = None
     execution.has_result = False
     if not keep_journal:

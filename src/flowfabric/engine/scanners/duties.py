@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric.contracts.base import Command
+from flowfabric.contracts.bulk import AdvanceBulkArgs
 from flowfabric.contracts.executions import ExpireExecutionArgs, ExpireReason, PromoteDelayedArgs
 from flowfabric.contracts.limits import RETENTION_MS
 from flowfabric.contracts.suspensions import ExpireSuspensionArgs
@@ -20,6 +21,7 @@ from flowfabric.core.commands import (
     ExpireWaitpointArgs,
     ExpireWorkerArgs,
     ForgetDedupArgs,
+    ForgetTallyArgs,
     LookAfterWaitingArgs,
     PruneLedgersArgs,
     RollBudgetArgs,
@@ -29,9 +31,11 @@ from flowfabric.core.commands import (
     TickScheduleArgs,
 )
 from flowfabric.core.rules.creation import RESERVATION_GRACE_MS
+from flowfabric.engine.backfill import backfill_indexes
 from flowfabric.engine.deliveries import cancel_member, deliver, forget_given_back, give_back
 from flowfabric.engine.retention import PAGE as RETENTION_PAGE
 from flowfabric.engine.retention import trim_command, trim_log
+from flowfabric.stores.base import split_tag
 
 if TYPE_CHECKING:
     from flowfabric.engine.engine import Engine
@@ -133,6 +137,20 @@ _ALWAYS: Final = (
         interval_ms=5_000,
         command=lambda member: ExpireLiveFramesArgs(stream_id=member),
     ),
+    Duty(
+        name="bulk_actions",
+        index=indexes.DUE_BULK,
+        interval_ms=5_000,
+        page=4,
+        command=lambda member: AdvanceBulkArgs(bulk_id=split_tag(member)[0], rounds=20),
+    ),
+    Duty(
+        name="tally_expiry",
+        index=indexes.DUE_TALLY,
+        interval_ms=3_600_000,
+        command=lambda member: ForgetTallyArgs(tally_id=split_tag(member)[0]),
+    ),
+    Duty(name="index_backfill", index="", interval_ms=3_600_000, whole=backfill_indexes),
     Duty(name="message_delivery", index=indexes.DUE_MESSAGE, interval_ms=15_000, command=deliver),
     Duty(
         name="flow_cancellation",

@@ -18,7 +18,7 @@ from flowfabric.contracts.executions import (
     PriorityChanged,
     ReplayExecutionArgs,
 )
-from flowfabric.contracts.ids import parse_execution_id
+from flowfabric.contracts.ids import parse_any_execution_id
 from flowfabric.contracts.leases import (
     ClaimForWorkerArgs,
     ClaimGrant,
@@ -61,7 +61,7 @@ def execution_id_of(call: Call) -> str:
     Raises:
         Refused: it is no execution id.
     """
-    return call.path_id("execution_id", parse_execution_id)
+    return call.path_id("execution_id", parse_any_execution_id)
 
 
 @route(
@@ -79,7 +79,7 @@ async def list_executions(call: Call) -> Response:
     """List the ids of one partition's executions."""
     cursor = call.query("cursor")
     try:
-        after = None if cursor is None else parse_execution_id(cursor)
+        after = None if cursor is None else parse_any_execution_id(cursor)
     except errors.InvalidInput as error:
         raise refused(400, f"invalid cursor: {error.rule}") from error
     limit = min(call.query_number("limit", 50), PAGE_ROWS_MAX)

@@ -16,7 +16,9 @@ from flowfabric.contracts.flows import (
     CreateFlowResult,
     EdgeStaged,
     FlowCreated,
+    FlowReplayed,
     MemberAdded,
+    ReplayFlowArgs,
     StageDependencyEdgeArgs,
 )
 from flowfabric.server.access import Role
@@ -94,3 +96,11 @@ async def apply_edge(call: Call) -> Response:
     """Let an edge that was added decide about its child."""
     command = await call.command(ApplyDependencyToChildArgs, flow_id=call.path_id("flow_id"))
     return call.answer(await call.execute(command))
+
+
+@route("POST", f"{FLOW}/replay", Role.OPERATOR, body=ReplayFlowArgs, statuses={200: FlowReplayed})
+async def replay_flow(call: Call) -> Response:
+    """Replay the members of a flow that have failed, expired or were skipped."""
+    return call.answer(
+        await call.execute(await call.command(ReplayFlowArgs, flow_id=call.path_id("flow_id")))
+    )

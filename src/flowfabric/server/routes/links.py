@@ -16,7 +16,7 @@ from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.codec import encode_value
-from flowfabric.contracts.ids import parse_execution_id, parse_uuid
+from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.packed import JSON, unpack
@@ -195,7 +195,7 @@ async def _held(call: Call, kind: type[Any]) -> Any:
         raise refused(415, f"send Content-Type: {JSON}")
     held = unpack(await call.body(), kind, JSON)
     try:
-        held.execution_id = parse_execution_id(held.execution_id)
+        held.execution_id = parse_any_execution_id(held.execution_id)
         held.waitpoint_id = parse_uuid(held.waitpoint_id, "waitpoint_id")
     except errors.InvalidInput as error:
         raise _not_valid() from error

@@ -10,7 +10,7 @@ from starlette.responses import Response
 from flowfabric import errors
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.events import FROM_NOW, FROM_START, Family, TailEventsArgs
-from flowfabric.contracts.ids import parse_execution_id, parse_uuid
+from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
 from flowfabric.contracts.schema import Form
 from flowfabric.server.access import Role
 from flowfabric.server.live import END, LiveResponse
@@ -125,7 +125,7 @@ def log_asked(call: Call) -> TailEventsArgs:
     execution_id, flow_id, tag = call.query("execution_id"), call.query("flow_id"), call.query("tag")
     return TailEventsArgs(
         families=families_of(call),
-        execution_id=None if execution_id is None else parse_execution_id(execution_id),
+        execution_id=None if execution_id is None else parse_any_execution_id(execution_id),
         flow_id=None if flow_id is None else parse_uuid(flow_id, "flow_id"),
         tag=None if tag is None else _tag_of(tag),
     )

@@ -6,18 +6,21 @@ command, and the answer is its outcome. What is not there is 404.
 
 from __future__ import annotations
 
+import re
 from functools import reduce
 from operator import or_
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 import msgspec
 from msgspec.structs import replace
 from starlette.responses import Response
 
 from flowfabric import errors
+from flowfabric.contracts.counts import CountStatesArgs, CountVersionsArgs, ListFailureReasonsArgs
 from flowfabric.contracts.events import FROM_START, EventsPage, ListEventsArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs
+from flowfabric.contracts.filters import ExecutionFilter, Since
 from flowfabric.contracts.flows import (
     DescribeEdgeArgs,
     DescribeFlowArgs,
@@ -26,11 +29,13 @@ from flowfabric.contracts.flows import (
     ListEdgesArgs,
     ListFlowMembersArgs,
     ListFlowsArgs,
+    ListRecentFlowsArgs,
     OutgoingEdges,
+    ReadFlowGraphArgs,
     ReadParentResultsArgs,
 )
 from flowfabric.contracts.history import ListAttemptsArgs, ListSignalsArgs
-from flowfabric.contracts.ids import parse_execution_id
+from flowfabric.contracts.ids import parse_any_execution_id
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
@@ -49,6 +54,7 @@ from flowfabric.contracts.reads import (
 from flowfabric.contracts.schema import Form, Schemas
 from flowfabric.contracts.streams import ReadSummaryArgs
 from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs
+from flowfabric.contracts.tallies import ReadTalliesArgs
 from flowfabric.contracts.workers import ListWorkersArgs
 from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
@@ -64,10 +70,14 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.server.calls import Call
 
+T = TypeVar("T")
+
+_BETWEEN_TAGS: Final = re.compile(r",(?=\w+\.[\w.]+=)")
 _PARSERS: Final[dict[str, Callable[[str], str] | None]] = {
-    "execution_id": parse_execution_id,
+    "execution_id": parse_any_execution_id,
     "flow_id": None,
     "edge_id": None,
+    "bulk_id": None,
     "quota_policy_id": None,
 }
 """How ids in the path are read; None stands for a uuid."""
@@ -92,17 +102,24 @@ def answered(call: Call, outcome: Any) -> Response:
     return Response(pack(outcome, form), media_type=form, headers={"Vary": "Accept"})
 
 
-def view(path: str, kind: type[Command[Any]], summary: str) -> None:
+def view(path: str, kind: type[Command[Any]], summary: str, **defaults: Any) -> None:
     """Register a GET route for a read.
 
     Args:
         path: where; what is in braces are fields of the command.
-        kind: the command. Its other fields are query parameters; the namespace is the caller's.
+        kind: the command. Its other fields are query parameters, as are those of its filter; the
+            namespace is the caller's.
         summary: what is seen.
+        defaults: values of fields that the query leaves out, where they are not the command's own.
     """
     in_path = PATH_FIELD.findall(path)
     hints = get_type_hints(kind, include_extras=True)
     asked = [field for field in msgspec.structs.fields(kind) if field.name not in {*in_path, "namespace"}]
+    conditions = get_type_hints(ExecutionFilter, include_extras=True) if "filter" in hints else {}
+    if conditions:
+        hints |= conditions
+        asked += msgspec.structs.fields(ExecutionFilter)
+        asked = [field for field in asked if field.name not in ("filter", "tags")]
 
     async def answer(call: Call) -> Response:
         told: dict[str, Any] = {name: _read(name, _path_part(call, name), hints[name]) for name in in_path}
@@ -112,7 +129,10 @@ def view(path: str, kind: type[Command[Any]], summary: str) -> None:
                 told[field.name] = _read(field.name, value, hints[field.name])
         if "namespace" in hints:
             told["namespace"] = call.namespace
-        return answered(call, await call.execute(_made(kind, told)))
+        if conditions:
+            told["filter"] = {name: told.pop(name) for name in conditions if name in told}
+            told["filter"]["tags"] = _tags(call.request.query_params.get("tag"))
+        return answered(call, await call.execute(made(kind, defaults | told)))
 
     answer.__name__ = f"view_{operation_name(kind)}"
     answer.__doc__ = summary
@@ -128,7 +148,8 @@ def view(path: str, kind: type[Command[Any]], summary: str) -> None:
                 _words(field.name), _query_schema(schemas, hints[field.name]), required=field.required
             )
             for field in asked
-        },
+        }
+        | ({"tag": text("key=value; several with commas between")} if conditions else {}),
     )(answer)
 
 
@@ -141,16 +162,32 @@ def _words(name: str) -> str:
     return {
         "cursor": "the next_cursor of the page before",
         "limit": "rows",
+        "since": "a duration before now, such as 6h, a time in ISO 8601, or milliseconds since 1970",
+        "changed_after": "like since, for the latest change of state",
+        "reason": "a part of the reason",
         "families": "the kinds of events, separated by commas",
     }.get(name, name.removesuffix("_id").replace("_", " "))
 
 
-def _made(kind: type[Command[Any]], told: dict[str, Any]) -> Command[Any]:
+def _tags(given: str | None) -> dict[str, str]:
+    """The tags of a query. A comma belongs to a value unless a key follows it."""
+    pairs = [] if given is None else [one.partition("=") for one in _BETWEEN_TAGS.split(given)]
+    tags = {key: value for key, equals, value in pairs if equals}
+    if len(tags) < len(pairs):
+        raise errors.InvalidInput(field="tag", value=repr(given)[:64], rule="key=value, and each key once")
+    return tags
+
+
+def made(kind: type[T], told: dict[str, Any]) -> T:
+    """The command or document with these fields.
+
+    Raises:
+        InvalidInput: they do not describe one.
+    """
     try:
-        made: Command[Any] = msgspec.convert(told, kind)
+        return msgspec.convert(told, kind)
     except msgspec.ValidationError as error:
         raise refusal_of(error) from error
-    return made
 
 
 def _read(name: str, value: str, hint: Any) -> Any:
@@ -183,7 +220,7 @@ def _query_schema(schemas: Schemas, hint: Any) -> dict[str, Any]:
     if _is_list(hint):
         return {"type": "string"}
     members = [member for member in get_args(plain) if member is not NoneType]
-    return schemas.of(members[0]) if NoneType in get_args(plain) else schemas.of(hint)
+    return schemas.of(members[-1]) if NoneType in get_args(plain) or hint == Since else schemas.of(hint)
 
 
 def _without_none(result: Any) -> Any:
@@ -198,7 +235,11 @@ def _without_none(result: Any) -> Any:
 EXECUTION: Final = "/v1/view/executions/{execution_id}"
 FLOW: Final = "/v1/view/flows/{flow_id}"
 
-view("/v1/view/executions", ListExecutionSummariesArgs, "List executions, the newest first.")
+view("/v1/view/executions", ListExecutionSummariesArgs, "List executions, the newest first.", with_input=True)
+view("/v1/view/counts", CountStatesArgs, "Count executions by state and lane, with the load of each lane.")
+view("/v1/view/versions", CountVersionsArgs, "Count open work by kind and version.")
+view("/v1/view/reasons", ListFailureReasonsArgs, "Group failures by their reason, the most frequent first.")
+view("/v1/view/tallies", ReadTalliesArgs, "Read how many executions completed and failed in each minute.")
 view(EXECUTION, DescribeExecutionArgs, "Look at an execution as it is now.")
 view(f"{EXECUTION}/explanation", ExplainExecutionArgs, "Say why an execution does not run.")
 view(f"{EXECUTION}/input", ReadExecutionContextArgs, "Read what an execution's handler is given.")
@@ -217,11 +258,13 @@ view("/v1/view/inbox", ListQuestionsArgs, "List open questions and approvals, th
 view("/v1/view/suspended", ListSuspendedArgs, "List suspended executions, the earliest deadline first.")
 view("/v1/view/expired-leases", ListExpiredLeasesArgs, "List lapsed leases, the oldest first.")
 view("/v1/view/flows", ListFlowsArgs, "List flows.")
+view("/v1/view/recent-flows", ListRecentFlowsArgs, "List flows, the newest first.")
+view(f"{FLOW}/graph", ReadFlowGraphArgs, "Read all members and edges of a flow.")
 view(FLOW, DescribeFlowArgs, "Look at a flow as it is now.")
 view(f"{FLOW}/members", ListFlowMembersArgs, "List the members of a flow.")
 view(f"{FLOW}/edges/{{edge_id}}", DescribeEdgeArgs, "Look at one edge.")
 view("/v1/view/lanes", ListLanesArgs, "List lanes, and what operators have said about them.")
-view("/v1/view/workers", ListWorkersArgs, "List workers.")
+view("/v1/view/workers", ListWorkersArgs, "List workers.", count_leases=True)
 view("/v1/view/quotas/{quota_policy_id}", ReadQuotaPolicyLimitsArgs, "Look at a quota policy.")
 view("/v1/view/keys", ListWaitpointHmacKidsArgs, "List the ids of the keys that sign waitpoint tokens.")
 
@@ -236,7 +279,7 @@ view("/v1/view/keys", ListWaitpointHmacKidsArgs, "List the ids of the keys that 
 )
 async def view_edges(call: Call) -> Response:
     """List the edges before or behind a member of a flow."""
-    member, direction = call.path_id("execution_id", parse_execution_id), call.query("direction") or "in"
+    member, direction = call.path_id("execution_id", parse_any_execution_id), call.query("direction") or "in"
     if direction not in ("in", "out"):
         raise errors.InvalidInput(field="direction", value=repr(direction[:64]), rule="in or out")
     side = IncomingEdges(to_node=member) if direction == "in" else OutgoingEdges(from_node=member)

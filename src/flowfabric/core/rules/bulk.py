@@ -1,0 +1,134 @@
+"""The record of a bulk action: starting it, saving its progress, stopping it and forgetting it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from flowfabric import errors
+from flowfabric.contracts.bulk import BulkState, BulkView, DescribeBulkArgs, StartBulkArgs, StopBulkArgs
+from flowfabric.contracts.limits import DAY_MS
+from flowfabric.core.commands import SaveBulkArgs
+from flowfabric.core.records import Bulk, Key, key_for, spread_identity
+from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.acting import log_act
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+NEXT_ROUND_MS: Final = 1_000
+"""When the duty does the next round, unless somebody has by then."""
+ROUND_MS: Final = 10_000
+"""When the duty takes over a round that has begun."""
+KEPT_MS: Final = 7 * DAY_MS
+
+
+def bulk_key(args: Any) -> Key:
+    """The key of the bulk action that a command names."""
+    return key_for(Bulk, spread_identity(args.bulk_id))
+
+
+def _reads(args: Any) -> tuple[Key, ...]:
+    return (bulk_key(args),)
+
+
+@rule(StartBulkArgs, subject=no_subject, reads=_reads)
+def start_bulk(work: Work, args: StartBulkArgs) -> BulkView:
+    """Record a bulk action, unless it is on record.
+
+    Raises:
+        InvalidInput: the namespace is not the caller's, or the filter cannot be read.
+        IdempotencyConflict: the id is that of another bulk action.
+    """
+    work.require_namespace(args.namespace)
+    bulk = work.read(Bulk, spread_identity(args.bulk_id))
+    if bulk is None:
+        bulk = Bulk(
+            namespace=args.namespace,
+            request=args,
+            started_by=work.envelope.actor,
+            started_at=work.now,
+            due_at=work.now + NEXT_ROUND_MS,
+        )
+        work.add(bulk)
+        log_act(
+            work,
+            "bulk_started",
+            namespace=args.namespace,
+            bulk_id=args.bulk_id,
+            act=args.act,
+            filter=msgspec.json.encode(args.filter.at(work.now)).decode(),
+            reason=args.reason,
+        )
+    elif bulk.request != args:
+        raise errors.IdempotencyConflict(bulk_id=args.bulk_id)
+    return view_of(bulk)
+
+
+@rule(SaveBulkArgs, subject=no_subject, reads=_reads)
+def save_bulk(work: Work, args: SaveBulkArgs) -> bool:
+    """Save the progress of a bulk action, or remove one that ended long ago. False if nothing was saved."""
+    bulk = _find(work, args.bulk_id)
+    if bulk is None or bulk.revision != args.revision:
+        return False
+    if bulk.is_over:
+        if bulk.due_at <= work.now:
+            work.remove(bulk)
+        return False
+    bulk = work.edit(bulk)
+    bulk.progress = args.progress
+    bulk.revision += 1
+    if args.is_done and bulk.state is BulkState.RUNNING:
+        bulk.state, bulk.ended_at = BulkState.DONE, work.now
+    _set_due(work, bulk)
+    return True
+
+
+@rule(StopBulkArgs, subject=no_subject, reads=_reads)
+def stop_bulk(work: Work, args: StopBulkArgs) -> BulkView | None:
+    """Let a bulk action begin no other round. One that has ended stays as it is."""
+    bulk = _find(work, args.bulk_id)
+    if bulk is not None and bulk.state is BulkState.RUNNING:
+        bulk = work.edit(bulk)
+        bulk.state, bulk.ended_at = BulkState.STOPPED, work.now
+        _set_due(work, bulk)
+        log_act(work, "bulk_stopped", namespace=bulk.namespace, bulk_id=args.bulk_id, reason=args.reason)
+    return None if bulk is None else view_of(bulk)
+
+
+@rule(DescribeBulkArgs, subject=no_subject, reads=_reads, query=True)
+def describe_bulk(work: Work, args: DescribeBulkArgs) -> BulkView | None:
+    """One bulk action; None if there is no such."""
+    bulk = _find(work, args.bulk_id)
+    return None if bulk is None else view_of(bulk)
+
+
+def view_of(bulk: Bulk) -> BulkView:
+    """A bulk action as callers see it."""
+    request = bulk.request
+    return BulkView(
+        bulk_id=request.bulk_id,
+        namespace=bulk.namespace,
+        act=request.act,
+        filter=request.filter.at(bulk.started_at),
+        keep_journal=request.keep_journal,
+        at_once=request.at_once,
+        reason=request.reason,
+        state=bulk.state,
+        started_by=bulk.started_by,
+        started_at=bulk.started_at,
+        ended_at=bulk.ended_at,
+        done=bulk.progress.done,
+        refused=bulk.progress.refused,
+        refusals=bulk.progress.refusals,
+    )
+
+
+def _find(work: Work, bulk_id: str) -> Bulk | None:
+    bulk = work.read(Bulk, spread_identity(bulk_id))
+    return bulk if bulk is not None and work.envelope.namespace in (None, bulk.namespace) else None
+
+
+def _set_due(work: Work, bulk: Bulk) -> None:
+    bulk.due_at = work.now + (KEPT_MS if bulk.is_over else ROUND_MS if bulk.progress.batch else NEXT_ROUND_MS)

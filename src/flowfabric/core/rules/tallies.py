@@ -1,0 +1,37 @@
+"""Saving and forgetting the tallies of a process."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from flowfabric.core.commands import ForgetTallyArgs, SaveTallyArgs
+from flowfabric.core.records import Key, Tally, key_for, spread_identity
+from flowfabric.core.registry import no_subject, rule
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+
+def _reads(args: SaveTallyArgs | ForgetTallyArgs) -> tuple[Key, ...]:
+    return (key_for(Tally, spread_identity(args.tally_id)),)
+
+
+@rule(SaveTallyArgs, subject=no_subject, reads=_reads)
+def save_tally(work: Work, args: SaveTallyArgs) -> bool:
+    """Replace the totals of one process and hour. False if these, or later ones, are saved already."""
+    work.require_namespace(args.namespace)
+    saved = work.read(Tally, spread_identity(args.tally_id))
+    if saved is not None and sum(row[-1] for row in saved.rows) >= sum(row[-1] for row in args.rows):
+        return False
+    work.add(Tally(tally_id=args.tally_id, namespace=args.namespace, hour_at=args.hour_at, rows=args.rows))
+    return True
+
+
+@rule(ForgetTallyArgs, subject=no_subject, reads=_reads)
+def forget_tally(work: Work, args: ForgetTallyArgs) -> bool:
+    """Remove a tally. False if it is gone already."""
+    tally = work.read(Tally, spread_identity(args.tally_id))
+    if tally is None or work.envelope.namespace not in (None, tally.namespace):
+        return False
+    work.remove(tally)
+    return True

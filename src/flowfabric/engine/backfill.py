@@ -1,0 +1,46 @@
+"""Backfill: adding what earlier releases have stored to the indexes that they did not have.
+
+It goes from the newest execution of a namespace to the oldest. So the oldest one says whether it is finished,
+and one that was interrupted needs no record to be found again. Until then searches use the older indexes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.core.commands import IndexExecutionArgs
+from flowfabric.core.indexes import CREATED
+from flowfabric.engine.listing import Row, load_executions, scopes_in
+
+if TYPE_CHECKING:
+    from flowfabric.engine.engine import Engine
+
+PAGE: Final = 200
+
+
+async def is_indexed(engine: Engine, namespace: str) -> bool:
+    """Whether every execution of the namespace is in all indexes."""
+    rows = await engine.store.read_index(CREATED, namespace, limit=1)
+    oldest = await load_executions(engine, [rows[0][1]], namespace) if rows else []
+    return len(oldest) == len(rows) and all(execution.indexed for execution in oldest)
+
+
+async def backfill_indexes(engine: Engine) -> int:
+    """Index every execution that is not indexed yet. Returns how many there were."""
+    count = 0
+    for namespace in await scopes_in(engine, CREATED, None):
+        after: Row | None = None
+        while not await is_indexed(engine, namespace):
+            rows = await engine.store.read_index(CREATED, namespace, after=after, limit=PAGE, descending=True)
+            if not rows:
+                break
+            # The last row may be the oldest of all, which has to wait until the others are done.
+            rows = rows[:-1] or rows
+            found = await load_executions(engine, [member for _, member in rows], namespace)
+            commands = [IndexExecutionArgs(execution_id=one.execution_id) for one in found if not one.indexed]
+            for answer in await engine.execute_unbounded(commands) if commands else ():
+                if isinstance(answer, Exception):
+                    raise answer
+            count += len(commands)
+            after = rows[-1]
+    return count

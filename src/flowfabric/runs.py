@@ -1,0 +1,134 @@
+"""Runs by filter: to go through, count, replay or cancel."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from flowfabric.arguments import milliseconds, refusal
+from flowfabric.contracts.bulk import AdvanceBulkArgs, BulkAct, BulkState, BulkView, StartBulkArgs
+from flowfabric.contracts.check import check
+from flowfabric.contracts.counts import CountExecutionsArgs
+from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.limits import PAGE_ROWS_MAX
+from flowfabric.contracts.reads import ListExecutionSummariesArgs
+from flowfabric.contracts.states import PublicState
+from flowfabric.minting import new_uuid4
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Mapping
+
+    from flowfabric.engine.interface import AnyEngine
+    from flowfabric.run import Run
+
+
+class Runs:
+    """The runs that fit a filter; ``async for`` gives them, the newest first. Each use looks anew.
+
+    Args:
+        engine: gives the engine to ask.
+        namespace: where to look.
+        wanted: the filter.
+        run_of: makes the run of a kind and an execution id.
+    """
+
+    def __init__(
+        self,
+        engine: Callable[[], AnyEngine],
+        namespace: str,
+        wanted: ExecutionFilter,
+        run_of: Callable[[str, str], Run[Any]],
+    ) -> None:
+        self._engine = engine
+        self._namespace = namespace
+        self._filter = wanted
+        self._run_of = run_of
+
+    def __repr__(self) -> str:
+        return f"<Runs {self._filter!r}>"
+
+    async def __aiter__(self) -> AsyncIterator[Run[Any]]:
+        engine, cursor = self._engine(), None
+        wanted = self._filter.at(await engine.now())
+        while True:
+            page = await engine.execute(
+                ListExecutionSummariesArgs(
+                    filter=wanted, cursor=cursor, limit=PAGE_ROWS_MAX, newest_first=True
+                ),
+                namespace=self._namespace,
+            )
+            for row in page.executions:
+                yield self._run_of(row.execution_kind, row.execution_id)
+            if (cursor := page.next_cursor) is None:
+                return
+
+    async def count(self) -> int:
+        """How many there are."""
+        engine, cursor, count = self._engine(), None, 0
+        wanted = self._filter.at(await engine.now())
+        while True:
+            part = await engine.execute(
+                CountExecutionsArgs(filter=wanted, cursor=cursor), namespace=self._namespace
+            )
+            count += part.count
+            if (cursor := part.next_cursor) is None:
+                return count
+
+    async def replay(self, *, keep_journal: bool = False) -> int:
+        """Run those that have ended again, and return how many were replayed.
+
+        Once it has begun it is finished by a worker or the server, also if this process dies.
+
+        Args:
+            keep_journal: whether recorded steps answer from the journal instead of running again.
+        """
+        return await self._act(BulkAct.REPLAY, keep_journal=keep_journal)
+
+    async def cancel(self, reason: str = "cancelled by its submitter") -> int:
+        """Cancel those that have not ended, and return how many were cancelled."""
+        return await self._act(BulkAct.CANCEL, reason=reason)
+
+    async def _act(self, act: BulkAct, **options: Any) -> int:
+        request = StartBulkArgs(
+            bulk_id=new_uuid4(), namespace=self._namespace, act=act, filter=self._filter, **options
+        )
+        return (await complete_bulk(self._engine(), request)).done
+
+
+async def complete_bulk(engine: AnyEngine, request: StartBulkArgs) -> BulkView:
+    """Start a bulk action and do all its rounds, so that it needs no process with background duties."""
+    bulk = await engine.execute(request, namespace=request.namespace)
+    while bulk.state is BulkState.RUNNING:
+        # If the store has lost it in a failover, it is started again.
+        advanced = await engine.execute(AdvanceBulkArgs(bulk_id=request.bulk_id), namespace=request.namespace)
+        bulk = await engine.execute(request, namespace=request.namespace) if advanced is None else advanced
+    return bulk
+
+
+def execution_filter(
+    *,
+    state: str | None,
+    tags: Mapping[str, str] | None,
+    since: datetime | timedelta | float | None,
+    **conditions: Any,
+) -> ExecutionFilter:
+    """The filter for the arguments of ``FlowFabric.runs``.
+
+    Raises:
+        InvalidInput: there is no such state, a time has no zone, or another value breaks a rule.
+    """
+    states = [*PublicState, "open", "retrying"]
+    if state in ("open", "retrying"):
+        conditions[state] = True
+    elif state in states:
+        conditions["state"] = PublicState(str(state))
+    elif state is not None:
+        raise refusal("state", state, f"one of {', '.join(states)}")
+    if since is not None:
+        conditions["since"] = (
+            since.isoformat() if isinstance(since, datetime) else f"{milliseconds(since, 'since')}ms"
+        )
+    wanted = ExecutionFilter(tags=dict(tags or {}), **conditions)
+    check(CountExecutionsArgs(filter=wanted))
+    wanted.at(0)
+    return wanted

@@ -1,0 +1,87 @@
+"""Bulk actions: acting on every execution that fits a filter."""
+
+from __future__ import annotations
+
+import uuid
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from flowfabric.contracts.bulk import (
+    BulkAct,
+    BulkPreview,
+    BulkView,
+    DescribeBulkArgs,
+    ListBulksArgs,
+    PreviewBulkArgs,
+    StartBulkArgs,
+    StopBulkArgs,
+)
+from flowfabric.contracts.check import check
+from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.ids import DEFAULT_NAMESPACE, Text, TimestampMs
+from flowfabric.contracts.schema import Form
+from flowfabric.minting import new_uuid4
+from flowfabric.server.access import Role
+from flowfabric.server.routes.table import route, text
+from flowfabric.server.routes.views import answered, made, view
+
+if TYPE_CHECKING:
+    from starlette.responses import Response
+
+    from flowfabric.server.calls import Call
+
+
+class BulkDocument(msgspec.Struct, forbid_unknown_fields=True):
+    """What is to be done, and to which executions."""
+
+    act: BulkAct
+    filter: ExecutionFilter
+    keep_journal: bool = False
+    at_once: int | None = None
+    reason: Text = ""
+    as_of: TimestampMs | None = None
+    dry_run: bool = False
+    """Only count, and show three examples."""
+
+
+@route(
+    "POST",
+    "/v1/bulk",
+    Role.OPERATOR,
+    body=BulkDocument,
+    statuses={200: BulkPreview, 202: BulkView},
+    form=Form.PLAIN,
+)
+async def start_bulk(call: Call) -> Response:
+    """Replay, cancel, pause or unpause all executions that fit a filter, or count them."""
+    fields = msgspec.structs.asdict(made(BulkDocument, await call.json()))
+    namespace, is_dry_run = call.namespace or DEFAULT_NAMESPACE, fields.pop("dry_run")
+    key = call.request_id
+    bulk_id = new_uuid4() if key is None else str(uuid.uuid5(uuid.NAMESPACE_OID, f"bulk\n{namespace}\n{key}"))
+    request = StartBulkArgs(bulk_id=bulk_id, namespace=namespace, **fields)
+    if is_dry_run:
+        check(request)
+        preview = PreviewBulkArgs(act=request.act, filter=request.filter)
+        return answered(call, await call.engine.execute(preview, namespace=namespace))
+    response = answered(call, await call.execute(request))
+    response.status_code, response.headers["Location"] = 202, f"/v1/bulk/{bulk_id}"
+    return response
+
+
+@route(
+    "POST",
+    "/v1/bulk/{bulk_id}/stop",
+    Role.OPERATOR,
+    statuses={200: BulkView},
+    form=Form.PLAIN,
+    query={"reason": text("why, for the operator log")},
+)
+async def stop_bulk(call: Call) -> Response:
+    """Stop a bulk action after the round that has begun."""
+    stop = StopBulkArgs(bulk_id=call.path_id("bulk_id"), reason=call.query("reason") or "")
+    return answered(call, await call.execute(stop))
+
+
+view("/v1/bulk", ListBulksArgs, "List bulk actions, the newest first.")
+view("/v1/bulk/{bulk_id}", DescribeBulkArgs, "See what a bulk action has done, and what was refused.")

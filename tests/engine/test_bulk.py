@@ -1,0 +1,161 @@
+"""Bulk actions: each execution is acted on once, whoever does the rounds and wherever they stop."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from flowfabric import contracts as c
+from flowfabric import errors
+from flowfabric.contracts import BulkAct, BulkState, PublicState
+from flowfabric.core.rules.bulk import KEPT_MS, NEXT_ROUND_MS, ROUND_MS
+from flowfabric.engine import bulk
+from flowfabric.runs import complete_bulk
+from flowfabric.stores.memory import MemoryStore
+from flowfabric.testing import Bed
+from flowfabric.testing.bed import NAMESPACE
+
+BULK_ID = "0b0b0b0b-0000-4000-8000-000000000001"
+REPLAY = c.StartBulkArgs(
+    bulk_id=BULK_ID,
+    namespace=NAMESPACE,
+    act=BulkAct.REPLAY,
+    filter=c.ExecutionFilter(state=PublicState.FAILED),
+)
+DESCRIBE = c.DescribeBulkArgs(bulk_id=BULK_ID)
+
+
+@pytest.fixture
+async def bed(monkeypatch):
+    monkeypatch.setattr(bulk, "ROUND", 2)
+    async with Bed(MemoryStore()) as bed:
+        yield bed
+        await bed.check()
+
+
+async def failures(bed, count, **fields):
+    claims = [await bed.start(**fields) for _ in range(count)]
+    for claim in claims:
+        await bed.fail(claim)
+    return [claim.execution_id for claim in claims]
+
+
+async def replays(bed, ids):
+    return [(await bed.execution(one)).replay_count for one in ids]
+
+
+async def die_after_commit(bed, monkeypatch, number):
+    commit, left = bed.store.commit, iter(range(number - 1, -1, -1))
+
+    async def commit_and_die(*args, **options):
+        answer = await commit(*args, **options)
+        if not next(left):
+            raise errors.StoreUnreachable
+        return answer
+
+    with monkeypatch.context() as patch:
+        patch.setattr(bed.store, "commit", commit_and_die)
+        with pytest.raises(errors.StoreUnreachable):
+            await complete_bulk(bed.engine, REPLAY)
+
+
+@pytest.mark.parametrize("number", range(1, 8))
+async def test_the_duty_finishes_it_and_replays_nothing_twice_that_has_failed_again(bed, monkeypatch, number):
+    ids = await failures(bed, 3)
+    await die_after_commit(bed, monkeypatch, number)
+    for one in ids:
+        if await bed.state(one) is PublicState.WAITING:
+            await bed.fail(await bed.claim(one))
+    await bed.advance(ROUND_MS)
+    view = await bed.execute(DESCRIBE)
+    assert (view.state, view.done, view.refused, await replays(bed, ids)) == (BulkState.DONE, 3, 0, [1, 1, 1])
+
+
+async def test_what_somebody_else_has_mended_meanwhile_is_not_run_again(bed, monkeypatch):
+    [chosen] = await failures(bed, 1)
+    await die_after_commit(bed, monkeypatch, 2)
+    await bed.execute(c.ReplayExecutionArgs(execution_id=chosen))
+    await bed.complete(await bed.claim(chosen))
+    await bed.advance(ROUND_MS)
+    assert (await bed.state(chosen), (await bed.execute(DESCRIBE)).refused) == (PublicState.COMPLETED, 1)
+
+
+async def test_several_who_do_rounds_at_once_count_each_execution_once(bed):
+    await failures(bed, 7)
+    views = await asyncio.gather(*(complete_bulk(bed.engine, REPLAY) for _ in range(3)))
+    assert {(view.done, view.refused) for view in views} == {(7, 0)}
+
+
+async def test_at_once_bounds_the_replays_that_have_not_ended(bed):
+    ids = await failures(bed, 3)
+    await bed.execute(replace(REPLAY, at_once=1))
+    await bed.advance(3 * NEXT_ROUND_MS)
+    counts = await replays(bed, ids)
+    await bed.complete(await bed.claim(ids[counts.index(1)]))
+    await bed.advance(3 * NEXT_ROUND_MS)
+    assert (sum(counts), sum(await replays(bed, ids))) == (1, 2)
+
+
+async def test_one_that_is_stopped_does_no_other_round(bed):
+    ids = await failures(bed, 5)
+    await bed.execute(REPLAY)
+    await bed.execute(c.StopBulkArgs(bulk_id=BULK_ID))
+    await bed.advance(ROUND_MS)
+    [view] = (await bed.execute(c.ListBulksArgs())).bulks
+    assert (view.state, view.done, sum(await replays(bed, ids))) == (BulkState.STOPPED, 2, 2)
+
+
+async def test_a_refusal_is_named_and_keeps_no_other_from_being_replayed(bed):
+    await failures(bed, 2)
+    [spent] = await failures(bed, 1, policy=c.ExecutionPolicy(max_replay_count=0))
+    view = await complete_bulk(bed.engine, REPLAY)
+    assert view.done == 2
+    assert [(one.execution_id, one.code) for one in view.refusals] == [
+        (spent, errors.MaxReplaysExhausted.code)
+    ]
+
+
+async def test_what_fails_after_the_preview_is_left_out(bed):
+    await failures(bed, 4)
+    preview, then = (
+        await bed.unchanging(c.PreviewBulkArgs(act=REPLAY.act, filter=REPLAY.filter)),
+        bed.clock.now_ms,
+    )
+    bed.clock.now_ms += 1
+    await failures(bed, 1)
+    view = await complete_bulk(bed.engine, replace(REPLAY, as_of=then))
+    assert (preview.count, len(preview.examples), view.done) == (4, 3, 4)
+
+
+async def test_only_what_an_act_changes_is_counted(bed):
+    await failures(bed, 1)
+    await bed.start()
+    ids = [await bed.create() for _ in range(4)]
+    await bed.execute(c.PauseExecutionArgs(execution_id=ids[0], reason="by hand"))
+    done = []
+    for act in (BulkAct.PAUSE, BulkAct.UNPAUSE, BulkAct.UNPAUSE, BulkAct.CANCEL, BulkAct.CANCEL):
+        request = replace(REPLAY, bulk_id=bed.new_id(), act=act, filter=c.ExecutionFilter())
+        done.append((await complete_bulk(bed.engine, request)).done)
+    assert done == [4, 5, 0, 5, 0]
+
+
+async def test_work_that_is_claimed_behind_the_cursor_is_cancelled_too(bed):
+    ids = [await bed.create() for _ in range(7)]
+    await bed.execute(replace(REPLAY, act=BulkAct.CANCEL, filter=c.ExecutionFilter()))
+    left = [one for one in ids if await bed.state(one) is PublicState.WAITING]
+    await bed.claim(left[0])
+    await bed.advance(NEXT_ROUND_MS)
+    assert {await bed.state(one) for one in ids} == {PublicState.CANCELLED}
+
+
+async def test_its_id_cannot_start_another(bed):
+    await bed.execute(REPLAY)
+    assert isinstance(await bed.refused(replace(REPLAY, keep_journal=True)), errors.IdempotencyConflict)
+
+
+async def test_it_is_forgotten_a_week_after_its_end(bed):
+    await bed.execute(REPLAY)
+    await bed.advance(KEPT_MS - 1)
+    assert await bed.unchanging(c.AdvanceBulkArgs(bulk_id=BULK_ID)) is not None
+    await bed.advance(1)
+    assert await bed.execute(DESCRIBE) is None
