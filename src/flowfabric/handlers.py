@@ -11,7 +11,7 @@ from typing import Any, Generic, ParamSpec, TypeVar
 
 import msgspec
 
-from flowfabric.arguments import milliseconds, names
+from flowfabric.arguments import amounts, milliseconds, names
 from flowfabric.codec import Undecodable, encode_value, require_type
 from flowfabric.contracts.limits import RETRIES_DEFAULT
 from flowfabric.contracts.policy import (
@@ -178,6 +178,7 @@ def handler_policy(
     signals: Mapping[str, Any] | Iterable[str] | None = None,
     budgets: Iterable[str] = (),
     quota: str | None = None,
+    limits: Mapping[str, int] | None = None,
     max_frames: int | None = None,
 ) -> ExecutionPolicy | None:
     """Make the policy that a handler's decorator describes; None if it describes none.
@@ -206,6 +207,7 @@ def handler_policy(
         signal_schemas=declared_schemas(signals),
         budget_ids=names(budgets, "budgets") or None,
         quota_policy_id=quota,
+        limits=amounts(limits, "limits") or None,
         stream_policy=None if max_frames is None else StreamPolicy(retention_maxlen=max_frames),
     )
     return None if policy == ExecutionPolicy() else policy_from_builtins(msgspec.to_builtins(policy))

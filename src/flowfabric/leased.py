@@ -70,6 +70,11 @@ class Lease:
             or time.time() - self._asked_at_by_the_wall >= self._ttl_s
         )
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether its worker has stopped the handler."""
+        return False
+
     def renewal(self) -> RenewLeaseArgs:
         """The command that renews it."""
         return RenewLeaseArgs(
@@ -118,6 +123,14 @@ class LeasedEngine:
         except LEASE_LOST as error:
             self.gone = True
             raise LeaseLostInterrupt(str(error)) from error
+
+    async def execute_unfenced(self, command: Command[R]) -> R:
+        """Carry out a command that needs no lease. Once the handler is ending it is not repeated."""
+        return await execute_patiently(self._engine, command, self.namespace, self.is_ending, self._outage)
+
+    def is_ending(self) -> bool:
+        """Whether the lease is gone, or the handler was stopped."""
+        return self.gone or self.lease.is_stopped
 
     async def confirm(self) -> None:
         """Before anything new begins: ask whether a lease still counts that has run out.

@@ -60,6 +60,7 @@ class Registering:
         capabilities: Iterable[str] = (),
         signals: Mapping[str, Any] | Iterable[str] | None = None,
         budgets: Iterable[str] = (),
+        limits: Mapping[str, int] | None = None,
         quota: str | None = None,
         max_frames: int | None = None,
         version: int | None = None,
@@ -82,6 +83,7 @@ class Registering:
         capabilities: Iterable[str] = (),
         signals: Mapping[str, Any] | Iterable[str] | None = None,
         budgets: Iterable[str] = (),
+        limits: Mapping[str, int] | None = None,
         quota: str | None = None,
         max_frames: int | None = None,
         version: int | None = None,
@@ -103,6 +105,7 @@ class Registering:
             signals: the signals that it takes, each with the type of its payload. From the submission on,
                 senders are refused another type, and another name unless it is being waited for.
             budgets: names of the budgets that must have headroom before it runs.
+            limits: how much each run may spend together with its children, by dimension.
             quota: the name of the quota policy that must admit each claim.
             max_frames: how many frames of an attempt are kept, the newest; 0 keeps all, and 10,000 are
                 kept unless you say so. Readers are told how many were removed.
@@ -128,6 +131,7 @@ class Registering:
             capabilities=capabilities,
             signals=signals,
             budgets=budgets,
+            limits=limits,
             quota=quota,
             max_frames=max_frames,
         )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 from msgspec.structs import replace
 
-from flowfabric.arguments import delay_ms, instant_ms, names, refusal, require_known
+from flowfabric.arguments import amounts, delay_ms, instant_ms, names, refusal, require_known
 from flowfabric.codec import encode_value
 from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecutionResult, ExecutionDuplicate
 from flowfabric.contracts.limits import TAGS_MAX
@@ -45,6 +45,8 @@ class SubmitOptions(TypedDict, total=False):
     """Wins over the handler's, part by part."""
     budgets: Sequence[str] | None
     """Names of budgets, instead of the handler's."""
+    limits: Mapping[str, int] | None
+    """How much it may spend together with its children, by dimension, instead of the handler's limits."""
     quota: str | None
     """The name of a quota policy, instead of the handler's."""
     execution_id: str | None
@@ -79,6 +81,7 @@ def require_options(options: SubmitOptions) -> None:
         if value is not None and not isinstance(value, kind):
             raise refusal(name, value, rule)
     names(options.get("budgets"), "budgets")
+    amounts(options.get("limits"), "limits")
     delay_ms(options.get("delay"))
     instant_ms(options.get("deadline"), "deadline")
 
@@ -200,6 +203,8 @@ def require_options_for_many(options: SubmitOptions) -> None:
 def _limited_policy(options: SubmitOptions) -> ExecutionPolicy | None:
     """The policy of a submission, with the budgets and the quota policy that it names."""
     own, budgets, quota = options.get("policy"), options.get("budgets"), options.get("quota")
+    if (limits := options.get("limits")) is not None:
+        own = replace(own or ExecutionPolicy(), limits=dict(limits))
     if budgets is None and quota is None:
         return own
     base = own or ExecutionPolicy()

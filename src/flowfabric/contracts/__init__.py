@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.runs import *
     from flowfabric.contracts.schedules import *
     from flowfabric.contracts.signals import *
+    from flowfabric.contracts.spending import *
     from flowfabric.contracts.states import *
     from flowfabric.contracts.streams import *
     from flowfabric.contracts.suspensions import *
@@ -85,6 +86,7 @@ else:
         "runs",
         "schedules",
         "signals",
+        "spending",
         "states",
         "streams",
         "suspensions",

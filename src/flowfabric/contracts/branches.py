@@ -9,7 +9,9 @@ from msgspec import Meta
 from flowfabric.contracts.base import Command, Outcome, Value
 from flowfabric.contracts.conditions import ResumeCondition, check_matchers, validate_composite
 from flowfabric.contracts.ids import (
+    Amount,
     AttemptIndex,
+    BudgetId,
     ExecutionId,
     LeaseFence,
     Name,
@@ -39,12 +41,22 @@ class BranchWait(Value):
     """The groups of branches that it waits in. Its new waitpoints are closed when one of them ends."""
 
 
+class HeadroomWait(Value):
+    """An amount that a budget has refused to reserve, and that is waited for."""
+
+    budget_id: BudgetId
+    dimension: Name
+    amount: Amount
+
+
 class BranchesAnswered(Outcome, tag="Answered"):
     """These waits are over and on record, and the lease still holds."""
 
     entries: tuple[JournalEntry, ...] = ()
     child_groups: tuple[Ordinal, ...] = ()
     """Those that are decided."""
+    headroom: tuple[HeadroomWait, ...] = ()
+    """The amounts that fit by now."""
 
 
 class BranchesSuspended(Outcome, tag="Suspended"):
@@ -64,6 +76,7 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     waits: Annotated[tuple[BranchWait, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
     child_groups: Annotated[tuple[Ordinal, ...], Meta(max_length=CHILDREN_MAX)] = ()
     """The groups of children that are waited for."""
+    headroom: Annotated[tuple[HeadroomWait, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
     wake_at: TimestampMs | None = None
     """When the handler wants to go on at the latest, whatever comes."""
     reason_code: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL
@@ -74,7 +87,7 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
 
     def validate(self) -> None:
         """Check the conditions, which need no clock."""
-        if not (self.waits or self.child_groups):
+        if not (self.waits or self.child_groups or self.headroom):
             raise InvalidInput(field="waits", value="()", rule="something to wait for")
         for wait in self.waits:
             check_matchers(wait.resume_condition)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Annotated, TypeAlias
 
+import msgspec
 from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Outcome, Value
@@ -22,6 +23,7 @@ from flowfabric.contracts.ids import (
     Name,
     Namespace,
     OptionalName,
+    Text,
     TimestampMs,
 )
 from flowfabric.contracts.limits import BUDGET_PERIOD_MS_MIN, DIMENSIONS_MAX
@@ -129,6 +131,8 @@ class ChangeBudgetLimitsArgs(Command[BudgetLimitsChanged]):
     dimensions: Dimensions
     hard_limits: Amounts
     soft_limits: Amounts
+    reason: Text = ""
+    """Why, for the operators' log."""
 
     def validate(self) -> None:
         """Check that the lists are parallel and name each dimension once."""
@@ -174,6 +178,8 @@ class BudgetStatus(Value):
     on_soft_limit: str = ""
     closed_at: TimestampMs | None = None
     """Since when attached executions are not claimed; None while they are."""
+    reserved: dict[str, Amount] = msgspec.field(default_factory=dict)
+    """The part of the usage that is held for calls which are running."""
 
 
 class GetBudgetStatusArgs(Command[BudgetStatus]):
@@ -242,6 +248,8 @@ class ReportUsageArgs(Command[ReportUsageResult]):
     already_spent: bool = False
     """Count it beyond a hard limit, too, and answer with the breach; also to a repetition, as long as
     the limit is passed."""
+    known_dimensions_only: bool = False
+    """Leave out the dimensions that the budget does not name."""
 
     def validate(self) -> None:
         """Check that the lists are parallel."""

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Meta
 
 from flowfabric.contracts.base import Value
+from flowfabric.contracts.budgets import AmountByDimension
 from flowfabric.contracts.ids import (
     Amount,
     DurationMs,
@@ -143,6 +144,8 @@ class ExecutionPolicy(Value):
     """Ids or names of the budgets that must have headroom before the execution is claimed."""
     quota_policy_id: Name | None = None
     """Id or name of the quota policy that must admit each claim of the execution."""
+    limits: AmountByDimension | None = None
+    """How much the execution and all its descendants may spend together."""
 
     @property
     def reclaim_cap(self) -> int:

@@ -663,8 +663,12 @@ def check_budget(
         yield _violation("conservation", budget, "its counters are gone")
         return
     total: Counter[str] = Counter()
+    reserved: Counter[str] = Counter()
     for ledger in ledgers:
         total.update(ledger.spent)
+        reserved.update(ledger.reserved)
+    if dict(reserved) != usage.reserved:
+        yield _violation("conservation", budget, f"{usage.reserved} reserved, {dict(reserved)} in ledgers")
     for name in sorted(total.keys() | usage.usage.keys()):
         if usage.usage.get(name, 0) != total[name]:
             yield _violation(
@@ -736,6 +740,8 @@ _OWNERS: Final[dict[str, type[Record]]] = {
     indexes.DUE_MEMBER_CANCEL: FlowMember,
     indexes.DUE_BUDGET_RESET: Budget,
     indexes.DUE_LEDGER: Budget,
+    indexes.DUE_RESERVED: BudgetLedger,
+    indexes.SPENDERS: BudgetLedger,
     indexes.DUE_ADMISSION: Admission,
     indexes.DUE_GIVEN_BACK: GivenBack,
     indexes.LANES: Lane,

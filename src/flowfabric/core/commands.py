@@ -227,6 +227,8 @@ class RemoveExecutionArgs(Command[RetentionSettled]):
     keys: tuple[str, ...] = ()
     last: bool = False
     """True if these, with its own, are the last records it has."""
+    is_tree_open: bool | None = None
+    """Whether any of its descendants has not ended; None if nobody has looked."""
 
 
 class TrimFlowArgs(Command[RetentionSettled]):
@@ -356,6 +358,18 @@ class CorrectQuotaCounterArgs(Command[CountersCorrected]):
     revision: int
     """The revision of the policy while the admissions were counted."""
     active: int
+
+
+class ReservationsLapsed(Outcome, tag="Lapsed"):
+    """What was done: ``lapsed``, ``kept`` or ``gone``."""
+
+    action: str
+
+
+class LapseReservationsArgs(Command[ReservationsLapsed]):
+    """Look whether the lease still holds under which the reservations of a ledger were made."""
+
+    ledger_id: str
 
 
 class LedgersForgotten(Outcome, tag="Settled"):

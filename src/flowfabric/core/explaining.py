@@ -469,7 +469,9 @@ def _by_budget(facts: Facts, blocker: Blocker) -> Reason:
     return Reason(
         WaitingReason.BUDGET_EXHAUSTED,
         f"A budget that it counts against is used up{said}.",
-        "The budget is raised or reset." if blocker.waits_for else UNBLOCK_IT,
+        "The budget is raised or reset."
+        if blocker.waits_for or facts.execution.awaited_headroom
+        else UNBLOCK_IT,
         _blocker_details(facts, blocker),
     )
 

@@ -24,6 +24,7 @@ from flowfabric.core.questions import is_for_anybody, open_question, people_miss
 from flowfabric.core.records import (
     Admission,
     Budget,
+    BudgetLedger,
     Bulk,
     Dedup,
     Execution,
@@ -99,6 +100,9 @@ JOURNAL: Final = "journal"
 CHILDREN: Final = "children"
 ATTACHED: Final = "attached"
 WAITING: Final = "waiting"
+WANTED: Final = "wanted"
+"""Who waits to reserve, by budget and dimension, the smallest amount first."""
+SPENDERS: Final = "spenders"
 WORKERS: Final = "workers"
 WORKER_LANES: Final = "worker_lanes"
 
@@ -130,6 +134,7 @@ DUE_MESSAGE: Final = "due_message"
 DUE_MEMBER_CANCEL: Final = "due_member_cancel"
 DUE_BUDGET_RESET: Final = "due_budget_reset"
 DUE_LEDGER: Final = "due_ledger"
+DUE_RESERVED: Final = "due_reserved"
 DUE_HEADROOM: Final = "due_headroom"
 DUE_ADMISSION: Final = "due_admission"
 DUE_GIVEN_BACK: Final = "due_given_back"
@@ -160,6 +165,9 @@ NAMES: Final = PRIMARY | {
     CHILDREN,
     ATTACHED,
     WAITING,
+    WANTED,
+    SPENDERS,
+    DUE_RESERVED,
     FLOWS,
     FLOWS_CREATED,
     FAILED,
@@ -286,6 +294,8 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
         rows.add((CHILDREN, execution.parent.execution_id, execution.created_at, member))
     if execution.indexed and (execution.tags or execution.reason_id or execution.retry_count):
         rows |= _search_rows(execution)
+    for wanted in execution.awaited_headroom:
+        rows.add((WANTED, scope_of(wanted.budget_id, wanted.dimension), wanted.amount, member))
     match execution.phase:
         case LifecyclePhase.RUNNABLE:
             rows |= _runnable_rows(execution, lane, member)
@@ -470,6 +480,17 @@ def _budget_rows(budget: Budget) -> set[IndexRow]:
     return rows
 
 
+def _ledger_rows(ledger: BudgetLedger) -> set[IndexRow]:
+    rows: set[IndexRow] = {
+        (SPENDERS, scope_of(ledger.budget_id, str(ledger.period), dimension), amount, ledger.identity)
+        for dimension, amount in ledger.spent.items()
+        if amount > 0 and ledger.is_ranked
+    }
+    if ledger.open_reservations:
+        rows.add((DUE_RESERVED, "", ledger.lease_expires_at, ledger.identity))
+    return rows
+
+
 def _quota_rows(quota: QuotaPolicy) -> set[IndexRow]:
     return set() if quota.waking_at is None else {(DUE_HEADROOM, "", quota.waking_at, quota.key)}
 
@@ -536,6 +557,7 @@ _ROWS: Final[dict[type[Record], Callable[..., set[IndexRow]]]] = {
     Tally: _tally_rows,
     FlowMember: _member_rows,
     Budget: _budget_rows,
+    BudgetLedger: _ledger_rows,
     QuotaPolicy: _quota_rows,
     Admission: _admission_rows,
     GivenBack: _given_back_rows,

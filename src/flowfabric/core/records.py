@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import hashlib
 import uuid
+from collections import Counter
 from functools import cache, lru_cache
 from typing import Any, ClassVar, Final, TypeVar
 
 import msgspec
 
+from flowfabric.contracts.branches import HeadroomWait
 from flowfabric.contracts.budgets import EnforcementMode, OnHardLimit, OnSoftLimit
 from flowfabric.contracts.bulk import BulkRefusal, BulkState, StartBulkArgs
 from flowfabric.contracts.executions import CreateExecutionArgs
@@ -279,6 +281,8 @@ class Execution(Record):
     """The number of its next child. Numbers are never used again."""
     awaited_groups: tuple[int, ...] = ()
     """The groups of children of which any wakes it."""
+    awaited_headroom: tuple[HeadroomWait, ...] = ()
+    """The amounts of which any wakes it when it fits."""
     adopts_budgets: bool = False
     """Whether its budgets are all its parent's, so that those of its handler are still to be added."""
     fork_ids: tuple[str, ...] = ()
@@ -339,6 +343,11 @@ class Execution(Record):
     @property
     def identity(self) -> str:
         return self.execution_id
+
+    @property
+    def limits(self) -> dict[str, int]:
+        """How much it and its descendants may spend."""
+        return {} if self.policy is None else self.policy.limits or {}
 
     @property
     def parent_id(self) -> str | None:
@@ -959,7 +968,8 @@ class Message(Record):
     """The member it is about; the identity of the flow if it is about a whole flow."""
     about: str
     """``changed``: it ended, or runs again. ``unneeded``: a join does not wait for it any more.
-    ``cancelled``: the members of the flow are to be cancelled. ``children``: see ``cancellation``."""
+    ``cancelled``: the members of the flow are to be cancelled. ``children``: see ``cancellation``.
+    ``headroom``: what the execution has begun to wait for may fit already."""
     cause: str
     """Makes the identity unique."""
     due_at: int
@@ -1009,6 +1019,8 @@ class Budget(Record):
     """Executions created up to then are still to be cancelled."""
     waking_at: int | None = None
     """Set while executions that wait for headroom are still to be let go."""
+    largest_wanted: dict[str, int] = {}
+    """The largest reservations that ever had to wait. While they fit, nobody can be waiting."""
     turn: int = 0
     """Counts how often there was something to do for those that wait."""
 
@@ -1030,6 +1042,8 @@ class BudgetUsage(Record):
     budget_id: str
     namespace: str
     usage: dict[str, int] = {}
+    reserved: dict[str, int] = {}
+    """The part of the usage that is not settled yet."""
     breach_count: int = 0
     soft_breach_count: int = 0
     last_breach_at: int | None = None
@@ -1040,6 +1054,38 @@ class BudgetUsage(Record):
     @property
     def identity(self) -> str:
         return budget_identity(self.budget_id)
+
+
+class UsageReservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """Amounts that are counted for a paid call and not settled yet."""
+
+    reservation_id: str
+    amounts: dict[str, int]
+    lease_epoch: int
+    known_dimensions_only: bool = False
+    step: str = ""
+    has_lapsed: bool = False
+    """Whether its lease has ended, so that it is shown as spent."""
+
+
+class ExecutionCost(Record):
+    """What an execution has spent or reserved. It is kept apart, so spending never collides with a lease."""
+
+    KIND = "cost"
+
+    execution_id: str
+    namespace: str
+    parent_id: str | None = None
+    limits: dict[str, int] = {}
+    """Like the parent a copy from the execution, so that a reservation reads one record for each ancestor."""
+    own: dict[str, int] = {}
+    tree: dict[str, int] = {}
+    steps: dict[str, dict[str, int]] = {}
+    reservations: tuple[UsageReservation, ...] = ()
+
+    @property
+    def identity(self) -> str:
+        return self.execution_id
 
 
 class BudgetLedger(Record):
@@ -1053,6 +1099,22 @@ class BudgetLedger(Record):
     spender: str
     """An execution id, or ``ADMIN``, or ``FORGOTTEN``."""
     spent: dict[str, int] = {}
+    """With what is reserved."""
+    reservations: tuple[UsageReservation, ...] = ()
+    lease_expires_at: int = 0
+    """When to look whether the spender still holds the lease of its open reservations."""
+    is_ranked: bool = False
+    """Whether it stands in the index of spenders; what earlier releases have written does not."""
+
+    @property
+    def open_reservations(self) -> tuple[UsageReservation, ...]:
+        """Those whose calls may still run."""
+        return tuple(one for one in self.reservations if not one.has_lapsed)
+
+    @property
+    def reserved(self) -> dict[str, int]:
+        """The sum of the open reservations."""
+        return dict(sum((Counter(one.amounts) for one in self.open_reservations), Counter[str]()))
 
     @property
     def identity(self) -> str:
@@ -1442,6 +1504,7 @@ RECORD_TYPES: Final[dict[str, type[Record]]] = {
         Budget,
         BudgetUsage,
         BudgetLedger,
+        ExecutionCost,
         QuotaPolicy,
         QuotaWindow,
         Admission,

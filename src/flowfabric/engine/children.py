@@ -1,4 +1,4 @@
-"""Listing the children of an execution."""
+"""Reading the children of an execution."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 from flowfabric import errors
 from flowfabric.contracts.children import ChildInfo, ChildrenPage, ListChildrenArgs
 from flowfabric.core.indexes import CHILDREN
-from flowfabric.core.state import public_state
-from flowfabric.engine.listing import load_executions
+from flowfabric.core.records import ExecutionCost, key_for
+from flowfabric.core.state import is_terminal, public_state
+from flowfabric.engine.listing import load_executions, load_records
 from flowfabric.engine.operations import operation
 
 if TYPE_CHECKING:
@@ -33,6 +34,8 @@ async def list_children(engine: Engine, args: ListChildrenArgs, envelope: Envelo
     rows = await engine.store.read_index(CHILDREN, args.execution_id, after=after, limit=args.limit + 1)
     ids = [member for _, member in rows[: args.limit]]
     children = await load_executions(engine, ids, found[0].namespace)
+    costs = await load_records(engine.store, [key_for(ExecutionCost, one) for one in ids])
+    spent = {cost.execution_id: cost.tree for cost in costs if isinstance(cost, ExecutionCost)}
     return ChildrenPage(
         parent_id=found[0].parent_id,
         total=await engine.store.count_index(CHILDREN, args.execution_id),
@@ -45,8 +48,23 @@ async def list_children(engine: Engine, args: ListChildrenArgs, envelope: Envelo
                 started_at=child.started_at,
                 completed_at=child.completed_at,
                 child_count=child.child_count,
+                spent=spent.get(child.execution_id, {}),
             )
             for child in children
         ),
         next_after=ids[-1] if len(rows) > args.limit else None,
     )
+
+
+async def has_open_descendants(engine: Engine, execution_id: str) -> bool:
+    """Whether any execution below this one has not ended."""
+    parents = [execution_id]
+    while parents:
+        parent_id, after = parents.pop(), None
+        while rows := await engine.store.read_index(CHILDREN, parent_id, after=after):
+            children = await load_executions(engine, [member for _, member in rows], None)
+            if not all(map(is_terminal, children)):
+                return True
+            parents += [child.execution_id for child in children if child.next_child]
+            after = rows[-1]
+    return False

@@ -29,7 +29,7 @@ from flowfabric.core.commands import (
     SettleBudgetHeadroomArgs,
     SettleQuotaHeadroomArgs,
 )
-from flowfabric.core.indexes import ATTACHED, WAITING
+from flowfabric.core.indexes import ATTACHED, WAITING, WANTED, scope_of
 from flowfabric.core.records import (
     ADMIN,
     FORGOTTEN,
@@ -128,6 +128,13 @@ async def _wake_page(engine: Aside, budget: Budget) -> Page:
     if budget.waking_at is None or budget.closed_at is not None:
         return NOTHING_TO_DO
     rows = await engine.store.read_index(WAITING, budget.budget_id, limit=PAGE)
+    if budget.largest_wanted:
+        [usage] = await load_records(engine.store, [key_for(BudgetUsage, budget.identity)])
+        used = usage.usage if isinstance(usage, BudgetUsage) else {}
+        for dimension in budget.largest_wanted:
+            limit, scope = budget.hard_limits.get(dimension), scope_of(budget.budget_id, dimension)
+            room = max(0, limit - used.get(dimension, 0)) if limit else None
+            rows += await engine.store.read_index(WANTED, scope, upto=room, limit=PAGE)
     return Page(failed=_any_failed(await _let_go(engine, rows, budget.budget_id)), last=len(rows) < PAGE)
 
 

@@ -39,7 +39,8 @@ from flowfabric.core.records import (
     key_for,
     kind_of,
 )
-from flowfabric.core.rules.retention import KEPT, REMOVING, flow_due_at
+from flowfabric.core.rules.retention import KEPT, LOOK_AT_TREE, REMOVING, flow_due_at
+from flowfabric.engine.children import has_open_descendants
 from flowfabric.engine.deliveries import forget_given_back, give_back
 from flowfabric.engine.listing import load_records
 from flowfabric.engine.operations import operation
@@ -70,6 +71,10 @@ async def trim_execution(engine: Engine, args: TrimExecutionArgs, envelope: Enve
         retention_ms=args.retention_ms,
         failed_retention_ms=args.failed_retention_ms,
     )
+    answer = await _remove_all(engine, asked, args.execution_id, (Execution,), envelope)
+    if answer.action != LOOK_AT_TREE:
+        return answer
+    asked = replace(asked, is_tree_open=await has_open_descendants(engine, args.execution_id))
     return await _remove_all(engine, asked, args.execution_id, (Execution,), envelope)
 
 

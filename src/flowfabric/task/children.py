@@ -211,7 +211,7 @@ class Group:
                     CancelChildrenArgs(**task._leased_work, group=entry.group, reason=reason, for_good=True)
                 )
 
-        await task.step(f"cancel child {entry.group}", send)
+        await task.with_options().step(f"cancel child {entry.group}", send)
 
     @property
     def is_attended(self) -> bool:

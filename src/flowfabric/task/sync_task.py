@@ -20,6 +20,7 @@ from flowfabric.task.approvals import ApprovalWait
 from flowfabric.task.branches import continued, current_scopes
 from flowfabric.task.groups import in_order, is_handler, map_items
 from flowfabric.task.places import Claimed
+from flowfabric.task.reservations import SyncReservation
 from flowfabric.task.retries import Tries
 from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal
 from flowfabric.task.steps import return_type
@@ -171,8 +172,12 @@ class SyncTask(Claimed):
         """See ``Task.progress``."""
         self._wait(self._task.progress(percent, message))
 
+    def reserve(self, budget: str | None = None, /, **amounts: int) -> SyncReservation:
+        """See ``Task.reserve``."""
+        return SyncReservation(self, self._task.reserve(budget, **amounts))
+
     def report_usage(
-        self, budget: str, /, *others: str, **amounts: int
+        self, budget: str | None = None, /, *others: str, **amounts: int
     ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
         """See ``Task.report_usage``."""
         self._go_on()

@@ -43,6 +43,7 @@ from flowfabric.contracts.limits import U32_MAX
 from flowfabric.contracts.policy import Backoff, TimeoutBehavior
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.signals import ObserveSignalsArgs, ResumeSignal
+from flowfabric.contracts.spending import OverLimit, RecordCostArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.contracts.suspensions import (
     CreatePendingWaitpointArgs,
@@ -64,6 +65,7 @@ from flowfabric.task.branches import current_branch, is_inside_step
 from flowfabric.task.failures import Place, beside
 from flowfabric.task.ordering import receive_in_order, wake_in_order
 from flowfabric.task.places import Claimed
+from flowfabric.task.reservations import Reservation, current_step, exceeded
 from flowfabric.task.retries import Tries, step_options
 from flowfabric.task.signals import (
     PLACES_OF_ONE_WAIT,
@@ -527,8 +529,27 @@ class Task(Claimed):
             )
         )
 
+    def reserve(self, budget: str | None = None, /, **amounts: int) -> Reservation:
+        """Hold amounts while a paid call runs: ``async with task.reserve(tokens=4_000) as spent``.
+
+        The block is entered only if they fit under all hard limits. ``spent.settle(tokens=310)`` says what
+        the call has cost. What is not settled is free again if the block raises, and counts in full
+        otherwise, also if the worker dies. Each time that the block runs counts, so put it inside a step.
+
+        Args:
+            budget: a name or id. Without one: all budgets of this execution that have the dimension.
+                The limits of this execution and of its ancestors count in both cases.
+            amounts: the most that the call can cost, by dimension.
+
+        Raises:
+            BudgetExceeded: they do not fit. A budget that pauses has the handler wait instead, without a
+                worker, unless they are above the limit itself.
+            BudgetNotFound: there is no such budget.
+        """
+        return Reservation(self, budget, amounts)
+
     async def report_usage(
-        self, budget: str, /, *others: str, **amounts: int
+        self, budget: str | None = None, /, *others: str, **amounts: int
     ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
         """Count what this execution has spent of a budget: ``report_usage("team", tokens=310)``.
 
@@ -537,7 +558,8 @@ class Task(Claimed):
         like one: later runs of the handler do not count it again.
 
         Args:
-            budget: the budget's name or id.
+            budget: a name or id. Without one: all budgets of this execution that have the dimension.
+                The limits of this execution and of its ancestors count in both cases.
             *others: further budgets that it is to be counted in, before any of them can stop the handler.
             amounts: how much of which dimension.
 
@@ -550,7 +572,7 @@ class Task(Claimed):
                 it: the handler stops there and runs again when there is headroom.
             BudgetNotFound: there is no such budget.
         """
-        budgets = (budget, *others)
+        budgets = others if budget is None else (budget, *others)
         place = self._next_place(f"usage {' '.join(budgets)}", alike=str(sorted(amounts.items())))
         if is_inside_step():
             await self._go_on()
@@ -565,7 +587,22 @@ class Task(Claimed):
         self, budgets: tuple[str, ...], amounts: dict[str, int], place: tuple[str, int], *, is_again: bool
     ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
         """Count it in all budgets, then obey them. ``is_again`` says that each run of the place counts."""
-        told = [await self._count_spent(budget, amounts, place, is_again=is_again) for budget in budgets]
+        is_named, budgets = bool(budgets), budgets or self._budget_ids
+        told = [
+            await self._count_spent(budget, amounts, place, is_again=is_again, is_named=is_named)
+            for budget in budgets
+        ]
+        own = await self._leased.execute(
+            RecordCostArgs(
+                execution_id=self.execution_id,
+                fence=self._fence,
+                amounts=amounts,
+                dedup_key=self._usage_key(place, self._fence.lease_epoch if is_again else None),
+                step=current_step(),
+            )
+        )
+        if isinstance(own, OverLimit):
+            raise exceeded(own, is_own=True)
         pausing: UsageHardBreach | None = None
         for budget, answer in zip(budgets, told, strict=True):
             if not isinstance(answer, UsageHardBreach):
@@ -581,11 +618,11 @@ class Task(Claimed):
             pausing = pausing or answer
         if pausing is not None:
             return await self._pause_behind_step(pausing)
-        counted = [answer for answer in told if not isinstance(answer, UsageHardBreach)]
+        counted = [answer for answer in told if not isinstance(answer, UsageHardBreach)] or [UsageApplied()]
         return next((answer for answer in counted if isinstance(answer, UsageSoftBreach)), counted[0])
 
     async def _count_spent(
-        self, budget: str, amounts: dict[str, int], place: tuple[str, int], *, is_again: bool
+        self, budget: str, amounts: dict[str, int], place: tuple[str, int], *, is_again: bool, is_named: bool
     ) -> ReportUsageResult:
         report = ReportUsageArgs(
             budget_id=budget_id_of(self._leased.namespace, budget),
@@ -595,6 +632,7 @@ class Task(Claimed):
             deltas=tuple(amounts.values()),
             dedup_key=self._usage_key(place, self._fence.lease_epoch if is_again else None),
             already_spent=True,
+            known_dimensions_only=not is_named,
         )
         try:
             return await self._leased.execute(report)
@@ -602,7 +640,7 @@ class Task(Claimed):
             if is_again:
                 raise
             # An earlier run has spent another amount here, so this is not the same money.
-            return await self._count_spent(budget, amounts, place, is_again=True)
+            return await self._count_spent(budget, amounts, place, is_again=True, is_named=is_named)
 
     async def _pause_behind_step(self, breach: UsageHardBreach) -> UsageSoftBreach:
         """Put the execution aside, but let a step end that is paid for: it would spend it again."""

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgspec.structs import replace
 
-from flowfabric.contracts.branches import BranchesAnswered, BranchWait, SuspendBranchesArgs
+from flowfabric.contracts.branches import BranchesAnswered, BranchWait, HeadroomWait, SuspendBranchesArgs
 from flowfabric.contracts.executions import DelayExecutionArgs
 from flowfabric.contracts.limits import BRANCH_WAITS_MAX
 from flowfabric.contracts.reads import ServerTimeArgs
@@ -64,7 +64,7 @@ class RecordSleep(Protocol):
 
 
 class Wait:
-    """What one branch waits for: a time, signals, children, or its turn to send a command that leaves."""
+    """What one branch waits for: a time, signals, children, headroom, or its turn to send a command."""
 
     def __init__(
         self,
@@ -72,12 +72,14 @@ class Wait:
         wake_at: int | None = None,
         signals: BranchWait | None = None,
         group: int | None = None,
+        headroom: HeadroomWait | None = None,
         command: SuspendExecutionArgs | DelayExecutionArgs | None = None,
         reason: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL,
     ) -> None:
         self.wake_at = wake_at
         self.signals = signals
         self.group = group
+        self.headroom = headroom
         self.command = command
         self.reason = reason
         self.caller: object = asyncio.current_task()
@@ -190,7 +192,7 @@ class Waits:
         if slept:
             return self._end((wait, None) for wait in slept)
         asked = [wait for wait in waits if wait.signals is not None][:BRANCH_WAITS_MAX]
-        asked += [wait for wait in waits if wait.group is not None]
+        asked += [wait for wait in waits if wait.group is not None or wait.headroom is not None]
         instants = [wait.wake_at for wait in waits if wait.wake_at is not None]
         if (patience_s := self._patience_s()) > 0:
             if asked and (ended := await self._ask(asked, keep_lease=True)):
@@ -222,12 +224,14 @@ class Waits:
     ) -> list[tuple[Wait, JournalEntry | None]]:
         """Which waits are over. If none is, the lease is given up unless it is to be kept."""
         given_up, self._given_up = self._given_up[:BRANCH_WAITS_MAX], self._given_up[BRANCH_WAITS_MAX:]
+        wanted = {wait.headroom for wait in waits if wait.headroom is not None}
         outcome = await self._leased.execute(
             SuspendBranchesArgs(
                 **self._leased_work,
                 suspension_id=new_suspension_id(),
                 waits=tuple(wait.signals for wait in waits if wait.signals is not None),
                 child_groups=tuple({wait.group: None for wait in waits if wait.group is not None}),
+                headroom=tuple(sorted(wanted, key=lambda one: one.amount)[:BRANCH_WAITS_MAX]),
                 wake_at=wake_at,
                 reason_code=waits[0].reason,
                 given_up=tuple(given_up),
@@ -240,7 +244,7 @@ class Waits:
         decided = set(outcome.child_groups)
         return [
             *((by_place[entry.name, entry.ordinal], entry) for entry in outcome.entries),
-            *((wait, None) for wait in waits if wait.group in decided),
+            *((wait, None) for wait in waits if wait.group in decided or wait.headroom in outcome.headroom),
         ]
 
     def _patience_s(self) -> float:

@@ -63,6 +63,11 @@ class HeldLease(Lease):
         self._limit(Stop.ATTEMPT_TIMEOUT, claim.attempt_timeout_at)
         self._limit(Stop.EXECUTION_DEADLINE, claim.execution_deadline_at)
 
+    @property
+    def is_stopped(self) -> bool:
+        """See ``Lease``."""
+        return self.stopped is not None
+
     def stop(self, why: Stop) -> None:
         """Stop the handler. A lost lease outweighs every other reason."""
         if self.stopped in (None, Stop.GIVE_BACK) or why is Stop.LOST:

@@ -19,6 +19,7 @@ from flowfabric.contracts.branches import (
     BranchesAnswered,
     BranchesSuspended,
     BranchWait,
+    HeadroomWait,
     SuspendBranchesArgs,
     SuspendBranchesResult,
 )
@@ -39,18 +40,23 @@ from flowfabric.core.journal_pointer import journal_pointer
 from flowfabric.core.records import (
     KEYRING_ID,
     Blocker,
+    Budget,
+    BudgetUsage,
     ChildGroup,
     Execution,
     JournalRecord,
     Key,
     Keyring,
+    Message,
     Signal,
     Suspension,
     Waitpoint,
+    budget_identity,
     journal_identity,
     key_for,
 )
 from flowfabric.core.registry import rule
+from flowfabric.core.rules.budgets import fits
 from flowfabric.core.rules.fencing import fenced
 from flowfabric.core.rules.journal import GIVEN_UP, journal_entry, journal_wait
 from flowfabric.core.rules.pausing import WAITING_CHILDREN, give_lease_up
@@ -76,6 +82,8 @@ from flowfabric.core.vocabulary import BlockerKind
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
+
+HEADROOM: Final = "headroom"
 
 KEEP_SIGNALS: Final = ResumePolicy(
     consume_matched_signals=False, retain_signal_buffer_until_closed=True, close_waitpoint_on_resume=False
@@ -127,28 +135,38 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
         if entry is not None:
             over.append(entry)
     decided = tuple(group for group in args.child_groups if child_group(work, execution, group).is_decided)
-    if over or decided or args.keep_lease:
+    fitting = tuple(wanted for wanted in args.headroom if has_headroom(work, execution, wanted))
+    if over or decided or fitting or args.keep_lease:
         for waitpoint in waiting:
             waitpoint.state = WaitpointState.PENDING
         if not (over or work.events) and execution.open_waitpoint_ids == before:
             work.discard()  # whoever looks again and again need not write each time
-        return BranchesAnswered(entries=tuple(map(journal_entry, over)), child_groups=decided)
+        return BranchesAnswered(
+            entries=tuple(map(journal_entry, over)), child_groups=decided, headroom=fitting
+        )
     if waiting:
         _suspend(work, execution, args, waiting)
     else:
         forget_losses(execution)
-        give_lease_up(work, execution, WAITING_CHILDREN, _blocker(args))
-    execution.awaited_groups = args.child_groups
+        give_lease_up(work, execution, WAITING_CHILDREN, _blocker(work, args))
+    execution.awaited_groups, execution.awaited_headroom = args.child_groups, args.headroom
+    if args.headroom:
+        # Whoever frees an amount before this commit does not see the wait yet, so it is looked at once more.
+        cause = f"{HEADROOM}/{execution.lease_epoch}"
+        work.add(Message(execution_id=execution.execution_id, about=HEADROOM, cause=cause, due_at=work.now))
     return BranchesSuspended()
 
 
 def wake(work: Work, execution: Execution, cause: str) -> None:
     """Let a handler go on, because something else than a signal has ended a wait. ``execution`` is a copy."""
+    awaited_headroom = execution.awaited_headroom
     forget_awaited(execution)
     if execution.phase is LifecyclePhase.SUSPENDED:
         resume(work, execution, RESUMED, cause=cause)
     elif execution.blockers:
         remove_blocker(execution, BlockerKind.CHILDREN)
+        if awaited_headroom:
+            remove_blocker(execution, BlockerKind.BUDGET)
         mark_transition(work, execution)
 
 
@@ -164,8 +182,28 @@ def child_group(work: Work, parent: Execution, first: int) -> ChildGroup:
     return group
 
 
-def _blocker(args: SuspendBranchesArgs) -> Blocker:
+def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool:
+    """Whether it is worth asking the budget again. The commit does not rest on its busy counters."""
+    identity = budget_identity(wanted.budget_id)
+    work.load(key_for(Budget, identity), key_for(BudgetUsage, identity))
+    budget, usage = work.observe(Budget, identity), work.observe(BudgetUsage, identity)
+    if budget is None or usage is None or budget.namespace != execution.namespace:
+        return True
+    return fits(budget, usage.usage, wanted.dimension, wanted.amount)
+
+
+def _blocker(work: Work, args: SuspendBranchesArgs) -> Blocker:
     """What holds an execution that waits for no signal."""
+    if not args.child_groups:
+        wanted = args.headroom[0]
+        budget = work.observe(Budget, budget_identity(wanted.budget_id))
+        name = (budget and budget.name) or wanted.budget_id
+        return Blocker(
+            kind=BlockerKind.BUDGET,
+            reason=BlockingReason.WAITING_FOR_BUDGET,
+            detail=f"budget {name} has no room for {wanted.amount} more {wanted.dimension}",
+            until_ms=args.wake_at,
+        )
     return Blocker(
         kind=BlockerKind.CHILDREN, reason=BlockingReason.WAITING_FOR_CHILDREN, until_ms=args.wake_at
     )

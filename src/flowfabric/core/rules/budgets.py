@@ -189,6 +189,7 @@ def change_budget_limits(work: Work, args: ChangeBudgetLimitsArgs) -> BudgetLimi
         new=spelled(budget.hard_limits),
         old_soft=before[1],
         new_soft=spelled(budget.soft_limits),
+        reason=args.reason or None,
     )
     require_dimensions(budget.hard_limits)
     budget.last_updated_at = work.now
@@ -218,6 +219,12 @@ def exhausted_dimension(budget: Budget, usage: dict[str, int]) -> str:
     return min(reached, default="")
 
 
+def fits(budget: Budget, usage: dict[str, int], dimension: str, amount: int) -> bool:
+    """Whether so much more passes no hard limit that is enforced."""
+    limit = budget.hard_limits.get(dimension, 0) if budget.enforcement_mode is EnforcementMode.STRICT else 0
+    return not limit or usage.get(dimension, 0) + amount <= limit
+
+
 def open_or_close(work: Work, budget: Budget, usage: BudgetUsage) -> None:
     """Let the budget follow its counters after they, or its limits, have changed for the better.
 
@@ -226,7 +233,7 @@ def open_or_close(work: Work, budget: Budget, usage: BudgetUsage) -> None:
     exhausted = exhausted_dimension(budget, usage.usage)
     if exhausted:
         close_budget(work, budget, exhausted)
-    elif budget.closed_at is not None:
+    elif budget.closed_at is not None or budget.largest_wanted:
         budget.closed_at, budget.closed_dimension = None, ""
         budget.waking_at = work.now
         budget.turn += 1
@@ -282,7 +289,7 @@ def _begin_period(work: Work, budget: Budget) -> None:
     budget.next_reset_at = next_reset_at(budget, work.now)
     budget.joining_at = work.now + LEDGERS_JOINED_EVERY_MS
     usage = work.edit(the_usage(work, budget))
-    usage.usage = {}
+    usage.usage, usage.reserved = {}, {}
     usage.revision += 1
     usage.last_breach_at, usage.last_breach_dimension = None, ""
     open_or_close(work, budget, usage)
@@ -327,6 +334,7 @@ def get_budget_status(work: Work, args: GetBudgetStatusArgs) -> BudgetStatus:
         next_reset_at=budget.next_reset_at,
         created_at=budget.created_at,
         closed_at=budget.closed_at,
+        reserved=usage.reserved,
     )
 
 

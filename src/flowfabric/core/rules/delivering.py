@@ -16,6 +16,7 @@ import msgspec
 from flowfabric.core.commands import DeliverMessageArgs, MessageDelivered
 from flowfabric.core.records import Execution, Flow, FlowMember, FlowNode, Message, key_for
 from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.branches import HEADROOM, has_headroom, wake
 from flowfabric.core.rules.children import cancel_some_children, follow_child
 from flowfabric.core.rules.joins import cancel_if_unneeded, count_member, follow_upstream
 
@@ -57,6 +58,10 @@ def deliver_message(work: Work, args: DeliverMessageArgs) -> MessageDelivered:
             _go_on(work, message, position)
         return MessageDelivered(action="delivered")
     member = work.read(Execution, message.execution_id)
+    if member is not None and message.about == HEADROOM:
+        if any(has_headroom(work, member, wanted) for wanted in member.awaited_headroom):
+            wake(work, work.edit(member), HEADROOM)
+        return MessageDelivered(action="delivered")
     if member is not None:
         follow_child(work, member)
     if member is None or member.flow_id is None:

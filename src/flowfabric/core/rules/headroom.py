@@ -44,6 +44,7 @@ from flowfabric.core.records import (
     quota_identity,
 )
 from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.branches import HEADROOM, wake
 from flowfabric.core.rules.ending import cancel
 from flowfabric.core.rules.quotas import has_concurrency_room, has_room, window_frees_at
 from flowfabric.core.rules.reading import find
@@ -229,6 +230,9 @@ def _words(refusal: errors.FlowFabricError, what: str, subject_id: str) -> str:
 def let_go(work: Work, args: LetGoArgs) -> LetGo:
     """Take away the blocker that waits for this headroom. Other blockers stay."""
     execution = find(work, args)
+    if execution is not None and any(one.budget_id == args.waits_for for one in execution.awaited_headroom):
+        wake(work, work.edit(execution), HEADROOM)
+        return LetGo(action="let_go")
     waiting = () if execution is None else execution.blockers
     kinds = [blocker.kind for blocker in waiting if blocker.waits_for == args.waits_for]
     if execution is None or not kinds:

@@ -50,6 +50,8 @@ POSTPONED_FROM_MS: Final = 300_000
 """What is due within this time is left in its place; what is due later is moved there."""
 
 GONE, KEPT, REMOVING, REMOVED = "gone", "kept", "removing", "removed"
+LOOK_AT_TREE: Final = "look_at_tree"
+"""The answer for an execution whose limits may still bound descendants that have outlived it."""
 
 
 def _execution_reads(args: RemoveExecutionArgs) -> tuple[Key, ...]:
@@ -64,6 +66,8 @@ def remove_execution(work: Work, args: RemoveExecutionArgs) -> RetentionSettled:
         return RetentionSettled(action=GONE)
     if execution.removing_since is None and not _may_go(work, execution, args):
         return RetentionSettled(action=KEPT)
+    if execution.removing_since is None and args.is_tree_open is None and _bounds_others(execution):
+        return RetentionSettled(action=LOOK_AT_TREE)
     if _remove_records(work, args.execution_id, args.keys) and args.last:
         publish_tags(work, execution, "cleared", execution.tags)
         work.remove(execution)
@@ -97,7 +101,9 @@ def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
     due_at, holders = 0, [execution]
     while holders:
         holder = holders.pop()
-        if not is_terminal(holder) or (holder is not execution and holder.flow_id is not None):
+        # When these go does not follow from their own record.
+        may_stay = holder is not execution and (holder.flow_id is not None or _bounds_others(holder))
+        if may_stay or args.is_tree_open or not is_terminal(holder):
             return min(work.now + max(args.retention_ms, 2 * POSTPONED_FROM_MS), SAFE_INTEGER_MAX)
         has_failed = holder.outcome in (TerminalOutcome.FAILED, TerminalOutcome.EXPIRED)
         kept_ms = _kept_ms(args, has_failed=has_failed)
@@ -105,6 +111,10 @@ def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
         others = work.read_all(Execution, filter(None, (holder.parent_id, *holder.fork_ids)))
         holders += [one for one in others if one is not None and one.removing_since is None]
     return min(due_at, SAFE_INTEGER_MAX)
+
+
+def _bounds_others(execution: Execution) -> bool:
+    return bool(execution.limits and execution.next_child and execution.flow_id is None)
 
 
 def _kept_ms(args: RemoveExecutionArgs | RemoveFlowArgs, *, has_failed: bool) -> int:

@@ -138,12 +138,10 @@ def report_usage(work: Work, args: ReportUsageArgs) -> ReportUsageResult:
     """
     execution = work.execution(args.execution_id, observed=True)
     check_lease(work, execution, args.fence)
-    report = Report(
-        _budget_of(work, execution, args.budget_id),
-        args.execution_id,
-        summed(args.dimensions, args.deltas),
-        already_spent=args.already_spent,
-    )
+    budget, deltas = budget_of(work, execution, args.budget_id), summed(args.dimensions, args.deltas)
+    if args.known_dimensions_only and not (deltas := known_amounts(budget, deltas)):
+        return UsageApplied()
+    report = Report(budget, args.execution_id, deltas, already_spent=args.already_spent)
     return _count(work, report, args.dedup_key)
 
 
@@ -166,11 +164,11 @@ def record_spend(work: Work, args: RecordSpendArgs) -> ReportUsageResult:
         ExecutionNotFound, BudgetNotFound, IdempotencyConflict, InvalidInput: see ``report_usage``.
     """
     execution = work.execution(args.execution_id, observed=True)
-    report = Report(_budget_of(work, execution, args.budget_id), args.execution_id, args.deltas)
+    report = Report(budget_of(work, execution, args.budget_id), args.execution_id, args.deltas)
     return _count(work, report, args.idempotency_key)
 
 
-def _budget_of(work: Work, execution: Execution, budget_id: str) -> Budget:
+def budget_of(work: Work, execution: Execution, budget_id: str) -> Budget:
     """The budget, which has to be in the namespace of the execution.
 
     Raises:
@@ -199,14 +197,14 @@ def _count(work: Work, report: Report, dedup_key: str | None) -> ReportUsageResu
     if was_counted and not report.already_spent:
         return UsageAlreadyApplied()
     usage = the_usage(work, budget)
-    after = usage.usage if was_counted else _added(usage.usage, deltas)
+    after = usage.usage if was_counted else added(usage.usage, deltas)
     over = _enforced_limit(report, after)
     if was_counted:
         # Its sender may have died before it knew, and must not go on while the limit is passed.
         return _hard_breach(report, after, over) if over else UsageAlreadyApplied()
     usage = work.edit(usage)
     if over and not report.already_spent:
-        return _refuse(work, report, usage, over)
+        return refuse(work, report, usage, over)
     before, usage.usage = usage.usage, after
     usage.revision += 1
     _enter_in_ledger(work, report)
@@ -214,7 +212,7 @@ def _count(work: Work, report: Report, dedup_key: str | None) -> ReportUsageResu
     exhausted = exhausted_dimension(budget, after)
     if exhausted and budget.closed_at is None:
         close_budget(work, work.edit(budget), exhausted)
-    return _judge(work, report, usage, before)
+    return judge(work, report, usage, before, after)
 
 
 def _enforced_limit(report: Report, after: Deltas) -> str:
@@ -230,11 +228,11 @@ def _enforced_limit(report: Report, after: Deltas) -> str:
 
 
 def _enter_in_ledger(work: Work, report: Report) -> None:
-    ledger = _ledger_of(work, report.budget, report.spender)
-    ledger.spent = _added(ledger.spent, report.deltas)
+    ledger = ledger_of(work, report.budget, report.spender)
+    ledger.spent = added(ledger.spent, report.deltas)
 
 
-def _ledger_of(work: Work, budget: Budget, spender: str) -> BudgetLedger:
+def ledger_of(work: Work, budget: Budget, spender: str) -> BudgetLedger:
     """A copy of a spender's ledger in the current period, or a new one. It may be changed."""
     ledger = work.read(BudgetLedger, ledger_identity(budget.budget_id, budget.period, spender))
     if ledger is None:
@@ -242,10 +240,23 @@ def _ledger_of(work: Work, budget: Budget, spender: str) -> BudgetLedger:
             budget_id=budget.budget_id, namespace=budget.namespace, period=budget.period, spender=spender
         )
         work.add(ledger)
-    return work.edit(ledger)
+    ledger = work.edit(ledger)
+    ledger.is_ranked = True
+    return ledger
 
 
-def _added(amounts: Deltas, deltas: Deltas) -> Deltas:
+def known_amounts(budget: Budget, amounts: Deltas) -> Deltas:
+    """The amounts of those dimensions that the budget names."""
+    return {name: amount for name, amount in amounts.items() if name in budget.hard_limits}
+
+
+def negated(amounts: Deltas) -> Deltas:
+    """What takes these amounts back."""
+    return {name: -amount for name, amount in amounts.items()}
+
+
+def added(amounts: Deltas, deltas: Deltas) -> Deltas:
+    """The sums by dimension. Too many or too large ones are ``InvalidInput``."""
     total = {**amounts, **{name: amounts.get(name, 0) + delta for name, delta in deltas.items()}}
     require_dimensions(total)
     for name in deltas:
@@ -260,16 +271,21 @@ def _first_over(limits: Deltas, usage: Deltas, deltas: Deltas) -> str:
     return next(over, "")
 
 
-def _refuse(work: Work, report: Report, usage: BudgetUsage, dimension: str) -> UsageHardBreach:
+def refuse(work: Work, report: Report, usage: BudgetUsage, dimension: str) -> UsageHardBreach:
     """Note a report that would have passed a hard limit. ``usage`` is a copy that may be changed."""
     budget = report.budget
-    usage.breach_count += 1
-    usage.last_breach_at, usage.last_breach_dimension = work.now, dimension
-    _publish(work, report, "hard_breach", dimension, budget.hard_limits[dimension])
+    note_refusal(work, report, usage, dimension)
     if budget.on_hard_limit is not OnHardLimit.DENY and budget.closed_at is None:
         close_budget(work, work.edit(budget), dimension)
     _cancel_attached(work, budget)
     return _hard_breach(report, usage.usage, dimension)
+
+
+def note_refusal(work: Work, report: Report, usage: BudgetUsage, dimension: str) -> None:
+    """Count and publish a breach that was prevented. ``usage`` is a copy that may be changed."""
+    usage.breach_count += 1
+    usage.last_breach_at, usage.last_breach_dimension = work.now, dimension
+    _publish(work, report, "hard_breach", dimension, report.budget.hard_limits[dimension])
 
 
 def _cancel_attached(work: Work, budget: Budget) -> None:
@@ -289,9 +305,9 @@ def _hard_breach(report: Report, usage: Deltas, dimension: str) -> UsageHardBrea
     )
 
 
-def _judge(work: Work, report: Report, usage: BudgetUsage, before: Deltas) -> ReportUsageResult:
+def judge(work: Work, report: Report, usage: BudgetUsage, before: Deltas, after: Deltas) -> ReportUsageResult:
     """Note and say which limit is passed. A hard one that is not enforced is no more than a soft one."""
-    budget, after = report.budget, usage.usage
+    budget = report.budget
     hard = _first_over(budget.hard_limits, after, report.deltas)
     if hard:
         usage.breach_count += 1
@@ -355,12 +371,17 @@ def release_budget(work: Work, args: ReleaseBudgetArgs) -> ReleaseBudgetResult:
     if ledger is None:
         return NothingToRelease()
     usage = work.edit(the_usage(work, budget))
-    usage.usage = {name: spent - ledger.spent.get(name, 0) for name, spent in usage.usage.items()}
+    released = added(ledger.spent, negated(ledger.reserved))
+    usage.usage = {name: spent - released.get(name, 0) for name, spent in usage.usage.items()}
     usage.revision += 1
-    work.remove(ledger)
-    if budget.closed_at is not None:
+    if ledger.open_reservations:  # these calls are still to be paid
+        ledger = work.edit(ledger)
+        ledger.spent, ledger.reservations = ledger.reserved, ledger.open_reservations
+    else:
+        work.remove(ledger)
+    if budget.closed_at is not None or budget.largest_wanted:
         open_or_close(work, work.edit(budget), usage)
-    return SpendReleased(released=ledger.spent)
+    return SpendReleased(released=released)
 
 
 @rule(
@@ -372,7 +393,7 @@ def correct_budget_usage(work: Work, args: CorrectBudgetUsageArgs) -> CountersCo
     usage = the_usage(work, budget)
     if usage.revision != args.revision or budget.period != args.period:
         return CountersCorrected(action="busy")
-    if _without_zeros(usage.usage) == _without_zeros(args.usage):
+    if without_zeros(usage.usage) == without_zeros(args.usage):
         return CountersCorrected(action="consistent")
     usage = work.edit(usage)
     usage.usage = args.usage
@@ -381,7 +402,8 @@ def correct_budget_usage(work: Work, args: CorrectBudgetUsageArgs) -> CountersCo
     return CountersCorrected(action="corrected")
 
 
-def _without_zeros(usage: Deltas) -> Deltas:
+def without_zeros(usage: Deltas) -> Deltas:
+    """The dimensions of which anything is used."""
     return {name: amount for name, amount in usage.items() if amount}
 
 
@@ -410,7 +432,7 @@ def forget_ledgers(work: Work, args: ForgetLedgersArgs) -> LedgersForgotten:
 def _join(work: Work, budget: Budget, ledgers: list[BudgetLedger]) -> None:
     """Keep what executions that are gone have spent in one ledger, so that their number never grows."""
     for ledger in ledgers:
-        if ledger.spender not in (ADMIN, FORGOTTEN):
-            joined = _ledger_of(work, budget, FORGOTTEN)
-            joined.spent = _added(joined.spent, ledger.spent)
+        if ledger.spender not in (ADMIN, FORGOTTEN) and not ledger.open_reservations:
+            joined = ledger_of(work, budget, FORGOTTEN)
+            joined.spent = added(joined.spent, ledger.spent)
             work.remove(ledger)

@@ -22,6 +22,7 @@ from flowfabric.core.commands import (
     ExpireWorkerArgs,
     ForgetDedupArgs,
     ForgetTallyArgs,
+    LapseReservationsArgs,
     LookAfterWaitingArgs,
     PruneLedgersArgs,
     RollBudgetArgs,
@@ -163,6 +164,12 @@ _ALWAYS: Final = (
         index=indexes.DUE_BUDGET_RESET,
         interval_ms=15_000,
         command=lambda member: RollBudgetArgs(budget_identity=member),
+    ),
+    Duty(
+        name="reserved_usage",
+        index=indexes.DUE_RESERVED,
+        interval_ms=15_000,
+        command=lambda member: LapseReservationsArgs(ledger_id=member),
     ),
     Duty(
         name="ledger_pruner",

@@ -15,7 +15,7 @@ from flowfabric.testing.model.draw import Draw, generator
 
 
 @generator(SubmitChildrenArgs)
-def submit_children(draw: Draw) -> SubmitChildrenArgs:
+def _submit_children(draw: Draw) -> SubmitChildrenArgs:
     parent, size = draw.running(), draw.pick((1, 3))
     offset = draw.pick((0, 0, size - 1))
     count = draw.random.randint(1, size - offset)
@@ -34,7 +34,7 @@ def submit_children(draw: Draw) -> SubmitChildrenArgs:
 
 
 @generator(SuspendBranchesArgs)
-def wait_for_children(draw: Draw) -> SuspendBranchesArgs:
+def _wait_for_children(draw: Draw) -> SuspendBranchesArgs:
     parent, group = _running_parent(draw)
     return SuspendBranchesArgs(
         **draw.fenced(parent),
@@ -45,19 +45,19 @@ def wait_for_children(draw: Draw) -> SuspendBranchesArgs:
 
 
 @generator(CancelChildrenArgs)
-def cancel_children(draw: Draw) -> CancelChildrenArgs:
+def _cancel_children(draw: Draw) -> CancelChildrenArgs:
     parent, group = _running_parent(draw)
     return CancelChildrenArgs(**draw.fenced(parent), group=group, reason="lost", for_good=draw.chance(0.3))
 
 
 @generator(ReadChildGroupArgs)
-def read_child_group(draw: Draw) -> ReadChildGroupArgs:
+def _read_child_group(draw: Draw) -> ReadChildGroupArgs:
     group = draw.one_of(draw.world.all(ChildGroup), SubmitChildrenArgs)
     return ReadChildGroupArgs(execution_id=group.execution_id, group=group.first)
 
 
 @generator(ListChildrenArgs)
-def list_children(draw: Draw) -> ListChildrenArgs:
+def _list_children(draw: Draw) -> ListChildrenArgs:
     group = draw.one_of(draw.world.all(ChildGroup), SubmitChildrenArgs)
     after = draw.pick((None, None, group.child_id(0)))
     return ListChildrenArgs(execution_id=group.execution_id, after=after, limit=2)

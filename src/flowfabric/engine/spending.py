@@ -1,0 +1,117 @@
+"""Listing budgets, and who spends them."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Final
+
+from flowfabric import errors
+from flowfabric.contracts.spending import (
+    BudgetsPage,
+    BudgetSummary,
+    ListBudgetsArgs,
+    ListTopSpendersArgs,
+    Spender,
+    TopSpenders,
+)
+from flowfabric.core.indexes import SPENDERS, WAITING, WANTED, scope_of
+from flowfabric.core.records import (
+    ADMIN,
+    FORGOTTEN,
+    Budget,
+    BudgetLedger,
+    BudgetUsage,
+    budget_identity,
+    key_for,
+)
+from flowfabric.engine.listing import load_executions, load_records
+from flowfabric.engine.operations import operation
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.engine import Engine
+
+PAGE: Final = 500
+WAITING_COUNTED: Final = 1_000
+
+
+@operation(ListBudgetsArgs)
+async def list_budgets(engine: Engine, args: ListBudgetsArgs, envelope: Envelope) -> BudgetsPage:
+    """A page of budgets with their usage. Within a page they are ordered by name.
+
+    Raises:
+        InvalidInput: the namespace is not the caller's.
+    """
+    namespace = args.namespace or envelope.namespace
+    if envelope.namespace not in (None, namespace):
+        raise errors.InvalidInput(field="namespace", value=namespace, rule=f"must be {envelope.namespace!r}")
+    after = None if args.after is None else key_for(Budget, budget_identity(args.after))
+    found: list[Budget] = []
+    while len(found) <= args.limit:
+        keys = await engine.store.list_keys(key_for(Budget, ""), after=after, limit=PAGE)
+        records = await load_records(engine.store, keys)
+        found += [one for one in records if isinstance(one, Budget) and namespace in (None, one.namespace)]
+        if len(keys) < PAGE:
+            break
+        after = keys[-1]
+    budgets = sorted(found[: args.limit], key=lambda budget: (budget.namespace, budget.name))
+    usages = await load_records(engine.store, [key_for(BudgetUsage, budget.identity) for budget in budgets])
+    summaries = [
+        BudgetSummary(
+            budget_id=budget.budget_id,
+            name=budget.name,
+            namespace=budget.namespace,
+            usage=usage.usage,
+            reserved=usage.reserved,
+            hard_limits=budget.hard_limits,
+            soft_limits=budget.soft_limits,
+            on_hard_limit=budget.on_hard_limit,
+            closed_at=budget.closed_at,
+            next_reset_at=budget.next_reset_at,
+            waiting=await _count_waiting(engine, budget),
+        )
+        for budget, usage in zip(budgets, usages, strict=True)
+        if isinstance(usage, BudgetUsage)
+    ]
+    next_after = found[args.limit - 1].budget_id if len(found) > args.limit else None
+    return BudgetsPage(budgets=tuple(summaries), next_after=next_after)
+
+
+async def _count_waiting(engine: Engine, budget: Budget) -> int:
+    scopes = [(WANTED, scope_of(budget.budget_id, dimension)) for dimension in budget.largest_wanted]
+    if budget.closed_at is not None:
+        scopes.append((WAITING, budget.budget_id))
+    counts = [await engine.store.count_index(*scope, limit=WAITING_COUNTED) for scope in scopes]
+    return min(sum(counts), WAITING_COUNTED)
+
+
+@operation(ListTopSpendersArgs)
+async def list_top_spenders(engine: Engine, args: ListTopSpendersArgs, envelope: Envelope) -> TopSpenders:
+    """Who has spent most of a budget in its current period.
+
+    Raises:
+        BudgetNotFound: there is no such budget.
+    """
+    identity = budget_identity(args.budget_id)
+    budget, usage = await load_records(
+        engine.store, [key_for(Budget, identity), key_for(BudgetUsage, identity)]
+    )
+    if not isinstance(budget, Budget) or envelope.namespace not in (None, budget.namespace):
+        raise errors.BudgetNotFound(budget_id=args.budget_id)
+    used = usage.usage if isinstance(usage, BudgetUsage) else {}
+    dimension = args.dimension or max(
+        sorted(used), key=lambda name: used[name] / (budget.hard_limits.get(name) or math.inf), default=""
+    )
+    scope = scope_of(budget.budget_id, str(budget.period), dimension)
+    rows = await engine.store.read_index(SPENDERS, scope, limit=args.limit, descending=True)
+    records = await load_records(engine.store, [key_for(BudgetLedger, member) for _, member in rows])
+    ledgers = [one for one in records if isinstance(one, BudgetLedger)]
+    ids = [one.spender for one in ledgers if one.spender not in (ADMIN, FORGOTTEN)]
+    kinds = {
+        one.execution_id: one.execution_kind for one in await load_executions(engine, ids, budget.namespace)
+    }
+    spenders = (
+        Spender(spender=one.spender, execution_kind=kinds.get(one.spender, ""), spent=one.spent)
+        for one in ledgers
+    )
+    return TopSpenders(dimension=dimension, spenders=tuple(spenders))
