@@ -2,6 +2,8 @@
 
 from hypothesis import settings
 
+from tests.simulations import ff, sim, sim_backend, sim_url, simulating  # noqa: F401 - fixtures
+
 # The time limit of a test is pytest's; one example may be slow on a busy machine.
 settings.register_profile("suite", deadline=None, max_examples=100, derandomize=True, print_blob=True)
 settings.register_profile("long", settings.get_profile("suite"), max_examples=5_000, derandomize=False)

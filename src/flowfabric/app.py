@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import logging
 import math
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -107,7 +109,10 @@ class FlowFabric(Registering):
         self.tracing = tracing
         self._layers = tuple(layers)
         self._token = token
-        self._engines = Engines(self._started_engine, self._scanners_of, self._is_opened_once)
+        self._on_start: list[Callable[[], object]] = []
+        self._engines = Engines(
+            self._started_engine, self._scanners_of, self._is_opened_once, self._run_on_start
+        )
         self._engine_of_runs: Callable[[], AnyEngine] = self._engines.now
         """There are many runs, so it is one for all of them."""
 
@@ -142,6 +147,30 @@ class FlowFabric(Registering):
             StoreError: the store cannot be used.
         """
         await self._engines.start(scanners=scanners)
+
+    def on_start(self, function: Callable[[], R]) -> Callable[[], R]:
+        """Register a function that runs whenever the app opens its store: declare quotas and budgets there.
+
+        Such functions run in the order of their registration, before anything is submitted or claimed;
+        plain ones in a thread. What one of them raises is raised by ``start``, and the store is closed.
+
+        Raises:
+            TypeError: it cannot be called without arguments.
+        """
+        try:
+            inspect.signature(function).bind()
+        except TypeError as error:
+            raise TypeError(f"on_start takes a function without arguments: {error}") from None
+        self._on_start.append(function)
+        return function
+
+    async def _run_on_start(self) -> None:
+        for function in self._on_start:
+            result = (
+                function() if inspect.iscoroutinefunction(function) else await asyncio.to_thread(function)
+            )
+            if inspect.isawaitable(result):
+                await result
 
     def _is_opened_once(self) -> bool:
         from flowfabric.urls import is_in_memory
@@ -561,7 +590,7 @@ class FlowFabric(Registering):
             options=WorkerOptions(**{"lanes": lanes, **options}),
             observer=self.metrics,
             tracing=self.tracing,
-            open_engine=self._open_anew if self._store is None else None,
+            open_engine=self._open_anew if self._store is None and self._engines.simulated is None else None,
         )
 
     @asynccontextmanager

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+
 
 class Interrupt(BaseException):
     """The handler has stopped for now; its execution goes on later, elsewhere."""
@@ -27,3 +29,9 @@ class HeldBackInterrupt(Interrupt):
 
 class LeaseLostInterrupt(Interrupt):
     """The lease is gone: another worker may run this execution now. Nothing may be reported."""
+
+
+def freeze_thread() -> None:
+    """Stop a thread of an abandoned handler for good, unless that would keep the process from ending."""
+    if threading.current_thread().daemon:
+        threading.Event().wait()

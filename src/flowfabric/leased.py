@@ -50,11 +50,13 @@ class Lease:
     Attributes:
         asked_at: when the claim or the last renewal was sent, on the monotonic clock.
         alone: whether nothing else runs in this process.
+        is_abandoned: whether its worker counts as dead although the process lives; see ``Worker.abandon``.
     """
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
         self.claim = claim
         self.alone = False
+        self.is_abandoned = False
         self._ttl_s = claim.lease_ttl_ms / 1_000
         self.keep(asked_at)
 

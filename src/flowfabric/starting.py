@@ -8,6 +8,7 @@ loop's, which carries its calls over.
 from __future__ import annotations
 
 import asyncio
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from flowfabric.engine.ownership import OwnerLoop, running_loop
@@ -26,6 +27,9 @@ ONLY_THERE: Final = (
     "The store is in the memory of the process that this one was forked from. Start FlowFabric after the "
     "fork, or use a store that processes can share, such as sqlite:///work.db."
 )
+
+_starting: Final[ContextVar[Sequence[Engines]]] = ContextVar("flowfabric_starting", default=())
+"""Whose ``on_start`` this code runs in."""
 
 
 class Started:
@@ -50,6 +54,10 @@ class Engines:
         make_scanners: makes its background duties, if they are ours to do; they are not started yet.
         is_shared: whether all event loops share one engine, because whoever opened the store again would have
             another one.
+        on_start: runs when an engine has started, before its duties do.
+
+    Attributes:
+        simulated: the engine that stands in for all others while the app is in a simulation.
     """
 
     def __init__(
@@ -57,7 +65,10 @@ class Engines:
         make_engine: Callable[[], Awaitable[AnyEngine]],
         make_scanners: Callable[[AnyEngine], Scanners | None],
         is_shared: Callable[[], bool],
+        on_start: Callable[[], Awaitable[None]],
     ) -> None:
+        self.simulated: AnyEngine | None = None
+        self._on_start = on_start
         self._make_engine = make_engine
         self._make_scanners = make_scanners
         self._is_shared = is_shared
@@ -65,6 +76,8 @@ class Engines:
 
     def find(self) -> AnyEngine | None:
         """The engine of the running event loop, else that of another one, if there is any."""
+        if self.simulated is not None:
+            return self.simulated
         loop = running_loop()
         mine = None if loop is None else self._started.get(loop)
         if mine is not None and mine.engine is not None:
@@ -90,6 +103,8 @@ class Engines:
             Unavailable: the store lives in the process that this one was forked from.
             FlowFabricError: as the engine's own start does.
         """
+        if self._is_kept_open():
+            return
         for host in self._elsewhere() if self._is_shared() else ():
             if host.owner.is_of_another_process:
                 raise Unavailable(ONLY_THERE)
@@ -101,7 +116,7 @@ class Engines:
             mine.users += 1
             try:
                 if mine.engine is None:
-                    mine.engine = await self._make_engine()
+                    await self._open(mine)
             except BaseException:
                 mine.users -= 1
                 raise
@@ -110,8 +125,28 @@ class Engines:
                 if mine.scanners is not None:
                     mine.scanners.start()
 
+    async def _open(self, mine: Started) -> None:
+        engine = mine.engine = await self._make_engine()
+        starting = [self]
+        token = _starting.set(starting)
+        try:
+            await self._on_start()
+        except BaseException:
+            mine.engine = None
+            await engine.stop()
+            raise
+        finally:
+            starting.clear()  # for tasks that were begun there, and go on
+            _starting.reset(token)
+
+    def _is_kept_open(self) -> bool:
+        """Whether starting and stopping do nothing: in a simulation, and in the start itself."""
+        return self.simulated is not None or self in _starting.get()
+
     async def stop(self) -> None:
         """Stop an engine once everyone who started it has stopped. Harmless if nothing is started."""
+        if self._is_kept_open():
+            return
         mine = self._here()
         if mine.engine is None:
             for host in self._elsewhere():

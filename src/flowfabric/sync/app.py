@@ -19,7 +19,7 @@ from flowfabric.transactions import SyncTransaction
 from flowfabric.worker.signals import SIGNALS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from datetime import datetime, timedelta
     from types import FrameType
 
@@ -80,6 +80,10 @@ class FlowFabric(Registering):
         except BaseException:
             self._portal.close()
             raise
+
+    def on_start(self, function: Callable[[], R]) -> Callable[[], R]:
+        """Register a function that runs whenever the app opens its store; see ``flowfabric.FlowFabric``."""
+        return self._app.on_start(function)
 
     def stop(self) -> None:
         """Finish what is in flight and close the store, once everyone who started it has stopped."""

@@ -16,6 +16,7 @@ from flowfabric.contracts.conditions import ResumeCondition
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.engine.ownership import running_loop
+from flowfabric.interrupts import freeze_thread
 from flowfabric.task.approvals import ApprovalWait
 from flowfabric.task.branches import continued, current_scopes
 from flowfabric.task.groups import in_order, is_handler, map_items
@@ -272,6 +273,9 @@ class SyncTask(Claimed):
             if not answer.cancelled():
                 raise
             raise asyncio.CancelledError from None  # which passes through ``except Exception``
+        finally:
+            if self._leased.lease.is_abandoned:
+                freeze_thread()
 
     async def _for_thread(self, coroutine: Coroutine[Any, Any, T], idle_thread: int | None) -> T:
         """Carry a thread's call out. It is cancelled with the thread's branch.

@@ -1,12 +1,29 @@
 """For tests of programs that use FlowFabric, and for those who write a store.
 
+``simulate`` runs an app in virtual time, and ``crash_at_each_step`` kills its worker at every place.
 ``Bed`` is an engine over any store with a clock set by hand. ``FaultyStore`` fails as it is told.
 ``flowfabric.testing.conformance`` holds the suite that every store has to pass.
 """
 
 from flowfabric.testing.bed import Bed
 from flowfabric.testing.clock import ManualClock
+from flowfabric.testing.crash_points import Crash, crash_at_each_step
 from flowfabric.testing.dump import differences, dump
+from flowfabric.testing.simulation import Simulation, Stuck, SyncSimulation, simulate
 from flowfabric.testing.stores import FaultyStore, RecordingStore, StoreAround
 
-__all__ = ["Bed", "FaultyStore", "ManualClock", "RecordingStore", "StoreAround", "differences", "dump"]
+__all__ = [
+    "Bed",
+    "Crash",
+    "FaultyStore",
+    "ManualClock",
+    "RecordingStore",
+    "Simulation",
+    "StoreAround",
+    "Stuck",
+    "SyncSimulation",
+    "crash_at_each_step",
+    "differences",
+    "dump",
+    "simulate",
+]

@@ -7,8 +7,11 @@ from typing import TYPE_CHECKING, cast
 import pytest
 import pytest_asyncio
 
+from flowfabric import sync
+from flowfabric.app import FlowFabric
 from flowfabric.engine.engine import Engine
 from flowfabric.testing.clock import ClockedStore, ManualClock
+from flowfabric.testing.simulation import Simulation, SyncSimulation, simulate
 from flowfabric.urls import store_for
 
 if TYPE_CHECKING:
@@ -19,6 +22,25 @@ if TYPE_CHECKING:
 def ff_store_url() -> str:
     """The store under test. Override it to run the same tests on another one."""
     return "memory://"
+
+
+@pytest.fixture
+def ff_app() -> FlowFabric:
+    """The app under test: one without handlers. Override it to return yours."""
+    return FlowFabric("memory://")
+
+
+@pytest_asyncio.fixture
+async def ff_sim(
+    ff_app: FlowFabric | sync.FlowFabric, ff_store_url: str
+) -> AsyncIterator[Simulation | SyncSimulation]:
+    """A running simulation of ``ff_app``, on the store under test."""
+    if isinstance(ff_app, sync.FlowFabric):
+        with simulate(ff_app, url=ff_store_url) as blocking:
+            yield blocking
+    else:
+        async with simulate(ff_app, url=ff_store_url) as simulation:
+            yield simulation
 
 
 @pytest.fixture

@@ -1,5 +1,6 @@
 """The pytest plugin: fixtures for tests of programs that use FlowFabric.
 
+``ff_sim`` is a simulation of ``ff_app``, which a ``conftest.py`` overrides with the program's app.
 ``ff_store_url`` names the store, one in memory unless a test module overrides the fixture.
 ``ff_clock`` is a clock that stands still until the test advances it. ``ff_engine`` is a running
 engine over that store, by that clock.

@@ -67,6 +67,8 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     lease_ttl_ms: LeaseTtlMs = 30_000
     drain_timeout_s: Annotated[float, Meta(ge=0)] = 30.0
     """How long running handlers may take to finish after the worker was told to stop."""
+    release: str = ""
+    """What tells this code from other deployments; a digest of the program's files when empty."""
 
 
 class WorkerObserver(Protocol):
@@ -113,7 +115,7 @@ class Worker:
         self._observer = observer
         self._handlers = handlers
         self._claim_args = self._make_claim_args()
-        self._release = release_of(self._claim_args.kinds)
+        self._release = self.options.release or release_of(self._claim_args.kinds)
         self._outage = Outage()
         self._heartbeat = Heartbeat(engine, namespace, self.options.lease_ttl_ms, self._outage)
         self._watchdog = Watchdog(self._heartbeat, namespace, open_engine)
@@ -163,6 +165,24 @@ class Worker:
         else:
             with suppress(RuntimeError):  # the loop has ended, and so has the worker
                 self._loop.call_soon_threadsafe(self._leave)
+
+    @property
+    def leases(self) -> list[HeldLease]:
+        """The leases that it holds."""
+        return self._heartbeat.held()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a handler is at work, and not only waits for other executions."""
+        return self._slots.taken > 0
+
+    def abandon(self) -> None:
+        """End what would end with the process, and tell nobody. For a simulation, which freezes the rest."""
+        self._watchdog.stop()
+        for lease in self.leases:
+            lease.is_abandoned = True
+            self._heartbeat.let_go(lease)
+            isolation_here().end(lease)
 
     def _leave(self) -> None:
         self._stopping.set()

@@ -1,0 +1,76 @@
+"""An empty store for one test, beside whatever else there is at a URL."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from urllib.parse import parse_qsl, quote, urlencode
+
+from flowfabric.errors import StoreError, StoreUnusable
+from flowfabric.urls import POSTGRES_SCHEMES, address_of, is_in_memory, is_server, store_for
+
+
+@asynccontextmanager
+async def scratch_url(url: str) -> AsyncIterator[str]:
+    """The URL of a new file, schema or prefix where this URL points. It is removed after the block.
+
+    Raises:
+        InvalidInput: the URL names no store.
+        StoreUnusable: no such thing can be made there.
+    """
+    if is_server(url):
+        raise StoreUnusable(f"The clock of the server {address_of(url)} cannot be set. Give a store's URL.")
+    store: Any = store_for(url)
+    address, _, query = url.partition("?")
+    scheme = address.partition("://")[0]
+    if is_in_memory(url):
+        yield url
+    elif scheme == "sqlite":
+        try:
+            folder = TemporaryDirectory(prefix="ff_sim_", dir=Path(store.path).parent)
+        except OSError as error:
+            raise StoreUnusable(f"No file can be made beside {store.path}: {error.strerror}.") from error
+        with folder as path:
+            yield f"sqlite:///{path}/work.db?{query}".removesuffix("?")
+    else:
+        option, remove = ("schema", _drop_schema) if scheme in POSTGRES_SCHEMES else ("prefix", _delete_keys)
+        options = {**dict(parse_qsl(query)), option: f"ff_sim_{secrets.token_hex(8)}"}
+        own_url = f"{address}?{urlencode(options, quote_via=quote)}"
+        store = store_for(own_url)
+        try:
+            yield own_url
+        except BaseException:
+            with suppress(StoreError):  # the first error says more
+                await remove(store.settings)
+            raise
+        await remove(store.settings)
+
+
+async def _drop_schema(settings: Any) -> None:
+    from flowfabric.stores.postgres.connections import Connections, quoted  # noqa: PLC0415 - an extra
+
+    async with Connections(settings) as connections:
+        await connections.fetch(f"DROP SCHEMA IF EXISTS {quoted(settings.schema)} CASCADE")
+
+
+async def _delete_keys(settings: Any) -> None:
+    from flowfabric.stores.valkey.servers import Servers  # noqa: PLC0415 - an extra
+
+    servers = Servers(settings)
+    try:
+        for server in await servers.primaries():
+            cursor = None
+            while cursor != b"0":
+                scan = ("SCAN", cursor or b"0", "MATCH", f"{{{settings.prefix}:*", "COUNT", 10_000)
+                [page] = await server.send([scan])
+                if isinstance(page, Exception):
+                    raise StoreUnusable(f"The keys of {settings.place} cannot be removed: {page}")
+                cursor, keys = page
+                if keys:
+                    await server.send([("DEL", key) for key in keys])
+    finally:
+        servers.close()

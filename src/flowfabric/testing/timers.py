@@ -1,0 +1,80 @@
+"""The background duties of an engine, done when a simulation says so, and the instants that they wait for."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.core import indexes
+from flowfabric.core.records import Execution, key_for
+from flowfabric.engine.listing import load_records
+from flowfabric.engine.scanners.loop import sweep
+
+if TYPE_CHECKING:
+    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.scanners.duties import Duty
+    from flowfabric.stores.base import Store
+
+_LAST_MEMBER: Final = "\U0010ffff"
+
+
+class Timers:
+    """Knows duties by their indexes of instants only.
+
+    Attributes:
+        upcoming: the next instant of each duty that has one, as of the last ``fire``.
+    """
+
+    def __init__(self, engine: Engine, duties: Iterable[Duty]) -> None:
+        self.upcoming: list[tuple[int, Duty]] = []
+        self._engine = engine
+        self._duties = tuple(duties)
+        self._fired_at: int | None = None
+
+    async def fire(self, now_ms: int) -> bool:
+        """Do once what is due. Returns whether that has changed anything."""
+        read, upcoming, has_changed = self._engine.store.read_index, [], False
+        for duty in self._duties:
+            if duty.whole is not None:
+                if self._fired_at != now_ms:
+                    await sweep(self._engine, duty)
+                continue
+            upto = now_ms - duty.grace_ms
+            first = await read(duty.index, duty.scope, limit=1)
+            if first and first[0][0] <= upto:
+                # An entry may stay where it is, and its duty may have got further all the same.
+                before = await self._progress(duty, upto)
+                await sweep(self._engine, duty, upto=upto)
+                has_changed |= before != await self._progress(duty, upto)
+                first = await read(duty.index, duty.scope, after=(upto, _LAST_MEMBER), limit=1)
+            if first and first[0][0] + duty.grace_ms < indexes.FOREVER:
+                upcoming.append((first[0][0] + duty.grace_ms, duty))
+        self.upcoming, self._fired_at = upcoming, now_ms
+        return has_changed
+
+    async def _progress(self, duty: Duty, upto: int) -> object:
+        store = self._engine.store
+        return await store.last_event(), await store.read_index(duty.index, duty.scope, upto=upto)
+
+    async def has_one_off(self) -> bool:
+        """Whether work sleeps or has a timeout, other than work that is held back or comes of a schedule."""
+        store = self._engine.store
+        for index in (indexes.DUE_DELAY, indexes.DUE_SUSPENSION, indexes.DUE_DEADLINE):
+            async for member in members(store, index, ""):
+                [found] = await load_records(store, [key_for(Execution, member)])
+                if isinstance(found, Execution) and not _recurs(found):
+                    return True
+        return False
+
+
+def _recurs(execution: Execution) -> bool:
+    return bool(execution.held_back_count) or "flowfabric.schedule" in execution.tags
+
+
+async def members(store: Store, index: str, scope: str) -> AsyncIterator[str]:
+    """All members of one scope of an index."""
+    after = None
+    while page := await store.read_index(index, scope, after=after):
+        for _, member in page:
+            yield member
+        after = page[-1]

@@ -1,0 +1,89 @@
+"""Fixtures for tests of handlers: the app ``ff`` in the simulation ``sim``.
+
+A test runs in memory. With ``@everywhere`` it runs on every store and through a server, and with
+``@on("sqlite", "http")`` on some. ``simulating(ff, concurrency=1)`` is ``simulate`` in the same place.
+"""
+
+from datetime import UTC, datetime
+from functools import partial
+
+import httpx
+import pytest
+
+from flowfabric import FlowFabric
+from flowfabric.remote import HttpEngine
+from flowfabric.testing import Simulation
+
+START = datetime(2027, 1, 4, 12, tzinfo=UTC)
+
+
+def on(*backends):
+    return pytest.mark.parametrize("sim_backend", backends)
+
+
+everywhere = on("memory", "sqlite", "postgres", "valkey", "cluster", "http")
+
+
+class Client(HttpEngine):
+    async def _watch_server(self):
+        """It shares the engine's notifier instead: the clock must not jump while a long poll brings news."""
+
+
+class HttpSimulation(Simulation):
+    """The app reaches the engine through a server as an admin, and the worker with the role of a worker."""
+
+    async def _connect(self):
+        from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
+
+        namespace = self._app.namespace
+        roles = {"token-of-the-app": Role.ADMIN, "token-of-the-worker": Role.WORKER}
+        entries = tuple(entry_for(token, str(role), (role,), namespace) for token, role in roles.items())
+        service = Service(self.engine, ServerOptions(tokens=entries))
+        self._exits.callback(service.close)
+        transport, clients = httpx.ASGITransport(make_app(service)), []
+        for token in roles:
+            client = Client(
+                "http://localhost",
+                token=token,
+                namespace=namespace,
+                transport=transport,
+                layers=[self._activity.layer],
+            )
+            client.notifier = self.engine.notifier
+            clients.append(await self._exits.enter_async_context(client))
+        return clients
+
+
+@pytest.fixture
+def sim_backend():
+    return "memory"
+
+
+@pytest.fixture
+def sim_url(sim_backend, request):
+    from tests import postgres, valkey
+
+    match sim_backend:
+        case "memory" | "http":
+            return "memory://"
+        case "sqlite":
+            return f"sqlite:///{request.getfixturevalue('tmp_path')}/work.db?synchronous=NORMAL"
+        case "postgres":
+            return postgres.server().url(durability="D1")
+    return {"valkey": valkey.server, "cluster": valkey.cluster}[sim_backend]().url()
+
+
+@pytest.fixture
+def simulating(sim_backend, sim_url):
+    return partial(HttpSimulation if sim_backend == "http" else Simulation, url=sim_url, now=START)
+
+
+@pytest.fixture
+def ff():
+    return FlowFabric("memory://")
+
+
+@pytest.fixture
+async def sim(ff, simulating):
+    async with simulating(ff) as simulation:
+        yield simulation
