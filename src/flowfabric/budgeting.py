@@ -25,6 +25,8 @@ from flowfabric.contracts.budgets import (
 from flowfabric.contracts.ids import budget_id_of, quota_policy_id_of
 from flowfabric.contracts.quotas import (
     CreateQuotaPolicyArgs,
+    ListQuotaKeysArgs,
+    QuotaKeyUsage,
     QuotaPolicyLimits,
     ReadQuotaPolicyLimitsArgs,
 )
@@ -187,6 +189,11 @@ class Quota:
         if found is None:
             raise errors.QuotaPolicyNotFound(name=self.name)
         return found
+
+    async def busiest_keys(self, limit: int = 10) -> tuple[QuotaKeyUsage, ...]:
+        """Keys that are in use, with how much of their work runs and waits."""
+        asked = ListQuotaKeysArgs(quota_policy_id=self.quota_policy_id, limit=limit)
+        return (await self._engine.execute(asked, namespace=self._namespace)).keys
 
 
 def quota_creation(

@@ -46,6 +46,7 @@ class MemberDocument(msgspec.Struct, forbid_unknown_fields=True):
     priority: int | None = None
     delay: str | None = None
     tags: dict[str, str] | None = None
+    quota_key: str | None = None
 
     @property
     def upstreams(self) -> list[str]:
@@ -134,5 +135,10 @@ def _join(member: MemberDocument, members: dict[str, Member[Any]]) -> Join:
 def _options(member: MemberDocument, creator: str) -> SubmitOptions:
     delay = None if member.delay is None else parse_duration_ms(member.delay) / 1_000
     return SubmitOptions(
-        lane=member.lane, priority=member.priority, delay=delay, tags=member.tags, creator=creator
+        lane=member.lane,
+        priority=member.priority,
+        delay=delay,
+        tags=member.tags,
+        quota_key=member.quota_key,
+        creator=creator,
     )

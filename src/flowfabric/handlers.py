@@ -8,11 +8,12 @@ import typing
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Generic, ParamSpec, TypeVar
+from uuid import UUID
 
 import msgspec
 
-from flowfabric.arguments import amounts, milliseconds, names
-from flowfabric.codec import Undecodable, encode_value, require_type
+from flowfabric.arguments import amounts, milliseconds, names, refusal
+from flowfabric.codec import Undecodable, decode_value, encode_value, require_type
 from flowfabric.contracts.limits import RETRIES_DEFAULT
 from flowfabric.contracts.policy import (
     Backoff,
@@ -55,6 +56,7 @@ class Handler(Generic[P, R]):
         priority: int,
         policy: ExecutionPolicy | None,
         version: int | None = None,
+        quota_key: Callable[[Any], str | int | UUID | None] | None = None,
         schedule: ScheduleTiming | None = None,
     ) -> None:
         self.function = function
@@ -63,6 +65,7 @@ class Handler(Generic[P, R]):
         self.priority = priority
         self.policy = policy
         self.version = version
+        self.quota_key = quota_key
         self.schedule = schedule
         self.is_async = _is_async(function)
         self.takes_task, parameter, hints = _signature(function, Task if self.is_async else SyncTask)
@@ -91,6 +94,19 @@ class Handler(Generic[P, R]):
 
     def __repr__(self) -> str:
         return f"<Handler {self.kind!r} on lane {self.lane!r}>"
+
+    def quota_key_of(self, payload: bytes, encoding: str) -> str | None:
+        """The quota key of an encoded input. The key's function gets what the handler will get.
+
+        Raises:
+            InvalidInput: the function has returned something that is no key.
+        """
+        if self.quota_key is None or (self.has_default and payload == b"null"):
+            return None
+        key: object = self.quota_key(decode_value(payload, encoding, self.input_type))
+        if key is not None and not isinstance(key, (str, int, UUID)):
+            raise refusal("quota_key", key, "its function returns a str, an int, a UUID or None")
+        return None if key is None else str(key)
 
     def encode_input(self, value: Any) -> tuple[bytes, str]:
         """The bytes of an input and their encoding; what this handler could not read is refused.

@@ -61,16 +61,20 @@ def new_execution_id(
     lane: str | None = None,
     flow_id: str | None = None,
     partition: int | None = None,
+    quota_key: str | None = None,
     now_ms: int | None = None,
     partitions: int = FLOW_PARTITIONS,
 ) -> ExecutionId:
     """Mint an execution id.
 
     Without a choice the id spreads by its own uuid. ``flow_id`` puts it beside its flow,
-    ``lane`` gathers it with the lane's other executions, ``partition`` names the place.
+    ``lane`` gathers it with the lane's other executions, ``partition`` names the place. Ids of one
+    ``quota_key`` share a partition, so that they sort in the order in which they were minted.
     """
     raw = _uuid7_bytes(now_ms)
-    if partition is None:
+    if partition is None and quota_key:
+        partition = crc_hqx(quota_key.encode(errors="replace"), 0) % partitions
+    elif partition is None:
         partition = _choose_partition(bytes(raw), lane, flow_id, partitions)
     return f"{{fp:{partition}}}:{hyphenate(raw.hex())}"
 
@@ -132,10 +136,10 @@ def _choose_partition(raw: bytes, lane: str | None, flow_id: str | None, count: 
 
 
 def _uuid7_bytes(now_ms: int | None) -> bytearray:
-    if now_ms is None:
-        now_ms = time.time_ns() // 1_000_000
-    raw = bytearray(now_ms.to_bytes(6, "big") + _draw()[6:])
-    raw[6] = raw[6] & 0x0F | 0x70
+    clock_ms, rest_ns = divmod(time.time_ns(), 1_000_000)
+    # The fraction of the millisecond keeps ids in the order of their minting (RFC 9562, method 3).
+    head = (clock_ms if now_ms is None else now_ms) << 16 | 0x7000 | rest_ns * 4_096 // 1_000_000
+    raw = bytearray(head.to_bytes(8, "big") + _draw()[8:])
     raw[8] = raw[8] & 0x3F | 0x80
     return raw
 

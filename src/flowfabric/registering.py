@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, ParamSpec, Protocol, TypeVar, overload
+from uuid import UUID
 
-from flowfabric.arguments import require
+from flowfabric.arguments import refusal, require
 from flowfabric.contracts.ids import LaneId, Name, Version
 from flowfabric.contracts.limits import LANE_BYTES_MAX, NAME_CHARS_MAX
 from flowfabric.contracts.policy import Backoff
@@ -62,6 +63,7 @@ class Registering:
         budgets: Iterable[str] = (),
         limits: Mapping[str, int] | None = None,
         quota: str | None = None,
+        quota_key: Callable[[Any], str | int | UUID | None] | None = None,
         max_frames: int | None = None,
         version: int | None = None,
         schedule: Cron | Every | None = None,
@@ -85,6 +87,7 @@ class Registering:
         budgets: Iterable[str] = (),
         limits: Mapping[str, int] | None = None,
         quota: str | None = None,
+        quota_key: Callable[[Any], str | int | UUID | None] | None = None,
         max_frames: int | None = None,
         version: int | None = None,
         schedule: Cron | Every | None = None,
@@ -107,6 +110,8 @@ class Registering:
             budgets: names of the budgets that must have headroom before it runs.
             limits: how much each run may spend together with its children, by dimension.
             quota: the name of the quota policy that must admit each claim.
+            quota_key: gives the key of an input, such as its customer. Each key has the quota's limits for
+                itself. Whoever submits calls it.
             max_frames: how many frames of an attempt are kept, the newest; 0 keeps all, and 10,000 are
                 kept unless you say so. Readers are told how many were removed.
             version: raise it when you change the handler's steps. ``task.version`` says with which version
@@ -121,6 +126,10 @@ class Registering:
         require(priority, int, "priority", "a whole number")
         if version is not None:
             require(version, Version, "version", "a whole number from 1 on")
+        if quota_key is not None and not callable(quota_key):
+            raise refusal(
+                "quota_key", quota_key, "a function of the input, such as lambda order: order.customer"
+            )
         timing = None if schedule is None else timing_of(schedule, "schedule")
         policy = handler_policy(
             retries=retries,
@@ -156,6 +165,7 @@ class Registering:
                 priority=priority,
                 policy=policy,
                 version=version,
+                quota_key=quota_key,
                 schedule=timing,
             )
             self.handlers[kind] = made

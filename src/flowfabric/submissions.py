@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 from msgspec.structs import replace
 
-from flowfabric.arguments import amounts, delay_ms, instant_ms, names, refusal, require_known
+from flowfabric.arguments import amounts, delay_ms, instant_ms, milliseconds, names, refusal, require_known
 from flowfabric.codec import encode_value
 from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecutionResult, ExecutionDuplicate
-from flowfabric.contracts.limits import TAGS_MAX
+from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.handlers import Handler, require_handler
 from flowfabric.minting import new_execution_id
@@ -34,7 +35,7 @@ class SubmitOptions(TypedDict, total=False):
     priority: int | None
     """0 to 9000; the handler's when absent."""
     idempotency_key: str | None
-    """Submitting again with this key gives the same run, until a day after its end. An empty one is none."""
+    """Submitting again with this key gives the same run; see ``key_window``. An empty one is none."""
     delay: timedelta | float | None
     """Seconds or timedelta before it may be claimed."""
     deadline: datetime | None
@@ -49,6 +50,10 @@ class SubmitOptions(TypedDict, total=False):
     """How much it may spend together with its children, by dimension, instead of the handler's limits."""
     quota: str | None
     """The name of a quota policy, instead of the handler's."""
+    quota_key: str | None
+    """Each key has the quota's limits for itself; what the handler's ``quota_key`` gives when absent."""
+    key_window: timedelta | float | None
+    """How long after its end the run is found by its idempotency key: a day; ``math.inf`` is for ever."""
     execution_id: str | None
     """The id to use; minted when absent."""
     creator: str | None
@@ -61,6 +66,7 @@ _RULES: Final[dict[str, tuple[type[Any], str]]] = {
     "idempotency_key": (str, "a str"),
     "tags": (dict, 'labels such as {"team.name": "media"}'),
     "quota": (str, "the name of a quota policy"),
+    "quota_key": (str, "a str"),
     "execution_id": (str, "the id of an execution"),
     "creator": (str, "a name"),
 }
@@ -83,6 +89,8 @@ def require_options(options: SubmitOptions) -> None:
     names(options.get("budgets"), "budgets")
     amounts(options.get("limits"), "limits")
     delay_ms(options.get("delay"))
+    if _key_window_ms(options) is not None and not options.get("idempotency_key"):
+        raise refusal("key_window", options.get("key_window"), "given together with an idempotency_key")
     instant_ms(options.get("deadline"), "deadline")
 
 
@@ -121,8 +129,15 @@ class Submissions:
         payload, encoding = encode_value(value) if known is None else known.encode_input(value)
         lane, priority = options.get("lane"), options.get("priority")
         execution_id, key = options.get("execution_id"), options.get("idempotency_key")
+        policy, quota_key = _submitted_policy(_limited_policy(options), known), options.get("quota_key")
+        if (window_ms := _key_window_ms(options)) is not None:
+            policy = replace(policy or ExecutionPolicy(), dedup_window_ms=window_ms)
+        if known is not None and quota_key is None:
+            quota_key = known.quota_key_of(payload, encoding)
+        if known is not None and quota_key and (policy is None or policy.quota_policy_id is None):
+            raise refusal("quota_key", quota_key, "given together with a quota, here or at the handler")
         return CreateExecutionArgs(
-            execution_id=new_execution_id() if execution_id is None else execution_id,
+            execution_id=new_execution_id(quota_key=quota_key) if execution_id is None else execution_id,
             namespace=self.namespace,
             lane_id=(lane or (known.lane if known else "default")),
             execution_kind=handler if isinstance(handler, str) else handler.kind,
@@ -132,7 +147,8 @@ class Submissions:
             creator_identity=options.get("creator") or "",
             idempotency_key=key,
             tags=self._tags(options.get("tags") or {}),
-            policy=_submitted_policy(_limited_policy(options), known),
+            policy=policy,
+            quota_key=quota_key or None,
             delay_until=delay_until,
             execution_deadline_at=instant_ms(options.get("deadline"), "deadline"),
         )
@@ -198,6 +214,11 @@ def require_options_for_many(options: SubmitOptions) -> None:
     """Refuse options that name one execution where many are submitted."""
     if {"idempotency_key", "execution_id"} & options.keys():
         raise TypeError("an idempotency key or an execution id names one execution; submit one by one")
+
+
+def _key_window_ms(options: SubmitOptions) -> int | None:
+    window = options.get("key_window")
+    return SAFE_INTEGER_MAX if window == math.inf else milliseconds(window, "key_window")
 
 
 def _limited_policy(options: SubmitOptions) -> ExecutionPolicy | None:

@@ -27,7 +27,7 @@ from flowfabric.contracts.flows import AddExecutionToFlowArgs, CreateFlowArgs, S
 from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.packed import JSON, pack
-from flowfabric.contracts.quotas import CreateQuotaPolicyArgs
+from flowfabric.contracts.quotas import CheckAdmissionArgs, CreateQuotaPolicyArgs
 from flowfabric.contracts.schedules import CreateScheduleArgs, ScheduleTiming
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.wire import to_wire
@@ -113,6 +113,7 @@ def everything() -> list[Command[Any]]:
         CreateQuotaPolicyArgs(
             quota_policy_id=OTHERS, window_seconds=60, max_requests_per_window=1, max_concurrent=1
         ),
+        CheckAdmissionArgs(quota_policy_id=OTHERS, execution_id=upstream, quota_key="secret"),
         RegisterWorkerArgs(worker_id=OTHERS, worker_instance_id=OTHERS, namespace="other", lanes=(OTHERS,)),
         CreateScheduleArgs(
             namespace="other",

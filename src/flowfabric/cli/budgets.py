@@ -10,6 +10,7 @@ from flowfabric.cli.output import print_fields, print_json, print_table, shown_a
 from flowfabric.cli.session import open_engine, run
 from flowfabric.contracts.budgets import BudgetCreated, ResetBudgetArgs
 from flowfabric.contracts.quotas import QuotaPolicyCreated
+from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_time
 
 if TYPE_CHECKING:
@@ -115,11 +116,15 @@ async def _create_quota(arguments: Namespace) -> int:
 
 async def _show_quota(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
-        limits = await Quota(engine, arguments.namespace, arguments.name).limits()
+        quota = Quota(engine, arguments.namespace, arguments.name)
+        limits, keys = await quota.limits(), await quota.busiest_keys()
     if arguments.json:
-        print_json(limits)
-    else:
-        _print_quota(limits)
+        print_json({**to_wire(limits), "busiest_keys": keys})
+        return OK
+    _print_quota(limits)
+    if keys:
+        rows = [[one.key, str(one.active), str(one.waiting), str(one.begun)] for one in keys]
+        print_table(["KEY", "ACTIVE", "WAITING", "BEGUN"], rows, flexible=0)
     return OK
 
 

@@ -242,6 +242,8 @@ def _submit(verbs: Any) -> None:
     add("--lane", metavar="NAME", default="default", help="where it waits for a worker (default)")
     add("--priority", type=int, metavar="N", default=0, help="0 to 9000, higher is claimed first (0)")
     add("--idempotency-key", metavar="KEY", help="submitting again with this key finds the first submission")
+    add("--key-window", type=values.duration_ms, metavar="TIME", help="for so long after its end (1d)")
+    add("--quota-key", metavar="KEY", help="each key has the limits of the handler's quota for itself")
     add("--delay", type=values.duration_ms, metavar="TIME", help="how long it may not be claimed yet")
     add(
         "--tag",
@@ -537,6 +539,7 @@ def _schedule(verbs: Any) -> None:
     add("--jitter", type=values.duration_ms, default=0, metavar="TIME", help="begin up to so much later")
     add("--lane", metavar="NAME", help="where its runs wait for a worker (default)")
     add("--priority", type=int, metavar="N", help="of its runs, 0 to 9000 (0)")
+    add("--quota-key", metavar="KEY", help="the quota key of its runs")
     add(
         "--tag", type=values.tag, metavar="KEY=VALUE", action="append", default=[], help="a label of its runs"
     )

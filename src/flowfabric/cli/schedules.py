@@ -85,7 +85,12 @@ async def _create(arguments: Namespace) -> None:
         raise UsageError("write: schedule create NAME KIND [INPUT] --cron EXPRESSION.")
     when = _when(arguments, arguments.cron)
     value = msgspec.json.decode(json_payload(arguments.second or "null", "the input"))
-    options = SubmitOptions(lane=arguments.lane, priority=arguments.priority, tags=dict(arguments.tag))
+    options = SubmitOptions(
+        lane=arguments.lane,
+        priority=arguments.priority,
+        tags=dict(arguments.tag),
+        quota_key=arguments.quota_key,
+    )
     async with open_engine(arguments, create=True) as engine:
         creation = await schedule_creation(
             engine,

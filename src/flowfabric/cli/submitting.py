@@ -20,6 +20,7 @@ from flowfabric.cli.session import open_engine, run
 from flowfabric.cli.values import decoded_json, json_lines, json_payload
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
 from flowfabric.contracts.ids import Namespace as NamespaceName
+from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.wire import to_wire
 from flowfabric.errors import StoreError
@@ -39,6 +40,8 @@ def submit(arguments: Namespace) -> int:
     """Carry out ``submit``."""
     if arguments.timeout is not None and not arguments.wait:
         raise UsageError("--timeout belongs to --wait. Add --wait, or leave --timeout out.")
+    if arguments.key_window is not None and arguments.idempotency_key is None:
+        raise UsageError("--key-window belongs to --idempotency-key. Add that, or leave --key-window out.")
     if arguments.many is None:
         return run(_submit_one(arguments))
     if arguments.input is not None or arguments.idempotency_key is not None:
@@ -105,7 +108,7 @@ async def _creations(
     engine: AnyEngine, arguments: Namespace, payloads: list[bytes]
 ) -> list[CreateExecutionArgs]:
     """The commands for some inputs. They differ in nothing but the id and the input."""
-    delay_ms = arguments.delay
+    delay_ms, window_ms, quota_key = arguments.delay, arguments.key_window, arguments.quota_key
     first = CreateExecutionArgs(
         execution_id=new_execution_id(),
         namespace=NamespaceName(arguments.namespace),
@@ -117,9 +120,14 @@ async def _creations(
         creator_identity="cli",
         idempotency_key=arguments.idempotency_key,
         tags=dict(arguments.tag),
+        policy=None if window_ms is None else ExecutionPolicy(dedup_window_ms=window_ms),
+        quota_key=quota_key,
         delay_until=None if delay_ms is None else await engine.now() + delay_ms,
     )
-    return [replace(first, execution_id=new_execution_id(), input_payload=payload) for payload in payloads]
+    return [
+        replace(first, execution_id=new_execution_id(quota_key=quota_key), input_payload=payload)
+        for payload in payloads
+    ]
 
 
 def _say_duplicate(outcome: Any) -> None:

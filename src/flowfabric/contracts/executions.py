@@ -82,6 +82,8 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     execution_deadline_at: TimestampMs | None = None
     partition_id: PartitionIndex | None = None
     now: TimestampMs | None = None
+    quota_key: OptionalName | None = None
+    """Each key has the limits of the execution's quota policy for itself."""
 
     def validate(self) -> None:
         """Check the required capabilities."""

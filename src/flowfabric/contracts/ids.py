@@ -209,6 +209,11 @@ def quota_policy_id_of(namespace: str, name: str) -> QuotaPolicyId:
     return _id_of("quota", namespace, name)
 
 
+def quota_key_id_of(quota_policy_id: str, key: str | None) -> QuotaPolicyId:
+    """The id under which a quota policy counts the work of one key; its own id for work without a key."""
+    return str(uuid.uuid5(_NAMES, f"quota key\x1f{quota_policy_id}\x1f{key}")) if key else quota_policy_id
+
+
 def _id_of(kind: str, namespace: str, name: str) -> str:
     if _CANONICAL_UUID.fullmatch(name):
         return name

@@ -16,7 +16,12 @@ from flowfabric.contracts.ids import (
     QuotaPolicyId,
     TimestampMs,
 )
-from flowfabric.contracts.limits import QUOTA_JITTER_MS_MAX, QUOTA_REQUESTS_MAX, QUOTA_WINDOW_S_MAX
+from flowfabric.contracts.limits import (
+    PAGE_ROWS_MAX,
+    QUOTA_JITTER_MS_MAX,
+    QUOTA_REQUESTS_MAX,
+    QUOTA_WINDOW_S_MAX,
+)
 from flowfabric.errors import InvalidQuotaSpec
 
 JitterMs: TypeAlias = Annotated[int, Meta(ge=0, le=QUOTA_JITTER_MS_MAX)]
@@ -76,6 +81,8 @@ class QuotaPolicyLimits(Value):
     """How many are admitted now."""
     name: str = ""
     created_at: TimestampMs | None = None
+    window_full_until: TimestampMs | None = None
+    """When the window has room again; None while it has."""
 
     @property
     def unlimited(self) -> bool:
@@ -87,6 +94,30 @@ class ReadQuotaPolicyLimitsArgs(Command[QuotaPolicyLimits | None]):
     """Read a quota policy; None if there is none."""
 
     quota_policy_id: QuotaPolicyId
+
+
+class QuotaKeyUsage(Value):
+    """How busy one key of a quota policy is."""
+
+    key: str
+    active: Amount
+    waiting: Amount
+    """How many executions are held back, counted up to 10,000."""
+    begun: Amount
+    """How many have begun since the key came into use."""
+
+
+class QuotaKeys(Value):
+    """Keys in use: first those for which work waits, then by how much runs and has begun."""
+
+    keys: tuple[QuotaKeyUsage, ...]
+
+
+class ListQuotaKeysArgs(Command[QuotaKeys]):
+    """List the busiest keys of a quota policy."""
+
+    quota_policy_id: QuotaPolicyId
+    limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = 10
 
 
 class AdmissionGranted(Outcome, tag="Admitted"):
@@ -127,6 +158,8 @@ class CheckAdmissionArgs(Command[CheckAdmissionResult]):
     concurrency_cap: Amount | None = None
     jitter_ms: JitterMs | None = None
     """Up to so much is added to ``retry_after_ms`` by chance, to spread those who are refused."""
+    quota_key: OptionalName | None = None
+    """The key whose limits are asked."""
 
 
 class AdmissionReleased(Outcome, tag="Released"):

@@ -742,6 +742,8 @@ _OWNERS: Final[dict[str, type[Record]]] = {
     indexes.DUE_LEDGER: Budget,
     indexes.DUE_RESERVED: BudgetLedger,
     indexes.SPENDERS: BudgetLedger,
+    indexes.QUOTA_KEYS: QuotaPolicy,
+    indexes.DUE_QUOTA_KEY: QuotaPolicy,
     indexes.DUE_ADMISSION: Admission,
     indexes.DUE_GIVEN_BACK: GivenBack,
     indexes.LANES: Lane,

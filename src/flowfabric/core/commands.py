@@ -401,6 +401,12 @@ class AdmissionSettled(Outcome, tag="Settled"):
     action: str
 
 
+class ForgetQuotaKeyArgs(Command[AdmissionSettled]):
+    """Remove the records of a quota key that is no longer in use."""
+
+    quota_identity: str
+
+
 class SettleAdmissionArgs(Command[AdmissionSettled]):
     """Take back an admission that no claim has used."""
 
@@ -497,6 +503,8 @@ class RoomLeft(Outcome, tag="RoomLeft"):
     waiting: bool
     due: bool
     """Whether those that wait are to be looked after now."""
+    room_to_resume: int | None = None
+    """Of a key: the room for work that comes back from a wait, which the window does not limit."""
 
 
 class ReadRoomArgs(Command[RoomLeft]):

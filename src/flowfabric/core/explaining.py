@@ -14,10 +14,11 @@ import msgspec
 from flowfabric.contracts.conditions import OperatorOnly, TimeoutOnly
 from flowfabric.contracts.explaining import Detail, Explanation, WaitingReason
 from flowfabric.contracts.policy import missing_capabilities
+from flowfabric.contracts.quotas import QuotaPolicyLimits
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core import questions
 from flowfabric.core.conditions import unmet_nodes
-from flowfabric.core.instants import shown_time
+from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.core.records import (
     Blocker,
     ChildGroup,
@@ -70,6 +71,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """Those that are open."""
     workers: tuple[WorkerRegistration, ...] = ()
     """Those on record that are alive and claim from the execution's lane, up to a bound."""
+    quota: QuotaPolicyLimits | None = None
+    """How the execution's quota key stands, if it waits for that."""
     ahead: int = 0
     """How many executions of the lane are claimed first, up to a bound."""
     ahead_is_all: bool = True
@@ -377,6 +380,8 @@ def _worker_details(facts: Facts) -> dict[str, Detail]:
 
 # Blocked
 
+_WINDOWS: Final = {1: "a second", 60: "a minute", 3_600: "an hour", 86_400: "a day"}
+
 UNBLOCK_IT: Final = "An operator unblocks it."
 """What takes a reason away that was set by hand."""
 
@@ -478,6 +483,17 @@ def _by_budget(facts: Facts, blocker: Blocker) -> Reason:
 
 def _by_quota(facts: Facts, blocker: Blocker) -> Reason:
     said = f": {blocker.detail}" if blocker.detail else ""
+    if (quota := facts.quota) is not None:
+        key, most, seconds = facts.execution.quota_key, quota.max_requests_per_window, quota.window_seconds
+        said = f" ({quota.name or quota.quota_policy_id}): "
+        if quota.window_full_until is not None and facts.execution.counts_in_window:
+            window = _WINDOWS.get(seconds) or f"in {shown_duration(seconds * 1_000)}"
+            next_at = shown_time(quota.window_full_until)
+            said += f"{most} of {most} {window} for {key!r} are used; next at {next_at}"
+        elif 0 < quota.max_concurrent <= quota.active:
+            said += f"{quota.active} of {quota.max_concurrent} at once for {key!r} are running"
+        else:
+            said += f"earlier work for {key!r} comes first"
     return Reason(
         WaitingReason.QUOTA_EXHAUSTED,
         f"A quota lets no more through for now{said}.",

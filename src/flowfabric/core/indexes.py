@@ -103,6 +103,13 @@ WAITING: Final = "waiting"
 WANTED: Final = "wanted"
 """Who waits to reserve, by budget and dimension, the smallest amount first."""
 SPENDERS: Final = "spenders"
+QUOTA_QUEUE: Final = "quota_queue"
+"""Work with a quota key that nothing else keeps from beginning, in the order in which it shall."""
+QUOTA_KEYS: Final = "quota_keys"
+"""The keys of a quota policy that are in use, the busiest last."""
+DUE_QUOTA_KEY: Final = "due_quota_key"
+RESUMING: Final = "/resuming"
+"""Ends the scope of ``waiting`` for work that needs no place in the window of its quota."""
 WORKERS: Final = "workers"
 WORKER_LANES: Final = "worker_lanes"
 
@@ -168,6 +175,9 @@ NAMES: Final = PRIMARY | {
     WANTED,
     SPENDERS,
     DUE_RESERVED,
+    QUOTA_QUEUE,
+    QUOTA_KEYS,
+    DUE_QUOTA_KEY,
     FLOWS,
     FLOWS_CREATED,
     FAILED,
@@ -284,6 +294,19 @@ def _eligible_row(execution: Execution) -> IndexRow:
     return ELIGIBLE, eligible_scope(execution), order, execution.execution_id
 
 
+def quota_queue_row(execution: Execution) -> IndexRow | None:
+    """The place of runnable work among that of its quota key, if it waits for nothing else.
+
+    The scope has only what the same workers can claim, so work that nobody runs is in nobody's way.
+    """
+    if not execution.counts_in_window or any(
+        blocker.waits_for != execution.quota_id for blocker in execution.blockers
+    ):
+        return None
+    scope = hashlib.sha256((eligible_scope(execution) + execution.quota_key).encode()).hexdigest()[:32]
+    return QUOTA_QUEUE, scope, claim_order(execution.priority, execution.created_at), execution.execution_id
+
+
 def _execution_rows(execution: Execution) -> set[IndexRow]:
     member = execution.execution_id
     if execution.removing_since is not None:
@@ -299,6 +322,8 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
     match execution.phase:
         case LifecyclePhase.RUNNABLE:
             rows |= _runnable_rows(execution, lane, member)
+            if execution.quota_key and (queued := quota_queue_row(execution)):
+                rows.add(queued)
         case LifecyclePhase.ACTIVE:
             rows |= _active_rows(execution, lane, member)
         case LifecyclePhase.SUSPENDED:
@@ -352,7 +377,8 @@ def _runnable_rows(execution: Execution, lane: str, member: str) -> set[IndexRow
             rows.add((DUE_DELAY, "", other.until_ms, member))
         if other.waits_for:
             order = claim_order(execution.priority, execution.created_at)
-            rows.add((WAITING, other.waits_for, order, member))
+            resumes = not execution.counts_in_window and other.waits_for == execution.quota_id
+            rows.add((WAITING, other.waits_for + (RESUMING if resumes else ""), order, member))
     return rows
 
 
@@ -492,7 +518,15 @@ def _ledger_rows(ledger: BudgetLedger) -> set[IndexRow]:
 
 
 def _quota_rows(quota: QuotaPolicy) -> set[IndexRow]:
-    return set() if quota.waking_at is None else {(DUE_HEADROOM, "", quota.waking_at, quota.key)}
+    rows: set[IndexRow] = set()
+    if quota.waking_at is not None:
+        rows.add((DUE_HEADROOM, "", quota.waking_at, quota.key))
+    elif quota.forget_at is not None and not (quota.active or quota.waiting):
+        rows.add((DUE_QUOTA_KEY, "", quota.forget_at, quota.identity))
+    if quota.copy_of:
+        load = quota.waiting << 40 | min(quota.active, 0xFFFF) << 24 | min(quota.admitted, 0xFFFFFF)
+        rows.add((QUOTA_KEYS, quota.copy_of, load, quota.identity))
+    return rows
 
 
 def _admission_rows(admission: Admission) -> set[IndexRow]:

@@ -23,7 +23,7 @@ from flowfabric.contracts.budgets import EnforcementMode, OnHardLimit, OnSoftLim
 from flowfabric.contracts.bulk import BulkRefusal, BulkState, StartBulkArgs
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.flows import AllOfEdges, EdgeDependencyPolicy, EdgeGroupState
-from flowfabric.contracts.ids import flow_partition, hyphenate
+from flowfabric.contracts.ids import flow_partition, hyphenate, quota_key_id_of
 from flowfabric.contracts.journal import FailedTry
 from flowfabric.contracts.partitions import (
     BUDGET_PARTITIONS,
@@ -319,6 +319,7 @@ class Execution(Record):
     progress_updated_at: int | None = None
     has_result: bool = False
     journal_generation: int = 0
+    quota_key: str = ""
     admitted_round: int | None = None
     """The lease epoch that the quota policy has admitted, while that admission is held."""
     held_back: bool = False
@@ -372,6 +373,17 @@ class Execution(Record):
     def schedule(self) -> str | None:
         """The name of the schedule that submitted it."""
         return self.tags.get(SCHEDULE_TAG)
+
+    @property
+    def quota_id(self) -> str | None:
+        """The id of the quota record that admits it: that of its key, if it has one."""
+        policy_id = None if self.policy is None else self.policy.quota_policy_id
+        return None if policy_id is None else quota_key_id_of(policy_id, self.quota_key)
+
+    @property
+    def counts_in_window(self) -> bool:
+        """Whether its next claim takes a place in the quota's window. With a key only beginnings do."""
+        return not self.quota_key or self.continuation is not Continuation.RESUME
 
     def set_version(self, version: int) -> None:
         """Require a handler of this version or a later one; with 0 the next claim sets the version.
@@ -947,7 +959,8 @@ class ChildGroup(Record):
 def child_id(parent_id: str, parent_created_at: int, number: int) -> str:
     """The id of a child, in its parent's partition. The instant tells apart parents that have had one id."""
     partition, _, own = parent_id.rpartition(":")
-    return f"{partition}:{uuid.uuid5(uuid.UUID(own), f'{parent_created_at}/{number}')}"
+    # Siblings sort by their number, which orders those of one millisecond in every queue.
+    return f"{partition}:{str(uuid.uuid5(uuid.UUID(own), str(parent_created_at)))[:-8]}{number:08x}"
 
 
 class ChildCancellation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -1147,6 +1160,11 @@ class QuotaPolicy(Record):
     concurrent_max: int
     """0 for no limit."""
     name: str = ""
+    quota_key: str = ""
+    """Set in the copy of a policy that counts for one key. It exists only while the key is in use."""
+    copy_of: str = ""
+    forget_at: int | None = None
+    """From when on the copy may be removed, once nothing runs and nothing waits."""
     admitted: int = 0
     """How many were ever admitted. The next one takes this place, modulo the limit, in the window."""
     active: int = 0

@@ -132,7 +132,9 @@ def _question(refusal: object) -> CheckAdmissionArgs:
     """What to ask a quota policy after a claim that lacked its admission."""
     assert isinstance(refusal, errors.AdmissionMissing)
     return CheckAdmissionArgs(
-        quota_policy_id=refusal.details["quota_policy_id"], execution_id=refusal.details["execution_id"]
+        quota_policy_id=refusal.details["quota_policy_id"],
+        execution_id=refusal.details["execution_id"],
+        quota_key=refusal.details.get("quota_key"),
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
+from flowfabric.contracts.quotas import QuotaPolicyLimits, ReadQuotaPolicyLimitsArgs
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core import indexes
 from flowfabric.core.explaining import Facts, explain
@@ -76,6 +77,7 @@ async def explain_execution(
             open_edges=tuple(edge for edge in edges if edge.state == PENDING),
             cause=await _cause(engine, execution),
             child_groups=await _awaited_groups(engine, execution),
+            quota=await _quota_of_key(engine, execution),
             workers=workers,
             ahead=ahead,
             ahead_is_all=ahead_is_all,
@@ -106,6 +108,15 @@ async def _awaited_groups(engine: Engine, execution: Execution) -> tuple[ChildGr
 async def _open_waitpoints(engine: Engine, execution: Execution) -> tuple[Waitpoint, ...]:
     keys = [key_for(Waitpoint, f"{execution.execution_id}/{one}") for one in execution.open_waitpoint_ids]
     return tuple(one for one in await load_records(engine.store, keys) if isinstance(one, Waitpoint))
+
+
+async def _quota_of_key(engine: Engine, execution: Execution) -> QuotaPolicyLimits | None:
+    quota_id = execution.quota_id if execution.quota_key else None
+    if quota_id is None or all(blocker.waits_for != quota_id for blocker in execution.blockers):
+        return None
+    return await engine.execute(
+        ReadQuotaPolicyLimitsArgs(quota_policy_id=quota_id), namespace=execution.namespace
+    )
 
 
 async def _cause(engine: Engine, execution: Execution) -> Execution | None:

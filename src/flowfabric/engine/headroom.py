@@ -29,7 +29,7 @@ from flowfabric.core.commands import (
     SettleBudgetHeadroomArgs,
     SettleQuotaHeadroomArgs,
 )
-from flowfabric.core.indexes import ATTACHED, WAITING, WANTED, scope_of
+from flowfabric.core.indexes import ATTACHED, RESUMING, WAITING, WANTED, scope_of
 from flowfabric.core.records import (
     ADMIN,
     FORGOTTEN,
@@ -145,7 +145,12 @@ async def _look_after_quota(engine: Aside, identity: str) -> bool:
         raise left
     if not left.due:
         return False
-    let_go, others = await _let_some_go(engine, identity.partition("}:")[2], left.room)
+    quota_id, room, resumed, others = identity.partition("}:")[2], left.room, 0, False
+    if left.room_to_resume is not None:
+        resumed, others = await _let_some_go(engine, quota_id + RESUMING, left.room_to_resume)
+        room = min(room, left.room_to_resume - resumed)
+    begun, more = await _let_some_go(engine, quota_id, room)
+    let_go, others = resumed + begun, others or more
     [settled] = await _run(
         engine,
         [SettleQuotaHeadroomArgs(quota_identity=identity, turn=left.turn, let_go=let_go, more=others)],
@@ -153,7 +158,7 @@ async def _look_after_quota(engine: Aside, identity: str) -> bool:
     return isinstance(settled, HeadroomSettled) and settled.action != "done"
 
 
-async def _let_some_go(engine: Aside, quota_policy_id: str, room: int) -> tuple[int, bool]:
+async def _let_some_go(engine: Aside, scope: str, room: int) -> tuple[int, bool]:
     """Let go as many as there is room for, the most urgent first.
 
     One that cannot be let go takes no room from those behind it.
@@ -165,8 +170,8 @@ async def _let_some_go(engine: Aside, quota_policy_id: str, room: int) -> tuple[
     after: tuple[int, str] | None = None
     for _ in range(STEPS_MAX):
         wanted = room - let_go
-        rows = await engine.store.read_index(WAITING, quota_policy_id, after=after, limit=wanted + 1)
-        answers = await _let_go(engine, rows[:wanted], quota_policy_id)
+        rows = await engine.store.read_index(WAITING, scope, after=after, limit=wanted + 1)
+        answers = await _let_go(engine, rows[:wanted], scope.removesuffix(RESUMING))
         let_go += sum(isinstance(answer, LetGo) and answer.action == "let_go" for answer in answers)
         any_failed |= _any_failed(answers)
         if len(rows) <= wanted:

@@ -55,6 +55,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "list_lanes",
         "list_pending_waitpoints",
         "list_recent_flows",
+        "list_quota_keys",
         "list_signals",
         "list_suspended",
         "list_top_spenders",

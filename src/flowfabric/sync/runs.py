@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from flowfabric.budgeting import Quota as AsyncQuota
     from flowfabric.contracts.budgets import BudgetStatus, ReportUsageResult
     from flowfabric.contracts.flows import CancelFlowResult, FlowMemberInfo, FlowSnapshot
-    from flowfabric.contracts.quotas import QuotaPolicyLimits
+    from flowfabric.contracts.quotas import QuotaKeyUsage, QuotaPolicyLimits
     from flowfabric.contracts.runs import RunView
     from flowfabric.contracts.signals import DeliverSignalResult
     from flowfabric.contracts.states import PublicState
@@ -266,3 +266,7 @@ class Quota:
     def limits(self) -> QuotaPolicyLimits:
         """What it allows."""
         return self._portal.call(self._quota.limits)
+
+    def busiest_keys(self, limit: int = 10) -> tuple[QuotaKeyUsage, ...]:
+        """Keys that are in use, with how much of their work runs and waits."""
+        return self._portal.call(lambda: self._quota.busiest_keys(limit))

@@ -121,6 +121,7 @@ def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now
         indexed=True,
         deadline_at=_deadline(now, args),
         keyed_until=_keyed_until(now, args),
+        quota_key=args.quota_key or "",
     )
 
 
@@ -179,6 +180,7 @@ def request_digest(args: CreateExecutionArgs) -> bytes:
         args.priority,
         _own_tags(args.tags),
         *_digested_policy(args.policy),
+        *([args.quota_key] if args.quota_key else []),
     )
     return hashlib.sha256(_encode_sorted(content)).digest()
 
@@ -242,7 +244,8 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             execution_id=args.execution_id,
             digest=args.digest,
             created_at=work.now,
-            expires_at=min(work.now + args.window_ms, SAFE_INTEGER_MAX),
+            # However short its window, a key stays bound while its execution is being created.
+            expires_at=min(work.now + max(args.window_ms, RESERVATION_GRACE_MS), SAFE_INTEGER_MAX),
         )
     )
     return KeyReserved(execution_id=args.execution_id)

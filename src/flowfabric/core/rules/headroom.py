@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.ids import budget_id_of, quota_policy_id_of
+from flowfabric.contracts.ids import budget_id_of, quota_key_id_of, quota_policy_id_of
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core.commands import (
     CancelForBudgetArgs,
@@ -131,15 +131,20 @@ def _require_open_budgets(work: Work, execution: Execution, budget_ids: tuple[st
 
 
 def _require_admission(work: Work, execution: Execution, quota_policy_id: str) -> None:
-    admission = work.read(Admission, admission_identity(quota_policy_id, execution.execution_id))
+    quota_id = quota_key_id_of(quota_policy_id, execution.quota_key)
+    admission = work.read(Admission, admission_identity(quota_id, execution.execution_id))
     if admission is not None and admission.round == execution.lease_epoch + 1:
         return
-    quota = work.read(QuotaPolicy, quota_identity(quota_policy_id))
+    own = work.read(QuotaPolicy, quota_identity(quota_id))
+    quota = own or work.read(QuotaPolicy, quota_identity(quota_policy_id))  # of a key that is not in use
     if quota is None or quota.namespace != execution.namespace:
         raise errors.QuotaPolicyNotFound(quota_policy_id=quota_policy_id)
-    if not quota.waiting or has_room(work, quota):
-        raise errors.AdmissionMissing(quota_policy_id=quota_policy_id, execution_id=execution.execution_id)
-    details = {"quota_policy_id": quota_policy_id, "name": quota.name}
+    keyed = {"quota_key": execution.quota_key} if execution.quota_key else {}
+    if own is None or not quota.waiting or has_room(work, quota, execution):
+        raise errors.AdmissionMissing(
+            quota_policy_id=quota_policy_id, execution_id=execution.execution_id, **keyed
+        )
+    details = {"quota_policy_id": quota_id, "name": quota.name, **keyed}
     if not has_concurrency_room(quota):
         raise errors.ConcurrencyLimitExceeded(**details, concurrent_max=quota.concurrent_max)
     frees_at = window_frees_at(work, quota)
@@ -217,6 +222,8 @@ def _subject_of(blocker: Blocker) -> Key:
 def _words(refusal: errors.FlowFabricError, what: str, subject_id: str) -> str:
     """What operators read: which budget or policy it is, and what it lacks."""
     named = f"{what} {refusal.details.get('name') or subject_id}"
+    if key := refusal.details.get("quota_key"):
+        named += f", key {key!r}"
     if isinstance(refusal, errors.NotFound):
         return f"{named} does not exist"
     if isinstance(refusal, errors.BudgetExceeded):
@@ -286,11 +293,13 @@ def read_room(work: Work, args: ReadRoomArgs) -> RoomLeft:
     most = args.page
     if quota.concurrent_max:
         most = min(most, max(0, quota.concurrent_max - quota.active))
+    room_to_resume = most if quota.copy_of else None
     if quota.requests_max:
         most = min(most, quota.requests_max)
     full = (ahead for ahead in range(most) if window_frees_at(work, quota, ahead) > work.now)
     return RoomLeft(
         room=next(full, most),
+        room_to_resume=room_to_resume,
         turn=quota.turn,
         waiting=quota.waiting,
         due=quota.waking_at is not None and quota.waking_at <= work.now,

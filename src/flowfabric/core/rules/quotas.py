@@ -7,6 +7,7 @@ The rules this module keeps:
   that the next one takes holds the oldest that counts, so no window ever has more.
 - An execution is held back only on a policy that is marked as ``waiting`` and has no room, and the
   commit that holds it back rests on the policy. So no admission that is given back can overlook it.
+- A key is counted in a copy of its policy, which is made at its first admission and removed when idle.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, Protocol
 
 from flowfabric import errors
-from flowfabric.contracts.ids import quota_policy_id_of
+from flowfabric.contracts.ids import quota_key_id_of, quota_policy_id_of
 from flowfabric.contracts.quotas import (
     AdmissionConcurrencyExceeded,
     AdmissionGranted,
@@ -37,6 +38,7 @@ from flowfabric.core.commands import (
     CorrectQuotaCounterArgs,
     CountersCorrected,
     ForgetGivenBackArgs,
+    ForgetQuotaKeyArgs,
     GiveAdmissionBackArgs,
     SettleAdmissionArgs,
 )
@@ -66,6 +68,9 @@ INSTANTS_PER_PIECE: Final = 128
 ADMISSION_GRACE_MS: Final = 30_000
 """How long an admission may wait for the claim that it was given for."""
 
+KEY_KEPT_MS: Final = 60_000
+"""How long the copy of a policy outlasts its window, so that a key in steady use is not made anew."""
+
 
 class NamesQuotaPolicy(Protocol):
     """A command about one quota policy."""
@@ -80,8 +85,13 @@ def quota_subject(args: NamesQuotaPolicy) -> Key:
     return key_for(QuotaPolicy, quota_identity(args.quota_policy_id))
 
 
+def _asked_id(args: CheckAdmissionArgs | ReleaseAdmissionArgs) -> str:
+    key = args.quota_key if isinstance(args, CheckAdmissionArgs) else None
+    return quota_key_id_of(args.quota_policy_id, key)
+
+
 def _admission_keys(args: CheckAdmissionArgs | ReleaseAdmissionArgs) -> tuple[Key, ...]:
-    admission = admission_identity(args.quota_policy_id, args.execution_id)
+    admission = admission_identity(_asked_id(args), args.execution_id)
     return (key_for(Admission, admission), execution_subject(args))
 
 
@@ -158,6 +168,7 @@ def read_quota_policy_limits(work: Work, args: ReadQuotaPolicyLimitsArgs) -> Quo
     quota = find_quota(work, args.quota_policy_id)
     if quota is None:
         return None
+    frees_at = window_frees_at(work, quota)
     return QuotaPolicyLimits(
         quota_policy_id=quota.quota_policy_id,
         name=quota.name,
@@ -166,6 +177,7 @@ def read_quota_policy_limits(work: Work, args: ReadQuotaPolicyLimitsArgs) -> Quo
         max_concurrent=quota.concurrent_max,
         active=quota.active,
         created_at=quota.created_at,
+        window_full_until=frees_at if frees_at > work.now else None,
     )
 
 
@@ -197,9 +209,11 @@ def window_frees_at(work: Work, quota: QuotaPolicy, ahead: int = 0) -> int:
     return 0 if admitted_at > work.now else admitted_at + quota.window_ms
 
 
-def has_room(work: Work, quota: QuotaPolicy) -> bool:
-    """Whether one more execution would be admitted now."""
-    return has_concurrency_room(quota) and window_frees_at(work, quota) <= work.now
+def has_room(work: Work, quota: QuotaPolicy, execution: Execution) -> bool:
+    """Whether an execution would be admitted now."""
+    return has_concurrency_room(quota) and (
+        not execution.counts_in_window or window_frees_at(work, quota) <= work.now
+    )
 
 
 def _take_place_in_window(work: Work, quota: QuotaPolicy) -> None:
@@ -215,12 +229,18 @@ def _take_place_in_window(work: Work, quota: QuotaPolicy) -> None:
         window = work.edit(window)
         window.instants = (*window.instants[:place], work.now, *window.instants[place + 1 :])
     quota.admitted += 1
+    if quota.copy_of:
+        quota.forget_at = work.now + KEY_KEPT_MS + (quota.window_ms if quota.requests_max else 0)
 
 
 # Admitting
 
 
-@rule(CheckAdmissionArgs, subject=quota_subject, reads=_admission_keys)
+@rule(
+    CheckAdmissionArgs,
+    subject=lambda args: key_for(QuotaPolicy, quota_identity(_asked_id(args))),
+    reads=_admission_keys,
+)
 def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResult:
     """Admit the next claim of an execution. Asking again for the same claim counts nothing.
 
@@ -232,14 +252,15 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
         InvalidQuotaSpec: the caller believes in other limits than the policy has.
         ExecutionNotEligible: the execution cannot be claimed now.
     """
-    quota = the_quota(work, args.quota_policy_id)
+    quota = find_quota(work, _asked_id(args)) or _copy_for_key(work, args)
     _refuse_other_limits(quota, args)
     claim_round = round_to_admit(work, quota, args.execution_id)
-    identity = admission_identity(args.quota_policy_id, args.execution_id)
+    identity = admission_identity(quota.quota_policy_id, args.execution_id)
     admission = work.read(Admission, identity)
     if admission is not None and admission.round == claim_round:
         return AlreadyAdmitted()
-    frees_at = window_frees_at(work, quota)
+    counts = work.execution(args.execution_id).counts_in_window
+    frees_at = window_frees_at(work, quota) if counts else 0
     if frees_at > work.now:
         _expect_waiting(work, quota, frees_at)
         spread_ms = round(work.envelope.random * (args.jitter_ms or 0))
@@ -248,13 +269,14 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
         _expect_waiting(work, quota, None)
         return AdmissionConcurrencyExceeded()
     quota = work.edit(quota)
-    _take_place_in_window(work, quota)
+    if counts:
+        _take_place_in_window(work, quota)
     if admission is None:
         quota.active += 1
         quota.revision += 1
     work.add(
         Admission(
-            quota_policy_id=args.quota_policy_id,
+            quota_policy_id=quota.quota_policy_id,
             namespace=quota.namespace,
             admitted_id=args.execution_id,
             round=claim_round,
@@ -263,6 +285,47 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
         )
     )
     return AdmissionGranted()
+
+
+def _copy_for_key(work: Work, args: CheckAdmissionArgs) -> QuotaPolicy:
+    """The record of a key that is not in use. Limits never change, so the commit rests on no policy.
+
+    Raises:
+        QuotaPolicyNotFound: there is no such policy.
+    """
+    policy = work.observe(QuotaPolicy, quota_identity(args.quota_policy_id))
+    is_taken = work.read(QuotaPolicy, quota_identity(_asked_id(args))) is not None  # in another namespace
+    if policy is None or is_taken or work.envelope.namespace not in (None, policy.namespace):
+        raise errors.QuotaPolicyNotFound(quota_policy_id=args.quota_policy_id)
+    return QuotaPolicy(
+        quota_policy_id=_asked_id(args),
+        namespace=policy.namespace,
+        name=policy.name,
+        created_at=work.now,
+        window_ms=policy.window_ms,
+        requests_max=policy.requests_max,
+        concurrent_max=policy.concurrent_max,
+        quota_key=args.quota_key or "",
+        copy_of=policy.quota_policy_id,
+        forget_at=work.now + KEY_KEPT_MS,
+    )
+
+
+@rule(ForgetQuotaKeyArgs, subject=no_subject, reads=lambda args: (key_for(QuotaPolicy, args.quota_identity),))
+def forget_quota_key(work: Work, args: ForgetQuotaKeyArgs) -> AdmissionSettled:
+    """Remove a key with its window, unless it has come into use again."""
+    quota = work.read(QuotaPolicy, args.quota_identity)
+    if quota is None:
+        return AdmissionSettled(action="gone")
+    is_busy = quota.active or quota.waiting or quota.waking_at is not None
+    if is_busy or quota.forget_at is None or quota.forget_at > work.now:
+        return AdmissionSettled(action="kept")
+    pieces = -(-min(quota.admitted, quota.requests_max) // INSTANTS_PER_PIECE)
+    for window in work.read_all(QuotaWindow, [f"{quota.identity}/{piece}" for piece in range(pieces)]):
+        if window is not None:
+            work.remove(window)
+    work.remove(quota)
+    return AdmissionSettled(action="forgotten")
 
 
 def _refuse_other_limits(quota: QuotaPolicy, args: CheckAdmissionArgs) -> None:
@@ -351,6 +414,8 @@ def _remove_admission(work: Work, quota: QuotaPolicy, admission: Admission) -> N
     work.remove(admission)
     quota = work.edit(quota)
     quota.active -= 1
+    if quota.forget_at is not None:
+        quota.forget_at = max(quota.forget_at, work.now + KEY_KEPT_MS)
     quota.revision += 1
     if quota.waiting:
         quota.waking_at = work.now
@@ -414,9 +479,7 @@ def settle_admission(work: Work, args: SettleAdmissionArgs) -> AdmissionSettled:
 
 def _uses(execution: Execution, admission: Admission) -> bool:
     """Whether the execution runs with this admission. Only its own policy is told when it ends."""
-    policy = execution.policy
-    own = None if policy is None else policy.quota_policy_id
-    return execution.admitted_round == admission.round and own == admission.quota_policy_id
+    return execution.admitted_round == admission.round and execution.quota_id == admission.quota_policy_id
 
 
 @rule(CorrectQuotaCounterArgs, subject=no_subject, reads=lambda args: (quota_subject(args),))

@@ -415,14 +415,14 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
 
 def give_admission_back(work: Work, execution: Execution) -> None:
     """Owe the quota policy the news that the execution does not count as active any more."""
-    policy, admitted_round = execution.policy, execution.admitted_round
-    if admitted_round is None or policy is None or policy.quota_policy_id is None:
+    admitted_round = execution.admitted_round
+    if admitted_round is None or (quota_id := execution.quota_id) is None:
         return
     execution.admitted_round = None
     work.add(
         GivenBack(
             execution_id=execution.execution_id,
-            quota_policy_id=policy.quota_policy_id,
+            quota_policy_id=quota_id,
             round=admitted_round,
             due_at=work.now,
         )

@@ -21,6 +21,7 @@ from flowfabric.core.commands import (
     ExpireWaitpointArgs,
     ExpireWorkerArgs,
     ForgetDedupArgs,
+    ForgetQuotaKeyArgs,
     ForgetTallyArgs,
     LapseReservationsArgs,
     LookAfterWaitingArgs,
@@ -188,6 +189,12 @@ _ALWAYS: Final = (
         index=indexes.DUE_ADMISSION,
         interval_ms=30_000,
         command=lambda member: SettleAdmissionArgs(admission_id=member),
+    ),
+    Duty(
+        name="quota_key_expiry",
+        index=indexes.DUE_QUOTA_KEY,
+        interval_ms=60_000,
+        command=lambda member: ForgetQuotaKeyArgs(quota_identity=member),
     ),
     Duty(
         name="admission_return",

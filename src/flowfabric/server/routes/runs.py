@@ -62,6 +62,8 @@ class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
     policy: dict[str, Any] | None = None
     budgets: list[str] | None = None
     quota: str | None = None
+    quota_key: str | None = None
+    key_window_ms: DurationMs | None = None
 
 
 class RunAnswer(msgspec.Struct):
@@ -256,6 +258,8 @@ def _options(call: Call, document: RunDocument, place: int) -> SubmitOptions:
         policy=policy_from_builtins(document.policy),
         budgets=document.budgets,
         quota=document.quota,
+        quota_key=document.quota_key,
+        key_window=None if document.key_window_ms is None else document.key_window_ms / 1_000,
         creator=call.principal.name,
     )
 

@@ -62,6 +62,7 @@ class ScheduleDocument(TimingDocument):
     tags: Tags | None = None
     budgets: list[str] | None = None
     quota: str | None = None
+    quota_key: str | None = None
 
 
 class ScheduleChange(TimingDocument):
@@ -114,7 +115,12 @@ async def create_schedule(call: Call) -> Response:
     """Create a schedule; the same again changes nothing."""
     asked, namespace = await _document(call, ScheduleDocument), call.namespace or DEFAULT_NAMESPACE
     options = SubmitOptions(
-        lane=asked.lane, priority=asked.priority, tags=asked.tags, budgets=asked.budgets, quota=asked.quota
+        lane=asked.lane,
+        priority=asked.priority,
+        tags=asked.tags,
+        budgets=asked.budgets,
+        quota=asked.quota,
+        quota_key=asked.quota_key,
     )
     try:
         [submission] = await Submissions({}, namespace).creations(

@@ -46,7 +46,7 @@ from flowfabric.contracts.quotas import (
 )
 from flowfabric.contracts.states import BlockingReason, PublicState
 from flowfabric.core.records import Admission, QuotaWindow, admission_identity, quota_identity
-from flowfabric.core.rules.quotas import ADMISSION_GRACE_MS, INSTANTS_PER_PIECE
+from flowfabric.core.rules.quotas import ADMISSION_GRACE_MS, INSTANTS_PER_PIECE, KEY_KEPT_MS
 from flowfabric.core.state import Situation, blocking_detail, blocking_reason
 from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.testing.bed import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER, Bed
@@ -285,6 +285,27 @@ class AdmissionConformance(StoreSuite):
             execution = await bed.execution(execution_id)
             assert blocking_reason(execution) == "waiting_for_quota"
             assert POLICY_NAME in blocking_detail(execution)
+
+    async def test_the_room_of_a_key_goes_to_the_first_whoever_asks(self, bed: Bed) -> None:
+        policy_id = await new_quota(bed, cap=1)
+        first, second, third, other = [await limited(bed, quota_key=key) for key in "aaab"]
+        await bed.execute(CheckAdmissionArgs(quota_policy_id=policy_id, execution_id=third, quota_key="a"))
+        claims = {claim.execution_id: claim for claim in await claim_work(bed, 4)}
+        assert claims.keys() == {first, other}
+        with bed.nothing_delivered():
+            await bed.complete(claims[first])
+        await bed.settle()
+        assert [claim.execution_id for claim in await claim_work(bed, 4)] == [second]
+
+    async def test_a_key_leaves_nothing_once_its_window_has_passed(self, bed: Bed) -> None:
+        await new_quota(bed, rate=1)
+        await limited(bed, quota_key="a")
+        await bed.complete(*await claim_work(bed, 1))
+        await bed.advance(WINDOW_MS)
+        assert await bed.store.list_keys("quota_window/")
+        await bed.advance(KEY_KEPT_MS)
+        assert not await bed.store.list_keys("quota_window/")
+        assert len(await bed.store.list_keys("quota/")) == 1
 
     async def test_each_end_lets_one_other_go(self, bed: Bed) -> None:
         await new_quota(bed, cap=1)

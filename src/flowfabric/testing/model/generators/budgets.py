@@ -35,6 +35,7 @@ from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.quotas import (
     CheckAdmissionArgs,
     CreateQuotaPolicyArgs,
+    ListQuotaKeysArgs,
     ReadQuotaPolicyLimitsArgs,
     ReconcileQuotaCountersArgs,
     ReleaseAdmissionArgs,
@@ -46,6 +47,7 @@ from flowfabric.core.commands import (
     CorrectQuotaCounterArgs,
     ForgetGivenBackArgs,
     ForgetLedgersArgs,
+    ForgetQuotaKeyArgs,
     GiveAdmissionBackArgs,
     HoldBackArgs,
     LetGoArgs,
@@ -306,6 +308,26 @@ def create_a_quota_policy_without_a_window(draw: Draw) -> CreateQuotaPolicyArgs:
 def read_quota_policy_limits(draw: Draw) -> ReadQuotaPolicyLimitsArgs:
     """Any."""
     return ReadQuotaPolicyLimitsArgs(quota_policy_id=quota_of(draw).quota_policy_id)
+
+
+@generator(CreateExecutionArgs)
+def create_execution_with_a_quota_key(draw: Draw) -> CreateExecutionArgs:
+    """With one of two keys."""
+    quota = quota_of(draw)
+    policy = ExecutionPolicy(quota_policy_id=quota.copy_of or quota.quota_policy_id)
+    return draw.creation(policy=policy, quota_key=draw.pick(("a", "b")))
+
+
+@generator(ListQuotaKeysArgs)
+def list_quota_keys(draw: Draw) -> ListQuotaKeysArgs:
+    """Of any policy."""
+    return ListQuotaKeysArgs(quota_policy_id=quota_of(draw).quota_policy_id)
+
+
+@generator(ForgetQuotaKeyArgs, unbounded=True)
+def forget_quota_key(draw: Draw) -> ForgetQuotaKeyArgs:
+    """A key, or a policy, which has to stay."""
+    return ForgetQuotaKeyArgs(quota_identity=quota_of(draw).identity)
 
 
 @generator(CheckAdmissionArgs)
