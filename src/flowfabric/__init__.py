@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.policy import ExponentialBackoff, FixedBackoff
     from flowfabric.errors import FlowFabricError, RunCancelled, RunExpired, RunFailed, RunSkipped
     from flowfabric.flows import Flow, FlowRun, Member, all_of, any_of, quorum
+    from flowfabric.following import Update
     from flowfabric.outcomes import Fatal, Retry
     from flowfabric.run import Run
     from flowfabric.runs import Runs
@@ -52,6 +53,7 @@ __all__ = [
     "SignalTimeout",
     "SyncTask",
     "Task",
+    "Update",
     "all_of",
     "any_of",
     "quorum",
@@ -63,6 +65,7 @@ if not TYPE_CHECKING:  # or every name would seem to be there
         "errors",
         "contracts.policy",
         "approvals",
+        "following",
         "run",
         "runs",
         "task",

@@ -6,20 +6,24 @@ import asyncio
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
+import msgspec
+
 from flowfabric import errors
 from flowfabric.arguments import require, seconds
 from flowfabric.codec import decode_value, encode_value
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.ids import Name
+from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.questions import AnswerQuestionArgs, RevokeAnswerArgs
 from flowfabric.contracts.runs import FindRunArgs, ReadRunArgs, RunView
 from flowfabric.contracts.signals import DeliverSignalResult, SendSignalArgs
 from flowfabric.contracts.states import PublicState, WaitpointState
-from flowfabric.contracts.streams import StreamFrame, TailFramesArgs
+from flowfabric.contracts.streams import ReadSummaryArgs, StreamFrame, TailFramesArgs
 from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWaitpointTokenArgs
 from flowfabric.engine.topics import ended_topic
 from flowfabric.errors import RunCancelled, RunExpired, RunFailed, RunSkipped
+from flowfabric.following import Updates
 from flowfabric.links import make_link
 from flowfabric.minting import new_signal_id
 from flowfabric.task.branches import waiting_for_others
@@ -296,6 +300,38 @@ class Run(Generic[T]):
             public_url=public_url,
             person=person,
         )
+
+    async def notes(self) -> dict[str, Any]:
+        """What the handler has said with ``task.note``, as it is now."""
+        notes = await self._engine.execute(
+            ReadNotesArgs(execution_id=await self._id()), namespace=self._namespace
+        )
+        return msgspec.json.decode(notes.document, type=dict[str, Any])
+
+    async def summary(self, attempt: int | None = None) -> dict[str, Any] | None:
+        """The document that frames in ``SummaryMode`` have built; None if there were none.
+
+        Args:
+            attempt: each attempt has its own; the latest when absent.
+        """
+        index = (await self.view()).current_attempt_index if attempt is None else attempt
+        asked = ReadSummaryArgs(execution_id=await self._id(), attempt_index=index)
+        summary = await self._engine.execute(asked, namespace=self._namespace)
+        return None if summary is None else msgspec.json.decode(summary.document, type=dict[str, Any])
+
+    def follow(self, after: str | None = None) -> Updates:
+        """State, progress, notes and frames until the run has ended: ``async for update in run.follow()``.
+
+        Every frame comes once; of the rest, at least what holds now.
+
+        Args:
+            after: the ``cursor`` of the last update that was handled, or a browser's ``Last-Event-ID``.
+
+        Raises:
+            InvalidEventCursor: ``after`` is no cursor.
+            EventsTrimmed: while iterating, if frames were removed before they were read.
+        """
+        return Updates(self._engine_now, self._namespace, self._id, after)
 
     async def stream(self, attempt: int | None = None) -> AsyncIterator[StreamFrame]:
         """Frames as they are written; ends by itself when the stream is closed.

@@ -41,7 +41,14 @@ from flowfabric.contracts.leases import (
     RenewLeaseArgs,
     RevokeLeaseArgs,
 )
+from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.policy import ExecutionPolicy, TimeoutBehavior, TimeoutPolicy
+from flowfabric.contracts.questions import (
+    AnswerQuestionArgs,
+    ApprovalTerms,
+    RequestApprovalArgs,
+    RevokeAnswerArgs,
+)
 from flowfabric.contracts.signals import DeliverApprovalSignalArgs, SendSignalArgs
 from flowfabric.contracts.streams import BestEffortMode, SummaryMode, TailFramesArgs
 from flowfabric.contracts.suspensions import (
@@ -150,6 +157,19 @@ async def signals_by_name_before_and_during_the_wait(caller):
     await suspended(caller, claim, resume_condition=condition)
     await caller.ask(SendSignalArgs(**sent, signal_id=caller.bed.new_id()))
     await completed(caller, await claimed(caller, claim.execution_id))
+
+
+async def a_note_and_an_approval_by_two_people(caller):
+    await with_key(caller)
+    claim = await started(caller)
+    held = {"execution_id": claim.execution_id, "fence": claim.fence, "attempt_index": 0}
+    await caller.ask(WriteNotesArgs(**held, notes=b'{"phase":"asking"}'))
+    asked = {"waitpoint_id": caller.bed.new_id(), "name": "go", "journal_name": "go"}
+    await caller.ask(RequestApprovalArgs(**held, **asked, terms=ApprovalTerms(quorum=2)))
+    named = {"execution_id": claim.execution_id, "name": "go"}
+    await caller.ask(RevokeAnswerArgs(**named, person="eve"))
+    for person in ("ada", "bob"):
+        await caller.ask(AnswerQuestionArgs(**named, by=person, payload=b'{"approved":true}'))
 
 
 async def a_published_waitpoint_that_a_replay_finds_again(caller):
@@ -438,6 +458,7 @@ SCENARIOS = [
     waiting_in_vain,
     a_signal_that_comes_early,
     signals_by_name_before_and_during_the_wait,
+    a_note_and_an_approval_by_two_people,
     a_published_waitpoint_that_a_replay_finds_again,
     waitpoints_that_nobody_uses,
     an_approval_after_a_rotation,

@@ -55,6 +55,7 @@ from flowfabric.contracts.keyring import (
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.leases import ClaimBatchArgs, ClaimedWork, RevokeLeaseArgs
 from flowfabric.contracts.limits import DAY_MS, OPERATOR_LOG_RETENTION_MS
+from flowfabric.contracts.questions import AnswerQuestionArgs, RequestApprovalArgs, RevokeAnswerArgs
 from flowfabric.contracts.quotas import CreateQuotaPolicyArgs
 from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.contracts.signals import DeliverApprovalSignalArgs
@@ -105,7 +106,6 @@ NO_ACTS: Final = {
     "record_spend": SPENDING,
     "release_budget": SPENDING,
     "report_usage_admin": SPENDING,
-    "send_signal": "the signal is on record itself, with who has sent it; programs send most of them",
     "seed_waitpoint_hmac_secret": "every start does it, and it changes nothing once there is a key",
 }
 
@@ -234,6 +234,23 @@ async def revoking(engine: Engine) -> Command[Any]:
     return RevokeLeaseArgs(execution_id=(await claimed(engine)).execution_id, reason="why")
 
 
+async def asking(engine: Engine) -> str:
+    work = await claimed(engine)
+    held = {"execution_id": work.execution_id, "fence": work.fence, "attempt_index": 0}
+    await engine.execute(RequestApprovalArgs(**held, waitpoint_id=new_uuid4(), name="go", journal_name="go"))
+    return work.execution_id
+
+
+async def answering(engine: Engine) -> Command[Any]:
+    return AnswerQuestionArgs(
+        execution_id=await asking(engine), name="go", by="ada", payload=b'{"approved":true}'
+    )
+
+
+async def revoking_an_answer(engine: Engine) -> Command[Any]:
+    return RevokeAnswerArgs(execution_id=await asking(engine), name="go", person="ada", reason="why")
+
+
 async def resuming(engine: Engine) -> Command[Any]:
     return ResumeExecutionArgs(execution_id=(await suspended(engine))[0])
 
@@ -326,6 +343,8 @@ async def trimming(engine: Engine) -> Command[Any]:
 
 
 ACTS: Final[dict[str, tuple[Scene, str, dict[str, object]]]] = {
+    "answer_question": (answering, "answered", {"question": "go", "source_identity": "ada"}),
+    "revoke_answer": (revoking_an_answer, "answer_revoked", {"person": "ada", "reason": "why"}),
     "block_execution": (blocking, "blocked", {"old": "waiting", "new": "waiting"}),
     "cancel_execution": (cancelling, "cancelled", {"old": "runnable", "reason": "why"}),
     "cancel_flow": (cancelling_a_flow, "flow_cancelled", {"old": "open", "reason": "why"}),

@@ -344,7 +344,9 @@ def _tail(verbs: Any) -> None:
         verbs, "tail", "print frames as they are written, until the execution ends", "tailing:tail"
     )
     _id(parser)
-    parser.add_argument("--attempt", type=int, metavar="N", help="only this attempt, counted from 0")
+    add = parser.add_mutually_exclusive_group().add_argument
+    add("--attempt", type=int, metavar="N", help="only this attempt, counted from 0")
+    add("--all", action="store_true", help="also the state, the progress and the notes")
 
 
 def _events(verbs: Any) -> None:

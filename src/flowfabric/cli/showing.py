@@ -26,6 +26,7 @@ from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.history import AttemptInfo, ListAttemptsArgs
 from flowfabric.contracts.journal import JournalEntry, ReadJournalArgs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
+from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.reads import (
     DescribeExecutionArgs,
     ExecutionInfo,
@@ -64,6 +65,7 @@ class Portrait(msgspec.Struct, frozen=True, kw_only=True):
     explanation: Explanation
     waitpoints: tuple[PendingWaitpointInfo, ...]
     mailbox: tuple[KeptSignal, ...]
+    notes: bytes
     journal: tuple[JournalEntry, ...]
     timeline: tuple[AnyEvent, ...]
 
@@ -106,6 +108,7 @@ async def gather(engine: AnyEngine, execution_id: ExecutionId) -> Portrait:
         explanation=explanation,
         waitpoints=waitpoints.entries,
         mailbox=waitpoints.mailbox,
+        notes=(await engine.execute(ReadNotesArgs(execution_id=execution_id))).document,
         journal=journal.entries,
         timeline=await _latest_events(engine, execution_id),
     )
@@ -146,6 +149,7 @@ def portrait_to_wire(portrait: Portrait) -> dict[str, Any]:
         "attempts": list(portrait.attempts),
         "waitpoints": list(portrait.waitpoints),
         "mailbox": list(portrait.mailbox),
+        "notes": msgspec.json.decode(portrait.notes),
         "journal": [_entry_fields(entry) for entry in portrait.journal],
         "timeline": [_event_fields(event) for event in portrait.timeline],
     }
@@ -225,6 +229,7 @@ def _main_fields(portrait: Portrait) -> list[tuple[str, str]]:
         ("started", shown_time(info.started_at)),
         ("ended", shown_time(info.completed_at)),
         ("lease", _lease_text(portrait)),
+        ("notes", shown_payload(portrait.notes, RESULT_CHARS) if view.notes_version else ""),
         ("progress", progress or (view.progress_message or "")),
         ("failure", " ".join(part for part in (view.failure_category, view.failure_reason) if part)),
         ("failed in step", view.failure_step),

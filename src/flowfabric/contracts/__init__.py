@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.lanes import *
     from flowfabric.contracts.leases import *
     from flowfabric.contracts.limits import *
+    from flowfabric.contracts.notes import *
     from flowfabric.contracts.partitions import *
     from flowfabric.contracts.policy import *
     from flowfabric.contracts.questions import *
@@ -77,6 +78,7 @@ else:
         "lanes",
         "leases",
         "limits",
+        "notes",
         "partitions",
         "policy",
         "questions",

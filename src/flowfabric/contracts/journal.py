@@ -122,3 +122,26 @@ class ReadJournalArgs(Command[JournalPage]):
     """Read the journal of the current generation."""
 
     execution_id: ExecutionId
+
+
+class StepInfo(Value):
+    """A journal entry without its value."""
+
+    name: str
+    ordinal: Ordinal
+    recorded_at: TimestampMs
+
+
+class StepsPage(Value):
+    """Journal entries by the millisecond in which they were recorded."""
+
+    steps: tuple[StepInfo, ...]
+    next_cursor: str | None = None
+
+
+class ListStepsArgs(Command[StepsPage]):
+    """List what the current journal has recorded from an instant on, without loading any value."""
+
+    execution_id: ExecutionId
+    since: TimestampMs = 0
+    cursor: Text | None = None

@@ -266,6 +266,8 @@ class ClaimedWork(Value):
     attempt_timeout_at: TimestampMs | None = None
     generation: Amount = 0
     """How often the execution was replayed; each generation has a journal of its own."""
+    notes: bytes | None = None
+    """What earlier runs have noted, as JSON."""
     replay_count: Amount = 0
     retry_count: Amount = 0
     """How many attempts have failed since the last replay."""

@@ -21,7 +21,7 @@ from flowfabric.contracts.ids import (
 )
 from flowfabric.contracts.journal import Ordinal
 from flowfabric.contracts.keyring import WaitpointToken
-from flowfabric.contracts.limits import APPROVERS_MAX, QUESTIONS_PAGE, QUESTIONS_PAGE_MAX
+from flowfabric.contracts.limits import APPROVERS_MAX, BRANCH_WAITS_MAX, QUESTIONS_PAGE, QUESTIONS_PAGE_MAX
 from flowfabric.contracts.signals import DeliverSignalResult, SignalPayload
 from flowfabric.contracts.suspensions import PayloadSchema, UnreadableSignal
 from flowfabric.errors import InvalidInput
@@ -69,6 +69,8 @@ class RequestApprovalArgs(Command[ApprovalRequested]):
     payload_schema: PayloadSchema = ""
     journal_name: Name
     journal_ordinal: Ordinal = 0
+    groups: Annotated[tuple[Name, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
+    """The races and other groups of branches that it is asked in; it closes when one of them ends."""
     unreadable: Annotated[tuple[UnreadableSignal, ...], Meta(max_length=APPROVERS_MAX)] = ()
     """Answers that the handler could not read. They are put aside, and the approval opens again."""
 

@@ -24,6 +24,8 @@ class RunView(Value):
     cancellation_reason: str = ""
     progress_pct: int | None = None
     progress_message: str | None = None
+    notes_version: Amount = 0
+    """How often its notes were written."""
     completed_at: TimestampMs | None = None
     failure_step: str = ""
     """The step that raised the error, if one did."""

@@ -317,6 +317,8 @@ class Execution(Record):
     progress_pct: int | None = None
     progress_message: str | None = None
     progress_updated_at: int | None = None
+    notes_version: int = 0
+    """How often its notes were written since its journal began; with 0 it has none."""
     has_result: bool = False
     journal_generation: int = 0
     quota_key: str = ""
@@ -701,6 +703,20 @@ class StreamSummary(Record):
     @property
     def identity(self) -> str:
         return f"{self.execution_id}/{self.attempt_index}"
+
+
+class Notes(Record):
+    """What an execution says about itself, as a JSON object."""
+
+    KIND = "notes"
+    LARGE = True
+
+    execution_id: str
+    document: bytes
+
+    @property
+    def identity(self) -> str:
+        return self.execution_id
 
 
 class JournalRecord(Record):
@@ -1505,6 +1521,7 @@ RECORD_TYPES: Final[dict[str, type[Record]]] = {
         Signal,
         StreamMeta,
         StreamSummary,
+        Notes,
         JournalRecord,
         Flow,
         FlowProgress,

@@ -6,10 +6,19 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
-from flowfabric.contracts.journal import JournalEntry, JournalPage, ReadJournalArgs
+from flowfabric.contracts.journal import (
+    JournalEntry,
+    JournalPage,
+    ListStepsArgs,
+    ReadJournalArgs,
+    StepInfo,
+    StepsPage,
+)
 from flowfabric.core.indexes import JOURNAL, scope_of
 from flowfabric.core.records import Execution, JournalRecord, key_for
 from flowfabric.core.rules.journal import journal_entry
+from flowfabric.engine.cursors import format_cursor, parse_cursor
+from flowfabric.engine.listing import load_executions
 from flowfabric.engine.operations import operation
 
 if TYPE_CHECKING:
@@ -48,6 +57,28 @@ async def read_journal(engine: Engine, args: ReadJournalArgs, envelope: Envelope
             break
         rows = await engine.store.read_index(JOURNAL, scope, after=rows[-1], limit=PAGE_ENTRIES)
     return JournalPage(entries=tuple(entries), generation=execution.journal_generation)
+
+
+@operation(ListStepsArgs)
+async def list_steps(engine: Engine, args: ListStepsArgs, envelope: Envelope) -> StepsPage:
+    """A page of entries, read from the index alone.
+
+    Raises:
+        ExecutionNotFound: there is no such execution.
+    """
+    found = await load_executions(engine, [args.execution_id], envelope.namespace)
+    if not found:
+        raise errors.ExecutionNotFound(execution_id=args.execution_id)
+    scope = scope_of(args.execution_id, str(found[0].journal_generation))
+    after = parse_cursor(args.cursor) or (args.since, args.execution_id)
+    rows = await engine.store.read_index(JOURNAL, scope, after=after, limit=PAGE_ENTRIES)
+    steps = []
+    for recorded_at, identity in rows:
+        _, _, ordinal, name = identity.split("/", 3)
+        steps.append(StepInfo(name=name, ordinal=int(ordinal), recorded_at=recorded_at))
+    return StepsPage(
+        steps=tuple(steps), next_cursor=format_cursor(rows[-1]) if len(rows) == PAGE_ENTRIES else None
+    )
 
 
 async def _entries(engine: Engine, rows: Sequence[tuple[int, str]]) -> list[JournalEntry]:

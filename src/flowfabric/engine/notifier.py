@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, Protocol, Self
 
 from flowfabric.core.events import Family
 from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR
-from flowfabric.core.records import Execution, Flow, FlowProgress, key_for
+from flowfabric.core.records import Execution, Flow, FlowProgress, JournalRecord, key_for
 from flowfabric.engine.deliveries import is_owed
 from flowfabric.engine.ownership import running_loop
 from flowfabric.engine.topics import (
@@ -21,6 +21,7 @@ from flowfabric.engine.topics import (
     execution_topic,
     feed_topic,
     flow_topic,
+    journal_topic,
 )
 
 if TYPE_CHECKING:
@@ -43,6 +44,13 @@ def _executions_of(commit: Commit) -> Iterator[str]:
             yield execution_topic(identity)
     for frame in commit.appends:
         yield execution_topic(frame.stream.partition("/")[0])
+
+
+def _journals_of(commit: Commit) -> Iterator[str]:
+    """Executions that have recorded something."""
+    for change in commit.changes:
+        if isinstance(change.record, JournalRecord):
+            yield journal_topic(change.record.execution_id)
 
 
 def _ended_of(commit: Commit) -> Iterator[str]:
@@ -82,6 +90,7 @@ def _feeds_of(commit: Commit) -> Iterator[str]:
 
 
 _TOPICS_OF: Final = {
+    "journal": _journals_of,
     "execution": _executions_of,
     "ended": _ended_of,
     "flow": _flows_of,

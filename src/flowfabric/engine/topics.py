@@ -23,6 +23,11 @@ def execution_topic(execution_id: str) -> str:
     return f"execution/{execution_id}"
 
 
+def journal_topic(execution_id: str) -> str:
+    """Woken when this execution records a step, which changes nothing else about it."""
+    return f"journal/{execution_id}"
+
+
 def flow_topic(flow_id: str) -> str:
     """Woken when this flow changes, or one of its members has ended."""
     return f"flow/{flow_id}"

@@ -19,6 +19,7 @@ from flowfabric import errors
 from flowfabric.contracts.ids import parse_uuid
 from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs
 from flowfabric.contracts.limits import U64_MAX
+from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.reads import GetExecutionResultArgs
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.schema import Form
@@ -50,7 +51,14 @@ REQUEST_ID: Final = "idempotency-key"
 NAMESPACE: Final = "flowfabric-namespace"
 KNOW_TOKENS: Final = frozenset({Role.WORKER, Role.OPERATOR})
 """Who may see waitpoint tokens: those who make them, and those who may answer without any."""
-HANDED_OVER: Final = (ReadRunArgs, GetExecutionResultArgs, ReadFramesArgs, TailFramesArgs, ReadSummaryArgs)
+HANDED_OVER: Final = (
+    ReadRunArgs,
+    GetExecutionResultArgs,
+    ReadFramesArgs,
+    TailFramesArgs,
+    ReadSummaryArgs,
+    ReadNotesArgs,
+)
 """What tells a submitter what a handler has for them: that may be the link which they shall pass on."""
 PLACE: Final = "flowfabric.place"
 """Where the door leaves the place of a request, in its scope."""

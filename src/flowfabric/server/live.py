@@ -14,17 +14,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
-import msgspec
 from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.server.problems import problem_of
+from flowfabric.sse import Message, encoded, heartbeat
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from starlette.types import Receive, Scope, Send
 
     from flowfabric.server.places import Party
@@ -33,20 +31,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.server")
 
 EVENT_STREAM: Final = "text/event-stream"
-END: Final = "end"
-"""The place behind everything of a stream that is over."""
 RETRY_MS: Final = 1_000
 """How soon a client whose connection broke shall come back."""
 ABORT: Final = "flowfabric.abort"
 """The key in a request's scope under which the protocol offers to cut the connection."""
-
-
-class Message(msgspec.Struct, frozen=True):
-    """One thing to tell: its name, its content, and the place behind it."""
-
-    name: str
-    content: Any
-    place: str
 
 
 class Source(Protocol):
@@ -63,34 +51,8 @@ class Source(Protocol):
         """What comes next; waits up to ``block_ms`` if there is nothing yet."""
 
 
-def encoded(messages: Iterable[Message]) -> bytes:
-    """Messages as they are sent. JSON has no line breaks, so each content is one line.
-
-    >>> encoded([Message("state", {"a": 1}, "7")]).decode().splitlines()
-    ['id: 7', 'event: state', 'data: {"a":1}', '']
-    """
-    parts = []
-    for message in messages:
-        content = msgspec.json.encode(message.content)
-        parts.append(
-            b"id: %s\nevent: %s\ndata: %s\n\n" % (_line(message.place), _line(message.name), content)
-        )
-    return b"".join(parts)
-
-
 def _written(messages: list[Message], place: str) -> bytes:
     return encoded(messages) if messages else heartbeat(place)
-
-
-def heartbeat(place: str) -> bytes:
-    """A sign of life. It has no content, so clients take over the place and tell nobody."""
-    return b": heartbeat\nid: %s\n\n" % _line(place)
-
-
-def _line(text: str) -> bytes:
-    assert "\n" not in text
-    assert "\r" not in text
-    return text.encode()
 
 
 class LiveResponse(Response):

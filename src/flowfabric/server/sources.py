@@ -7,13 +7,13 @@ commit has woken it, so it tells of a change as soon as it is there.
 from __future__ import annotations
 
 import asyncio
-import re
+import copy
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.cursors import BEGINNING, StreamCursor
+from flowfabric.contracts.cursors import StreamCursor
 from flowfabric.contracts.events import (
     FROM_NOW,
     Family,
@@ -21,19 +21,18 @@ from flowfabric.contracts.events import (
     family_of,
 )
 from flowfabric.contracts.flows import DescribeFlowArgs, FlowSnapshot
+from flowfabric.contracts.journal import ListStepsArgs, StepInfo
 from flowfabric.contracts.runs import ReadRunArgs, RunView
-from flowfabric.contracts.streams import StreamFrame, TailFramesArgs
-from flowfabric.contracts.wire import to_wire
-from flowfabric.engine.topics import EVENTS, execution_topic, feed_topic, flow_topic
+from flowfabric.contracts.streams import TailFramesArgs
+from flowfabric.engine.topics import EVENTS, execution_topic, feed_topic, flow_topic, journal_topic
+from flowfabric.following import FRAME_ROWS, ExecutionPlace, RunSource, frame_message
 from flowfabric.run import ENDED
-from flowfabric.server.live import END, Message
+from flowfabric.sse import END, Message
 
 if TYPE_CHECKING:
     from flowfabric.server.calls import Call
 
 PAGE_ROWS: Final = 100
-FRAME_ROWS: Final = 16
-"""Frames may be large, and a client holds as many of them in our memory as one page has."""
 ENDED_FLOWS: Final = frozenset({"completed", "failed", "cancelled"})
 
 
@@ -90,7 +89,7 @@ class FrameSource:
         )
         if page.frames:
             self._after = StreamCursor(page.frames[-1].id)
-            return [_frame_message(frame, self._attempt_index, frame.id) for frame in page.frames]
+            return [frame_message(frame, self._attempt_index, frame.id) for frame in page.frames]
         if page.is_closed:
             self.over = True
             closed = {"closed_at": page.closed_at, "closed_reason": page.closed_reason}
@@ -106,63 +105,17 @@ class FrameSource:
         return [Message("closed", {"closed_at": view.completed_at, "closed_reason": None}, END)]
 
 
-def _frame_message(frame: StreamFrame, attempt_index: int, place: str) -> Message:
-    return Message("frame", {**to_wire(frame), "attempt_index": attempt_index}, place)
-
-
-class ExecutionPlace:
-    """A place in an execution's life: in the log, and in the frames of one of its attempts.
-
-    >>> str(ExecutionPlace.parse("0200.1.1700-0"))
-    '0200.1.1700-0'
-    """
-
-    _FORM: Final = re.compile(r"([0-9a-f]*|start)\.(\d{1,9})\.(\d{1,18}-\d{1,18})")
-
-    def __init__(self, events: str, attempt_index: int = 0, frames: str = BEGINNING.value) -> None:
-        self.events = events
-        self.attempt_index = attempt_index
-        self.frames = frames
-
-    @classmethod
-    def parse(cls, text: str) -> ExecutionPlace:
-        """The place that a client sends back.
-
-        Raises:
-            InvalidEventCursor: it is none.
-        """
-        found = cls._FORM.fullmatch(text)
-        if found is None:
-            raise errors.InvalidEventCursor(
-                field="cursor", value=repr(text[:64]), rule="a place that this stream has told"
-            )
-        return cls(found[1], int(found[2]), found[3])
-
-    def __str__(self) -> str:
-        return f"{self.events}.{self.attempt_index}.{self.frames}"
-
-
-class ExecutionSource:
-    """An execution's life: its state and progress, its events, and the frames of all its attempts.
-
-    It is over when the execution has ended and everything that led there was told.
-    """
+class ExecutionSource(RunSource):
+    """An execution's life: what ``Run.follow`` gives, and besides it the events and the steps."""
 
     def __init__(
         self, call: Call, execution_id: str, place: ExecutionPlace, families: frozenset[Family]
     ) -> None:
+        super().__init__(call.execute, execution_id, place)
         self._call = call
-        self._execution_id = execution_id
-        self._place = place
         self._families = families
-        self._state: Any = None
-        self._progress: Any = None
-        self.over = False
-
-    @property
-    def place(self) -> str:
-        """In the log and in the frames."""
-        return str(self._place)
+        self._sent_steps: set[StepInfo] = set()
+        """Those of the latest millisecond, which is read again because more may join them."""
 
     async def look(self, block_ms: int) -> list[Message]:
         """What has changed, and what was written.
@@ -171,28 +124,20 @@ class ExecutionSource:
             ExecutionNotFound: there is no such execution.
             InvalidEventCursor, EventsTrimmed: see ``EventSource``.
         """
-        with self._call.engine.notifier.subscribe(execution_topic(self._execution_id)) as changes:
-            messages = await self._look_once()
+        topics = execution_topic(self._execution_id), journal_topic(self._execution_id)
+        with self._call.engine.notifier.subscribe(*topics) as changes:
+            messages = await self.read()
             if not messages and not self.over and await changes.wait(block_ms):
-                messages = await self._look_once()
+                messages = await self.read()
             return messages
 
-    async def _look_once(self) -> list[Message]:
-        """The state is read first, so that an end is told after all that came before it."""
-        view = await self._call.execute(ReadRunArgs(execution_id=self._execution_id))
-        events = await self._events()
-        frames = await self._frames(view)
-        told = [*events, *frames]
-        state, progress = _state_of(view), _progress_of(view)
-        if progress != self._progress and progress is not None:
-            told.append(Message("progress", progress, self.place))
-        if state != self._state:
-            told.append(Message("state", state, self.place))
-        self._state, self._progress = state, progress
-        if view.public_state in ENDED and not events and not frames:
-            self.over = True
-            told.append(Message("ended", state, END))
-        return told
+    async def _history(self, view: RunView) -> list[Message]:
+        before = copy.copy(self._place)
+        try:
+            return [*await self._events(), *await super()._history(view), *await self._steps()]
+        except errors.FlowFabricError:
+            self._place = before  # it is sent with the error, and must not pass what was never sent
+            raise
 
     async def _events(self) -> list[Message]:
         asked = TailEventsArgs(
@@ -209,46 +154,21 @@ class ExecutionSource:
         self._place.events = page.next_cursor
         return messages
 
-    async def _frames(self, view: RunView) -> list[Message]:
-        """The next frames, of the next attempt if this one's stream is closed."""
-        place = self._place
+    async def _steps(self) -> list[Message]:
+        asked = ListStepsArgs(execution_id=self._execution_id, since=self._place.steps_since)
         while True:
-            page = await self._call.execute(
-                TailFramesArgs(
-                    execution_id=self._execution_id,
-                    attempt_index=place.attempt_index,
-                    after=StreamCursor(place.frames),
-                    count_limit=FRAME_ROWS,
-                )
-            )
-            if page.frames or not page.is_closed or place.attempt_index + 1 >= view.total_attempt_count:
+            page = await self._call.execute(asked)
+            new = [step for step in page.steps if step not in self._sent_steps]
+            if new or page.next_cursor is None:
                 break
-            place.attempt_index, place.frames = place.attempt_index + 1, BEGINNING.value
+            asked = replace(asked, cursor=page.next_cursor)
         messages = []
-        for frame in page.frames:
-            place.frames = frame.id
-            messages.append(_frame_message(frame, place.attempt_index, self.place))
+        for step in new:
+            if step.recorded_at > self._place.steps_since:
+                self._place.steps_since, self._sent_steps = step.recorded_at, set()
+            self._sent_steps.add(step)
+            messages.append(Message("step", step, self.place))
         return messages
-
-
-def _state_of(view: RunView) -> dict[str, Any]:
-    return {
-        "execution_id": view.execution_id,
-        "public_state": view.public_state,
-        "current_attempt_index": view.current_attempt_index,
-        "total_attempt_count": view.total_attempt_count,
-        "generation": view.generation,
-        "failure_reason": view.failure_reason,
-        "failure_category": view.failure_category,
-        "cancellation_reason": view.cancellation_reason,
-        "completed_at": view.completed_at,
-    }
-
-
-def _progress_of(view: RunView) -> dict[str, Any] | None:
-    if view.progress_pct is None and view.progress_message is None:
-        return None
-    return {"progress_pct": view.progress_pct, "progress_message": view.progress_message}
 
 
 class FlowSource:

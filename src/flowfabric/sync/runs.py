@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from flowfabric.contracts.flows import FlowCancellationPolicy
+from flowfabric.following import Update
 from flowfabric.sync.portal import Each
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.streams import StreamFrame
     from flowfabric.flows import FlowRun as AsyncFlowRun
     from flowfabric.flows import Member
+    from flowfabric.following import Updates as AsyncUpdates
     from flowfabric.run import Run as AsyncRun
     from flowfabric.runs import Runs as AsyncRuns
     from flowfabric.sync.portal import Portal
@@ -123,6 +125,18 @@ class Run(Generic[T]):
             )
         )
 
+    def notes(self) -> dict[str, Any]:
+        """What the handler has said with ``task.note``, as it is now."""
+        return self._portal.call(self._run.notes)
+
+    def summary(self, attempt: int | None = None) -> dict[str, Any] | None:
+        """The document that an attempt's frames in ``SummaryMode`` have built; None if there were none."""
+        return self._portal.call(lambda: self._run.summary(attempt))
+
+    def follow(self, after: str | None = None) -> Updates:
+        """State, progress, notes and frames until the run has ended; see ``flowfabric.Run.follow``."""
+        return Updates(self._portal, self._run.follow(after))
+
     def stream(self, attempt: int | None = None) -> Each[StreamFrame]:
         """Frames as they are written; ends by itself when the stream is closed."""
         return Each(self._portal, self._run.stream(attempt))
@@ -154,6 +168,18 @@ class Runs:
     def cancel(self, reason: str = "cancelled by its submitter") -> int:
         """Cancel those that have not ended, and return how many were cancelled."""
         return self._portal.call(lambda: self._runs.cancel(reason))
+
+
+class Updates(Each[Update]):
+    """What ``Run.follow`` returns: an iterator of ``Update``, which ends with the run."""
+
+    def __init__(self, portal: Portal, updates: AsyncUpdates) -> None:
+        super().__init__(portal, updates)
+        self._updates = updates
+
+    def as_sse(self) -> Each[str]:
+        """The same as server-sent events, for a streaming response."""
+        return Each(self._portal, self._updates.as_sse())
 
 
 class FlowRun:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import json
 import logging
+import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
@@ -24,7 +25,8 @@ from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, Req
 from flowfabric.contracts.suspensions import FreshWaitpoint, SuspensionReasonCode
 from flowfabric.links import PUBLIC_URL, make_link
 from flowfabric.settings import variable
-from flowfabric.task.branches import inside_step
+from flowfabric.task.branches import current_members, inside_step
+from flowfabric.task.ordering import wake_in_order
 from flowfabric.task.signals import (
     PLACES_OF_ONE_WAIT,
     SignalTimeout,
@@ -91,6 +93,7 @@ class ApprovalWait:
             payload_schema=schema,
             journal_name=self._place[0],
             journal_ordinal=self._place[1],
+            groups=tuple(member.group for member in current_members()),
         )
         self._notified: set[tuple[str, int]] = set()
 
@@ -132,8 +135,12 @@ class ApprovalWait:
                 if due := self._due_requests(requested):
                     return due
                 entry = await task._waits.until_over(self._wait(requested))
-            if entry is not None and (decision := self._read(entry)) is not None:
-                return decision
+            if entry is not None:
+                await wake_in_order(
+                    entry.recorded_at, entry.signals[-1].sequence if entry.signals else math.inf
+                )
+                if (decision := self._read(entry)) is not None:
+                    return decision
 
     def _due_requests(self, requested: ApprovalRequested) -> list[ApprovalRequest]:
         """The latest notification of everybody who is missing. Reminders lost to an outage are skipped."""

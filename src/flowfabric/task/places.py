@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from flowfabric import errors
 from flowfabric.codec import Undecodable, require_type
 from flowfabric.contracts.check import check
@@ -32,6 +34,7 @@ from flowfabric.task.branches import (
 from flowfabric.task.children import Children
 from flowfabric.task.failures import FailedStep, FailedSteps, OnCaught, Place
 from flowfabric.task.handler_run import HandlerRun, NoSlot
+from flowfabric.task.notes import TaskNotes
 from flowfabric.task.retries import NO_OPTIONS
 from flowfabric.task.steps import step_bytes, step_value
 from flowfabric.task.waits import Waits
@@ -77,6 +80,7 @@ class Claimed:
         self._claimed_at = claim.lease_expires_at - claim.lease_ttl_ms
         self._run = run = run or HandlerRun(NoSlot())
         self._frames = Window(EARLIER_REQUESTS_MAX)
+        self._notes = TaskNotes(claim.notes)
         self._generation = claim.generation
         self._budget_ids = () if claim.policy is None else claim.policy.budget_ids or ()
         self._fence = claim.fence
@@ -107,6 +111,11 @@ class Claimed:
         """The time on the schedule that this execution is for, in its zone; None without a schedule."""
         text = self.tags.get(SCHEDULED_AT_TAG)
         return None if text is None else datetime.fromisoformat(text)
+
+    @property
+    def notes(self) -> dict[str, Any]:
+        """A copy of the notes as they are now, also of those that earlier runs wrote further down."""
+        return msgspec.json.decode(self._notes.document, type=dict[str, Any])
 
     @property
     def fence(self) -> tuple[str, int, str]:

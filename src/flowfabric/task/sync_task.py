@@ -15,6 +15,7 @@ from flowfabric.contracts.budgets import UsageAlreadyApplied, UsageApplied, Usag
 from flowfabric.contracts.conditions import ResumeCondition
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.signals import ResumeSignal
+from flowfabric.contracts.streams import StreamMode
 from flowfabric.engine.ownership import running_loop
 from flowfabric.interrupts import freeze_thread
 from flowfabric.task.approvals import ApprovalWait
@@ -165,9 +166,20 @@ class SyncTask(Claimed):
         """See ``Task.waitpoint_link``."""
         return self._task.waitpoint_link(waitpoint, name, **options)
 
-    def emit(self, frame_type: str, payload: Any = b"", *, correlation_id: str | None = None) -> None:
+    def emit(
+        self,
+        frame_type: str,
+        payload: Any = b"",
+        *,
+        correlation_id: str | None = None,
+        mode: StreamMode | None = None,
+    ) -> None:
         """See ``Task.emit``."""
-        self._wait(self._task.emit(frame_type, payload, correlation_id=correlation_id))
+        self._wait(self._task.emit(frame_type, payload, correlation_id=correlation_id, mode=mode))
+
+    def note(self, /, **notes: Any) -> None:
+        """See ``Task.note``."""
+        self._wait(self._task.note(**notes))
 
     def progress(self, percent: int | None = None, message: str | None = None) -> None:
         """See ``Task.progress``."""

@@ -44,7 +44,7 @@ from flowfabric.contracts.policy import Backoff, TimeoutBehavior
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.signals import ObserveSignalsArgs, ResumeSignal
 from flowfabric.contracts.spending import OverLimit, RecordCostArgs
-from flowfabric.contracts.streams import AppendFrameArgs
+from flowfabric.contracts.streams import AppendFrameArgs, DurableMode, StreamMode
 from flowfabric.contracts.suspensions import (
     CreatePendingWaitpointArgs,
     FreshWaitpoint,
@@ -493,13 +493,22 @@ class Task(Claimed):
             person=person,
         )
 
-    async def emit(self, frame_type: str, payload: Any = b"", *, correlation_id: str | None = None) -> None:
+    async def emit(
+        self,
+        frame_type: str,
+        payload: Any = b"",
+        *,
+        correlation_id: str | None = None,
+        mode: StreamMode | None = None,
+    ) -> None:
         """Append a frame to this attempt's stream. Readers see it at once.
 
         Args:
             frame_type: a name for the kind of frame, such as ``token``.
             payload: bytes and text stay as they are, other values become JSON.
             correlation_id: ties frames together that belong together.
+            mode: of ``flowfabric.contracts``: ``SummaryMode()`` merges the payload, a dict, into the document
+                of ``Run.summary``; ``BestEffortMode(ttl_ms=...)`` keeps the frame only briefly.
         """
         data, encoding = _frame_payload(payload)
         frame = AppendFrameArgs(
@@ -512,9 +521,22 @@ class Task(Claimed):
             payload=data,
             encoding=encoding,
             correlation_id=correlation_id,
+            mode=mode or DurableMode(),
         )
         async with self._frames.place():
             await self._leased.execute(frame)
+
+    async def note(self, /, **notes: Any) -> None:
+        """Say something about the run, for ``Run.notes`` and its followers: ``note(phase="drafting")``.
+
+        None removes a note, and a dict is merged into the one that is there. Notes outlive attempts and
+        waits. Outside of steps this is journalled, so later runs of the handler do not write it again.
+
+        Raises:
+            InvalidInput: all notes together would have more than 64 KiB of JSON; nothing was changed.
+            Unencodable: a value has no JSON form.
+        """
+        await self._notes.write(self, notes)
 
     async def progress(self, percent: int | None = None, message: str | None = None) -> None:
         """Say how far the work is. What is None keeps its value."""

@@ -98,6 +98,7 @@ def _new_approval(work: Work, execution: Execution, args: RequestApprovalArgs) -
         token_digest="",
         created_at=work.now,
         payload_schema=args.payload_schema,
+        groups=args.groups,
         question=Question(
             namespace=execution.namespace,
             name=args.name,

@@ -32,6 +32,7 @@ from flowfabric.core.rules.graph import refuse_cancelled_flow
 from flowfabric.core.rules.headroom import admit
 from flowfabric.core.rules.journal import journal_resumption
 from flowfabric.core.rules.lanes import refuse_claim_in_lane
+from flowfabric.core.rules.notes import notes_of
 from flowfabric.core.rules.transitions import (
     end_attempt,
     end_execution,
@@ -88,7 +89,7 @@ def claimed_again(
     if execution.lease is None:
         raise errors.ExecutionNotEligible(execution_id=args.execution_id)
     assert payload is not None
-    return CandidateClaimed(work=claimed_work(execution, payload, resumed=outcome.resumed))
+    return CandidateClaimed(work=claimed_work(work, execution, payload, resumed=outcome.resumed))
 
 
 @rule(
@@ -140,7 +141,7 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         execution.set_version(offered)
     payload = work.read(Payload, args.execution_id)
     assert payload is not None
-    return CandidateClaimed(work=claimed_work(execution, payload, resumed=resumed))
+    return CandidateClaimed(work=claimed_work(work, execution, payload, resumed=resumed))
 
 
 def refuse_granted(work: Work, execution: Execution) -> None:
@@ -293,7 +294,7 @@ def attempt_timeout_ms(policy: ExecutionPolicy | None) -> int | None:
     return None if timeouts is None else timeouts.attempt_timeout_ms
 
 
-def claimed_work(execution: Execution, payload: Payload, *, resumed: bool) -> ClaimedWork:
+def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed: bool) -> ClaimedWork:
     """What the holder of a lease is told, with everything that a handler needs."""
     lease, attempt = execution.lease, execution.attempt
     assert lease is not None
@@ -316,6 +317,7 @@ def claimed_work(execution: Execution, payload: Payload, *, resumed: bool) -> Cl
         policy=execution.policy,
         execution_deadline_at=execution.deadline_at,
         attempt_timeout_at=attempt.timeout_at,
+        notes=notes_of(work, execution),
         generation=execution.journal_generation,
         replay_count=execution.replay_count,
         retry_count=execution.retry_count,

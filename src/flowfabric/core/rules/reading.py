@@ -207,6 +207,7 @@ def read_run(work: Work, args: ReadRunArgs) -> RunView:
         cancellation_reason=execution.cancellation_reason,
         progress_pct=execution.progress_pct,
         progress_message=execution.progress_message,
+        notes_version=execution.notes_version,
         completed_at=execution.completed_at,
         failure_step=failure_step_of(execution),
         failure_traceback=traceback,

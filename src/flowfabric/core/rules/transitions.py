@@ -611,6 +611,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
         if execution.version:
             execution.set_version(0)
         execution.published_waitpoint_ids = ()
+        execution.notes_version = 0
     if execution.deadline_at is not None and execution.deadline_at <= work.now:
         execution.deadline_at = None
     make_runnable(work, execution)

@@ -12,18 +12,19 @@ from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.events import FROM_NOW, FROM_START, Family, TailEventsArgs
 from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
 from flowfabric.contracts.schema import Form
+from flowfabric.following import ExecutionPlace
 from flowfabric.server.access import Role
-from flowfabric.server.live import END, LiveResponse
+from flowfabric.server.live import LiveResponse
 from flowfabric.server.routes.executions import execution_id_of
 from flowfabric.server.routes.streams import attempt_index_of
 from flowfabric.server.routes.table import EventText, Parameter, route, text
 from flowfabric.server.sources import (
     EventSource,
-    ExecutionPlace,
     ExecutionSource,
     FlowSource,
     FrameSource,
 )
+from flowfabric.sse import END
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -69,12 +70,11 @@ async def follow_events(call: Call) -> Response:
     query={"families": FAMILIES, "after": AFTER},
 )
 async def follow_execution(call: Call) -> Response:
-    """Follow an execution's life: state, progress, events and frames, from its beginning to its end."""
+    """Follow an execution's life: state, progress, notes, steps, events and frames, until it ends."""
     execution_id, families = execution_id_of(call), families_of(call)
 
     def from_place(place: str | None) -> Source:
-        start = ExecutionPlace(FROM_START) if place in (None, FROM_START) else ExecutionPlace.parse(place)
-        return ExecutionSource(call, execution_id, start, families)
+        return ExecutionSource(call, execution_id, ExecutionPlace.parse(place or FROM_START), families)
 
     return await followed(call, from_place)
 

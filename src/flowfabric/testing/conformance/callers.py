@@ -163,6 +163,7 @@ _OWN_VALUES: Final[dict[str, dict[str, Any]]] = {
     "request_approval": {"journal_name": "approval"},
     "answer_question": {"payload": b"{}"},
     "revoke_answer": {"person": "ada"},
+    "write_notes": {"notes": b"{}"},
     "append_frame": {"payload": b"frame"},
     "record_spend": {"deltas": {"tokens": 1}},
 }

@@ -5,7 +5,8 @@ from __future__ import annotations
 from flowfabric import errors
 from flowfabric.contracts.cursors import END, START, StreamCursor
 from flowfabric.contracts.executions import CompleteExecutionArgs
-from flowfabric.contracts.journal import ReadJournalArgs, RecordSleepArgs, RecordStepArgs
+from flowfabric.contracts.journal import ListStepsArgs, ReadJournalArgs, RecordSleepArgs, RecordStepArgs
+from flowfabric.contracts.notes import ReadNotesArgs, WriteNotesArgs
 from flowfabric.contracts.streams import (
     AppendFrameArgs,
     BestEffortMode,
@@ -158,3 +159,22 @@ def read_journal(draw: Draw) -> ReadJournalArgs:
     """Of the current generation."""
     entries = draw.one_of(draw.world.all(JournalRecord), RecordStepArgs)
     return ReadJournalArgs(execution_id=entries.execution_id)
+
+
+@generator(WriteNotesArgs)
+def write_notes(draw: Draw) -> WriteNotesArgs:
+    """Set or remove one, inside or outside of a step."""
+    patch = draw.pick((b'{"phase":"one"}', b'{"phase":null,"pages":3}'))
+    return WriteNotesArgs(**draw.fenced(draw.running()), notes=patch, journal_name=draw.pick((None, "note")))
+
+
+@generator(ReadNotesArgs)
+def read_notes(draw: Draw) -> ReadNotesArgs:
+    """Whether or not there are any."""
+    return ReadNotesArgs(execution_id=draw.execution().execution_id)
+
+
+@generator(ListStepsArgs)
+def list_steps(draw: Draw) -> ListStepsArgs:
+    """All, or those of this instant."""
+    return ListStepsArgs(execution_id=draw.execution().execution_id, since=draw.pick((0, draw.now)))

@@ -1,0 +1,75 @@
+"""The notes of an execution. They last as long as its journal, and only who has any pays for reading them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from flowfabric import errors
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.limits import NOTES_BYTES_MAX
+from flowfabric.contracts.notes import NotesDocument, NotesWritten, ReadNotesArgs, WriteNotesArgs
+from flowfabric.core.merge_patch import EMPTY_DOCUMENT, patch_document
+from flowfabric.core.records import Execution, JournalRecord, Key, Notes, key_for
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.fencing import fenced
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+
+def _notes_key(args: WriteNotesArgs | ReadNotesArgs) -> tuple[Key, ...]:
+    return (key_for(Notes, args.execution_id),)
+
+
+@rule(WriteNotesArgs, reads=_notes_key, acts_anew=True)
+def write_notes(work: Work, args: WriteNotesArgs) -> NotesWritten:
+    """Merge a patch into the notes, and journal it in the same commit if it has a place.
+
+    Raises:
+        ExecutionNotActive, LeaseRevoked, StaleLease: see ``fenced``.
+        InvalidInput: the patch is no JSON object, or the notes would become too large.
+    """
+    execution = work.execution(args.execution_id)
+    fenced(work, execution, args.fence, attempt_index=args.attempt_index)
+    if args.journal_name is not None:
+        entry = JournalRecord(
+            execution_id=args.execution_id,
+            generation=execution.journal_generation,
+            name=args.journal_name,
+            ordinal=args.journal_ordinal,
+            kind=JournalKind.STEP,
+            recorded_at=work.now,
+            value=msgspec.msgpack.encode((args.notes, "json")),
+        )
+        if work.read_new(JournalRecord, entry.identity) is not None:
+            return NotesWritten()
+        work.add(entry)
+    document = patch_document(notes_of(work, execution) or EMPTY_DOCUMENT, args.notes)
+    if len(document) > NOTES_BYTES_MAX:
+        raise errors.InvalidInput(
+            field="notes", value=f"{len(document)} bytes", rule=f"at most {NOTES_BYTES_MAX} bytes in all"
+        )
+    work.read(Notes, args.execution_id)  # those from before a replay are replaced, too
+    work.add(Notes(execution_id=args.execution_id, document=document))
+    execution = work.edit(execution)
+    execution.notes_version += 1
+    execution.last_mutation_at = work.now
+    return NotesWritten()
+
+
+@rule(ReadNotesArgs, reads=_notes_key, query=True)
+def read_notes(work: Work, args: ReadNotesArgs) -> NotesDocument:
+    """The notes as they are now.
+
+    Raises:
+        ExecutionNotFound: there is no such execution.
+    """
+    return NotesDocument(document=notes_of(work, work.execution(args.execution_id)) or EMPTY_DOCUMENT)
+
+
+def notes_of(work: Work, execution: Execution) -> bytes | None:
+    """The document, if the execution has written any."""
+    notes = work.read(Notes, execution.execution_id) if execution.notes_version else None
+    return None if notes is None else notes.document
