@@ -1,0 +1,46 @@
+"""Approvals, signals by key and following, from the command line."""
+
+import pytest
+
+from flowfabric import Task, sync
+from flowfabric.testing import simulate
+
+
+@pytest.fixture
+def run(shell):
+    ff = sync.FlowFabric()
+
+    @ff.handler(signals=["paid"])
+    async def refund(task: Task):
+        await task.note(phase="asking")
+        decision = await task.wait_for_approval(question="Refund?", of=["ada", "bob", "eve"], quorum=2)
+        return [[one.by, one.payload.approved, one.payload.comment] for one in decision.answers]
+
+    with simulate(ff, url=shell.url) as sim:
+        shell.url = sim.url
+        run = ff.submit(refund, idempotency_key="order 7")
+        sim.settle()
+        yield run
+
+
+def test_people_approve_refuse_and_are_revoked(shell, run):
+    shell.out("approve", run.execution_id, "--as", "ada", "--payload", '{"comment": "fine"}')
+    shell.out("approvals", "revoke", run.execution_id, "approval", "eve")
+    assert shell.out("approvals", "--of", "ada") == ""
+    assert "1 of 2" in shell.out("approvals")
+    assert shell.json("approvals", "--of", "bob")["missing"] == ["bob"]
+    shell.out("refuse", run.execution_id, "--as", "bob")
+    assert run.result() == [["ada", True, "fine"], ["bob", False, ""]]
+
+
+def test_a_signal_finds_its_run_by_the_key(shell, run):
+    assert shell.run("signal", "paid")[0] == 2
+    shell.out("signal", "--key", "order 7", "paid")
+    shell.out("signal", run.execution_id, "--payload", "3", "paid")
+    assert len(shell.json("show", run.execution_id)["mailbox"]) == 2
+
+
+def test_the_tail_of_everything_has_the_notes_and_the_end(shell, run):
+    run.cancel("enough")
+    lines = [line.split() for line in shell.out("tail", run.execution_id, "--all").splitlines()]
+    assert (lines[0], lines[-1]) == (["note", "phase=asking"], ["ended", "cancelled", "enough"])

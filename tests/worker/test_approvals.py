@@ -1,0 +1,304 @@
+"""Approvals and questions, as handlers ask them and programs answer them."""
+
+import asyncio
+import threading
+from datetime import timedelta
+
+import msgspec
+import pytest
+
+from flowfabric import Answer, FlowFabric, SignalTimeout, SyncTask, Task, errors, sync
+from flowfabric.contracts import ExplainExecutionArgs, ListQuestionsArgs
+from flowfabric.testing import crash_at_each_step, simulate
+
+HOUR, DAY = timedelta(hours=1), timedelta(days=1)
+THREE = ["ada", "bob", "eve"]
+
+
+class Refund(msgspec.Struct):
+    approved: bool
+    amount: int = 0
+
+    def __post_init__(self):
+        if self.amount == 13:
+            raise ValueError("unlucky")
+
+
+def asking(ff, **options):
+    @ff.handler
+    async def refund(task: Task):
+        try:
+            decision = await task.wait_for_approval(question="Refund?", **options)
+        except SignalTimeout:
+            return "late"
+        return [bool(decision), *(answer.by for answer in decision.answers)]
+
+    return refund
+
+
+@pytest.fixture
+def ask(ff_app, ff_sim):
+    async def submit(**options):
+        run = await ff_app.submit(asking(ff_app, **options))
+        await ff_sim.settle()
+        return run
+
+    return submit
+
+
+class Mails(list):
+    def send(self, request):
+        self.append(f"{request.person} {request.reminder}")
+        return object()
+
+
+async def inbox(ff, of=None):
+    return [approval async for approval in ff.approvals(of=of)]
+
+
+async def test_a_person_counts_once_with_their_last_answer(ask, ff_app, ff_sim):
+    run = await ask(of=THREE, quorum=2, timeout=DAY)
+    await run.approve(by="ada", comment="first")
+    await run.approve(by="ada", comment="second")
+    [approval] = await inbox(ff_app)
+    assert approval.answers == [Answer("ada", {"approved": True, "comment": "second"})]
+    assert (approval.missing, approval.deadline) == (["bob", "eve"], ff_sim.now + DAY)
+    assert [len(await inbox(ff_app, person)) for person in ("ada", "bob", "mallory")] == [0, 1, 0]
+    await run.approve(by="eve")
+    assert await inbox(ff_app) == []
+    assert await run.result() == [True, "ada", "eve"]
+
+
+async def test_one_refusal_decides(ask):
+    run = await ask(quorum=3)
+    await run.approve(by="ada")
+    await run.refuse(by="bob")
+    assert await run.result() == [False, "ada", "bob"]
+
+
+async def test_wrong_answers_are_refused_and_count_nothing(ask, ff_app):
+    run = await ask(of=THREE, payload_type=Refund)
+    with pytest.raises(errors.Unauthorized):
+        await run.approve(by="mallory")
+    with pytest.raises(errors.Unauthorized):
+        await run.signal("approval", {"approved": True})
+    with pytest.raises(errors.InvalidInput, match=r"\$\.amount: expected int, got str"):
+        await run.approve(by="ada", amount="much")
+    with pytest.raises(TypeError, match="approved"):
+        await run.refuse(by="ada", approved=True)
+    assert [approval.answers for approval in await inbox(ff_app)] == [[]]
+
+
+async def test_an_answer_that_only_the_type_refuses_is_put_aside_and_the_others_stay(ask, ff_sim):
+    run = await ask(of=THREE, quorum=2, payload_type=Refund)
+    await run.approve(by="ada", amount=13)
+    await run.approve(by="bob")
+    assert await ff_sim.waits(run) == ["approval"]
+    await run.approve(by="ada", amount=12)
+    assert await run.result() == [True, "bob", "ada"]
+
+
+async def test_nothing_is_approved_before_it_is_asked(ff_app, ff_sim):
+    run = await ff_app.submit(asking(ff_app, timeout=DAY), delay=HOUR)
+    with pytest.raises(errors.WaitpointNotFound):
+        await run.approve(by="ada")
+    await run.signal("approval", {"approved": True}, source_identity="ada")
+    assert await run.result() == "late"
+
+
+async def test_an_answer_counts_while_others_are_still_being_notified(ff_app, ff_sim):
+    async def notify(request):
+        if request.person == "bob":
+            await ff_app.run(idempotency_key="7").approve(by="ada")
+
+    run = await ff_app.submit(asking(ff_app, of=THREE, notify=notify), idempotency_key="7")
+    assert await run.result() == [True, "ada"]
+
+
+async def test_reminders_and_the_escalation_count_from_the_question(ask):
+    mails = Mails()
+    times = {"remind_every": DAY, "escalate_after": 36 * HOUR, "timeout": 3 * DAY}
+    run = await ask(of=["ada", "bob"], quorum=2, notify=mails.send, escalate_to=["chief"], **times)
+    await run.approve(by="ada")
+    assert await run.result() == "late"
+    assert mails == ["ada 0", "bob 0", "bob 1", "chief 0", "bob 2", "chief 1"]
+
+
+async def test_the_people_of_an_escalation_have_no_say_before_it(ask, ff_sim):
+    run = await ask(of=["ada"], escalate_after=DAY, escalate_to=["chief"])
+    with pytest.raises(errors.Unauthorized):
+        await run.approve(by="chief")
+    await ff_sim.advance(DAY)
+    await run.approve(by="chief")
+    assert await run.result() == [True, "chief"]
+
+
+async def test_reminders_do_not_pile_up_in_an_outage(ask, ff_sim):
+    mails = Mails()
+    await ask(of=["ada"], notify=mails.send, remind_every=HOUR)
+    await ff_sim.outage(5 * HOUR)
+    assert mails == ["ada 0", "ada 5"]
+
+
+async def test_the_deadline_holds_while_no_worker_runs_the_handler(ask, ff_app, ff_sim):
+    run = await ask(timeout=HOUR)
+    await ff_app.pause_lane("default")
+    await ff_sim.advance(HOUR)
+    with pytest.raises(errors.WaitpointClosed):
+        await run.approve(by="ada")
+    assert await inbox(ff_app) == []
+
+
+async def test_who_is_revoked_loses_their_answer_and_their_say(ask):
+    run = await ask(of=THREE, quorum=2)
+    await run.approve(by="ada")
+    with pytest.raises(errors.InvalidInput, match="ada, bob, eve"):
+        await run.revoke("approval", "Ada")
+    await run.revoke("approval", "ada")
+    with pytest.raises(errors.Unauthorized):
+        await run.approve(by="ada")
+    await run.approve(by="bob")
+    await run.approve(by="eve")
+    assert await run.result() == [True, "bob", "eve"]
+
+
+async def test_a_deployment_changes_no_open_approval(ask, ff_sim):
+    mails, newer = Mails(), FlowFabric()
+    run = await ask(of=["ada", "bob"], quorum=2, notify=mails.send, remind_every=DAY)
+    await run.approve(by="ada")
+    asking(newer, of=["eve"], notify=mails.send, remind_every=DAY)
+    await ff_sim.deploy(newer)
+    await ff_sim.advance(DAY)
+    await run.approve(by="bob")
+    assert await run.result() == [True, "ada", "bob"]
+    assert mails == ["ada 0", "bob 0", "bob 1"]
+
+
+async def test_earlier_notifications_hold_no_handler_with_a_version_back(ff_app, ff_sim):
+    @ff_app.handler(version=2)
+    async def refund(task: Task):
+        await task.wait_for_approval(of=THREE, notify=Mails().send, remind_every=DAY)
+        return await task.step("pay", int, "7")
+
+    run = await ff_app.submit(refund)
+    await ff_sim.advance(2 * DAY)
+    assert await run.state() == "suspended"
+    await run.approve(by="ada")
+    assert await run.result() == 7
+
+
+@pytest.mark.parametrize(("keep_journal", "missing"), [(True, ["bob", "eve"]), (False, THREE)])
+async def test_a_replay_has_the_answers_only_with_the_journal(ask, ff_app, ff_sim, keep_journal, missing):
+    run = await ask(of=THREE, quorum=2)
+    await run.approve(by="ada")
+    await run.cancel()
+    assert await inbox(ff_app) == []
+    await run.replay(keep_journal=keep_journal)
+    await ff_sim.settle()
+    assert [approval.missing for approval in await inbox(ff_app)] == [missing]
+
+
+async def test_a_crash_repeats_at_most_the_notification_that_it_interrupts():
+    ff, mails = FlowFabric(), Mails()
+    refund = asking(ff, of=THREE, quorum=2, notify=mails.send)
+    async for crash in crash_at_each_step(ff, refund, answers={"approval": {"approved": True}}):
+        assert crash.result == [True, "ada", "bob"], crash.place
+        assert len(set(mails)) == 3
+        assert len(mails) <= 4, crash.place
+        mails.clear()
+
+
+@pytest.mark.parametrize(
+    ("answer", "result"), [(True, [True, "person 1", "person 2"]), (False, [False, "person 1"])]
+)
+async def test_a_simulation_answers_for_as_many_people_as_it_takes(ask, ff_sim, answer, result):
+    ff_sim.answers["approval"] = answer
+    assert await (await ask(quorum=2)).result() == result
+
+
+async def test_approvals_of_one_name_are_told_apart_by_their_ids(ff_app, ff_sim):
+    @ff_app.handler
+    async def both(task: Task):
+        return [
+            bool(one) for one in await asyncio.gather(*(task.wait_for_approval(question=q) for q in "ab"))
+        ]
+
+    run = await ff_app.submit(both)
+    await ff_sim.settle()
+    with pytest.raises(errors.InvalidInput, match="several"):
+        await run.approve(by="ada")
+    ids = {approval.question: approval.waitpoint_id for approval in await inbox(ff_app)}
+    await run.refuse(ids["b"], by="ada")
+    await run.approve(ids["a"], by="ada")
+    assert await run.result() == [True, False]
+
+
+async def test_an_approval_that_loses_a_race_leaves_the_inbox(ff_app, ff_sim):
+    @ff_app.handler
+    async def refund(task: Task):
+        await task.race(task.wait_for_approval(of=THREE, notify=Mails().send), task.sleep(HOUR))
+        await task.sleep(DAY)
+
+    await ff_app.submit(refund)
+    await ff_sim.settle()
+    assert len(await inbox(ff_app)) == 1
+    await ff_sim.advance(2 * HOUR)
+    assert await inbox(ff_app) == []
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"of": ["ada", "ada"], "quorum": 2}, "quorum"),
+        ({"of": "ada"}, "a list of names"),
+        ({"escalate_to": ["chief"]}, "escalate_after"),
+        ({"payload_type": Answer}, "approved: bool"),
+    ],
+)
+async def test_an_approval_that_cannot_be_meant_fails_its_handler(ask, options, words):
+    with pytest.raises(errors.RunFailed, match=words):
+        await (await ask(**options)).result()
+
+
+async def test_the_explanation_says_who_is_missing(ask, ff_app):
+    run = await ask(of=THREE, quorum=2)
+    await run.approve(by="bob")
+    explanation = await ff_app.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
+    assert "(Refund?): 1 of 2 given, no answer from ada, eve" in explanation.sentence
+
+
+async def test_the_inbox_pages_questions_by_deadline_and_holds_answers_to_the_choices(ff_app, ff_sim):
+    @ff_app.handler
+    async def paint(task: Task, seconds: int | None):
+        return (await task.wait_for_signal("colour", choices={"Red": 1, "Blue": 2}, timeout=seconds)).payload
+
+    run, *_ = await ff_app.submit_many(paint, [None, 90, 30])
+    await ff_sim.settle()
+    first = await ff_app.engine.execute(ListQuestionsArgs(limit=2))
+    rest = await ff_app.engine.execute(ListQuestionsArgs(cursor=first.next_cursor))
+    assert [one.input_preview for one in first.questions + rest.questions] == ["30", "90", "null"]
+    assert rest.questions[0].choices == {"Red": "1", "Blue": "2"}
+    with pytest.raises(errors.InvalidInput, match="one of 1, 2"):
+        await run.signal("colour", 3)
+    await run.signal("colour", 2)
+    assert await run.result() == 2
+
+
+def test_a_plain_handler_notifies_in_its_own_thread():
+    ff, in_own_thread = sync.FlowFabric(), []
+
+    @ff.handler
+    def refund(task: SyncTask):
+        own = threading.current_thread()
+        decision = task.wait_for_approval(
+            of=["ada"], notify=lambda _: in_own_thread.append(threading.current_thread() is own)
+        )
+        return decision.answers[0].payload.comment
+
+    with simulate(ff) as sim:
+        ff.submit(refund, idempotency_key="7")
+        sim.settle()
+        assert [approval.name for approval in ff.approvals(of="ada")] == ["approval"]
+        run = ff.run(idempotency_key="7")
+        run.approve(by="ada", comment="fine")
+        assert (run.result(), in_own_thread) == ("fine", [True])
