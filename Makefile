@@ -21,7 +21,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test check format bench docs failovers fuzz lost-calls model races lock clean
+.PHONY: help demo test check format bench docs failovers fuzz faults model races lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-9s %s\n' "$$name" "$$text"; done
@@ -53,7 +53,7 @@ bench: $(READY) ## run the benchmarks
 model: $(READY) ## compare the stores with the model for 50,000 random steps each
 	@$(PY) -m tests.model $(ARGS)
 
-lost-calls: $(READY) ## lose every call of every scenario on every store
+faults: $(READY) ## lose every call of every scenario on every store
 	@ALL_LOST_CALLS=1 $(PYTEST) tests/engine/test_lost_calls*.py $(ARGS)
 
 races: $(READY) ## let processes contend in 10,000 rounds on each store

@@ -11,8 +11,8 @@ from flowfabric.contracts.executions import ChangePriorityArgs, CompleteExecutio
 from flowfabric.contracts.flows import SubmitFlowArgs
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 from flowfabric.core.registry import RULES
+from flowfabric.engine.batch import Request
 from flowfabric.engine.sizes import BATCH_BYTES_MAX, BATCH_MAX, payload_bytes
-from flowfabric.engine.tickets import Ticket
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, RecordingStore
 
@@ -66,7 +66,7 @@ async def test_what_is_answered_is_not_left_to_the_garbage_collector(bed):
     try:
         for creation in creations:
             await bed.engine.execute(creation)
-        left = [one.command for one in gc.get_objects() if isinstance(one, Ticket)]
+        left = [one.command for one in gc.get_objects() if isinstance(one, Request)]
         assert not [one for one in left if any(one is creation for creation in creations)]
     finally:
         gc.enable()
@@ -172,7 +172,7 @@ async def test_whoever_waits_for_a_commit_that_is_cancelled_is_told_that_nothing
         waiting = [asyncio.create_task(bed.execute(bed.creation())) for _ in range(2)]
         for _ in range(3):
             await asyncio.sleep(0)
-        [pump] = bed.engine._batches.pumps
+        [pump] = bed.engine._batcher.tasks
         pump.cancel()
         answers = await asyncio.gather(*waiting, return_exceptions=True)
         assert [type(answer) for answer in answers] == [errors.Unavailable] * 2

@@ -14,7 +14,7 @@ from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
 from flowfabric.core.records import Execution, StreamMeta, key_for
 from flowfabric.core.registry import RULES
-from flowfabric.engine.cycle import CONFLICTS_MAX
+from flowfabric.engine.batch import CONFLICTS_MAX
 from flowfabric.stores.base import Conflict
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.sqlite import SqliteStore

@@ -6,7 +6,7 @@ import pytest
 
 from flowfabric import errors
 from flowfabric.core import indexes
-from flowfabric.engine.courier import Errand
+from flowfabric.engine import outbox
 from flowfabric.engine.topics import EVENTS, claimable_topic, due_topic, execution_topic
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
@@ -94,16 +94,25 @@ async def end_of_a_member(bed):
 
 
 async def test_what_is_delivered_at_once_wakes_no_duty(bed, monkeypatch):
-    monkeypatch.setattr(bed.engine._courier, "following", lambda _batch, _now: [])
+    monkeypatch.setattr(outbox, "local_deliveries", lambda _batch, _now: [])
     assert not await woken(bed, due_topic(indexes.DUE_MESSAGE), end_of_a_member(bed))
     assert not await bed.store.read_index(indexes.DUE_MESSAGE, "")
 
 
 async def test_what_could_not_be_delivered_wakes_the_duty(bed, monkeypatch):
-    async def fails(_errand, commands, **_options):
+    async def fails(_dispatcher, commands, **_options):
         return [errors.Contention(record="edge_group/x", tries=8) for _ in commands]
 
-    monkeypatch.setattr(bed.engine._courier, "following", lambda _batch, _now: [])
-    monkeypatch.setattr(Errand, "execute_unbounded", fails)
+    monkeypatch.setattr(outbox, "local_deliveries", lambda _batch, _now: [])
+    monkeypatch.setattr(outbox.Dispatcher, "execute_unbounded", fails)
     assert await woken(bed, due_topic(indexes.DUE_MESSAGE), end_of_a_member(bed))
     assert await bed.store.read_index(indexes.DUE_MESSAGE, "")
+
+
+async def test_work_wakes_only_those_who_serve_its_queue(bed):
+    with bed.engine.notifier.subscribe(claimable_topic(NAMESPACE, LANE)) as changes:
+        changes.serves = lambda scope: "mail" in scope
+        await bed.create(execution_kind="fax")
+        assert not await changes.wait(0)
+        await bed.create(execution_kind="mail")
+        assert await changes.wait(0)

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 
 import pytest
 
@@ -11,7 +11,7 @@ from flowfabric.contracts.executions import ChangePriorityArgs, ExecutionCreated
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.states import LaneState, PublicState
 from flowfabric.core.records import Execution, Lane, key_for, lane_identity
-from flowfabric.engine.underway import UnderWay
+from flowfabric.engine.cache import RecordCache
 from flowfabric.stores.base import Conflict
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, RecordingStore
@@ -212,12 +212,12 @@ async def test_a_fault_in_one_batch_leaves_the_other_alone(bed):
 async def test_a_batch_that_is_cancelled_leaves_the_other_alone(bed):
     one, other = await bed.create(), await bed.create()
     async with under_way(bed, priority(one, 1)):
-        [first_pump] = bed.engine._batches.pumps
+        [first_pump] = bed.engine._batcher.tasks
         second = asyncio.create_task(bed.execute(priority(other, 2)))
         await until(lambda: len(bed.store.held) == 2)
         behind = asyncio.create_task(bed.execute(priority(other, 3)))
         await turns()
-        [second_pump] = bed.engine._batches.pumps - {first_pump}
+        [second_pump] = bed.engine._batcher.tasks - {first_pump}
         second_pump.cancel()
         with pytest.raises(errors.Unavailable, match="not known"):
             await second
@@ -241,20 +241,16 @@ async def test_a_conflict_with_somebody_else_lets_the_next_batch_decide(bed):
 
 
 async def test_nobody_waits_for_writes_that_began_later():
-    under_way = UnderWay()
-    first, other = under_way.begin(["a", "b"]), under_way.begin(["c"])
-    waiting = asyncio.create_task(under_way.wait_for(["b", "c", "d"]))
-    await turns()
-    assert not waiting.done()
-    later = under_way.begin(["b"])
-    with first, other:
-        pass
-    await waiting
-    assert "b" in under_way
-    assert not under_way.isdisjoint(["b"])
-    with later:
-        pass
-    assert under_way.isdisjoint(["a", "b", "c"])
+    cache = RecordCache()
+    with ExitStack() as later:
+        with cache.writing(["a", "b"]), cache.writing(["c"]):
+            waiting = asyncio.create_task(cache.wait_for_writes(["b", "c", "d"]))
+            await turns()
+            assert not waiting.done()
+            later.enter_context(cache.writing(["b"]))
+        assert await waiting
+        assert list(cache.in_flight) == ["b"]
+    assert not cache.in_flight
 
 
 async def test_stopping_waits_for_all_batches(store):

@@ -3,10 +3,19 @@
 import random
 from itertools import pairwise
 
-from flowfabric.engine import turns
-from flowfabric.engine.turns import Turns
+from flowfabric.engine import claims
+from flowfabric.engine.cache import RecordCache
+from flowfabric.stores.memory import MemoryStore
 
 WORKER = ("tenant", ("a", "b"), ())
+
+
+class Turns(claims.ClaimPlanner):
+    def __init__(self):
+        super().__init__(MemoryStore(), RecordCache())
+
+    def choose(self, worker, heads):
+        return self.choose_lane(self.plan(*worker), heads)
 
 
 def test_the_first_claim_goes_to_the_most_urgent():
@@ -62,12 +71,8 @@ def test_one_lane_alone_uses_up_no_turn():
 
 
 def test_what_is_remembered_is_bounded(monkeypatch):
-    monkeypatch.setattr(turns, "REMEMBERED_MAX", 3)
+    monkeypatch.setattr(claims, "REMEMBERED_MAX", 3)
     shared = Turns()
     for number in range(50):
-        shared.choose((str(number),), {f"a-{number}": (0, "x"), f"b-{number}": (1, "y")})
-        shared.choose((str(number),), {f"a-{number}": (0, "x"), f"b-{number}": (1, "y")})
-        shared.keep_place((str(number),), "place")
-        shared.keep_passed({str(number): (1, "x")})
-    notes = (shared._by_turn, shared._served, shared._places, shared._passed)
-    assert [len(note) for note in notes] == [3, 3, 3, 3]
+        shared.choose((str(number), (), ()), {f"a-{number}": (0, "x"), f"b-{number}": (1, "y")})
+    assert len(shared._plans) == len(shared._served) == 3

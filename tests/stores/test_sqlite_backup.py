@@ -111,7 +111,7 @@ class TestBackup:
         store = await open_store()
         await store.commit(commit(rows_added=[("due", "a", 1, "x")]))
         store._file.writer.run("PRAGMA writable_schema = 1")
-        store._file.writer.run("DELETE FROM sqlite_master WHERE name = 'event_by_execution'")
+        store._file.writer.run("DELETE FROM sqlite_master WHERE name = 'ff_log_topic'")
         with pytest.raises(errors.StoreCorrupt, match="damaged"):
             back_up(path, str(tmp_path / "copy.db"), silent)
         assert names(tmp_path, "copy*") == []

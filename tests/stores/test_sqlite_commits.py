@@ -11,10 +11,10 @@ import apsw
 import pytest
 
 from flowfabric import errors
-from flowfabric.core.events import Family
 from flowfabric.core.work import Frame, Trim
-from flowfabric.stores.base import Change, Conflict
-from flowfabric.stores.sqlite import records
+from flowfabric.stores.base import Change, Conflict, Take
+from flowfabric.stores.log import Rewrite
+from flowfabric.stores.sqlite import queues, records
 from flowfabric.stores.sqlite import store as store_module
 from flowfabric.stores.sqlite.driver import ApswConnection, ApswDriver, Busy, Connection, Driver
 from tests.stores.builders import (
@@ -267,7 +267,7 @@ class TestCost:
     async def test_nothing_scans_a_table_or_sorts(self, driver: Driver, open_store: Any) -> None:
         store = await open_store(driver=driver)
         connection = SqlRecorder(store._file.writer)
-        stream, both = f"{execution_id()}/0", frozenset({Family.OPERATOR, Family.SIGNAL})
+        stream, both = f"{execution_id()}/0", ["operator", "signal"]
         with connection:
             records.apply_commit(
                 connection,
@@ -285,15 +285,13 @@ class TestCost:
         records.read_index(connection, "due", "", after=(1, "a"), upto=5, limit=9, descending=True)
         records.index_scopes(connection, "due", "a", None, 9)
         records.read_frames(connection, stream, (0, 0), (9, 9), 9)
-        for families in (None, both):
-            for namespace in (None, "tenant"):
-                for one in (None, execution_id()):
-                    records.read_events(
-                        connection, 0, families=families, namespace=namespace, execution_id=one, limit=9
-                    )
+        for topics in (None, both):
+            records.read_entries(connection, topics, 0, 9)
+        take = Take("scope", None, 9, 9, "me", reserves=False)
+        queues.add_records(connection, take, queues.read_rows(connection, take))
         records.trimmed_events(connection)
         with connection:
-            records.trim_events(connection, 1)
+            records.rewrite_entries(connection, [Rewrite(1, None, {"lease"})], 0, 1)
         records.list_owned(connection, execution_id(), 9)
         records.list_keys(connection, "stream/{fp:7}:0190", None, 9)
         assert len(connection.statements) > 15

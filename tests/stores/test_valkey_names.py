@@ -6,7 +6,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from valkey.crc import key_slot
 
-from flowfabric.core.events import Family
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.valkey.keys import Keys
 from flowfabric.testing import Bed, differences
@@ -28,9 +27,9 @@ def test_all_keys_of_a_shard_share_one_slot_whatever_they_are_named_after(name: 
         keys.record(f"execution/{name}"),
         keys.listing(name),
         keys.index(name),
-        keys.log(Family.EXECUTION),
-        keys.told(name),
-        keys.told_in(name, Family.TAG),
+        keys.log,
+        keys.topics,
+        keys.reservations(name),
         keys.frames(name),
     ]
     assert {key_slot(key.encode()) for key in made} == {keys.slot}

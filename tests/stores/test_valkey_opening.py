@@ -304,7 +304,7 @@ class TestLibrary:
         texts = [path.read_text() for path in Path(library_module.__file__).parent.rglob("*.lua")]
         found = [text for text in texts if counting.search(text)]
         assert found
-        assert [text for text in found if "leap_over_lost(" not in text] == []
+        assert [text for text in found if "skip_lost_numbers(" not in text] == []
 
     def test_its_name_follows_from_its_text(self) -> None:
         assert f"#!lua name={library().name}\n" in library().source

@@ -60,21 +60,26 @@ async def run_everything(bed: Bed, budget_id: Any, number: int) -> None:
         await bed.complete(claim, result_payload=b"result")
 
 
+async def retire_everything(bed: Bed) -> None:
+    bed.clock.advance(EVERYTHING_MS)  # in one leap: the budget would be reset on each day of it
+    await retire(bed, 3 * DAY_MS)
+
+
 class KeysOfValkey(StoreSuite):
     @pytest.mark.slow
     async def test_what_has_run_leaves_not_one_key(self, bed: Bed) -> None:
         await seed_key(bed)
         budget_id = await new_budget(bed, hard=1_000_000, reset_interval_ms=DAY_MS)
         await run_everything(bed, budget_id, -1)
-        await retire(bed, EVERYTHING_MS)
+        await retire_everything(bed)
         before = await all_keys(bed)
         for number in range(ROUNDS):
             await run_everything(bed, budget_id, number)
         assert len(await all_keys(bed)) > len(before) + 50
         await retire(bed, 3 * DAY_MS)
         kinds = {key.partition("}")[2].partition(":")[0] for key in await all_keys(bed) - before}
-        assert kinds <= {"log", "told", "told_in"}, "only what operators did is kept for longer"
-        await retire(bed, EVERYTHING_MS)
+        assert kinds <= {"log", "topics"}, "only what operators did is kept for longer"
+        await retire_everything(bed)
         assert await all_keys(bed) - before == set()
 
 

@@ -157,8 +157,8 @@ class TestConnections:
                 app.within(connection).submit("double", 7)
 
     def test_a_temporary_table_that_hides_the_stores_is_refused(self, app, connection) -> None:
-        connection.execute("CREATE TEMP TABLE event (number)")
-        with pytest.raises(errors.UnusableConnection, match="'event' hides"):
+        connection.execute("CREATE TEMP TABLE record (number)")
+        with pytest.raises(errors.UnusableConnection, match="'record' hides"):
             app.within(connection).submit("double", 7)
 
     def test_a_file_that_was_replaced_is_refused(self, app, through_apsw, path, tmp_path) -> None:

@@ -455,7 +455,7 @@ class LetGoArgs(Command[LetGo]):
 
 
 class HeldBackRetried(Outcome, tag="Settled"):
-    """The execution is claimable again as far as this goes (``let_go``), or stays as it is (``kept``)."""
+    """The execution is claimable again as far as this goes (``let_go``), is ``kept``, or is ``gone``."""
 
     action: str
 

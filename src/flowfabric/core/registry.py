@@ -61,6 +61,11 @@ class Rule:
         self.restore = restore
         self.result_type = result_type_of(command_type)
 
+    def first_reads(self, command: Command[Any]) -> tuple[Key, ...]:
+        """The records that a command is sure to read, its subject first."""
+        subject = self.subject(command)
+        return self.reads(command) if subject is None else (subject, *self.reads(command))
+
     @property
     def outcome_decoder(self) -> msgspec.msgpack.Decoder[Any]:
         """What reads an outcome that was remembered."""

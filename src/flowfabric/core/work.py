@@ -59,13 +59,12 @@ class Trim(msgspec.Struct, frozen=True, array_like=True, gc=False):
     keep: int
 
 
-class Remembered(Protocol):
-    """Records that were loaded for earlier batches and may be relied on without loading them.
+class Cache(Protocol):
+    """Records that a commit may rest on without loading them, since it compares their versions."""
 
-    A commit still compares their versions, so one that has changed meanwhile is a conflict. A rule
-    must not refuse because of such a record, for a refusal commits nothing: so lanes are remembered
-    only if they let everything through, and for all other records see ``Work.doubts``.
-    """
+    @property
+    def in_flight(self) -> Container[Key]:
+        """The records that other batches are just writing."""
 
     def recall(self, key: Key) -> tuple[int, Record | None] | None:
         """The version and the record, or None when it has to be loaded."""
@@ -77,31 +76,13 @@ class Remembered(Protocol):
 class WorkingSet:
     """The records of one batch: what was loaded, and what its commands have made of it."""
 
-    __slots__ = (
-        "_lanes",
-        "_recent",
-        "_under_way",
-        "_wary",
-        "current",
-        "doubtful",
-        "loaded",
-        "now",
-        "versions",
-    )
+    __slots__ = ("_assumes", "_cache", "current", "loaded", "now", "unverified", "versions")
 
-    def __init__(
-        self,
-        lanes: Remembered | None = None,
-        recent: Remembered | None = None,
-        under_way: Container[Key] = (),
-    ) -> None:
-        self._lanes = lanes
-        self._recent = recent
-        self._under_way = under_way
-        """Records that others are just writing. What is remembered of them is about to be outdated."""
-        self._wary = recent is None
+    def __init__(self, cache: Cache | None = None) -> None:
+        self._cache = cache
+        self._assumes = True
         self.now = 0
-        self.doubtful: set[Key] = set()
+        self.unverified: set[Key] = set()
         """Records that were not loaded and may have changed. Nothing but a commit may rest on them."""
         self.loaded: dict[Key, Record | None] = {}
         self.versions: dict[Key, int] = {}
@@ -113,54 +94,40 @@ class WorkingSet:
         for key, version, record in rows:
             self.loaded[key] = record
             self.versions[key] = version
-        if self.doubtful:
-            self.doubtful.difference_update([key for key, _, _ in rows])
-        for remembered in (self._lanes, self._recent):
-            if remembered is not None:
-                remembered.learn(rows)
-
-    def recall(self, key: Key) -> Record | None:
-        """A record that was not loaded for this batch, if one from an earlier batch will do.
-
-        Raises:
-            Missing: it has to be loaded.
-        """
-        if not self.has(key):
-            found = None if self._lanes is None or key in self._under_way else self._lanes.recall(key)
-            if found is None:
-                raise Missing(key)
-            self.versions[key], self.loaded[key] = found
-        return self.loaded[key]
+        if self.unverified:
+            self.unverified.difference_update([key for key, _, _ in rows])
+        if self._cache is not None:
+            self._cache.learn(rows)
 
     def has(self, key: Key) -> bool:
-        """Whether the record was loaded, or was written so recently that it need not be."""
+        """Whether the record was loaded, or is in the cache."""
         if key in self.loaded:
             return True
-        found = None if self._recent is None or key in self._under_way else self._recent.recall(key)
+        found = None if self._cache is None else self._cache.recall(key)
         if found is None:
             return False
         self.versions[key], self.loaded[key] = found
-        self.doubtful.add(key)
+        self.unverified.add(key)
         return True
 
-    def expect_none(self, key: Key) -> None:
+    def assume_absent(self, key: Key) -> None:
         """Go on as if there were no such record, unless it is known; the commit finds out.
 
         Where nothing is remembered, after a conflict, and of what is just being written, nothing is taken
         for granted.
         """
-        if not self._wary and key not in self._under_way and not self.has(key):
+        if self._assumes and self._cache and key not in self._cache.in_flight and not self.has(key):
             self.versions[key], self.loaded[key] = 0, None
-            self.doubtful.add(key)
+            self.unverified.add(key)
 
     def clear(self) -> None:
         """Forget everything, so that it is loaded again: something was not as it was thought to be."""
-        self._wary = True
+        self._assumes = False
         self.now = 0
         self.loaded.clear()
         self.versions.clear()
         self.current.clear()
-        self.doubtful.clear()
+        self.unverified.clear()
 
     def absorb(self, work: Work) -> None:
         """Make the changes of a rule that returned visible to the rules after it."""
@@ -191,7 +158,9 @@ class Work:
         current, loaded = self._set.current, self._set.loaded
         if key in current:
             return current[key]
-        return loaded[key] if key in loaded else self._set.recall(key)
+        if key in loaded or self._set.has(key):
+            return loaded[key]
+        raise Missing(key)
 
     def read(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
         """The record of this type with this identity, or None. Do not change it: ``edit`` it."""
@@ -208,7 +177,7 @@ class Work:
         key = key_for(record_type, identity)
         rests_on_it = key in self.reads
         record = self.read(record_type, identity)
-        if key in self._set.doubtful:
+        if key in self._set.unverified:
             raise Missing(key)
         if not rests_on_it:
             self.reads.discard(key)
@@ -218,7 +187,7 @@ class Work:
         """The record that is about to be made, if it is there after all, which it hardly ever is."""
         key = key_for(record_type, identity)
         if not self._is_loaded(key):
-            self._set.expect_none(key)
+            self._set.assume_absent(key)
         return self.read(record_type, identity)
 
     def read_all(self, record_type: type[AnyRecord], identities: Iterable[str]) -> list[AnyRecord | None]:
@@ -284,15 +253,6 @@ class Work:
         self.writes.clear()
         self.events.clear()
         self.appends = self.trims = ()
-
-    @property
-    def doubts(self) -> set[Key]:
-        """The records that have to be loaded before the answer may be given.
-
-        What commits something is compared with what is stored; a refusal, or the answer that there is
-        nothing to do, is not.
-        """
-        return set() if self.changed else self.reads & self._set.doubtful
 
     @property
     def changed(self) -> bool:

@@ -1,19 +1,221 @@
-"""Ids that a caller may leave to the engine are minted before the rule runs, for rules are pure."""
+"""The operations that give work to workers: they try what the claim planner offers (see ``claims``).
+
+What another worker took meanwhile, or holds a grant for, is passed over, and the search goes on behind it.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import logging
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from flowfabric.contracts.leases import IssueGrantAndClaimArgs, IssueGrantAndClaimResult
-from flowfabric.engine.admission import decide_admitted
+from flowfabric import errors
+from flowfabric.contracts.ids import ExecutionId, partition_of
+from flowfabric.contracts.leases import (
+    ClaimBatchArgs,
+    ClaimBatchResult,
+    ClaimedWork,
+    ClaimForWorkerArgs,
+    ClaimForWorkerOutcome,
+    ClaimGrant,
+    IssueClaimGrantArgs,
+    IssueGrantAndClaimArgs,
+    IssueGrantAndClaimResult,
+    NoWork,
+    WorkGranted,
+)
+from flowfabric.contracts.partitions import Partition
+from flowfabric.core.commands import (
+    CandidateClaimed,
+    CandidateEnded,
+    ClaimCandidateArgs,
+    HoldBackArgs,
+)
+from flowfabric.core.records import Execution, key_for
+from flowfabric.engine.admission import NO_HEADROOM, claim_admitted, decide_admitted, hold_back
+from flowfabric.engine.claims import Candidate, Row
 from flowfabric.engine.operations import operation
+from flowfabric.engine.reach import kind_in
 from flowfabric.minting import new_attempt_id, new_lease_id
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
     from flowfabric.engine.engine import Engine
+
+log = logging.getLogger("flowfabric.engine")
+
+PAGES_MAX: Final = 8
+"""How many pages of candidates one call tries. The next call goes on behind them."""
+PAGE_ROWS: Final = 64
+"""How many candidates every page but the first has; the first has as many as are wanted."""
+
+PASSED_OVER: Final = (
+    errors.StateRefusal,
+    errors.NotFound,
+    errors.Contention,
+    errors.CapabilityMismatch,
+    *NO_HEADROOM,
+)
+"""Refusals that say: not this one, try the next."""
+
+
+LOST: Final = (
+    errors.ExecutionNotEligible,
+    errors.ExecutionNotReclaimable,
+    errors.NotFound,
+    errors.Contention,
+)
+"""Refusals that say: somebody else was faster."""
+
+
+@operation(ClaimBatchArgs)
+async def claim_batch(engine: Engine, args: ClaimBatchArgs, envelope: Envelope) -> ClaimBatchResult:
+    """Claim up to ``limit`` executions for one worker, the most urgent first and all lanes in turn.
+
+    A fault is raised only if nothing was claimed, which would otherwise wait for its lease to lapse. A
+    damaged record keeps only its own work from being claimed.
+    """
+    planner = engine.planner
+    offers = frozenset(args.worker_capabilities), frozenset(args.kinds), tuple(args.versions.items())
+    plan = planner.plan(envelope.namespace, tuple(args.lanes), *offers)
+    behind, plan.passed = plan.passed, {}
+    claims: list[ClaimedWork] = []
+    faults: list[Exception] = []
+    offered = 0
+    try:
+        for _ in range(PAGES_MAX):
+            if behind:
+                size = max(args.limit - len(claims), PAGE_ROWS if offered else 0)
+                page, has_more = await planner.look(plan, size, behind)
+            else:
+                page, has_more = await planner.next(plan, args.limit)
+            offered += len(page)
+            faults += await _claim_page(engine, page, args, envelope, claims)
+            if not has_more or len(claims) == args.limit:
+                break
+            behind |= _positions(page)
+        else:
+            plan.passed = behind
+    except errors.FlowFabricError as error:
+        faults.insert(0, error)
+    finally:
+        if offered > len(claims):
+            plan.snapshot = None  # it lacks what was passed over, and may be outdated in more than that
+    if faults and not claims:
+        raise faults[0]
+    if faults:
+        log.warning("the search for work met a fault, with %d claimed: %s", len(claims), faults[0])
+    return ClaimBatchResult(claims=tuple(claims))
+
+
+async def _claim_page(
+    engine: Engine, page: list[Candidate], args: ClaimBatchArgs, envelope: Envelope, claims: list[ClaimedWork]
+) -> list[errors.StoreCorrupt]:
+    """Add to ``claims`` until the limit is reached or all of the page was tried. Returns what is damaged."""
+    damaged: list[errors.StoreCorrupt] = []
+    in_flight = engine.planner.in_flight
+    while page and (wanted := args.limit - len(claims)):
+        page = [one for one in page if one.execution_id not in in_flight]
+        commands, page = _claims_of(page[:wanted], args), page[wanted:]
+        ids = {command.execution_id for command in commands}
+        in_flight |= ids
+        try:
+            answers = await claim_admitted(engine, commands, envelope)
+        finally:
+            in_flight -= ids
+        claims += [answer.work for answer in answers if isinstance(answer, CandidateClaimed)]
+        others = [answer for answer in answers if not isinstance(answer, CandidateClaimed)]
+        for answer in others:
+            if isinstance(answer, CandidateEnded):
+                log.error("%s is given up: its workers fell silent again and again", answer.execution_id)
+            elif isinstance(answer, LOST):
+                engine.planner.note_lost()
+            elif isinstance(answer, errors.StoreCorrupt):
+                damaged.append(answer)
+            elif isinstance(answer, Exception) and not isinstance(answer, PASSED_OVER):
+                raise answer
+        if page and any(isinstance(answer, NO_HEADROOM) for answer in others):
+            # Where there is none for one there is none for many, and one commit can block them all.
+            holding = [HoldBackArgs(execution_id=one.execution_id, policies=args.policies) for one in page]
+            blocked = await hold_back(engine, holding, envelope)
+            page = [one for one in page if one.execution_id not in blocked]
+    return damaged
+
+
+def _claims_of(candidates: list[Candidate], args: ClaimBatchArgs) -> list[ClaimCandidateArgs]:
+    """Each names only its own kind where the queue tells it: checking all of an app's would cost the most."""
+    narrowed = {}
+    for scope in {one.scope for one in candidates}:
+        if (kind := kind_in(scope)) in args.kinds:
+            narrowed[scope] = replace(
+                args,
+                kinds=frozenset({kind}),
+                versions={kind: args.versions[kind]} if kind in args.versions else {},
+                policies={kind: args.policies[kind]} if kind in args.policies else {},
+            )
+    return [
+        ClaimCandidateArgs(
+            execution_id=one.execution_id,
+            lane_id=one.lane_id,
+            worker_id=args.worker_id,
+            worker_instance_id=args.worker_instance_id,
+            worker_capabilities=args.worker_capabilities,
+            lease_id=new_lease_id(),
+            attempt_id=new_attempt_id(),
+            lease_ttl_ms=args.lease_ttl_ms,
+            kinds=(own := narrowed.get(one.scope, args)).kinds,
+            versions=own.versions,
+            policies=own.policies,
+        )
+        for one in candidates
+    ]
+
+
+def _positions(page: list[Candidate]) -> dict[str, Row]:
+    return {one.scope: (one.order, one.execution_id) for one in page}
+
+
+@operation(ClaimForWorkerArgs)
+async def claim_for_worker(
+    engine: Engine, args: ClaimForWorkerArgs, envelope: Envelope
+) -> ClaimForWorkerOutcome:
+    """Reserve the most urgent execution of a lane that this worker can run."""
+    plan = engine.planner.plan(envelope.namespace, (args.lane_id,), frozenset(args.worker_capabilities))
+    behind, plan.passed = plan.passed, {}
+    for _ in range(PAGES_MAX):
+        page, has_more = await engine.planner.look(plan, PAGE_ROWS, behind)
+        for candidate in page:
+            command = IssueClaimGrantArgs(
+                execution_id=candidate.execution_id,
+                lane_id=args.lane_id,
+                worker_id=args.worker_id,
+                worker_instance_id=args.worker_instance_id,
+                worker_capabilities=args.worker_capabilities,
+                grant_ttl_ms=args.grant_ttl_ms,
+            )
+            try:
+                await engine.execute(command, namespace=envelope.namespace)
+            except PASSED_OVER:
+                continue
+            return WorkGranted(grant=await _grant_of(engine, candidate.execution_id))
+        if not has_more:
+            return NoWork()
+        behind |= _positions(page)
+    plan.passed = behind
+    return NoWork()
+
+
+async def _grant_of(engine: Engine, execution_id: ExecutionId) -> ClaimGrant:
+    loaded = await engine.store.load([key_for(Execution, execution_id)])
+    execution = loaded.rows[0][2]
+    assert isinstance(execution, Execution)
+    return ClaimGrant(
+        execution_id=execution_id,
+        partition_key=Partition(index=partition_of(execution_id)).key,
+        grant_key=f"{execution.key}/grant",
+        expires_at_ms=loaded.now if execution.grant is None else execution.grant.expires_at,
+    )
 
 
 @operation(IssueGrantAndClaimArgs)

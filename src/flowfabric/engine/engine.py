@@ -1,7 +1,7 @@
-"""The one door: commands in, answers out.
+"""The entry point: commands in, answers out.
 
-What rules decide goes into batches (see ``batches`` and ``cycle``), queries share their loads (see
-``questions``), and operations take several of both.
+What rules decide goes into batches (see ``batch``), queries share their loads (see ``queries``), and
+operations take several of both.
 """
 
 from __future__ import annotations
@@ -22,33 +22,25 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.registry import RULES
 from flowfabric.core.work import Envelope
 from flowfabric.engine import catalog as _catalog  # noqa: F401 - importing it registers what can be done
-from flowfabric.engine.batches import Batches
-from flowfabric.engine.courier import Courier
-from flowfabric.engine.crowding import Crowding
-from flowfabric.engine.cycle import Cycle
+from flowfabric.engine.batch import Batcher
+from flowfabric.engine.cache import RecordCache
+from flowfabric.engine.claims import ClaimPlanner
 from flowfabric.engine.endings import Endings
 from flowfabric.engine.feeds import Subscribing
-from flowfabric.engine.known import Known
-from flowfabric.engine.lanes import KnownLanes
 from flowfabric.engine.notifier import Notifier
 from flowfabric.engine.operations import operation_for
 from flowfabric.engine.ownership import Owned, OwnerLoop
-from flowfabric.engine.pursuits import Pursuits
-from flowfabric.engine.questions import Questions
-from flowfabric.engine.reach import Requirements
-from flowfabric.engine.recent import RecentRecords
+from flowfabric.engine.queries import Queries
 from flowfabric.engine.tallies import Tallies
-from flowfabric.engine.turns import Turns
-from flowfabric.engine.underway import UnderWay
 from flowfabric.engine.watches import watch_durability, watch_store
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from flowfabric.contracts.base import Command
     from flowfabric.engine.layers import Door, Layer
     from flowfabric.engine.observing import Observer
-    from flowfabric.stores.base import Durability, Store
+    from flowfabric.stores.base import Commit, Durability, Store
 
 R = TypeVar("R")
 
@@ -58,8 +50,8 @@ _BACKENDS: Final = {tag.lower(): tag for tag in BackendTag}
 log = logging.getLogger("flowfabric.engine")
 
 
-class Inside:
-    """The door behind all layers."""
+class CoreHandler:
+    """What carries commands out, behind all middleware."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -115,31 +107,29 @@ class Engine(Subscribing, Owned):
         self.actor = actor
         self.namespace = namespace
         self.observer = observer
-        self._door: Door = Inside(self)
+        self._door: Door = CoreHandler(self)
         for layer in layers:
             self._door = layer(self._door)
         self.notifier = Notifier()
         self.tallies = Tallies(self)
-        self.notifier.on_commit = self.tallies.count
         self.endings = Endings(store, self.notifier)
-        self.lanes = KnownLanes()
-        self.turns = Turns()
-        self.requirements = Requirements(store)
-        self.pursuits = Pursuits()
-        self.crowding = Crowding()
+        self.cache = RecordCache()
+        self.planner = ClaimPlanner(store, self.cache)
         self.durability: Durability | None = None
         self.replaced = asyncio.Event()
         """Set once another store has the place of the one that was opened; then only a restart helps."""
         self._backend = BackendTag.MEMORY
-        self.recent = RecentRecords()
-        self._under_way = UnderWay()
-        known = Known(self.lanes, self.recent, self._under_way)
-        self._courier = Courier(store, known, self.notifier, self._unbounded_envelope, observer=observer)
-        self._batches = Batches(
-            Cycle(store, known, self.notifier, self._courier, observer=observer),
-            at_once=store.batches_at_once,
+        self.commit_listeners: list[Callable[[Commit], None]] = [self.planner.note_commit, self.tallies.count]
+        """What is called with every commit of this engine."""
+        self._batcher = Batcher(
+            store,
+            self.cache,
+            self.notifier,
+            envelope=self._unbounded_envelope,
+            listeners=self.commit_listeners,
+            observer=observer,
         )
-        self._questions = Questions(store, self.recent)
+        self._queries = Queries(store, self.cache)
         self._watches: list[asyncio.Task[None]] = []
         self._closing = False
         self._request_prefix = ""
@@ -153,8 +143,8 @@ class Engine(Subscribing, Owned):
             self.observer.attested(self.durability)
         self._backend = _BACKENDS.get(self.durability.store, BackendTag.MEMORY)
         self._closing = False
-        self.recent.clear()
-        self._under_way.clear()
+        self.cache.clear()
+        self.planner.reset()
         # Not before: engines that were made before a fork would mint the same ids, and one
         # process would be given the answers of another, leases among them.
         self._request_prefix = secrets.token_hex(8)
@@ -173,7 +163,7 @@ class Engine(Subscribing, Owned):
     async def stop(self) -> None:
         """Finish the commands in flight and close the store."""
         self._closing = True
-        await self._batches.drain()
+        await self._batcher.drain()
         await self.tallies.save_last()
         self.notifier.close()
         for watch in self._watches:
@@ -205,7 +195,7 @@ class Engine(Subscribing, Owned):
     @property
     def waiting(self) -> int:
         """How many commands wait for the next batch."""
-        return self._batches.waiting
+        return self._batcher.waiting
 
     async def now(self) -> int:
         """The store's clock, in milliseconds."""
@@ -276,12 +266,8 @@ class Engine(Subscribing, Owned):
             check(command)
             answer: R = await carry_out(self, command, envelope)
             return answer
-        rule = RULES[type(command)]
-        if rule.is_query:
-            check(command)
-            found: R = await self._questions.answer(rule, command, envelope)
-            return found
-        [decided] = await self._batches.decide([(command, envelope)])
+        path = self._queries if RULES[type(command)].is_query else self._batcher
+        decided = await path.submit(command, envelope)
         if isinstance(decided, Exception):
             raise decided
         outcome: R = decided
@@ -310,7 +296,8 @@ class Engine(Subscribing, Owned):
 
     async def decide(self, asked: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
         """Have the rules of some commands decide them, in one batch as far as possible."""
-        return await self._batches.decide(asked)
+        waiters = [self._batcher.submit(command, envelope) for command, envelope in asked]
+        return [await waiter for waiter in waiters]
 
     def require_running(self) -> None:
         """Refuse commands before the engine is started and once it is stopping."""

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.base import Command
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.deliveries import Aside
+    from flowfabric.engine.context import Aside
     from flowfabric.engine.engine import Engine
 
 PAGE: Final = 100

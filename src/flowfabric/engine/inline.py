@@ -18,13 +18,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from flowfabric import errors
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs
-from flowfabric.core.registry import RULES
 from flowfabric.core.work import Envelope, WorkingSet
+from flowfabric.engine.batch import Request, decide
 from flowfabric.engine.commits import build_commit
 from flowfabric.engine.creating import create_once, has_key
-from flowfabric.engine.deciding import decide_batch
 from flowfabric.engine.sizes import batch_size
-from flowfabric.engine.tickets import Group, Ticket
 from flowfabric.stores.base import Conflict
 
 if TYPE_CHECKING:
@@ -107,18 +105,16 @@ class InlineEngine:
         Returns:
             For each command its outcome, or the exception that refused it.
         """
-        for command, _ in asked:
-            check(command)
-        tickets = [Ticket(command, RULES[type(command)], envelope, Group()) for command, envelope in asked]
+        batch = [Request(command, envelope) for command, envelope in asked]
         working_set = WorkingSet()
-        await decide_batch(self.store, tickets, working_set)
-        commit = build_commit([ticket.work for ticket in tickets], working_set)
+        await decide(self.store, batch, working_set)
+        commit = build_commit([request.work for request in batch], working_set)
         if commit is not None:
             try:
                 await self.store.commit(commit)
             except Conflict as conflict:
                 raise errors.TransactionOutdated(_OUTDATED) from conflict
-        return [ticket.error or ticket.answer for ticket in tickets]
+        return [request.answer for request in batch]
 
     def _envelope(self) -> Envelope:
         return Envelope(

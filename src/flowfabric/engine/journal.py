@@ -98,7 +98,7 @@ def _remembered(engine: Engine, recorded_at: int, identity: str) -> Record | Non
 
     An entry is written once, and the index says when, so what is remembered is what is stored.
     """
-    found = engine.recent.recall(key_for(JournalRecord, identity))
+    found = engine.cache.recall(key_for(JournalRecord, identity))
     if found is None or not isinstance(found[1], JournalRecord) or found[1].recorded_at != recorded_at:
         return None
     return found[1]

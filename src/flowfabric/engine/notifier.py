@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol, Self
 from flowfabric.core.events import Family
 from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR
 from flowfabric.core.records import Execution, Flow, FlowProgress, JournalRecord, key_for
-from flowfabric.engine.deliveries import is_owed
+from flowfabric.engine.outbox import is_dispatched
 from flowfabric.engine.ownership import running_loop
 from flowfabric.engine.topics import (
     DUE,
@@ -67,17 +67,14 @@ def _flows_of(commit: Commit) -> Iterator[str]:
             yield flow_topic(change.record.flow_id)
 
 
-def _claimable_of(commit: Commit) -> Iterator[str]:
-    """Lanes with something new to claim."""
-    for scope in {scope for index, scope, _, _ in commit.rows_added if index in (ELIGIBLE, LANES)}:
-        namespace, lane_id = scope.split(SEPARATOR)[:2]
-        yield claimable_topic(namespace, lane_id)
-
-
 def _due_of(commit: Commit) -> Iterator[str]:
     """Duties with something due soon. Not for what is owed: whoever delivers that wakes them for the rest."""
     for index, _, sort, _ in commit.rows_added:
-        if index.startswith("due_") and sort < commit.now + NEAR_MS and not is_owed(index, sort, commit.now):
+        if (
+            index.startswith("due_")
+            and sort < commit.now + NEAR_MS
+            and not is_dispatched(index, sort, commit.now)
+        ):
             yield due_topic(index)
 
 
@@ -94,7 +91,6 @@ _TOPICS_OF: Final = {
     "execution": _executions_of,
     "ended": _ended_of,
     "flow": _flows_of,
-    "claimable": _claimable_of,
     "due": _due_of,
     EVENTS: _feeds_of,
 }
@@ -109,28 +105,28 @@ class Notifier:
     """Topics and those who wait for them."""
 
     def __init__(self) -> None:
-        self._waiters: dict[str, set[Waker]] = {}
+        self._waiters: dict[str, set[Subscription]] = {}
         self._kinds: Counter[str] = Counter()
         """How many topics of each kind somebody waits for."""
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         """Where topics are published, once it is known."""
-        self.on_commit: Callable[[Commit], None] | None = None
-        """Is told of every commit, whoever waits."""
 
     def publish(self, topics: Iterable[str]) -> None:
         """Wake everyone who waits for one of the topics."""
         for topic in topics:
-            for event in self._waiters.get(topic, ()):
-                event.set()
+            for waiter in self._waiters.get(topic, ()):
+                waiter.waker.set()
 
     def publish_commit(self, commit: Commit) -> None:
         """Wake everyone who waits for something that a commit has done."""
-        if self.on_commit is not None:
-            self.on_commit(commit)
         for kind, topics_of in _TOPICS_OF.items():
             if self._kinds[kind]:
                 self.publish(topics_of(commit))
+        for index, scope in {row[:2] for row in commit.rows_added if row[0] in (ELIGIBLE, LANES)}:
+            for waiter in self._waiters.get(claimable_topic(*scope.split(SEPARATOR)[:2]), ()):
+                if index == LANES or waiter.serves is None or waiter.serves(scope):
+                    waiter.waker.set()
 
     def publish_all(self) -> None:
         """Wake everyone: another process may have changed anything."""
@@ -184,7 +180,7 @@ class Notifier:
             if topic not in self._waiters:
                 self._waiters[topic] = set()
                 self._kinds[_kind_of(topic)] += 1
-            self._waiters[topic].add(subscription.waker)
+            self._waiters[topic].add(subscription)
         if self._closed:
             subscription.waker.set()
 
@@ -199,7 +195,7 @@ class Notifier:
         for topic in subscription.topics:
             waiters = self._waiters.get(topic)
             if waiters is not None:
-                waiters.discard(subscription.waker)
+                waiters.discard(subscription)
                 if not waiters:
                     del self._waiters[topic]
                     self._kinds[_kind_of(topic)] -= 1
@@ -239,6 +235,8 @@ class Subscription:
         self.event = asyncio.Event()
         self.loop = running_loop()
         self.waker: Waker = self.event
+        self.serves: Callable[[str], bool] | None = None
+        """Narrows the topic of a lane to some of its queues, by their scopes."""
         self._notifier = notifier
 
     def __enter__(self) -> Self:
@@ -250,8 +248,9 @@ class Subscription:
     async def wait(self, timeout_ms: float | None) -> bool:
         """Wait for a wake-up since the last call. Returns False when the time is over."""
         try:
-            async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1_000):
-                await self.event.wait()
+            if not self.event.is_set():
+                async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1_000):
+                    await self.event.wait()
         except TimeoutError:
             return False
         self.event.clear()

@@ -18,7 +18,7 @@ from flowfabric.core.records import HANDLER, VERSION_MARK, Execution, handler_fo
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
-    from flowfabric.stores.base import Reads, Store
+    from flowfabric.stores.base import Store
 
 LAST: Final = "\x7f"
 """Sorts behind every lane of a namespace: lanes are made of printable ASCII."""
@@ -56,6 +56,7 @@ class Reach:
         kinds: Iterable[str] = (),
         versions: Mapping[str, int] | Iterable[tuple[str, int]] = (),
     ) -> None:
+        self._may_serve: dict[str, bool] = {}
         self.namespace = namespace
         self.lanes = tuple(sorted(set(lanes)))
         self.capabilities = tuple(sorted(set(capabilities)))
@@ -94,6 +95,15 @@ class Reach:
             and self._handles(handler)
             and self._offered.issuperset(requirements.get(required[0], required) if required else ())
         )
+
+    def may_serve(self, scope: str) -> bool:
+        """Whether a scope is within reach, or has a digest and so may be."""
+        known = self._may_serve.get(scope)
+        if known is None:
+            if len(self._may_serve) >= REQUIREMENTS_MAX:
+                self._may_serve.clear()
+            known = self._may_serve[scope] = self.serves(scope, {_digest_of(scope) or "": ()})
+        return known
 
     def behind(self, scope: str) -> str | None:
         """The last place behind a scope before the next one within reach; None if none can follow."""
@@ -137,6 +147,11 @@ class Reach:
         return None
 
 
+def kind_in(scope: str) -> str:
+    """The kind that a scope names, which is a digest for a long one; empty if it names none."""
+    return "".join(_parts(scope)[2]).removeprefix(HANDLER).partition(VERSION_MARK)[0]
+
+
 def _parts(scope: str) -> tuple[str, str, list[str], list[str]]:
     """Namespace, lane, the handler if the scope names its kind, and the capabilities or their digest."""
     namespace, lane, *required = scope.split(SEPARATOR)[:-1]
@@ -154,10 +169,10 @@ class Requirements:
         self._store = store
         self.known: dict[str, tuple[str, ...]] = {}
 
-    async def learn(self, scopes: Iterable[str], reads: Reads) -> None:
+    async def learn(self, scopes: Iterable[str]) -> None:
         """Look up what is not known. What somebody takes meanwhile is looked up the next time."""
         unknown = [scope for scope in scopes if (digest := _digest_of(scope)) and digest not in self.known]
-        heads = [row for scope in unknown for row in await reads.read_index(ELIGIBLE, scope, limit=1)]
+        heads = [row for scope in unknown for row in await self._store.read_index(ELIGIBLE, scope, limit=1)]
         if not heads:
             return
         for _, _, execution in (await self._store.load(key_for(Execution, one) for _, one in heads)).rows:

@@ -41,9 +41,9 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.rules.retention import KEPT, LOOK_AT_TREE, REMOVING, flow_due_at
 from flowfabric.engine.children import has_open_descendants
-from flowfabric.engine.deliveries import forget_given_back, give_back
 from flowfabric.engine.listing import load_records
 from flowfabric.engine.operations import operation
+from flowfabric.engine.outbox import forget_given_back, give_back
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command

@@ -14,9 +14,12 @@ The promises each store keeps, which the conformance suite checks:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+import asyncio
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
+
+from flowfabric.core.indexes import ELIGIBLE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -25,6 +28,11 @@ if TYPE_CHECKING:
     from flowfabric.core.indexes import IndexRow
     from flowfabric.core.records import Key, Record
     from flowfabric.core.work import Frame, Trim
+
+SMALL_BYTES_MAX: Final = 8_192
+"""Larger payloads are neither read ahead nor cached."""
+RESERVED_MS: Final = 100
+BEFORE_ALL_ROWS: Final = (-(2**63), "")
 
 
 class Loaded(msgspec.Struct, gc=False):
@@ -87,29 +95,32 @@ class Durability(msgspec.Struct, frozen=True, kw_only=True):
     settings: dict[str, str]
 
 
-class Reads(Protocol):
-    """The two ways of reading an index that finding work needs."""
+class Take(NamedTuple):
+    """A read of the head of one queue of claimable work.
 
-    async def read_index(
-        self, index: str, scope: str, *, after: tuple[int, str] | None = None, limit: int = 100
-    ) -> list[tuple[int, str]]:
-        """See ``Store.read_index``."""
-
-    async def index_scopes(
-        self, index: str, prefix: str, *, after: str | None = None, limit: int = 1_000
-    ) -> list[str]:
-        """See ``Store.index_scopes``."""
-
-
-class EligibleReads(Reads, Protocol):
-    """Reads of the eligible index of a store in several places, for one search.
-
-    A store that has them returns them from ``eligible_reads(trusting=...)``. Trusting ones ask only the
-    places that can have rows, as far as is known, so they may miss what was put anywhere a moment ago.
+    A reservation only keeps processes from trying the same rows. It grants nothing, lasts ``RESERVED_MS``,
+    replaces the taker's one before, and may be lost or disregarded at any time.
     """
 
-    has_trusted: bool
-    """Whether a place was not asked because of what is known of it. Then there may be more."""
+    scope: str
+    after: tuple[int, str] | None
+    limit: int
+    records: int
+    """For how many of the first rows the execution and its input are wanted."""
+    taker: str
+    """Rows that others than this one have reserved are left out; none if it is empty."""
+    reserves: bool
+    """Whether to reserve the rows, which is done only if there are as many as the limit."""
+
+
+class Taken(NamedTuple):
+    """The answer to a ``Take``."""
+
+    rows: list[tuple[int, str]]
+    records: list[tuple[Key, int, Record | None]]
+    """Those that the store could send cheaply; the others are loaded."""
+    contended: bool
+    """Whether others have reservations in this queue."""
 
 
 class Ledger(Protocol):
@@ -163,7 +174,10 @@ class Borrowed(Ledger, Protocol):
 
 
 class Store(Ledger, Protocol):
-    """Where records, indexes, events and frames live."""
+    """Where records, indexes, events and frames live.
+
+    A store that processes share should also have ``async take(takes: list[Take]) -> list[Taken]``.
+    """
 
     async def open(self) -> Durability:
         """Connect, migrate the schema if needed, and attest the durability level.
@@ -276,6 +290,13 @@ class Store(Ledger, Protocol):
         Returns:
             True if there may be something new.
         """
+
+
+async def take_by_reading(store: Store, takes: list[Take]) -> list[Taken]:
+    """What stands in for ``take`` where a store has none: the rows alone, and no reservations."""
+    reads = [store.read_index(ELIGIBLE, take.scope, after=take.after, limit=take.limit) for take in takes]
+    found = [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads)
+    return [Taken(rows, [], contended=False) for rows in found]
 
 
 def key_order(key: Key) -> tuple[str, str, str]:

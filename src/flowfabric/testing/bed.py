@@ -28,7 +28,6 @@ from flowfabric.contracts.limits import U16_MAX
 from flowfabric.core.commands import CandidateClaimed, ClaimCandidateArgs
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.state import Situation, public_state, situation_of, state_vector
-from flowfabric.engine.crowding import Crowding
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.scanners.duties import DUTIES
 from flowfabric.engine.scanners.loop import sweep
@@ -74,9 +73,8 @@ class SteadyEngine(Engine):
         requests: Iterator[int] | None = None,
     ) -> None:
         super().__init__(store, namespace=namespace)
-        self.crowding = Crowding(choose=lambda _: 0)
         self._requests = requests or itertools.count(1)
-        self.notifier.on_commit = None  # tallies have random keys, and are saved by the real clock
+        self.commit_listeners.remove(self.tallies.count)  # they have random keys, and go by the real clock
 
     def envelope(self, request_id: str | None, namespace: str | None, actor: str) -> Envelope:
         envelope = super().envelope(request_id, namespace, actor)
@@ -126,20 +124,16 @@ class Bed:
     @contextmanager
     def nothing_delivered(self) -> Iterator[None]:
         """What is committed in the block does nothing of what it owes, as if the process crashed there."""
-        courier: Any = self.engine._courier  # noqa: SLF001 - all that is owed goes through it
-
-        async def crash(owed: list[Any]) -> None:
-            """Commit, and no more."""
-
-        courier.deliver, courier.following = crash, lambda _batch, _now: []
+        batcher = self.engine._batcher  # noqa: SLF001 - no program has a use for it
+        batcher.dispatches = False
         try:
             yield
         finally:
-            del courier.deliver, courier.following
+            batcher.dispatches = True
 
     def forget(self) -> None:
         """Let the engine remember nothing of what it has written, as if it were new."""
-        self.engine.recent.clear()
+        self.engine.cache.clear()
 
     # Ids
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from flowfabric import errors
-from flowfabric.stores.base import Conflict
+from flowfabric.stores.base import Conflict, Take, Taken, take_by_reading
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -57,6 +57,10 @@ class StoreAround:
 
     async def commit(self, commit: Commit) -> int | None:
         return await self.inner.commit(commit)
+
+    async def take(self, takes: list[Take]) -> list[Taken]:
+        take = getattr(self.inner, "take", None)
+        return await (take(takes) if take else take_by_reading(self, takes))
 
     async def read_index(
         self,

@@ -24,6 +24,7 @@ from flowfabric.contracts.leases import ClaimBatchArgs, LeaseTtlMs
 from flowfabric.contracts.limits import CLAIM_BATCH_MAX, WORKER_TTL_MS
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.engine.ownership import running_loop
+from flowfabric.engine.reach import Reach
 from flowfabric.engine.topics import claimable_topic
 from flowfabric.minting import new_uuid4
 from flowfabric.outages import Outage
@@ -135,6 +136,7 @@ class Worker:
         self._wake = asyncio.Event()
         self._stopping = asyncio.Event()
         self._at_once = False
+        self._found_no_more = False
         self._loop: asyncio.AbstractEventLoop | None = None
         """Where it works."""
 
@@ -199,6 +201,10 @@ class Worker:
         try:
             with self._engine.notifier.subscribe(*topics) as changes:
                 self._wake = changes.event
+                # Of any kind, since handlers may be added while it waits.
+                changes.serves = Reach(
+                    self._namespace, self.options.lanes, self.options.capabilities
+                ).may_serve
                 while not self._stopping.is_set():
                     await self._fill_slots()
                     await changes.wait(SAFETY_POLL_MS)
@@ -217,11 +223,13 @@ class Worker:
                     task.cancel()
 
     def _wake_up(self) -> None:
-        """See what there is to do now."""
-        self._wake.set()
+        """Claim for a slot that is free again, unless there was no work for it: new work wakes by itself."""
+        if not self._found_no_more or self._stopping.is_set():
+            self._wake.set()
 
     async def _fill_slots(self) -> None:
         """Claim for all free slots until there are none, or there is no work."""
+        self._found_no_more = False
         while (free := self._free_slots()) > 0 and not self._must_not_claim():
             asked = min(free, CLAIM_BATCH_MAX)
             with self._slots.claiming(asked):
@@ -229,6 +237,7 @@ class Worker:
                 for lease in claimed:
                     self._start(lease)
             if len(claimed) < asked:
+                self._found_no_more = True
                 return
             if self._observer is not None and self._free_slots() <= 0:
                 self._observer.at_capacity()
@@ -299,7 +308,7 @@ class Worker:
         self._heartbeat.let_go(lease)
         self._running.discard(task)
         slot.leave()  # it may have been cancelled before it began
-        self._wake.set()
+        self._wake_up()
         if not task.cancelled() and task.exception() is not None:
             log.error("the run of %s broke", lease.claim.execution_id, exc_info=task.exception())
 

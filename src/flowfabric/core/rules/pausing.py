@@ -161,8 +161,9 @@ def _why_not_due(work: Work, execution: Execution | None) -> str:
 def retry_held_back(work: Work, args: RetryHeldBackArgs) -> HeldBackRetried:
     """Let a worker with other code have work at once that was held back. What nobody held back stays."""
     execution = find(work, args)
-    held_back = execution is not None and execution.held_back_by != args.release
-    if execution is None or not held_back or not any(map(_is_held_back, execution.blockers)):
+    if execution is None:
+        return HeldBackRetried(action="gone")
+    if execution.held_back_by == args.release or not any(map(_is_held_back, execution.blockers)):
         return HeldBackRetried(action="kept")
     execution = work.edit(execution)
     remove_blocker(execution, BlockerKind.ROUTE)

@@ -34,7 +34,7 @@ from flowfabric.core.commands import (
 )
 from flowfabric.core.rules.creation import RESERVATION_GRACE_MS
 from flowfabric.engine.backfill import backfill_indexes
-from flowfabric.engine.deliveries import cancel_member, deliver, forget_given_back, give_back
+from flowfabric.engine.outbox import cancel_member, deliver, forget_given_back, give_back
 from flowfabric.engine.retention import PAGE as RETENTION_PAGE
 from flowfabric.engine.retention import trim_command, trim_log
 from flowfabric.stores.base import split_tag

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from flowfabric import errors
-from flowfabric.core.events import Event, Family, StoredEvent
-from flowfabric.core.records import RECORD_TYPES, Key, decode_record, encode_record, kind_of
-from flowfabric.stores.base import Commit, Loaded
+from flowfabric.core.records import (
+    RECORD_TYPES,
+    Execution,
+    Key,
+    Payload,
+    decode_record,
+    encode_record,
+    key_for,
+    kind_of,
+)
+from flowfabric.stores.base import BEFORE_ALL_ROWS, RESERVED_MS, SMALL_BYTES_MAX, Commit, Loaded, Take, Taken
 from flowfabric.stores.clock import STEP_BACK_MS_MAX
 from flowfabric.stores.keys import (
     prefix_bounds,
@@ -19,6 +29,7 @@ from flowfabric.stores.keys import (
     stored_prefix_bounds,
     stored_suffix,
 )
+from flowfabric.stores.log import Rewrite, entries_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -26,13 +37,10 @@ if TYPE_CHECKING:
     from flowfabric.core.indexes import IndexRow
     from flowfabric.stores.clock import StoreClock
 
-FREQUENT_FAMILIES: Final = frozenset({Family.EXECUTION, Family.LEASE})
-"""Families without an index of their own: they make up most of the log."""
-
 LARGE_KINDS: Final = frozenset(kind for kind, record_type in RECORD_TYPES.items() if record_type.LARGE)
 
 ARGUMENTS: Final = 31
-"""How many arguments ``apply_commit`` takes."""
+"""How many arguments ``write_commit`` takes."""
 
 LEAP: Final = 2**32
 """How far the numbers of commits and events leap when commits may be lost: what stood for a lost one, as a
@@ -40,9 +48,6 @@ version that somebody remembers or a subscriber's cursor, must not come to stand
 
 _CLOCK_MS: Final = "floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
 _TABLES: Final = ("record", "large_record")
-
-_encode_event = msgspec.msgpack.Encoder().encode
-_decode_event = msgspec.msgpack.Decoder(Event).decode
 
 
 class State(msgspec.Struct, frozen=True):
@@ -78,17 +83,6 @@ class Statements:
     def __init__(self, schema: str) -> None:
         self.schema = schema
         self.trimmed_events: Final = f"SELECT trimmed_event FROM {schema}.state"
-        # Only what is known to be there is looked for: the index begins with the entries of rows
-        # that were trimmed before and are not cleaned up yet.
-        self.trim_events: Final = (
-            f"WITH told AS (UPDATE {schema}.state SET trimmed_event = greatest(trimmed_event, $2)) "
-            f"DELETE FROM {schema}.event "
-            "WHERE sequence > $1 AND sequence <= $2 AND family <> ALL ($3::text[])"
-        )
-        self.forget_events: Final = (
-            f"DELETE FROM {schema}.event WHERE family = $1 AND family NOT IN ('execution', 'lease') "
-            f"AND sequence <= least($2, (SELECT trimmed_event FROM {schema}.state))"
-        )
         # The newest row of all: there may be dead ones below it, but none above.
         tick = f"(SELECT number, last_event, mark_ms FROM {schema}.tick ORDER BY number DESC LIMIT 1)"
         now = f"FROM {tick} AS tick, {schema}.state"
@@ -103,9 +97,9 @@ class Statements:
             f"UPDATE {schema}.tick SET number = number + {LEAP}, last_event = last_event + {LEAP}"
         )
         places = ", ".join(f"${place}" for place in range(1, ARGUMENTS + 1))
-        self.apply_commit: Final = (
+        self.write_commit: Final = (
             "SELECT conflicts, seen_mark_ms, offset_ms, clock_ms, commit_number "
-            f"FROM {schema}.apply_commit({places})"
+            f"FROM {schema}.write_commit({places})"
         )
         # The clock's row comes last, so that the clock is read after the records were reached;
         # one statement, so that all come from one snapshot.
@@ -207,29 +201,54 @@ class Statements:
         order_by = f"ms, seq LIMIT {values.bind(limit)}"
         return f"SELECT ms, seq, data FROM {self.schema}.frame WHERE {where} ORDER BY {order_by}", values
 
-    def read_events(
-        self,
-        after: int,
-        families: frozenset[Family] | None,
-        namespace: str | None,
-        execution_id: str | None,
-        limit: int,
-    ) -> tuple[str, Values]:
-        """Events after a place in the log: one ordered read for each family, merged."""
-        values = Values([after, limit])
-        where = "sequence > $1"
-        if execution_id is not None:
-            where += f" AND execution = {values.bind(stored_name(execution_id))}"
-        if namespace is not None:
-            where += f" AND namespace = {values.bind(namespace)}"
-            families = frozenset(Family) if families is None and execution_id is None else families
-        chosen = [""] if families is None else [_family_condition(family) for family in sorted(families)]
-        order = "ORDER BY sequence LIMIT $2"
-        parts = [
-            f"SELECT sequence, data FROM {self.schema}.event WHERE {where}{condition} {order}"
-            for condition in chosen
+    def take(self, takes: list[Take]) -> tuple[str, Values]:
+        """The heads of some queues; each row begins with the number of its take."""
+        asked = [
+            (
+                one.scope,
+                *(one.after or BEFORE_ALL_ROWS),
+                one.limit,
+                one.records,
+                one.taker,
+                one.reserves * RESERVED_MS,
+            )
+            for one in takes
         ]
-        return _merged(parts, order), values
+        names = "scope, sort, member, wanted, records, taker, reserved_ms"
+        return (
+            "SELECT number, found.* FROM unnest($1::text[], $2::bigint[], $3::text[], $4::int[], $5::int[], "
+            f"$6::text[], $7::int[]) WITH ORDINALITY AS asked ({names}, number), "
+            f"{self.schema}.take({names}, $8) AS found"
+        ), Values([*zip(*asked, strict=True), SMALL_BYTES_MAX])
+
+    def read_entries(self, topics: list[str] | None, after: int, limit: int) -> tuple[str, Values]:
+        """See ``PackedLog``. One ordered read for each topic: the index has no order over several."""
+        first = "sequence > $1 ORDER BY sequence LIMIT $2"
+        if topics is None:
+            return f"SELECT sequence, data FROM {self.schema}.log WHERE {first}", Values([after, limit])
+        return (
+            f"SELECT sequence, data FROM {self.schema}.log WHERE sequence = ANY(ARRAY("
+            "SELECT DISTINCT sequence FROM unnest($3::text[]) AS wanted, LATERAL ("
+            f"SELECT sequence FROM {self.schema}.log_topic WHERE topic = wanted AND {first}) AS found "
+            "ORDER BY sequence LIMIT $2)) ORDER BY sequence"
+        ), Values([after, limit, topics])
+
+    def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> tuple[str, Values]:
+        """See ``PackedLog``."""
+        kept = [one for one in rewrites if one.data is not None]
+        values = Values([trimmed, upto, [one.sequence for one in rewrites if one.data is None]])
+        values += [[one.sequence for one in kept], [one.data for one in kept]]
+        values.append([one.sequence for one in rewrites for _ in one.topics])
+        values.append([topic for one in rewrites for topic in one.topics])
+        return (
+            f"WITH moved AS (UPDATE {self.schema}.state SET trimmed_event = $2 WHERE trimmed_event = $1 "
+            f"RETURNING id), removed AS (DELETE FROM {self.schema}.log USING moved "
+            "WHERE sequence = ANY($3)), "
+            f"changed AS (UPDATE {self.schema}.log SET data = kept.data FROM moved, "
+            "unnest($4::bigint[], $5::bytea[]) AS kept (sequence, data) WHERE log.sequence = kept.sequence) "
+            f"DELETE FROM {self.schema}.log_topic AS t USING moved, unnest($6::bigint[], $7::text[]) "
+            "AS gone (sequence, topic) WHERE t.topic = gone.topic AND t.sequence = gone.sequence"
+        ), values
 
 
 def _merged(parts: list[str], order: str) -> str:
@@ -237,12 +256,6 @@ def _merged(parts: list[str], order: str) -> str:
     if len(parts) == 1:
         return parts[0]
     return f"{' UNION ALL '.join(f'({part})' for part in parts)} {order}"
-
-
-def _family_condition(family: Family) -> str:
-    # The family stands in the statement as a literal, because the planner uses a partial index
-    # only where it can prove its condition. The name is a constant of ours.
-    return f" AND family = '{family.value}'"
 
 
 def _split(items: Iterable[tuple[str, Key]]) -> tuple[list[str], list[str]]:
@@ -275,9 +288,20 @@ def _loaded_row(key: Key, row: Any) -> tuple[Key, int, Any]:
         raise errors.StoreCorrupt(record=key, reason=error) from error
 
 
-def stored_events(rows: Sequence[Any]) -> list[StoredEvent]:
-    """The answer to ``Statements.read_events``."""
-    return [StoredEvent(sequence=sequence, event=_decode_event(data)) for sequence, data in rows]
+def taken(rows: Sequence[Any]) -> list[Taken]:
+    """The answer to ``Statements.take``."""
+    found = {row[0]: Taken([], [], bool(row[1])) for row in rows if row[2] is None}
+    for number, sort, member, version, data, input_version, payload in rows:
+        if member is not None:
+            found[number].rows.append((sort, member))
+        with suppress(msgspec.DecodeError):  # its claim will say so, and fail no other
+            for record_type, at, stored in ((Execution, version, data), (Payload, input_version, payload)):
+                if stored is not None:
+                    key = key_for(record_type, member)
+                    found[number].records.append((key, at, decode_record(key, stored)))
+    for one in found.values():
+        one.rows.sort()
+    return [found[number] for number in sorted(found)]
 
 
 def listed_keys(prefix: Key, rows: Sequence[Any]) -> list[Key]:
@@ -290,16 +314,17 @@ def listed_keys(prefix: Key, rows: Sequence[Any]) -> list[Key]:
 
 
 def commit_values(commit: Commit, clock: StoreClock, lock_timeout_ms: int) -> list[Any]:
-    """The arguments of ``apply_commit``, in its order."""
-    events, frames, trims = commit.events, commit.appends, commit.trims
+    """The arguments of ``write_commit``, in its order."""
+    entries, frames, trims = entries_of(commit.events), commit.appends, commit.trims
+    ends = list(accumulate(entry.events for entry in entries))
     values = [
         *_record_values(commit),
         *_columns(commit.rows_removed),
         *_columns(commit.rows_added),
-        [event.family.value for event in events],
-        [event.namespace for event in events],
-        [stored_name(event.execution_id) for event in events],
-        [_encode_event(event) for event in events],
+        ends,
+        [entry.data for entry in entries],
+        [end for end, entry in zip(ends, entries, strict=True) for _ in entry.topics],
+        [topic for entry in entries for topic in entry.topics],
         [stored_name(frame.stream) for frame in frames],
         [frame.ms for frame in frames],
         [frame.seq for frame in frames],

@@ -11,16 +11,15 @@ What is in it:
 - ``record`` and ``large_record`` hold one row per record. Payloads have a table of their own, so
   that the pages of records that change often stay dense and have room for the next version.
 - ``index_row`` is its own primary key: four columns and nothing else.
-- ``event`` is the log. The index by family leaves out the two families that make up most of it:
-  reading them is reading the log. The index by namespace has them all, so that nobody reads the
-  events of others.
+- ``log`` and ``log_topic`` are the event log (see ``stores/log.py``).
+- ``reservation`` has the rows of queues that processes are about to claim, and ``take`` reads behind them.
 - ``frame`` numbers the frames of each stream, so that trimming counts nothing.
 - ``state`` is one row that is never written by a commit: whoever commits holds its lock. It says up to
   where the log was trimmed.
 - ``tick`` is the latest commit, the latest event and the store's clock. A commit adds a row and
   removes the one before, instead of changing it: while a transaction elsewhere, such as a dump, keeps
   old rows alive, the newest is still the first that is found from the upper end of the index.
-- ``apply_commit`` is a whole commit in one statement; see below.
+- ``write_commit`` is a whole commit in one statement; see below.
 
 Every text is compared by its bytes (``COLLATE "C"``), as in every other store. Keys are stored with
 the partition tag at their end (see ``stores/keys.py``).
@@ -39,6 +38,9 @@ from flowfabric.stores.postgres.connections import Connections, quoted
 if TYPE_CHECKING:
     from flowfabric.stores.postgres.connections import Settings
 
+MIGRATION_S: Final = 3_600
+"""How long a step may take, and the wait for another process that migrates: it may read the whole log."""
+
 _LOCK_SPACE: Final = 0x466C6F46
 """The first half of our advisory locks: «FloF»."""
 
@@ -50,11 +52,13 @@ class Migration(msgspec.Struct, frozen=True):
     name: str
     script: str
     """Statements; ``{schema}`` stands for the quoted name of the PostgreSQL schema."""
+    replaced: str = ""
+    """The checksum of a script of which later steps leave nothing, so that it need not be kept."""
 
     @property
     def checksum(self) -> str:
         """What the database remembers of the script."""
-        return hashlib.sha256(self.script.encode()).hexdigest()
+        return self.replaced or hashlib.sha256(self.script.encode()).hexdigest()
 
 
 # Rows come and go all the time in these tables, so they are cleaned up after a fixed number of dead
@@ -118,15 +122,15 @@ INSERT INTO {schema}.tick VALUES (0, 0, 0);
 #
 # The settings keep the planner from scanning tables that were small when it last looked: what is
 # wanted is always reached by key.
-_APPLY_COMMIT: Final = """
-CREATE FUNCTION {schema}.apply_commit(
+_WRITE_COMMIT: Final = """
+CREATE FUNCTION {schema}.write_commit(
     small_relied text[], small_versions bigint[], small_written text[], small_data bytea[],
     small_removed text[],
     large_relied text[], large_versions bigint[], large_written text[], large_data bytea[],
     large_removed text[],
     gone_names text[], gone_scopes text[], gone_sorts bigint[], gone_members text[],
     new_names text[], new_scopes text[], new_sorts bigint[], new_members text[],
-    event_families text[], event_namespaces text[], event_executions text[], event_data bytea[],
+    entry_ends bigint[], entry_data bytea[], topic_ends bigint[], topics text[],
     frame_streams text[], frame_ms bigint[], frame_seqs bigint[], frame_data bytea[],
     trim_streams text[], trim_keeps bigint[],
     given_clock_ms bigint, step_back_ms_max bigint, lock_timeout_ms bigint,
@@ -198,12 +202,12 @@ BEGIN
         SELECT * FROM unnest(new_names, new_scopes, new_sorts, new_members);
     END IF;
 
-    IF cardinality(event_data) > 0 THEN
-        INSERT INTO {schema}.event (sequence, family, namespace, execution, data)
-        SELECT newest_event + e.place, e.family, e.namespace, e.execution, e.data
-        FROM unnest(event_families, event_namespaces, event_executions, event_data) WITH ORDINALITY
-            AS e (family, namespace, execution, data, place);
-        newest_event := newest_event + cardinality(event_data);
+    IF cardinality(entry_data) > 0 THEN
+        INSERT INTO {schema}.log (sequence, data)
+        SELECT newest_event + unnest(entry_ends), unnest(entry_data);
+        INSERT INTO {schema}.log_topic (sequence, topic)
+        SELECT newest_event + unnest(topic_ends), unnest(topics);
+        newest_event := newest_event + entry_ends[cardinality(entry_ends)];
     END IF;
 
     IF cardinality(frame_data) > 0 THEN
@@ -239,9 +243,86 @@ END
 $body$;
 """
 
+# Without its function, a program of format 1 that still runs fails before it writes.
+_LOG_ENTRIES: Final = """
+SELECT FROM {schema}.state FOR UPDATE;
+DROP FUNCTION IF EXISTS {schema}.apply_commit;
+ALTER TABLE {schema}.event RENAME TO log;
+CREATE TABLE {schema}.log_topic
+WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 10000) AS
+SELECT unnest(ARRAY[execution, family, family || ':' || namespace]) COLLATE "C" AS topic, sequence
+FROM {schema}.log;
+ALTER TABLE {schema}.log_topic ADD PRIMARY KEY (topic, sequence);
+ALTER TABLE {schema}.log DROP family, DROP namespace, DROP execution, ALTER data SET STORAGE EXTERNAL;
+"""
+
+# The first row of the answer has no member, and says whether others have reservations.
+_TAKE: Final = """
+CREATE UNLOGGED TABLE {schema}.reservation (
+    scope text COLLATE "C" NOT NULL,
+    taker text COLLATE "C" NOT NULL,
+    ends_at timestamptz NOT NULL,
+    members text[] NOT NULL,
+    PRIMARY KEY (scope, taker)
+) WITH (toast_tuple_target = 8160, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 500);
+CREATE FUNCTION {schema}.take(
+    queue text, after_sort bigint, after_member text, wanted integer, records integer, asker text,
+    reserved_ms integer, bytes_max integer
+) RETURNS TABLE (sort bigint, member text, version bigint, data bytea, input_version bigint, input bytea)
+LANGUAGE plpgsql VOLATILE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_hashjoin = off SET enable_mergejoin = off
+SET plan_cache_mode = force_generic_plan SET jit = off
+AS $body$
+DECLARE
+    reserved text[];
+    sorts bigint[];
+    chosen text[];
+BEGIN
+    IF reserved_ms > 0 THEN
+        PERFORM pg_advisory_xact_lock(1181511495, pg_typeof(NULL::{schema}.reservation)::oid::integer);
+    END IF;
+    reserved := ARRAY(
+        SELECT unnest(r.members) FROM {schema}.reservation AS r
+        WHERE r.scope = queue AND asker NOT IN ('', r.taker) AND r.ends_at > clock_timestamp()
+    );
+    SELECT array_agg(head.sort), array_agg(head.member) INTO sorts, chosen FROM (
+        SELECT i.sort, i.member FROM {schema}.index_row AS i
+        WHERE i.name = 'eligible' AND i.scope = queue AND (i.sort, i.member) > (after_sort, after_member)
+            AND i.member NOT IN (SELECT unnest(reserved))
+        ORDER BY i.sort, i.member LIMIT wanted
+    ) AS head;
+    IF reserved_ms > 0 AND cardinality(chosen) = wanted THEN
+        DELETE FROM {schema}.reservation AS r
+        WHERE r.scope = queue AND (r.taker = asker OR r.ends_at < clock_timestamp());
+        INSERT INTO {schema}.reservation
+        VALUES (queue, asker, clock_timestamp() + reserved_ms * interval '1 millisecond', chosen);
+    END IF;
+    sort := cardinality(reserved);
+    RETURN NEXT;
+    RETURN QUERY
+    SELECT head.sort, head.member, e.version, e.data, p.version, p.data
+    FROM unnest(sorts, chosen) WITH ORDINALITY AS head (sort, member, place)
+    CROSS JOIN LATERAL (SELECT CASE WHEN head.place <= records THEN
+        split_part(head.member, '}:', 2) || chr(31) || split_part(head.member, '}:', 1) || '}:' || chr(31)
+    END) AS stored (name)
+    LEFT JOIN {schema}.record AS e ON e.key = stored.name || 'execution'
+    LEFT JOIN {schema}.large_record AS p
+        ON p.key = stored.name || 'payload' AND octet_length(p.data) <= bytes_max;
+END
+$body$;
+"""
+
 MIGRATIONS: Final = (
     Migration(1, "records, indexes, events and frames", _FIRST_TABLES),
-    Migration(2, "a commit in one statement", _APPLY_COMMIT),
+    Migration(
+        2,
+        "a commit in one statement",
+        "SELECT",
+        replaced="676227803f372eeadddcdc2c853aa50ae081204426d78d1d4a2b771d89febfd7",
+    ),
+    Migration(
+        3, "one log entry for a commit, and reservations in queues", _LOG_ENTRIES + _WRITE_COMMIT + _TAKE
+    ),
 )
 
 _MIGRATION_TABLE: Final = """
@@ -286,10 +367,14 @@ async def migrate_schema(
         if not await _pending(connection, settings, migrations):
             return []
         async with connection.transaction(isolation="read_committed"):
+            await connection.execute("SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0")
             # The lock ends with the transaction, also behind a pooler. Another process may have
             # migrated before this one got it, so it looks again.
             await connection.execute(
-                "SELECT pg_advisory_xact_lock($1, hashtext($2))", _LOCK_SPACE, settings.schema
+                "SELECT pg_advisory_xact_lock($1, hashtext($2))",
+                _LOCK_SPACE,
+                settings.schema,
+                timeout=MIGRATION_S,
             )
             found = await _pending(connection, settings, migrations)
             if found:
@@ -345,7 +430,7 @@ async def _apply(connection: Any, schema: str, migrations: list[Migration]) -> N
         await connection.execute(f"CREATE SCHEMA {name}")
     await connection.execute(_MIGRATION_TABLE.replace("{schema}", name))
     for migration in migrations:
-        await connection.execute(migration.script.replace("{schema}", name))
+        await connection.execute(migration.script.replace("{schema}", name), timeout=MIGRATION_S)
         await connection.execute(
             f"INSERT INTO {name}.migration (number, name, checksum) VALUES ($1, $2, $3)",
             migration.number,

@@ -2,7 +2,7 @@
 
 The rules this module keeps:
 
-- A commit is one statement, the function ``apply_commit``. It takes the lock of the one row in
+- A commit is one statement, the function ``write_commit``. It takes the lock of the one row in
   ``state`` first, so commits happen one after another: versions are compared without a race, also
   those of records that were only read or are absent, nothing can deadlock, and events are numbered
   in the order in which they become visible.
@@ -20,9 +20,10 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.core.work import Frame
-from flowfabric.stores.base import Conflict, Loaded, is_owned
+from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned
 from flowfabric.stores.clock import StoreClock, ToldTime
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
+from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.borrowed import BorrowedDatabase
 from flowfabric.stores.postgres.changes import Changes
@@ -36,7 +37,6 @@ from flowfabric.stores.postgres.schema import migrate_schema
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from flowfabric.core.events import Family, StoredEvent
     from flowfabric.core.records import Key
     from flowfabric.stores.base import Commit, Durability
 
@@ -56,7 +56,7 @@ class Statistics(msgspec.Struct):
     """How often the server undid a commit because of others, and it was sent again."""
 
 
-class PostgresStore:
+class PostgresStore(PackedLog):
     """A ``Store`` in one schema of a PostgreSQL database.
 
     Args:
@@ -230,19 +230,11 @@ class PostgresStore:
         found = await self._fetch(*self._statements.read_frames(stream, first, last, limit))
         return [Frame(stream, ms, seq, data) for ms, seq, data in found]
 
-    async def read_events(
-        self,
-        after: int,
-        *,
-        families: frozenset[Family] | None = None,
-        namespace: str | None = None,
-        execution_id: str | None = None,
-        limit: int = 100,
-    ) -> list[StoredEvent]:
-        if families is not None and not families:
-            return []
-        sql, values = self._statements.read_events(after, families, namespace, execution_id, limit)
-        return records.stored_events(await self._fetch(sql, values))
+    async def take(self, takes: list[Take]) -> list[Taken]:
+        return records.taken(await self._fetch(*self._statements.take(takes)))
+
+    async def read_entries(self, topics: list[str] | None, after: int, limit: int) -> list[tuple[int, bytes]]:
+        return await self._fetch(*self._statements.read_entries(topics, after, limit))
 
     async def last_event(self) -> int:
         return (await self._state()).last_event
@@ -293,21 +285,15 @@ class PostgresStore:
         """Send a commit, and again if the server undid it because of others."""
         for _ in range(SENDS_MAX - 1):
             try:
-                return await self._fetch(self._statements.apply_commit, values)
+                return await self._fetch(self._statements.write_commit, values)
             except errors.StoreError as error:
                 if error.__cause__ is None or not is_unfinished(error.__cause__):
                     raise
             self.statistics.resends += 1
-        return await self._fetch(self._statements.apply_commit, values)
+        return await self._fetch(self._statements.write_commit, values)
 
-    async def trim_events(self, upto: int, *, sparing: frozenset[Family] = frozenset()) -> None:
-        trimmed, upto = await self.trimmed_events(), min(upto, await self.last_event())
-        if trimmed < upto:
-            spared = sorted(family.value for family in sparing)
-            await self._connections.fetch(self._statements.trim_events, trimmed, upto, spared)
-
-    async def forget_events(self, family: Family, upto: int) -> None:
-        await self._connections.fetch(self._statements.forget_events, family.value, upto)
+    async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
+        await self._fetch(*self._statements.rewrite_entries(rewrites, trimmed, upto))
 
     def borrow(self, connection: object) -> BorrowedDatabase | None:
         """This store inside a transaction of the connection; None if its kind cannot be borrowed."""

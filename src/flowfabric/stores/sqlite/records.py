@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from heapq import merge
-from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from flowfabric import errors
-from flowfabric.core.events import Event, Family, StoredEvent
+from flowfabric.core.events import Event
 from flowfabric.core.records import RECORD_TYPES, Key, decode_record, encode_record, kind_of
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import Commit, Conflict, Loaded, is_owned
@@ -22,6 +20,7 @@ from flowfabric.stores.keys import (
     stored_prefix_bounds,
     stored_suffix,
 )
+from flowfabric.stores.log import Rewrite, entries_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -29,9 +28,6 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Trim
     from flowfabric.stores.clock import StoreClock
     from flowfabric.stores.sqlite.driver import Connection
-
-FREQUENT_FAMILIES: Final = frozenset({Family.EXECUTION, Family.LEASE})
-"""Families without an index of their own: they make up most of the log."""
 
 END: Final = b""
 """Sorts behind every text: SQLite orders blobs after texts."""
@@ -42,8 +38,6 @@ _TABLES: Final = ("record", "large_record")
 _ALL_KEYS: Final = "(SELECT key FROM record UNION ALL SELECT key FROM large_record)"
 
 _encode_json = msgspec.json.Encoder().encode
-_encode_event = msgspec.msgpack.Encoder().encode
-_decode_event = msgspec.msgpack.Decoder(Event).decode
 
 
 def _select_of(table: str, column: str, place: int) -> str:
@@ -59,7 +53,7 @@ def _select_of(table: str, column: str, place: int) -> str:
 # the declared type of a column, so that converters that somebody has registered for such types with
 # the standard library's driver leave our rows alone; the first part of a union gives the types.
 _LOAD_SMALL: Final = (
-    f"SELECT NULL, +mark_ms, +clock_offset_ms FROM state UNION ALL {_select_of('record', 'data', 1)}"
+    f"SELECT NULL, +high_water_ms, +clock_offset_ms FROM state UNION ALL {_select_of('record', 'data', 1)}"
 )
 _LOAD: Final = f"{_LOAD_SMALL} UNION ALL {_select_of('large_record', 'data', 2)}"
 _VERSIONS_SMALL: Final = _select_of("record", "id", 1)
@@ -78,7 +72,7 @@ class State(msgspec.Struct, frozen=True):
 def read_state(connection: Connection) -> State:
     """The latest commit, the latest event, and the clock's mark and offset."""
     ((last_commit, last_event, mark_ms, offset_ms),) = connection.rows(
-        "SELECT +last_commit, +last_event, +mark_ms, +clock_offset_ms FROM state"
+        "SELECT +last_commit, +last_event, +high_water_ms, +clock_offset_ms FROM state"
     )
     return State(last_commit, last_event, mark_ms, offset_ms)
 
@@ -175,7 +169,7 @@ def apply_commit(connection: Connection, commit: Commit, clock: StoreClock) -> i
     last_event = _write_events(connection, commit.events, state.last_event)
     _write_frames(connection, commit)
     connection.run(
-        "UPDATE state SET last_commit = ?, last_event = ?, mark_ms = ?",
+        "UPDATE state SET last_commit = ?, last_event = ?, high_water_ms = ?",
         (number, last_event, clock.read(state.mark_ms, state.clock_offset_ms)),
     )
     return number
@@ -239,22 +233,14 @@ def _many(connection: Connection, sql: str, rows: Sequence[Sequence[Any]]) -> No
 
 
 def _write_events(connection: Connection, events: list[Event], last_event: int) -> int:
-    rows = [
-        (
-            sequence,
-            event.family.value,
-            event.namespace,
-            stored_name(event.execution_id),
-            _encode_event(event),
+    for entry in entries_of(events):
+        last_event += entry.events
+        connection.run("INSERT INTO ff_log VALUES (?, ?)", (last_event, entry.data))
+        connection.run(
+            "INSERT INTO ff_log_topic SELECT value, ? FROM json_each(?) AS wanted",
+            (last_event, _encode_json(entry.topics).decode()),
         )
-        for sequence, event in enumerate(events, last_event + 1)
-    ]
-    _many(
-        connection,
-        "INSERT INTO event (sequence, family, namespace, execution, data) VALUES (?, ?, ?, ?, ?)",
-        rows,
-    )
-    return last_event + len(rows)
+    return last_event
 
 
 def _write_frames(connection: Connection, commit: Commit) -> None:
@@ -370,61 +356,22 @@ def read_frames(
     return [Frame(stream, ms, seq, data) for ms, seq, data in found]
 
 
-def read_events(
-    connection: Connection,
-    after: int,
-    *,
-    families: frozenset[Family] | None,
-    namespace: str | None,
-    execution_id: str | None,
-    limit: int,
-) -> list[StoredEvent]:
-    """Events after a place in the log, in commit order."""
-    chosen: Iterable[Family | None] = (None,) if families is None else families
-    if families is None and namespace is not None and execution_id is None:
-        chosen = Family
-    # One ordered read for each family; the indexes deliver no order over several of them.
-    found = merge(
-        *(
-            _events_where(
-                connection, after, family=family, namespace=namespace, execution_id=execution_id, limit=limit
-            )
-            for family in chosen
-        )
-    )
-    return [
-        StoredEvent(sequence=sequence, event=_decode_event(data)) for sequence, data in islice(found, limit)
-    ]
-
-
-def _events_where(
-    connection: Connection,
-    after: int,
-    *,
-    family: Family | None,
-    namespace: str | None,
-    execution_id: str | None,
-    limit: int,
+def read_entries(
+    connection: Connection, topics: list[str] | None, after: int, limit: int
 ) -> list[tuple[int, bytes]]:
-    where = "sequence > ?"
-    values: list[Any] = [after]
-    if execution_id is not None:
-        where += " AND execution = ?"
-        values.append(stored_name(execution_id))
-    if namespace is not None:
-        # The plus keeps SQLite from looking up the namespace where the execution narrows more.
-        where += " AND namespace = ?" if execution_id is None else " AND +namespace = ?"
-        values.append(namespace)
-    if family is not None:
-        where += " AND family = ?"
-        values.append(family.value)
-        if execution_id is None and namespace is None and family not in FREQUENT_FAMILIES:
-            # The partial index is used only where the statement repeats its condition.
-            where += " AND family NOT IN ('execution', 'lease')"
-    found: list[tuple[int, bytes]] = connection.rows(
-        f"SELECT sequence, data FROM event WHERE {where} ORDER BY sequence LIMIT ?", (*values, limit)
+    """See ``PackedLog``. One ordered read for each topic: the index has no order over several."""
+    where = "sequence > ?1"
+    if topics is not None:
+        reads = " UNION ALL ".join(
+            f"SELECT * FROM (SELECT sequence FROM ff_log_topic WHERE topic = ?{number} AND sequence > ?1 "
+            "ORDER BY sequence LIMIT ?2)"
+            for number in range(3, len(topics) + 3)
+        )
+        where = f"sequence IN ({reads})"
+    return connection.rows(
+        f"SELECT sequence, data FROM ff_log WHERE {where} ORDER BY sequence LIMIT ?2",
+        (after, limit, *(topics or ())),
     )
-    return found
 
 
 def last_event(connection: Connection) -> int:
@@ -438,26 +385,23 @@ def trimmed_events(connection: Connection) -> int:
     return int(trimmed)
 
 
-def trim_events(connection: Connection, upto: int, sparing: frozenset[Family] = frozenset()) -> None:
-    """Remove the events up to a place. What is there below the log's beginning was spared before."""
-    spared = ", ".join(f"'{family.value}'" for family in sorted(sparing))
-    connection.run(
-        "DELETE FROM event WHERE sequence > (SELECT trimmed_event FROM state) AND sequence <= ? "
-        f"AND family NOT IN ({spared})",
-        (upto,),
-    )
-    connection.run("UPDATE state SET trimmed_event = max(trimmed_event, min(?, last_event))", (upto,))
-
-
-def forget_events(connection: Connection, family: Family, upto: int) -> None:
-    """Remove the events of a family that trimming has spared, up to a place."""
-    connection.run(
-        "DELETE FROM event WHERE family = ? AND family NOT IN ('execution', 'lease') AND sequence <= ? "
-        "AND sequence <= (SELECT trimmed_event FROM state)",
-        (family.value, upto),
-    )
+def rewrite_entries(connection: Connection, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
+    """See ``PackedLog``."""
+    if trimmed_events(connection) != trimmed:
+        return
+    for sequence, data, topics in rewrites:
+        if data is None:
+            connection.run("DELETE FROM ff_log WHERE sequence = ?", (sequence,))
+        else:
+            connection.run("UPDATE ff_log SET data = ? WHERE sequence = ?", (data, sequence))
+        connection.run(
+            "DELETE FROM ff_log_topic WHERE sequence = ? "
+            "AND topic IN (SELECT value FROM json_each(?) AS wanted)",
+            (sequence, _encode_json(topics).decode()),
+        )
+    connection.run("UPDATE state SET trimmed_event = ?", (upto,))
 
 
 def set_clock_offset(connection: Connection, offset_ms: int) -> None:
     """Shift the store's clock. The mark goes with it, so that a test may also turn it back."""
-    connection.run("UPDATE state SET clock_offset_ms = ?1, mark_ms = 0", (offset_ms,))
+    connection.run("UPDATE state SET clock_offset_ms = ?1, high_water_ms = 0", (offset_ms,))

@@ -10,9 +10,8 @@ What the tables are for:
 - ``record`` and ``large_record`` hold one row per record. Payloads have a table of their own, so
   that the pages of records that change often stay dense.
 - ``index_row`` is its own primary key: four columns and nothing else.
-- ``event`` is the log. Sequence numbers come from ``state``, under the write lock. The index by
-  family leaves out the two families that make up most of the log: reading them is reading the log.
-  The index by namespace has them all, so that nobody reads the events of others.
+- ``ff_log`` and ``ff_log_topic`` are the event log (see ``stores/log.py``), numbered under the write lock.
+- ``ff_reservation`` has the rows of queues that processes are about to claim.
 - ``frame`` numbers the frames of each stream, so that trimming counts nothing.
 - ``state`` is one row: the latest commit, the latest event and the latest one that was trimmed,
   and the store's clock.
@@ -115,9 +114,37 @@ CREATE INDEX event_by_namespace ON event (namespace, family);
 ALTER TABLE state ADD COLUMN trimmed_event INTEGER NOT NULL DEFAULT 0;
 """
 
+# Users keep tables of their own in the file, hence the prefix. The column of ``state`` gets another name so
+# that a program of format 1 that still runs fails before it writes.
+_LOG_ENTRIES: Final = """
+ALTER TABLE state RENAME COLUMN mark_ms TO high_water_ms;
+CREATE TABLE ff_log (sequence INTEGER PRIMARY KEY, data BLOB NOT NULL);
+CREATE TABLE ff_log_topic (
+    topic TEXT NOT NULL,
+    sequence INTEGER NOT NULL,
+    PRIMARY KEY (topic, sequence)
+) WITHOUT ROWID;
+INSERT INTO ff_log SELECT sequence, data FROM event;
+INSERT INTO ff_log_topic SELECT execution, sequence FROM event
+UNION ALL SELECT family, sequence FROM event
+UNION ALL SELECT family || ':' || namespace, sequence FROM event;
+DROP TABLE event;
+CREATE TABLE ff_reservation (
+    scope TEXT NOT NULL,
+    taker TEXT NOT NULL,
+    ends_at INTEGER NOT NULL,
+    first_sort INTEGER NOT NULL,
+    first TEXT NOT NULL,
+    last_sort INTEGER NOT NULL,
+    last TEXT NOT NULL,
+    PRIMARY KEY (scope, taker)
+) WITHOUT ROWID;
+"""
+
 MIGRATIONS: Final = (
     Migration(1, "records, indexes, events and frames", _FIRST_TABLES),
     Migration(2, "events by namespace, and a log that is trimmed", _FEEDS),
+    Migration(3, "one log entry for a commit, and reservations in queues", _LOG_ENTRIES),
 )
 
 _MIGRATION_TABLE: Final = (

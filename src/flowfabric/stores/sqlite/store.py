@@ -25,9 +25,10 @@ from typing import TYPE_CHECKING, Final, Literal, TypeVar
 import msgspec
 
 from flowfabric import errors
-from flowfabric.stores.base import Conflict
+from flowfabric.stores.base import Conflict, Take, Taken
 from flowfabric.stores.clock import StoreClock
-from flowfabric.stores.sqlite import records
+from flowfabric.stores.log import PackedLog, Rewrite
+from flowfabric.stores.sqlite import queues, records
 from flowfabric.stores.sqlite.borrowed import BorrowedFile, borrowed_file
 from flowfabric.stores.sqlite.driver import MEMORY, Busy, default_driver
 from flowfabric.stores.sqlite.opening import OpenFile, Settings
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from concurrent.futures import Future
 
-    from flowfabric.core.events import Family, StoredEvent
     from flowfabric.core.records import Key
     from flowfabric.core.work import Frame
     from flowfabric.stores.base import Commit, Durability, Loaded
@@ -48,8 +48,13 @@ WAL_PAGES_MAX: Final = 4_000
 """The log is checkpointed when it has grown beyond this: 16 MiB."""
 
 BUSY_TIMEOUT_MS: Final = 5_000
-CHANGE_CHECK_MS: Final = 10
-"""How often ``wait_for_change`` looks. A look takes a few microseconds."""
+POLL_S: Final = 0.002
+IDLE_POLL_S: Final = 0.01
+IDLE_AFTER_S: Final = 5.0
+"""How often ``wait_for_change`` looks, and how often once nothing has changed for so long."""
+POLL_S_MAX: Final = 0.5
+LATENESS_FACTOR: Final = 10
+"""A process that wakes late pauses so many times as long: hundreds of them would do nothing but look."""
 
 
 class Statistics(msgspec.Struct):
@@ -63,7 +68,7 @@ class Statistics(msgspec.Struct):
     """Pages written to log and file; None if the driver cannot tell."""
 
 
-class SqliteStore:
+class SqliteStore(PackedLog):
     """A ``Store`` in one file, or in memory.
 
     Args:
@@ -108,6 +113,7 @@ class SqliteStore:
         self._walk_thread: ThreadPoolExecutor | None = None
         self._committing = False
         self._data_version = 0
+        self._changed_at = self._late_s = 0.0
 
     # Opening and closing
 
@@ -224,25 +230,20 @@ class SqliteStore:
             lambda connection: records.read_frames(connection, stream, first, last, limit)
         )
 
-    async def read_events(
-        self,
-        after: int,
-        *,
-        families: frozenset[Family] | None = None,
-        namespace: str | None = None,
-        execution_id: str | None = None,
-        limit: int = 100,
-    ) -> list[StoredEvent]:
-        return await self._read(
-            lambda connection: records.read_events(
-                connection,
-                after,
-                families=families,
-                namespace=namespace,
-                execution_id=execution_id,
-                limit=limit,
+    async def take(self, takes: list[Take]) -> list[Taken]:
+        looks = [take._replace(reserves=False) for take in takes]
+        found = await self._read(lambda connection: [queues.read_rows(connection, take) for take in looks])
+        if any(
+            take.reserves and len(taken.rows) == take.limit for take, taken in zip(takes, found, strict=True)
+        ):
+            found = await self._transact(
+                lambda connection: [queues.read_rows(connection, take) for take in takes]
             )
-        )
+        pairs = list(zip(takes, found, strict=True))
+        return await self._read(lambda connection: [queues.add_records(connection, *pair) for pair in pairs])
+
+    async def read_entries(self, topics: list[str] | None, after: int, limit: int) -> list[tuple[int, bytes]]:
+        return await self._read(lambda connection: records.read_entries(connection, topics, after, limit))
 
     async def last_event(self) -> int:
         return await self._read(records.last_event)
@@ -252,9 +253,13 @@ class SqliteStore:
 
     async def wait_for_change(self, timeout_ms: int) -> bool:
         deadline = time.monotonic() + timeout_ms / 1_000
-        while (remaining_ms := (deadline - time.monotonic()) * 1_000) > 0:
-            await asyncio.sleep(min(remaining_ms, CHANGE_CHECK_MS) / 1_000)
+        while (began := time.monotonic()) < deadline:
+            pause = POLL_S if began < self._changed_at + IDLE_AFTER_S else IDLE_POLL_S
+            pause = min(max(pause, LATENESS_FACTOR * (self._late_s - POLL_S)), POLL_S_MAX, deadline - began)
+            await asyncio.sleep(pause)
+            self._late_s += (min(time.monotonic() - began - pause, POLL_S_MAX) - self._late_s) / 4
             if await self._changed_elsewhere():
+                self._changed_at = time.monotonic()
                 return True
         return False
 
@@ -317,11 +322,8 @@ class SqliteStore:
         self._statistics.commits += 1
         return number
 
-    async def trim_events(self, upto: int, *, sparing: frozenset[Family] = frozenset()) -> None:
-        await self._transact(lambda connection: records.trim_events(connection, upto, sparing))
-
-    async def forget_events(self, family: Family, upto: int) -> None:
-        await self._transact(lambda connection: records.forget_events(connection, family, upto))
+    async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
+        await self._transact(lambda connection: records.rewrite_entries(connection, rewrites, trimmed, upto))
 
     def borrow(self, connection: object) -> BorrowedFile | None:
         """This store inside a transaction of the connection; None if its kind cannot be borrowed."""

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.stores.keys import prefix_bounds
 
 if TYPE_CHECKING:
-    from flowfabric.core.events import Family
     from flowfabric.core.records import Key
 
 SLOTS: Final = 16_384
@@ -49,15 +48,17 @@ class Keys:
         self.slot: Final = binascii.crc_hqx(hashed.encode(), 0) % SLOTS
         """The slot of all these keys."""
         tag = f"{{{hashed}}}"
-        self.state: Final = f"{tag}state"
+        self.tag: Final = tag
+        self.state: Final = f"{tag}counters"
         """A hash: numbers of commits, events and trimmed events, the clock's mark and offset, the layout,
         and which server's line of writes the numbers belong to."""
         self._record = f"{tag}record:"
         self._listing = f"{tag}keys:"
         self._index = f"{tag}index:"
-        self._log = f"{tag}log:"
-        self._told = f"{tag}told:"
-        self._told_in = f"{tag}told_in:"
+        self.log: Final = f"{tag}log"
+        """A hash: the entries of the event log by their numbers."""
+        self.topics: Final = f"{tag}topics"
+        """An ordered set: each topic with the numbers of its entries."""
         self._frames = f"{tag}frames:"
         self.outbox: Final = f"{tag}outbox"
         """A stream: the events of this shard that are not in the log yet, where there are several shards."""
@@ -74,17 +75,9 @@ class Keys:
         """An ordered set: the rows of all scopes of an index, each beginning with its scope."""
         return self._index + index
 
-    def log(self, family: Family) -> str:
-        """A stream: the events of one family, numbered through all families."""
-        return self._log + family.value
-
-    def told(self, execution_id: str) -> str:
-        """A sorted set: the places of an execution's events in the log, with their families."""
-        return self._told + execution_id
-
-    def told_in(self, namespace: str, family: Family) -> str:
-        """A sorted set: the places of a namespace's events of one family in the log."""
-        return f"{self._told_in}{family.value}:{namespace}"
+    def reservations(self, scope: str) -> str:
+        """A string that expires: who has reserved which rows of a queue."""
+        return f"{self.tag}reserved:{scope}"
 
     def frames(self, stream: str) -> str:
         """A stream: the frames."""

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.connection import Command
     from flowfabric.stores.valkey.keys import Range
 
-PARTS: Final = ("shared", "commit", "log", "trim", "scopes")
+PARTS: Final = ("shared", "commit", "log", "scopes", "take", "upgrade")
 """The files of the library. The first one has what the others use."""
 DIGEST_CHARS: Final = 12
 

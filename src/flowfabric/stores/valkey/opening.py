@@ -12,6 +12,7 @@ from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.keys import Keys, Shards
 from flowfabric.stores.valkey.library import library
 from flowfabric.stores.valkey.settings import CLUSTER_SHARDS
+from flowfabric.stores.valkey.upgrade import FORMAT_1_LAYOUT, LAYOUT, move_state, upgrade
 
 if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
@@ -19,8 +20,6 @@ if TYPE_CHECKING:
 VERSION_MIN: Final = 8
 PATCHED: Final = ((8, 0, 8), (8, 1, 7), (9, 0, 4), (9, 1, 2))
 """The first version of each line without a known security hole."""
-LAYOUT: Final = 2
-"""How the keys are laid out. A program refuses a store with a layout that it does not know."""
 
 _logger = logging.getLogger("flowfabric.stores")
 
@@ -162,6 +161,9 @@ async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:
     home = Keys(settings.prefix, 0)
     reading = ("HMGET", home.state, "layout", "shards", "clock_offset_ms")
     [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
+    if layout is None:
+        await move_state(client, home)
+        [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
     if layout is None or shards is None:
         # Not in any case: a server whose memory is full refuses it, and work has to end there.
         wanted = settings.shards or (CLUSTER_SHARDS if settings.cluster else 1)
@@ -174,11 +176,14 @@ async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:
             f"the clock of {settings.place} was set {int(offset_ms)} ms off by a test. "
             "Use a prefix that no test has touched."
         )
-    return Shards(settings.prefix, int(shards))
+    found = Shards(settings.prefix, int(shards))
+    if int(layout) < LAYOUT:
+        await upgrade(client, found)
+    return found
 
 
 def _require_layout(layout: int, shards: int, settings: Settings) -> None:
-    if layout != LAYOUT:
+    if layout not in (FORMAT_1_LAYOUT, LAYOUT):
         raise errors.StoreUnusable(
             f"{settings.place} has layout {layout}, but this program knows layout {LAYOUT}. "
             "Use the program that made it, or another prefix."

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from flowfabric import errors
 from flowfabric.stores.valkey.confirming import require_confirmed, waiting
 from flowfabric.stores.valkey.records import entry_number, log_call
-from flowfabric.stores.valkey.telling import teller
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -27,8 +26,8 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.keys import Keys, Shards
     from flowfabric.stores.valkey.records import Entry
 
-CARRIED_AT_ONCE: Final = 500
-"""How many events of an outbox are read, and how many events one call puts into the log."""
+CARRIED_AT_ONCE: Final = 100
+"""How many entries of an outbox are read, and how many one call puts into the log."""
 
 _logger = logging.getLogger("flowfabric.stores")
 
@@ -188,7 +187,7 @@ class Outboxes:
         taken: dict[int, int] = {}
         for start in range(0, len(carried), CARRIED_AT_ONCE):
             part = carried[start : start + CARRIED_AT_ONCE]
-            call = log_call(home, part, settings, teller(self._origin, home.shard))
+            call = log_call(home, part, settings, self._origin)
             # What goes from an outbox must be as safe in the log as it was there.
             [numbers, *confirmed] = await self._client.invoke(home.slot, "log", *call, *waiting(settings))
             require_confirmed(confirmed, settings)

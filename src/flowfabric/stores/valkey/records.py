@@ -2,37 +2,38 @@
 
 from __future__ import annotations
 
-from itertools import groupby
+from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from flowfabric import errors
-from flowfabric.core.events import Event, Family, StoredEvent
 from flowfabric.core.records import (
+    Execution,
     ExecutionResult,
     Key,
     Message,
     PastAttempt,
+    decode_record,
+    encode_record,
     kind_of,
 )
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import Commit
 from flowfabric.stores.clock import STEP_BACK_MS_MAX
 from flowfabric.stores.keys import stored_key
+from flowfabric.stores.log import entries_of, topics_of, unpack
 from flowfabric.stores.valkey.keys import row_member
-from flowfabric.stores.valkey.packing import pack_record, unpack_record
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from flowfabric.core.indexes import IndexRow
     from flowfabric.stores.clock import StoreClock
     from flowfabric.stores.valkey.keys import Keys
     from flowfabric.stores.valkey.settings import Settings
 
-MEMBERS_MAX: Final = 500
-"""How many members one entry of a call names: a function can hand only so many on at once."""
+WORDS_MAX: Final = 1_000
+"""How long one command of a commit gets: a function can hand only so many on at once."""
 
 ENDING_KINDS: Final = frozenset({PastAttempt.KIND, ExecutionResult.KIND, Message.KIND})
 """New records of these kinds come with the end of work, which frees memory sooner or later."""
@@ -41,8 +42,10 @@ Argument = str | bytes | int
 Entry = tuple[bytes, list[bytes]]
 """An entry of a stream: its id, and names and values by turns."""
 
-_encode_event = msgspec.msgpack.Encoder().encode
-_decode_event = msgspec.msgpack.Decoder(Event).decode
+FORMAT_1_HEAD_BYTES: Final = 25
+"""Format 1 wrote lengths in front of an execution. Their first byte is below that of any map."""
+
+encode = msgspec.msgpack.Encoder().encode
 
 
 class State(msgspec.Struct, frozen=True):
@@ -53,150 +56,84 @@ class State(msgspec.Struct, frozen=True):
     clock_ms: int
 
 
-class Call:
-    """The keys and arguments of one call of ``commit``, put together section by section.
-
-    Args:
-        keys: the shard that the call goes to.
-        logs: whether the log is kept in this shard and in no other.
-    """
-
-    def __init__(self, keys: Keys, *, logs: bool) -> None:
-        self._spell = keys
-        self._logs = logs
-        self._numbers: dict[str, int] = {}
-        self.arguments: list[Argument] = []
-        self._number(keys.state)
-
-    @property
-    def keys(self) -> list[str]:
-        """Every key that the call reads or writes."""
-        return list(self._numbers)
-
-    def _number(self, key: str) -> int:
-        """The number that stands for a key among the arguments."""
-        return self._numbers.setdefault(key, len(self._numbers) + 1)
-
-    def add_commit(self, commit: Commit) -> None:
-        """All sections of a commit, in the order in which the function reads them."""
-        self._add_versions(commit)
-        self._add_places(commit.appends)
-        self._add_records(commit)
-        self._add_sets(commit)
-        self._add_events(commit.events if self._logs else [])
-        self._add_outbox([] if self._logs else commit.events)
-        self._add(
-            [(self._frames(frame.stream), f"{frame.ms}-{frame.seq}", frame.data) for frame in commit.appends]
-        )
-        self._add([(self._frames(trim.stream), trim.keep) for trim in commit.trims])
-
-    def _add(self, entries: Sequence[tuple[Argument, ...]]) -> None:
-        self.arguments.append(len(entries))
-        for entry in entries:
-            self.arguments += entry
-
-    def _frames(self, stream: str) -> int:
-        return self._number(self._spell.frames(stream))
-
-    def _record(self, key: Key) -> int:
-        return self._number(self._spell.record(key))
-
-    def _add_versions(self, commit: Commit) -> None:
-        versions = {change.key: change.version for change in commit.changes}
-        versions.update(commit.relied_on)
-        self._add([(self._record(key), version) for key, version in versions.items()])
-
-    def _add_places(self, frames: Sequence[Frame]) -> None:
-        first: dict[str, Frame] = {}
-        for frame in frames:
-            first.setdefault(frame.stream, frame)
-        self._add([(self._frames(stream), frame.ms, frame.seq) for stream, frame in first.items()])
-
-    def _add_records(self, commit: Commit) -> None:
-        written = [(change.key, change.record) for change in commit.changes if change.record is not None]
-        removed = [change.key for change in commit.changes if change.record is None]
-        self._add([(self._record(key), pack_record(record)) for key, record in written])
-        self._add([(self._record(key),) for key in removed])
-
-    def _add_sets(self, commit: Commit) -> None:
-        new = [change.key for change in commit.changes if change.record is not None and not change.version]
-        gone = [change.key for change in commit.changes if change.record is None]
-        # A row may pass from one record to another; it stays where it is then.
-        passed = {*commit.rows_removed} & {*commit.rows_added}
-        removed = [row for row in commit.rows_removed if row not in passed]
-        added = [row for row in commit.rows_added if row not in passed]
-        self._add(self._members([*self._listed(new), *self._rows(added)]))
-        self._add(self._members([*self._listed(gone), *self._rows(removed)]))
-
-    def _listed(self, keys: Iterable[Key]) -> Iterable[tuple[str, Argument]]:
-        return ((self._spell.listing(kind_of(key)), stored_key(key)) for key in keys)
-
-    def _rows(self, rows: Iterable[IndexRow]) -> Iterable[tuple[str, Argument]]:
-        return (
-            (self._spell.index(index), row_member(scope, sort, member)) for index, scope, sort, member in rows
-        )
-
-    def _members(self, members: Iterable[tuple[str, Argument]]) -> list[tuple[Argument, ...]]:
-        """Members of ordered sets, gathered by set."""
-        entries: list[tuple[Argument, ...]] = []
-        for key, found in groupby(sorted(members, key=_first), key=_first):
-            named = [member for _, member in found]
-            for place in range(0, len(named), MEMBERS_MAX):
-                part = named[place : place + MEMBERS_MAX]
-                entries.append((self._number(key), len(part), *part))
-        return entries
-
-    def _add_events(self, events: Sequence[Event]) -> None:
-        self._add(
-            [
-                (
-                    self._number(self._spell.log(event.family)),
-                    self._number(self._spell.told(event.execution_id)),
-                    self._number(self._spell.told_in(event.namespace, event.family)),
-                    event.family.value,
-                    _encode_event(event),
-                )
-                for event in events
-            ]
-        )
-
-    def _add_outbox(self, events: Sequence[Event]) -> None:
-        self._add(
-            [
-                (
-                    self._number(self._spell.outbox),
-                    event.family.value,
-                    event.execution_id,
-                    event.namespace,
-                    _encode_event(event),
-                )
-                for event in events
-            ]
-        )
-
-
-def _first(member: tuple[str, Argument]) -> str:
-    return member[0]
-
-
 def commit_call(
-    commit: Commit, keys: Keys, settings: Settings, clock: StoreClock, announcement: bytes, *, logs: bool
+    commit: Commit, shard: Keys, settings: Settings, clock: StoreClock, origin: str, *, logs: bool
 ) -> tuple[str, list[str], list[Argument]]:
-    """The function to call for a commit, its keys and its arguments; see ``Call``.
+    """The function to call for a commit, its keys and its arguments; see ``functions/commit.lua``.
 
     Args:
         commit: what to commit.
-        keys: the shard.
+        shard: where.
         settings: where the commit is told of.
         clock: the clock to live by.
-        announcement: the message with which the commit is published, see ``telling``.
-        logs: whether the log is in this shard.
+        origin: who commits, for those who listen.
+        logs: whether the log is in this shard; if not, events go into its outbox.
     """
+    versions = {change.key: change.version for change in commit.changes}
+    versions.update(commit.relied_on)
+    absent = [key for key, version in versions.items() if not version]
+    present = {key: version for key, version in versions.items() if version}
+    keys = [shard.state, *((shard.log, shard.topics) if logs else (shard.outbox, shard.outbox))]
+    numbers = {key: number for number, key in enumerate([*absent, *present], len(keys) + 1)}
+    keys += map(shard.record, numbers)
+
     given_ms = clock.given_ms()
-    call = Call(keys, logs=logs)
-    call.arguments += ["" if given_ms is None else given_ms, STEP_BACK_MS_MAX, settings.channel, announcement]
-    call.add_commit(commit)
-    return "commit_when_full" if frees_memory(commit) else "commit", call.keys, call.arguments
+    arguments: list[Argument] = [
+        "" if given_ms is None else given_ms,
+        STEP_BACK_MS_MAX,
+        settings.channel,
+        origin,
+    ]
+    arguments += [len(absent), len(present), *present.values()]
+    first_frames = {frame.stream: frame for frame in reversed(commit.appends)}
+    arguments.append(len(first_frames))
+    for frame in first_frames.values():
+        keys.append(shard.frames(frame.stream))
+        arguments += (len(keys), frame.ms, frame.seq)
+    written = [change for change in commit.changes if change.record is not None]
+    arguments.append(len(written))
+    for change in written:
+        arguments += (numbers[change.key], encode_record(change.record))
+    commands = _commands(commit, shard)
+    keys += {command[1] for command in commands}
+    arguments.append(len(commands))
+    for command in commands:
+        arguments += (len(command), *command)
+    entries = entries_of(commit.events)
+    arguments.append(len(entries))
+    for entry in entries:
+        arguments += (entry.events, entry.data, encode(entry.topics))
+    return "commit_when_full" if frees_memory(commit) else "commit", keys, arguments
+
+
+def _commands(commit: Commit, shard: Keys) -> list[tuple[Any, ...]]:
+    """What a commit does that needs no number of the server's. The second word of each is its key."""
+    commands: list[tuple[Any, ...]] = []
+    added: defaultdict[str, list[Argument]] = defaultdict(list)
+    removed: defaultdict[str, list[Argument]] = defaultdict(list)
+    for change in commit.changes:
+        if change.record is None:
+            commands.append(("DEL", shard.record(change.key)))
+            removed[shard.listing(kind_of(change.key))].append(stored_key(change.key))
+        elif not change.version:
+            added[shard.listing(change.record.KIND)] += (b"0", stored_key(change.key))
+    # A row may pass from one record to another; it stays where it is then.
+    new, old = set(commit.rows_added), set(commit.rows_removed)
+    for index, scope, sort, member in new - old:
+        added[shard.index(index)] += (b"0", row_member(scope, sort, member))
+    for index, scope, sort, member in old - new:
+        removed[shard.index(index)].append(row_member(scope, sort, member))
+    # Adding comes first, so that no set is touched again once it may be gone: in a slot that is just moving,
+    # a function may touch no key that is not there, and would end half-way.
+    for verb, sets in (("ZADD", added), ("ZREM", removed)):
+        for key, words in sets.items():
+            commands += [(verb, key, *words[at : at + WORDS_MAX]) for at in range(0, len(words), WORDS_MAX)]
+    for frame in commit.appends:
+        commands.append(("XADD", shard.frames(frame.stream), f"{frame.ms}-{frame.seq}", "frame", frame.data))
+    for trim in commit.trims:
+        key = shard.frames(trim.stream)
+        commands.append(("XTRIM", key, "MAXLEN", "=", trim.keep) if trim.keep > 0 else ("DEL", key))
+    return commands
 
 
 def frees_memory(commit: Commit) -> bool:
@@ -222,19 +159,15 @@ def log_call(
         settings: where the log is told of.
         announcement: the message with which it is published.
     """
-    numbers: dict[str, int] = {keys.state: 1}
     shards = {shard: place for place, shard in enumerate(dict(entries), start=1)}
     arguments: list[Argument] = [settings.channel, announcement, len(shards), *shards, len(entries)]
-    for shard, (entry, (_, family, _, execution_id, _, namespace, _, data)) in entries:
-        kept = Family(family.decode())
-        told = (
-            keys.log(kept),
-            keys.told(execution_id.decode()),
-            keys.told_in(namespace.decode(), kept),
-        )
-        places = [numbers.setdefault(key, len(numbers) + 1) for key in told]
-        arguments += [shards[shard], _place(entry)[0], *places, family, data]
-    return list(numbers), arguments
+    for shard, (entry, fields) in entries:
+        arguments += [shards[shard], _place(entry)[0]]
+        if fields[0] == b"family":  # one event, which format 1 has left in the outbox
+            arguments += [1, fields[-1], encode(topics_of(unpack(fields[-1])))]
+        else:
+            arguments += fields[1::2]
+    return [keys.state, keys.log, keys.topics], arguments
 
 
 # What answers mean
@@ -252,8 +185,10 @@ def loaded_row(key: Key, stored: bytes | None) -> tuple[Key, int, Any]:
     if stored is None:
         return key, 0, None
     version, _, data = stored.partition(b":")
+    if data < b"\x80" and kind_of(key) == Execution.KIND:
+        data = data[FORMAT_1_HEAD_BYTES:]
     try:
-        return key, int(version), unpack_record(key, data)
+        return key, int(version), decode_record(key, data)
     except (msgspec.MsgspecError, ValueError) as error:
         raise errors.StoreCorrupt(record=key, reason=error) from error
 
@@ -261,19 +196,6 @@ def loaded_row(key: Key, stored: bytes | None) -> tuple[Key, int, Any]:
 def frames_of(stream: str, entries: Iterable[tuple[bytes, list[bytes]]]) -> list[Frame]:
     """The entries of a stream of frames."""
     return [Frame(stream, *_place(entry), fields[1]) for entry, fields in entries]
-
-
-def events_of(entries: Iterable[tuple[bytes, list[bytes]]]) -> list[StoredEvent]:
-    """The entries of a part of the log."""
-    return [
-        StoredEvent(sequence=_place(entry)[0], event=_decode_event(fields[1])) for entry, fields in entries
-    ]
-
-
-def told_of(member: bytes) -> tuple[int, Family]:
-    """A place in the log and the family of the event that is there."""
-    place, _, family = member.decode().partition(" ")
-    return int(place), Family(family)
 
 
 def entry_number(entry: Entry) -> int:

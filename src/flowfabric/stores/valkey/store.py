@@ -21,27 +21,23 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric import errors
-from flowfabric.core.events import Family
 from flowfabric.core.records import RECORD_TYPES, kind_of
-from flowfabric.stores.base import Conflict, Loaded, is_owned, key_order
-from flowfabric.stores.clock import StoreClock
+from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned, key_order
+from flowfabric.stores.clock import StoreClock, ToldTime
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
-from flowfabric.stores.valkey import records
+from flowfabric.stores.log import PackedLog, Rewrite
+from flowfabric.stores.valkey import queues, records
 from flowfabric.stores.valkey.changes import Changes
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.confirming import require_confirmed, waiting
-from flowfabric.stores.valkey.eligible import EligibleReads
 from flowfabric.stores.valkey.keys import Shards, row_of, row_range, scope_range, scopes_range, text_range
-from flowfabric.stores.valkey.library import list_scopes
+from flowfabric.stores.valkey.library import library, list_scopes
 from flowfabric.stores.valkey.opening import attest, prepare, warn_of_risks
 from flowfabric.stores.valkey.outboxes import Outboxes
-from flowfabric.stores.valkey.sightings import Sightings
-from flowfabric.stores.valkey.telling import claimable_scopes, message
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from flowfabric.core.events import StoredEvent
     from flowfabric.core.records import Key
     from flowfabric.core.work import Frame
     from flowfabric.stores.base import Commit, Durability
@@ -55,9 +51,6 @@ LISTED_PER_READ: Final = 1_000
 BATCHES_AT_ONCE: Final = 3
 """The server decides one, while another is on its way to it and the answers of a third are on theirs."""
 
-EVENTS_TRIMMED_AT_ONCE: Final = 500
-"""The server does nothing else meanwhile."""
-
 
 class Statistics(msgspec.Struct):
     """Counters since the store was opened."""
@@ -66,7 +59,7 @@ class Statistics(msgspec.Struct):
     conflicts: int = 0
 
 
-class ValkeyStore:
+class ValkeyStore(PackedLog):
     """A ``Store`` below one prefix of a Valkey server or cluster.
 
     Args:
@@ -83,7 +76,7 @@ class ValkeyStore:
         self.statistics = Statistics()
         self._allow_clock_offset = allow_clock_offset
         self._shards = Shards(settings.prefix, 1)
-        self._sightings = Sightings(1)
+        self._told = ToldTime()
         self._client = Client(settings)
         self._changes: Changes | None = None
         self._outboxes: Outboxes | None = None
@@ -111,8 +104,8 @@ class ValkeyStore:
         durability = await attest(self._client, self.settings.durability)
         warn_of_risks(self.settings, durability.settings["valkey_version"])
         self._shards = await prepare(self._client, allow_clock_offset=self._allow_clock_offset)
-        self._sightings = Sightings(len(self._shards.all))
-        changes = Changes(self._client, self._shards.home, self._commits, self._sightings)
+        self._told.forget()
+        changes = Changes(self._client, self._shards.home, self._commits)
         await changes.open()
         self.statistics = Statistics()
         self._mark_ms = 0
@@ -146,15 +139,19 @@ class ValkeyStore:
         states = [records.state_of(fields, time) for *_, fields, time in read]
         mark_ms = max(self._mark_ms, *(state.mark_ms for state in states))
         latest = max(states, key=_clock_of)
+        self._told.tell(mark_ms, latest.clock_offset_ms, latest.clock_ms)
         return self.clock.read(mark_ms, latest.clock_offset_ms, server_ms=latest.clock_ms)
 
     async def load(self, keys: Iterable[Key]) -> Loaded:
         wanted: dict[int, list[Key]] = {}
         for key in dict.fromkeys(keys):
             wanted.setdefault(self.place_of(key), []).append(key)
+        if not wanted and self._changes and (now := self._told.now(self.clock)) is not None:
+            return Loaded(now=now, rows=[])
         shards = [self._shards.all[place] for place in wanted] or [self._shards.home]
         parts = list(wanted.values()) or [[]]
-        read = await asyncio.gather(*map(self._load_part, shards, parts))
+        loads = list(map(self._load_part, shards, parts))
+        read = [await loads[0]] if len(loads) == 1 else await asyncio.gather(*loads)
         return Loaded(
             now=self._now(read),
             rows=[
@@ -213,9 +210,10 @@ class ValkeyStore:
         )
         return [scope.decode() for scope in sorted({scope for part in found for scope in part})[:limit]]
 
-    def eligible_reads(self, *, trusting: bool) -> EligibleReads:
-        """Reads for one search for work; see ``stores.base.EligibleReads``."""
-        return EligibleReads(self._client, self._shards, self._sightings, trusting=trusting)
+    async def take(self, takes: list[Take]) -> list[Taken]:
+        if self._shards.are_one and not self.settings.cluster:
+            return await queues.take_from_server(self._client, self._shards.home, takes)
+        return await queues.take_from_shards(self._client, self._shards, takes)
 
     async def list_keys(self, prefix: Key, *, after: Key | None = None, limit: int = 100) -> list[Key]:
         kinds = (
@@ -268,63 +266,22 @@ class ValkeyStore:
         [found] = await self._read(shard, reading)
         return records.frames_of(stream, found)
 
-    async def read_events(
-        self,
-        after: int,
-        *,
-        families: frozenset[Family] | None = None,
-        namespace: str | None = None,
-        execution_id: str | None = None,
-        limit: int = 100,
-    ) -> list[StoredEvent]:
+    async def read_entries(self, topics: list[str] | None, after: int, limit: int) -> list[tuple[int, bytes]]:
         await self._open_outboxes().settle()
-        home = self._shards.home
-        chosen = frozenset(Family) if families is None else families
-        if execution_id is not None:
-            found = await self._read_told([home.told(execution_id)], after, chosen, limit)
-            return [stored for stored in found if namespace in (None, stored.event.namespace)]
-        if namespace is not None:
-            told = [home.told_in(namespace, family) for family in sorted(chosen)]
-            return await self._read_told(told, after, chosen, limit)
-        # The parts of the log are read one after another, and a commit may come in between. What is
-        # there when the first command is carried out is complete in all of them.
-        last, *parts = await self._read(
-            home,
-            ("HGET", home.state, "events"),
-            *(("XRANGE", home.log(family), after + 1, "+", "COUNT", limit) for family in sorted(chosen)),
+        home, function = self._shards.home, library().function("read_entries")
+        reading: Command = (
+            "FCALL_RO",
+            function,
+            3,
+            home.state,
+            home.log,
+            home.topics,
+            after,
+            limit,
+            *(topics or [""]),
         )
-        found = [event for part in parts for event in records.events_of(part)]
-        found.sort(key=_sequence)
-        return [event for event in found if event.sequence <= int(last or 0)][:limit]
-
-    async def _read_told(
-        self, keys: list[str], after: int, families: frozenset[Family], limit: int
-    ) -> list[StoredEvent]:
-        """The events that some sets tell of, in the order of the log."""
-        found: list[StoredEvent] = []
-        home = self._shards.home
-        while len(found) < limit and keys:
-            # As for the log: what is newer than the first answer says waits for the next page.
-            last, *parts = await self._read(
-                home,
-                ("HGET", home.state, "events"),
-                *(("ZRANGE", key, f"({after}", "+inf", "BYSCORE", "LIMIT", 0, limit) for key in keys),
-            )
-            places = sorted(records.told_of(member) for members in parts for member in members)
-            places = [place for place in places if place[0] <= int(last or 0)][:limit]
-            if not places:
-                break
-            after = places[-1][0]
-            found += await self._events_at([place for place in places if place[1] in families])
-        return found[:limit]
-
-    async def _events_at(self, places: list[tuple[int, Family]]) -> list[StoredEvent]:
-        """The events at some places, without those that were trimmed since."""
-        home = self._shards.home
-        parts = await self._read(
-            home, *(("XRANGE", home.log(family), place, place) for place, family in places)
-        )
-        return [event for part in parts for event in records.events_of(part)]
+        [[numbers, entries]] = await self._read(home, reading)
+        return list(zip(map(int, numbers), entries, strict=True))
 
     async def last_event(self) -> int:
         await self._open_outboxes().settle()
@@ -361,30 +318,26 @@ class ValkeyStore:
     async def commit(self, commit: Commit) -> int | None:
         changes = self._open_changes()
         shard = self._shard_of(commit)
-        commit = await self._compare_elsewhere(shard, commit)
-        home = len(self._shards.all) == 1
-        announcement = message(changes.origin, shard.shard, commit)
+        home = self._shards.are_one
+        if not home:
+            commit = await self._compare_elsewhere(shard, commit)
         function, keys, arguments = records.commit_call(
-            commit, shard, self.settings, self.clock, announcement, logs=home
+            commit, shard, self.settings, self.clock, changes.origin, logs=home
         )
-        try:
-            [done, *answer], *confirmed = await self._client.invoke(
-                shard.slot, function, keys, arguments, *waiting(self.settings)
-            )
-        except BaseException:
-            self._sightings.forget(shard.shard)  # whether there is new work now may stay unknown
-            raise
+        [done, *answer], *confirmed = await self._client.invoke(
+            shard.slot, function, keys, arguments, *waiting(self.settings)
+        )
         if not done:
             self.statistics.conflicts += 1
             changed = {keys[number - 1] for number in answer}
             raise Conflict(frozenset(key for key in _compared(commit) if shard.record(key) in changed))
         self.statistics.commits += 1
         changes.committed()
-        self._sightings.put(shard.shard, claimable_scopes(commit))
-        mark_ms, offset_ms, clock_ms, version, put_out = (int(number) for number in answer)
+        mark_ms, offset_ms, clock_ms, version, outbox_position = (int(number) for number in answer)
         self._mark_ms = self.clock.read(mark_ms, offset_ms, server_ms=clock_ms)
+        self._told.tell(self._mark_ms, offset_ms, clock_ms)
         if commit.events:
-            self._open_outboxes().note(shard, put_out)
+            self._open_outboxes().note(shard, outbox_position)
         require_confirmed(confirmed, self.settings)
         # With several shards there is no version to tell: who loads nothing reads no shard's clock, and
         # what is decided about one shard has to follow the clock of that one.
@@ -392,6 +345,8 @@ class ValkeyStore:
 
     def _shard_of(self, commit: Commit) -> Keys:
         """The only shard that a commit changes."""
+        if self._shards.are_one:
+            return self._shards.home
         if commit.changes:
             places = {self.place_of(change.key) for change in commit.changes}
             assert len(places) == 1, f"a commit changes records of {len(places)} shards"
@@ -416,37 +371,14 @@ class ValkeyStore:
         here = [(key, version) for key, version in commit.relied_on if key not in elsewhere]
         return msgspec.structs.replace(commit, relied_on=here)
 
-    async def trim_events(self, upto: int, *, sparing: frozenset[Family] = frozenset()) -> None:
+    async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
         home = self._shards.home
-        logs = [home.log(family) for family in Family if family not in sparing]
-        spared = sorted(family.value for family in sparing)
-        while True:
-            page = await self.read_events(await self.trimmed_events(), limit=EVENTS_TRIMMED_AT_ONCE)
-            gone = [stored for stored in page if stored.sequence <= upto]
-            if not gone:
-                return
-            told = self._told_of([stored for stored in gone if stored.event.family not in sparing])
-            keys = [home.state, *logs, *told]
-            arguments: list[str | bytes | int] = [gone[-1].sequence, len(logs), *spared]
-            await self._client.invoke(home.slot, "trim_events", keys, arguments)
-
-    async def forget_events(self, family: Family, upto: int) -> None:
-        home = self._shards.home
-        upto = min(upto, await self.trimmed_events())
-        while True:
-            page = await self.read_events(0, families=frozenset({family}), limit=EVENTS_TRIMMED_AT_ONCE)
-            gone = [stored for stored in page if stored.sequence <= upto]
-            if not gone:
-                return
-            keys = [home.log(family), *self._told_of(gone)]
-            await self._client.invoke(home.slot, "forget_events", keys, [gone[-1].sequence, family.value])
-
-    def _told_of(self, events: list[StoredEvent]) -> list[str]:
-        """The sets that tell of some events."""
-        home = self._shards.home
-        told = {home.told(stored.event.execution_id) for stored in events}
-        told |= {home.told_in(stored.event.namespace, stored.event.family) for stored in events}
-        return sorted(told)
+        arguments: list[records.Argument] = [trimmed, upto]
+        for sequence, data, topics in rewrites:
+            arguments += (sequence, data or b"", records.encode(topics))
+        await self._client.invoke(
+            home.slot, "rewrite_entries", [home.state, home.log, home.topics], arguments
+        )
 
     async def set_clock_offset(self, offset_ms: int) -> None:
         """Shift the store's clock, on the servers themselves. Only tests do that."""
@@ -454,6 +386,7 @@ class ValkeyStore:
             setting = ("HSET", shard.state, "clock_offset_ms", offset_ms, "mark_ms", 0)
             await self._client.write(shard.slot, setting)
         self._mark_ms = 0
+        self._told.forget()
 
     def _open_changes(self) -> Changes:
         if self._changes is None:
@@ -477,10 +410,6 @@ def _clock_commands(shard: Keys) -> tuple[Command, Command]:
 
 def _clock_of(state: records.State) -> int:
     return state.clock_ms
-
-
-def _sequence(event: StoredEvent) -> int:
-    return event.sequence
 
 
 def _compared(commit: Commit) -> list[Key]:

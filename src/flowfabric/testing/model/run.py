@@ -15,7 +15,6 @@ from flowfabric.core.records import Execution, Flow, flow_identity
 from flowfabric.core.registry import RULES
 from flowfabric.engine.layers import operation_name
 from flowfabric.engine.operations import operation_for
-from flowfabric.engine.tickets import first_reads
 from flowfabric.testing.bed import NAMESPACE, TTL_MS
 from flowfabric.testing.model import generators as _generators  # noqa: F401 - registers them
 from flowfabric.testing.model.coverage import Coverage
@@ -169,7 +168,7 @@ def _batched_as(command: Command[Any]) -> str | None:
 
 def _keep_an_order(one: Command[Any], other: Command[Any]) -> bool:
     """Whether every store decides these in their order if they are sent together, or the order is all one."""
-    first, second = (first_reads(RULES[type(command)], command) for command in (one, other))
+    first, second = (RULES[type(command)].first_reads(command) for command in (one, other))
     if not (first and second) or _partition_of(first[0]) == _partition_of(second[0]):
         return True
     return set(first).isdisjoint(second)

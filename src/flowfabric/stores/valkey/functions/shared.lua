@@ -36,7 +36,7 @@ end
 -- Let the counters of a shard leap if this server may have lost writes, before they are read to be
 -- counted on. Numbers that were lost here may be known elsewhere, as versions of records, as places
 -- in the log, as what was taken from the outbox, and must not come to stand for something else.
-local function leap_over_lost(state)
+local function skip_lost_numbers(state)
   local current, promoted = current_history()
   local known = server.call('HGET', state, 'history')
   if known == current then
@@ -53,19 +53,34 @@ local function leap_over_lost(state)
   server.call('HSET', state, 'history', current)
 end
 
--- Hands out the values of a list one after another.
+-- Hands out the values of a list one after another, or so many at once.
 local function reader(values, first)
   local place = first - 1
-  return function()
+  return function(count)
+    if count then
+      place = place + count
+      return unpack(values, place - count + 1, place)
+    end
     place = place + 1
     return values[place]
   end
 end
 
--- Add an event to the log of its family, and its place to those of its execution and its namespace.
-local function log_event(log, execution, namespace, place, family, data)
-  local told = text(place) .. ' ' .. family
-  server.call('XADD', log, text(place) .. '-0', 'event', data)
-  server.call('ZADD', execution, text(place), told)
-  server.call('ZADD', namespace, text(place), told)
+-- How many values go into one call of a command. Lua hands on a few thousand at most.
+local VALUES_MAX = 1000
+
+-- What follows a topic in its member for an entry. By itself it is the member of the topic that all have.
+local function topic_suffix(number)
+  return '\0' .. string.format('%016.0f', number)
+end
+
+-- Add an entry to the log, under the number of its last event. Its topics are a list in msgpack.
+local function append_entry(log, index, number, data, topics)
+  local suffix = topic_suffix(number)
+  local members = {'0', suffix}
+  for place, topic in ipairs(cmsgpack.unpack(topics)) do
+    members[2 * place + 1], members[2 * place + 2] = '0', topic .. suffix
+  end
+  server.call('HSET', log, text(number), data)
+  server.call('ZADD', index, unpack(members))
 end

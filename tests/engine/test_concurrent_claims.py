@@ -8,9 +8,7 @@ import pytest
 
 from flowfabric import FlowFabric, errors
 from flowfabric.contracts.leases import ClaimBatchArgs
-from flowfabric.engine.engine import Engine
 from flowfabric.engine.layers import Metered
-from flowfabric.engine.pursuits import FURTHER_MAX, Pursuits
 from flowfabric.stores.base import Commit
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.stores import FaultyStore
@@ -106,14 +104,3 @@ async def test_what_was_not_claimed_after_all_is_found_by_the_next_claim(
         await app.engine.execute(claim(0))
     store.broken = False
     assert await claim_at_once(app, 1) == [[run.execution_id]]
-    assert isinstance(app.engine, Engine)
-    assert app.engine.pursuits.further(0) == 0
-
-
-def test_a_claim_reads_further_for_the_others_up_to_a_bound() -> None:
-    pursuits = Pursuits()
-    with pursuits.wanting(3), pursuits.wanting(4):
-        assert (pursuits.further(3), pursuits.further(4)) == (4, 3)
-        with pursuits.wanting(10_000):
-            assert pursuits.further(3) == FURTHER_MAX
-    assert pursuits.further(3) == 0

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from flowfabric import errors
+from flowfabric.contracts.executions import ChangePriorityArgs
 from flowfabric.contracts.leases import (
     ClaimBatchArgs,
     ClaimForWorkerArgs,
@@ -13,9 +14,9 @@ from flowfabric.contracts.leases import (
     WorkGranted,
 )
 from flowfabric.contracts.policy import ExecutionPolicy, RoutingRequirements
-from flowfabric.engine import scheduler
+from flowfabric.engine import claiming, claims
 from flowfabric.stores.memory import MemoryStore
-from flowfabric.testing import Bed, FaultyStore
+from flowfabric.testing import Bed, FaultyStore, RecordingStore
 from flowfabric.testing.bed import INSTANCE, LANE, TTL_MS, WORKER
 
 WORKER_FIELDS: dict[str, Any] = {
@@ -44,7 +45,7 @@ async def claim_batch(bed, limit):
 
 
 async def test_work_behind_many_granted_executions_is_found(bed):
-    for _ in range(2 * scheduler.PAGES_MAX):
+    for _ in range(2 * claiming.PAGES_MAX):
         await grant_to_another(bed, await bed.create())
     behind = [await bed.create() for _ in range(3)]
     assert await claim_batch(bed, 1) == behind[:1]
@@ -54,8 +55,8 @@ async def test_work_behind_many_granted_executions_is_found(bed):
 
 
 async def test_work_behind_more_granted_executions_than_one_search_looks_at_is_found_next(bed, monkeypatch):
-    monkeypatch.setattr(scheduler, "PAGES_MAX", 2)
-    monkeypatch.setattr(scheduler, "PAGE_ROWS", 2)
+    monkeypatch.setattr(claiming, "PAGES_MAX", 2)
+    monkeypatch.setattr(claiming, "PAGE_ROWS", 2)
     for _ in range(6):
         await grant_to_another(bed, await bed.create())
     behind = [await bed.create() for _ in range(2)]
@@ -85,7 +86,7 @@ async def test_no_more_is_claimed_than_was_asked_for(bed):
 
 
 async def test_work_is_found_behind_more_scopes_than_one_page_has(bed, monkeypatch):
-    monkeypatch.setattr(scheduler, "SCOPES_PER_READ", 2)
+    monkeypatch.setattr(claims, "SCOPES_PER_READ", 2)
     for number in range(5):
         needs = RoutingRequirements(required_capabilities=(f"can-{number}",))
         await bed.create(policy=ExecutionPolicy(routing_requirements=needs))
@@ -118,3 +119,45 @@ async def test_what_was_claimed_before_a_fault_is_handed_out_and_the_fault_comes
         assert await claim_batch(bed, 2) == behind[:1]
         with pytest.raises(errors.StoreUnreachable):
             await claim_batch(bed, 2)
+
+
+@pytest.fixture
+async def busy(monkeypatch):
+    """An engine that has read ahead, and what still waits."""
+    monkeypatch.setattr(claims, "READ_AHEAD_S", 600)
+    async with Bed(RecordingStore(MemoryStore())) as bed:
+        waiting = [await bed.create() for _ in range(20)]
+        assert await claim_batch(bed, 4) + await claim_batch(bed, 1) == waiting[:5]
+        bed.store.index_reads = 0
+        yield bed, waiting[5:]
+        await bed.check()
+
+
+async def test_a_busy_worker_claims_without_reading(busy):
+    bed, waiting = busy
+    await bed.create()
+    assert await claim_batch(bed, 3) + await claim_batch(bed, 3) == waiting[:6]
+    assert bed.store.index_reads == 0
+
+
+async def test_urgent_work_of_this_engine_goes_before_what_was_read_ahead(busy):
+    bed, waiting = busy
+    urgent = await bed.create(priority=5, execution_kind="another")
+    assert await claim_batch(bed, 1) == [urgent]
+    await bed.execute(ChangePriorityArgs(execution_id=waiting[-1], new_priority=5))
+    assert await claim_batch(bed, 1) == waiting[-1:]
+
+
+async def test_what_another_engine_took_of_what_was_read_ahead_is_passed_over(busy):
+    bed, waiting = busy
+    async with Bed(bed.store, clock=bed.clock) as other:
+        assert await claim_batch(other, 2) == waiting[:2]
+    assert await claim_batch(bed, 3) + await claim_batch(bed, 99) == waiting[2:]
+
+
+async def test_work_of_another_engine_is_found_although_the_queue_was_just_seen_empty(busy):
+    bed, waiting = busy
+    assert await claim_batch(bed, 99) == waiting
+    async with Bed(bed.store, clock=bed.clock) as other:
+        new = await other.create(execution_id=bed.new_execution_id())
+    assert await claim_batch(bed, 1) == [new]

@@ -11,8 +11,8 @@ from flowfabric.contracts.journal import ReadJournalArgs, RecordStepArgs
 from flowfabric.contracts.reads import ReadExecutionInfoArgs
 from flowfabric.contracts.signals import SignalDuplicate
 from flowfabric.core.records import Execution, JournalRecord, Payload, journal_identity, key_for
-from flowfabric.engine import recent as recent_module
-from flowfabric.engine.recent import DATA_BYTES_MAX, RecentRecords
+from flowfabric.engine import cache
+from flowfabric.engine.cache import SMALL_BYTES_MAX, RecordCache
 from flowfabric.stores.base import Change, Commit, Conflict
 from flowfabric.testing.bed import NAMESPACE
 from flowfabric.testing.conformance.budgets import new_budget, reporting, status
@@ -49,20 +49,20 @@ def step_of(claim, ordinal=0, value=b"1"):
 
 async def test_a_payload_that_is_large_is_loaded(beds):
     bed, _ = beds
-    large = bytes(DATA_BYTES_MAX + 1)
+    large = bytes(SMALL_BYTES_MAX + 1)
     execution_id = await bed.create(input_payload=large)
     bed.store.loaded.clear()
     assert (await bed.claim(execution_id)).input_payload == large
     assert bed.store.loaded == {key_for(Payload, execution_id)}
 
 
-@pytest.mark.parametrize("size", [DATA_BYTES_MAX, DATA_BYTES_MAX + 1])
+@pytest.mark.parametrize("size", [SMALL_BYTES_MAX, SMALL_BYTES_MAX + 1])
 async def test_a_step_is_remembered_unless_its_value_is_large(beds, size):
     bed, _ = beds
     claim = await bed.start()
     await bed.execute(step_of(claim, value=b'"' + b"x" * (size - 2) + b'"'))
     key = key_for(JournalRecord, journal_identity(claim.execution_id, 0, "step", 0))
-    assert (bed.engine.recent.recall(key) is not None) == (size <= DATA_BYTES_MAX)
+    assert (bed.engine.cache.recall(key) is not None) == (size <= SMALL_BYTES_MAX)
 
 
 async def test_what_another_engine_has_made_possible_is_not_refused(beds):
@@ -133,7 +133,7 @@ async def test_what_others_change_too_is_loaded_each_time_for_a_while(beds, monk
     bed.store.loaded.clear()
     await bed.renew(claim)
     assert bed.store.loaded == {key_for(Execution, claim.execution_id)}
-    monkeypatch.setattr(recent_module, "SHARED_S", 0.0)
+    monkeypatch.setattr(cache, "SHARED_S", 0.0)
     bed.forget()
     await bed.renew(claim)
     bed.store.loaded.clear()
@@ -146,7 +146,7 @@ async def test_a_query_that_finds_a_newer_record_tells_it(beds):
     claim = await bed.start()
     await other.renew(claim)
     await bed.execute(ReadExecutionInfoArgs(execution_id=claim.execution_id))
-    assert bed.engine.recent.recall(key_for(Execution, claim.execution_id)) is None
+    assert bed.engine.cache.recall(key_for(Execution, claim.execution_id)) is None
 
 
 async def test_a_signal_for_what_was_suspended_here_loads_nothing_unless_it_comes_again(beds):
@@ -198,7 +198,7 @@ async def test_an_entry_that_is_not_what_was_recorded_here_is_loaded(beds):
     key = key_for(JournalRecord, journal_identity(claim.execution_id, 0, "step", 0))
     [(_, version, stored)] = (await bed.store.load([key])).rows
     outdated = replace(stored, recorded_at=stored.recorded_at - 1, value=b"outdated")
-    bed.engine.recent.keep(commit_of(outdated), version - 1)
+    bed.engine.cache.keep(commit_of(outdated), version - 1)
     page = await bed.execute(ReadJournalArgs(execution_id=claim.execution_id))
     assert [entry.value for entry in page.entries] == [b"stored"]
 
@@ -250,8 +250,8 @@ def execution():
 
 
 def test_the_oldest_is_forgotten_first(monkeypatch):
-    monkeypatch.setattr(recent_module, "RECORDS_MAX", 2)
-    recent, first, second, third = RecentRecords(), execution(), execution(), execution()
+    monkeypatch.setattr(cache, "RECORDS_MAX", 2)
+    recent, first, second, third = RecordCache(), execution(), execution(), execution()
     recent.keep(commit_of(first, second), 1)
     recent.keep(commit_of(first), 2)
     recent.keep(commit_of(third), 3)
@@ -259,7 +259,7 @@ def test_the_oldest_is_forgotten_first(monkeypatch):
 
 
 def test_what_a_store_does_not_number_is_not_remembered():
-    recent, one = RecentRecords(), execution()
+    recent, one = RecordCache(), execution()
     recent.keep(commit_of(one), 1)
     recent.keep(commit_of(one), None)
     assert recent.recall(one.key) is None

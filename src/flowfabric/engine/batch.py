@@ -1,0 +1,379 @@
+"""The path of a command, from top to bottom: collect, load, decide, commit, answer.
+
+While a batch is with the store the next one fills, so commits get larger, and not more, as load grows.
+
+The rules this module keeps:
+
+- An answer is given after the commit that made it true, never before.
+- Commands about one record keep their order.
+- A refused command never fails its batch, and a conflict repeats only the commands that it touches.
+- A fault of the store that one command's data may have caused fails no other: each is then sent alone. Any
+  other fault fails the batch, and callers learn what became of it by asking again with the same request id.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric import errors
+from flowfabric.contracts.check import check
+from flowfabric.core.registry import RULES
+from flowfabric.core.work import Missing, Work, WorkingSet
+from flowfabric.engine import outbox
+from flowfabric.engine.commits import affected_by, build_commit, remember_outcome, repeated_outcome
+from flowfabric.engine.sizes import BATCH_MAX, batch_size
+from flowfabric.engine.topics import due_topic
+from flowfabric.stores.base import Conflict
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Sequence
+
+    from flowfabric.contracts.base import Command
+    from flowfabric.core.records import Key
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.cache import RecordCache
+    from flowfabric.engine.notifier import Notifier
+    from flowfabric.engine.observing import Observer
+    from flowfabric.stores.base import Commit, Ledger, Store
+
+CONFLICTS_MAX: Final = 8
+"""After so many conflicts a command is answered with ``Contention``."""
+LOADS_MAX: Final = 1_100
+"""How often the rules of a batch may ask for more records. One that creates many may ask once for each."""
+MESSAGE_LOADS_MAX: Final = 16
+"""The same for the messages that a batch sends. One that asks more often gets a commit of its own."""
+LOOKED_AT_MAX: Final = 4 * BATCH_MAX
+"""How many of the commands that wait are looked at to find those of the next batch."""
+DATA_FAULTS: Final = (errors.StoreCorrupt, errors.StoreFull, errors.StoreRejected)
+"""Faults after which nothing is written, and something smaller, or without one record, may be."""
+
+
+class Request:
+    """One command on its way through a batch.
+
+    Attributes:
+        answer: its outcome, or the exception that refused it.
+        waiter: is resolved when the answer is final; None once it is, and if nobody waits for it.
+
+    Raises:
+        InvalidInput: the command is not well-formed.
+    """
+
+    __slots__ = ("answer", "command", "conflicts", "envelope", "reads", "rule", "subject", "waiter", "work")
+    work: Work
+
+    def __init__(self, command: Command[Any], envelope: Envelope) -> None:
+        check(command)
+        self.command = command
+        self.envelope = envelope
+        self.rule = rule = RULES[type(command)]
+        self.subject = rule.subject(command)
+        self.reads = rule.first_reads(command)
+        self.conflicts = 0
+        self.answer: Any = None
+        self.waiter: asyncio.Future[Any] | None = None
+
+    def finish(self, answer: Any) -> None:
+        """Answer the caller, unless that was done before."""
+        if self.waiter is not None and not self.waiter.done():
+            self.waiter.set_result(answer)
+        self.waiter = None
+
+
+class Batcher:
+    """Collects the commands of one engine into batches, and runs these.
+
+    Args:
+        store: what is loaded from and committed to.
+        cache: records that need not be loaded.
+        notifier: wakes those who wait for what a commit has done.
+        envelope: makes the envelope for a command of the engine's own, given an actor.
+        listeners: are called with every commit, before anybody is woken.
+        observer: is told how every commit went.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        cache: RecordCache,
+        notifier: Notifier,
+        *,
+        envelope: Callable[[str], Envelope],
+        listeners: Sequence[Callable[[Commit], None]],
+        observer: Observer | None,
+    ) -> None:
+        self._store = store
+        self._cache = cache
+        self._notifier = notifier
+        self._envelope = envelope
+        self._listeners = listeners
+        self._observer = observer
+        self._queue: list[Request] = []
+        self._held: list[Request] = []
+        """What reads a record that a batch in flight is about. It goes before the queue after that batch."""
+        self._subjects: set[Key] = set()
+        self._deciding: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        """One batch of a shard decides at a time, and says what it will write before the next one begins."""
+        self._collecting: asyncio.Task[None] | None = None
+        self.dispatches = True
+        """False leaves the outbox to the duties, as a crash after each commit would."""
+        self.tasks: set[asyncio.Task[None]] = set()
+
+    @property
+    def waiting(self) -> int:
+        """How many commands wait for the next batch."""
+        return len(self._held) + len(self._queue)
+
+    async def drain(self) -> None:
+        """Wait until every command has its answer. Afterwards another event loop may take over."""
+        while running := [task for task in self.tasks if not task.done()]:
+            await asyncio.wait(running)  # unlike a plain await, it never cancels them
+        self._deciding.clear()
+
+    # Collect
+
+    def submit(self, command: Command[Any], envelope: Envelope) -> asyncio.Future[Any]:
+        """Put a command into the next batch. The future gets its outcome, or the refusal."""
+        waiter = _enqueue(self._queue, command, envelope)
+        self._start()
+        return waiter
+
+    def _start(self) -> None:
+        if self._collecting is not None and not self._collecting.done():
+            return
+        if self._queue and len(self.tasks) < self._store.batches_at_once:
+            self._collecting = asyncio.create_task(self._run_batches())
+            self.tasks.add(self._collecting)
+            self._collecting.add_done_callback(self.tasks.discard)
+
+    async def _run_batches(self) -> None:
+        # What happens in one turn of the event loop wakes others for the next: a handler that ends makes its
+        # worker claim. They all get into this batch.
+        await asyncio.sleep(0)
+        task, self._collecting = self._collecting, None
+        assert task is not None
+        try:
+            while batch := self._next_batch():
+                self._start()
+                subjects = {request.subject for request in batch if request.subject is not None}
+                self._subjects |= subjects
+                try:
+                    await self._run(batch)
+                finally:
+                    self._subjects -= subjects
+                    self._queue, self._held = self._held + self._queue, []
+        finally:
+            self.tasks.discard(task)  # not a turn later: whoever submits until then needs a new one
+
+    def _next_batch(self) -> list[Request]:
+        free: list[Request] = []
+        busy = set(self._subjects)
+        for request in self._queue[:LOOKED_AT_MAX]:
+            if busy.isdisjoint(request.reads):
+                free.append(request)
+            else:
+                self._held.append(request)
+                if request.subject is not None:
+                    busy.add(request.subject)
+        size = batch_size(request.command for request in free)
+        self._queue[:LOOKED_AT_MAX] = free[size:]
+        return free[:size]
+
+    # Decide, commit, answer
+
+    async def _run(self, batch: list[Request], backlog: list[outbox.Entry] | None = None) -> None:
+        """Answer every request, whatever happens. With a backlog, new outbox entries are only added to it."""
+        try:
+            shards: defaultdict[int, list[Request]] = defaultdict(list)
+            for request in batch:
+                shards[self._store.place_of(request.reads[0] if request.reads else "")].append(request)
+            runs = [self._run_in_shard(shard, part, backlog) for shard, part in shards.items()]
+            await (runs[0] if len(runs) == 1 else asyncio.gather(*runs))
+        except Exception as error:  # noqa: BLE001 - a fault of ours; callers would wait for ever
+            for request in batch:
+                request.finish(error)
+        except BaseException:
+            for request in batch:
+                request.finish(errors.Unavailable("The engine was cancelled. Whether it acted is not known."))
+            raise
+
+    async def _run_in_shard(
+        self, shard: int, batch: list[Request], backlog: list[outbox.Entry] | None
+    ) -> None:
+        working_set = WorkingSet(self._cache)
+        try:
+            while batch:
+                async with self._deciding[shard]:
+                    await decide(self._store, batch, working_set, self._cache)
+                    decided = batch + await self._decide_messages(batch, working_set)
+                with self._cache.writing([key for request in decided for key in request.work.writes]):
+                    commit, done, again = await self._commit(decided, working_set)
+                if commit is not None:
+                    await self._announce(commit, backlog)
+                for request in done:
+                    request.finish(request.answer)
+                batch = again
+                if batch:
+                    working_set.clear()
+                    await _back_off(max(request.conflicts for request in batch))
+        except Exception as error:  # noqa: BLE001 - it is somebody's answer
+            if isinstance(error, errors.StoreUnreachable):
+                self._cache.clear()  # another server may answer next, without what was committed last
+            batch = [request for request in batch if request.waiter is not None]
+            for request in batch:
+                if len(batch) > 1 and _may_be_caused_by_data(error):
+                    await self._run_in_shard(shard, [request], backlog)
+                else:
+                    request.finish(error)
+
+    async def _decide_messages(self, batch: list[Request], working_set: WorkingSet) -> list[Request]:
+        """Deliver messages within the shard in the commit that sends them, so that they are never stored.
+
+        Returns:
+            The deliveries that change something. What cannot be decided here is delivered after the commit.
+        """
+        commands = outbox.local_deliveries((request.work for request in batch), working_set.now)
+        if not commands or not self.dispatches:
+            return []
+        waiting = [Request(command, self._envelope(outbox.ACTOR)) for command in commands[:BATCH_MAX]]
+        changing: list[Request] = []
+        for _ in range(MESSAGE_LOADS_MAX):
+            missing = {request: set(_run_rule(request, working_set)) for request in waiting}
+            changing += [request for request in waiting if not missing[request] and request.work.changed]
+            # What came from the cache is not loaded anew: the batch has been decided by it.
+            waiting = [request for request in waiting if missing[request] - working_set.loaded.keys()]
+            if not waiting:
+                break
+            wanted = {key for request in waiting for key in missing[request]}
+            await _load(self._store, wanted - working_set.loaded.keys(), working_set, self._cache)
+        return changing
+
+    async def _commit(
+        self, batch: list[Request], working_set: WorkingSet
+    ) -> tuple[Commit | None, list[Request], list[Request]]:
+        """Commit what the batch has changed, without the requests that a conflict touches.
+
+        Returns:
+            What was committed, the requests that it answers, and those that must be decided again.
+        """
+        again: list[Request] = []
+        while commit := build_commit(works := [request.work for request in batch], working_set):
+            began = time.perf_counter()
+            try:
+                self._cache.keep(commit, await self._store.commit(commit))
+            except Conflict as conflict:
+                changed = conflict.keys
+            else:
+                if self._observer is not None:
+                    self._observer.committed(len(batch), time.perf_counter() - began)
+                break
+            if self._observer is not None:
+                self._observer.conflicted(len(batch), time.perf_counter() - began)
+            self._cache.invalidate(changed)
+            tried, batch = batch, []
+            for request, is_affected in zip(tried, affected_by(changed, works), strict=True):
+                request.conflicts += is_affected
+                if not is_affected:
+                    batch.append(request)
+                elif request.conflicts >= CONFLICTS_MAX:
+                    request.finish(errors.Contention(record=min(changed), tries=CONFLICTS_MAX))
+                elif request.waiter is not None:  # a delivery comes up again with its message
+                    again.append(request)
+        return commit, batch, again
+
+    async def _announce(self, commit: Commit, backlog: list[outbox.Entry] | None) -> None:
+        """Wake those who wait for what a commit has done, and dispatch what it has put into the outbox."""
+        for listener in self._listeners:
+            listener(commit)
+        self._notifier.publish_commit(commit)
+        entries = outbox.entries_of(commit)
+        if backlog is not None:
+            backlog += entries
+        elif entries and self.dispatches:
+            dispatcher = outbox.Dispatcher(
+                self._store, self._execute_now, self._envelope(outbox.ACTOR), entries
+            )
+            self._notifier.publish(map(due_topic, await dispatcher.run()))
+
+    async def _execute_now(
+        self, commands: Sequence[Command[Any]], actor: str, backlog: list[outbox.Entry]
+    ) -> list[Any]:
+        """Run commands past the queue, which waits for the batch on whose behalf they run."""
+        requests: list[Request] = []
+        waiters = [_enqueue(requests, command, self._envelope(actor)) for command in commands]
+        for start in range(0, len(requests), BATCH_MAX):
+            await self._run(requests[start : start + BATCH_MAX], backlog)
+        return [waiter.result() for waiter in waiters]
+
+
+async def decide(
+    store: Ledger, batch: Sequence[Request], working_set: WorkingSet, cache: RecordCache | None = None
+) -> None:
+    """Run the rules of a batch in order, and again from the first one for as long as any lacks a record."""
+    for request in batch:
+        for key in request.rule.makes(request.command):
+            working_set.assume_absent(key)
+    wanted = {key for request in batch for key in request.reads if not working_set.has(key)}
+    for _ in range(LOADS_MAX):
+        await _load(store, wanted, working_set, cache)
+        working_set.current.clear()
+        wanted = {key for request in batch for key in _run_rule(request, working_set)}
+        if not wanted:
+            return
+    raise AssertionError(f"rules still ask for records after {LOADS_MAX} loads: {sorted(wanted)[:3]}")
+
+
+async def _load(store: Ledger, wanted: set[Key], working_set: WorkingSet, cache: RecordCache | None) -> None:
+    """Load records and the time. A record that another batch is writing is taken from that batch's commit."""
+    if cache is not None and await cache.wait_for_writes(wanted):
+        wanted = {key for key in wanted if key in working_set.unverified or not working_set.has(key)}
+    if wanted or not working_set.now:
+        loaded = await store.load(wanted)
+        working_set.put_loaded(loaded.now, loaded.rows)
+
+
+def _run_rule(request: Request, working_set: WorkingSet) -> Collection[Key]:
+    """Decide one command. Returns the keys that have to be loaded before its answer counts."""
+    rule, command = request.rule, request.command
+    work = request.work = Work(working_set, request.envelope)
+    try:
+        request.answer = repeated_outcome(rule, command, work)
+        if request.answer is None:
+            request.answer = rule.decide(work, command)
+            remember_outcome(rule, command, work, request.answer)
+    except Missing as missing:
+        return missing.keys
+    except Exception as refusal:  # noqa: BLE001 - a broken rule must not fail the commands beside it
+        work.discard()
+        request.answer = refusal
+    working_set.absorb(work)
+    # A commit compares what it rests on. Nothing compares a refusal, so that never rests on the cache.
+    return () if work.changed else work.reads & working_set.unverified
+
+
+def _enqueue(queue: list[Request], command: Command[Any], envelope: Envelope) -> asyncio.Future[Any]:
+    waiter = asyncio.get_running_loop().create_future()
+    try:
+        request = Request(command, envelope)
+    except errors.FlowFabricError as refusal:
+        waiter.set_result(refusal)
+    else:
+        request.waiter = waiter
+        queue.append(request)
+    return waiter
+
+
+def _may_be_caused_by_data(error: Exception) -> bool:
+    """Also whatever has no class of its own: a value that cannot be encoded, a fault that nobody foresaw."""
+    unclassified = type(error) is errors.StoreError or not isinstance(error, errors.FlowFabricError)
+    return unclassified or isinstance(error, DATA_FAULTS)
+
+
+async def _back_off(conflicts: int) -> None:
+    """Keep engines that want one record from meeting again. A first conflict is mostly an outdated cache."""
+    if conflicts > 1:
+        await asyncio.sleep(random.random() * 2**conflicts / 1_000)  # noqa: S311 - spreads retries

@@ -1,0 +1,313 @@
+"""The claim planner: which work comes next for a worker.
+
+There is a queue for each namespace, lane, kind, version and set of capabilities, and a worker looks only at
+those that it serves (see ``reach``). Within a lane, priority and age decide (``indexes.claim_order``).
+Between lanes that alone would let a long queue keep the others waiting, so every other claim goes to the lane
+that was served longest ago: with work in n lanes, each gets at least one of any 2n claims.
+
+A busy worker finds its next work read ahead, so its claims share one commit with its completions. An engine
+that has met another process at a queue reserves what it reads, and the others read behind that.
+
+The rule this module keeps: it only steers. The rule of claiming decides, and the commit compares versions.
+Nobody is told that there is no more work but by a read that began after the question.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+import secrets
+import time
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR
+from flowfabric.core.records import Lane, key_for, lane_identity
+from flowfabric.core.rules.lanes import GIVES_NO_WORK
+from flowfabric.engine.reach import Reach, Requirements
+from flowfabric.stores.base import Take, Taken, take_by_reading
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable, Iterable, Mapping
+
+    from flowfabric.engine.cache import RecordCache
+    from flowfabric.stores.base import Commit, Store
+
+READ_AHEAD_MAX: Final = 128
+READ_AHEAD_S: Final = 0.1
+"""For how long what was read ahead is used. Urgent work from other processes may be overlooked so long."""
+CONTENDED_S: Final = 5.0
+"""For how long an engine reserves what it reads, after it has met another one."""
+ROWS_MAX: Final = 512
+"""How much of one queue is read for all claims that are in flight together."""
+SCOPES_PER_READ: Final = 32
+SCOPES_MAX: Final = 64
+"""About how many queues one claim looks at; with more of them, the next one looks at others."""
+SCOPE_READS_MAX: Final = 64
+"""How many reads one claim makes to find these queues, most of them one."""
+GUESSED_SCOPES_MAX: Final = 4
+REMEMBERED_MAX: Final = 4_096
+"""How many plans and lanes are remembered; the oldest are forgotten first."""
+
+Row = tuple[int, str]
+"""A position in a queue: the claiming order, and the execution."""
+LaneOfNamespace = tuple[str, str]
+
+
+class Candidate(NamedTuple):
+    """An execution that its queue shows as claimable. Sorts in claiming order."""
+
+    order: int
+    execution_id: str
+    scope: str
+    lane_id: str
+
+
+class Snapshot:
+    """The heads of some queues, as they were read once and as this engine has changed them since."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.fresh_until = time.monotonic() + READ_AHEAD_S
+        self.lanes: dict[LaneOfNamespace, deque[Candidate]] = {}
+        self.cut_at: dict[str, Row] = {}
+        """The last row that was read of each queue that may have more."""
+        self.gone: set[str] = set()
+        self.used = 0
+
+
+class Plan:
+    """What the claims of all workers share that serve the same queues."""
+
+    def __init__(self, reach: Reach) -> None:
+        self.reach = reach
+        self.lock = asyncio.Lock()
+        self.snapshot: Snapshot | None = None
+        self.wanted = 0
+        self.scopes: list[str] = []
+        """The queues that had work when any had."""
+        self.walk_from: str | None = None
+        """Where the walk over very many queues goes on."""
+        self.passed: dict[str, Row] = {}
+        """How far a claim that gave up has looked in vain; the next one goes on there."""
+        self.by_turn = False
+        """Whether the next claim goes to the lane that was served longest ago."""
+
+
+class ClaimPlanner:
+    """Chooses candidates for all claims of one engine.
+
+    Attributes:
+        in_flight: the executions that are being claimed, which nobody else here is offered.
+    """
+
+    def __init__(self, store: Store, cache: RecordCache) -> None:
+        self.in_flight: set[str] = set()
+        self._store = store
+        self._cache = cache
+        self._requirements = Requirements(store)
+        self.reset()
+
+    def reset(self) -> None:
+        """Begin anew: the event loop may be another one from now on, and so may the process."""
+        self._name = secrets.token_hex(8)
+        self._numbers = itertools.count()
+        self._plans: dict[Hashable, Plan] = {}
+        self._served: dict[LaneOfNamespace, int] = {}
+        self._snapshots: dict[Snapshot, Reach] = {}
+        """Those that commits have to keep true."""
+        self._reading: set[Snapshot] = set()
+        self._contended_until = 0.0
+
+    def plan(self, *serves: Any) -> Plan:
+        """The plan of the workers with these arguments of ``Reach``, which are hashable."""
+        plan = self._plans.get(serves) or Plan(Reach(*serves))
+        _remember(self._plans, serves, plan)
+        return plan
+
+    async def next(self, plan: Plan, limit: int) -> tuple[list[Candidate], bool]:
+        """The next candidates, in the order to claim them, and whether there may be more."""
+        asked = next(self._numbers)
+        plan.wanted += limit
+        try:
+            async with plan.lock:
+                snapshot = plan.snapshot
+                if snapshot is None or not self._answers(snapshot, limit, asked):
+                    await asyncio.sleep(0)  # whoever else was woken in this turn shares the read
+                    is_busy = snapshot is not None and time.monotonic() < snapshot.fresh_until
+                    ahead = min(2 * snapshot.used, READ_AHEAD_MAX) if snapshot and is_busy else 0
+                    snapshot = plan.snapshot = await self._read(plan, limit, max(plan.wanted, ahead), None)
+                return self._choose(plan, snapshot, limit)
+        finally:
+            plan.wanted -= limit
+
+    async def look(self, plan: Plan, limit: int, behind: Mapping[str, Row]) -> tuple[list[Candidate], bool]:
+        """The same behind what was tried in vain, for a caller that may need few: rows alone are read."""
+        return self._choose(plan, await self._read(plan, limit, limit, behind), limit)
+
+    def note_lost(self) -> None:
+        """Take note that another process is after the same work."""
+        self._contended_until = time.monotonic() + CONTENDED_S
+
+    def note_commit(self, commit: Commit) -> None:
+        """Keep what was read ahead true to a commit of this engine, or give it up."""
+        if not self._snapshots:
+            return
+        gone = [member for index, _, _, member in commit.rows_removed if index == ELIGIBLE]
+        added = [row for row in commit.rows_added if row[0] in (ELIGIBLE, LANES)]
+        now = time.monotonic()
+        for snapshot, reach in list(self._snapshots.items()):
+            snapshot.gone.update(gone)
+            for index, scope, order, member in added:
+                snapshot.gone.discard(member)
+                comes_later = scope in snapshot.cut_at and snapshot.cut_at[scope] < (order, member)
+                if index == LANES or (not comes_later and reach.may_serve(scope)):
+                    snapshot.fresh_until = 0
+            if now >= snapshot.fresh_until and snapshot not in self._reading:
+                del self._snapshots[snapshot]
+
+    def _answers(self, snapshot: Snapshot, limit: int, asked: int) -> bool:
+        """Whether a snapshot gives what a new read would."""
+        if snapshot.number > asked and not snapshot.cut_at:
+            return True
+        if time.monotonic() >= snapshot.fresh_until:
+            return False
+        self._prune(snapshot)
+        lanes = snapshot.lanes
+        has_enough = sum(map(len, lanes.values())) >= limit
+        return has_enough and all(len(lanes[_lane_of(scope)]) >= limit for scope in snapshot.cut_at)
+
+    def _prune(self, snapshot: Snapshot) -> None:
+        taken = snapshot.gone | self.in_flight
+        for lane, waiting in snapshot.lanes.items():
+            snapshot.lanes[lane] = deque([one for one in waiting if one.execution_id not in taken])
+
+    def _choose(self, plan: Plan, snapshot: Snapshot, limit: int) -> tuple[list[Candidate], bool]:
+        self._prune(snapshot)
+        lanes = {lane: waiting for lane, waiting in snapshot.lanes.items() if waiting}
+        chosen: list[Candidate] = []
+        while lanes and len(chosen) < limit:
+            lane = self.choose_lane(plan, {name: waiting[0][:2] for name, waiting in lanes.items()})
+            chosen.append(lanes[lane].popleft())
+            if not lanes[lane]:
+                del lanes[lane]
+        snapshot.used += len(chosen)
+        if not lanes:
+            self._snapshots.pop(snapshot, None)
+        return chosen, bool(lanes or snapshot.cut_at)
+
+    def choose_lane(self, plan: Plan, heads: Mapping[LaneOfNamespace, Row]) -> LaneOfNamespace:
+        """By turns the lane with the most urgent work, and the one that was served longest ago."""
+        if len(heads) == 1:
+            return next(iter(heads))
+        for lane in sorted(heads.keys() - self._served.keys(), key=heads.__getitem__):
+            _remember(self._served, lane, next(self._numbers))  # one that is new comes after all others
+        if plan.by_turn:
+            chosen = min(heads, key=lambda lane: self._served.get(lane, 0))
+        else:
+            chosen = min(heads, key=heads.__getitem__)
+        plan.by_turn = not plan.by_turn
+        _remember(self._served, chosen, next(self._numbers))
+        return chosen
+
+    async def _read(self, plan: Plan, needed: int, wanted: int, behind: Mapping[str, Row] | None) -> Snapshot:
+        """Read the heads of a worker's queues, and put the records that come along into the cache."""
+        snapshot = Snapshot(next(self._numbers))
+        rows = max(needed, min(wanted + len(self.in_flight), ROWS_MAX))
+        # Work mostly comes where it came before, so an idle worker asks a server both things at once.
+        guesses = self._store.batches_at_once > 1 and not self._reading
+        self._snapshots[snapshot] = plan.reach
+        self._reading.add(snapshot)
+        try:
+            if guesses and 0 < len(plan.scopes) <= GUESSED_SCOPES_MAX:
+                scopes, taken = await asyncio.gather(
+                    self._scopes(plan), self._take(plan.scopes, rows, behind)
+                )
+            else:
+                scopes, taken = await self._scopes(plan), {}
+            plan.scopes = scopes or plan.scopes
+            taken |= await self._take([scope for scope in scopes if scope not in taken], rows, behind)
+            if reserved := [scope for scope in scopes if taken[scope].contended]:
+                self.note_lost()
+                if all(len(taken[scope].rows) < needed + len(self.in_flight) for scope in scopes):
+                    taken |= await self._take(reserved, rows, behind, stealing=True)
+        except BaseException:
+            del self._snapshots[snapshot]
+            raise
+        finally:
+            self._reading.discard(snapshot)
+
+        queues: dict[LaneOfNamespace, list[list[Candidate]]] = {}
+        for scope in scopes:
+            lane, found = _lane_of(scope), taken[scope].rows
+            self._cache.add(taken[scope].records)
+            queues.setdefault(lane, []).append([Candidate(*row, scope, lane[1]) for row in found])
+            if len(found) >= rows:
+                snapshot.cut_at[scope] = found[-1]
+        for lane, own in queues.items():
+            # Behind so many, what was not read of one queue may go before what was read of another.
+            snapshot.lanes[lane] = deque(itertools.islice(heapq.merge(*own), rows))
+            if sum(map(len, own)) > rows:
+                last = snapshot.lanes[lane][-1]
+                snapshot.cut_at[last.scope] = last[:2]
+        return snapshot
+
+    async def _take(
+        self, scopes: list[str], rows: int, behind: Mapping[str, Row] | None, *, stealing: bool = False
+    ) -> dict[str, Taken]:
+        if not scopes:
+            return {}
+        taker = "" if stealing else self._name
+        reserves = not stealing and time.monotonic() < self._contended_until
+        records = -(-rows // len(scopes)) if behind is None else 0
+        takes = [
+            Take(scope, behind.get(scope) if behind else None, rows, records, taker, reserves)
+            for scope in scopes
+        ]
+        take = getattr(self._store, "take", None)
+        found = await (take(takes) if take else take_by_reading(self._store, takes))
+        return dict(zip(scopes, found, strict=True))
+
+    async def _scopes(self, plan: Plan) -> list[str]:
+        """The queues with work that a worker serves, without those of lanes that give none."""
+        start, plan.walk_from = plan.walk_from, None
+        scopes = (start and await self._walk(plan, start)) or await self._walk(plan, plan.reach.start)
+        keys = {scope: key_for(Lane, lane_identity(*_lane_of(scope))) for scope in scopes}
+        if closed := self._closed(keys.values()):
+            self._cache.learn((await self._store.load(closed)).rows)
+            closed = self._closed(closed)
+        return [scope for scope in scopes if keys[scope] not in closed]
+
+    def _closed(self, lane_keys: Iterable[str]) -> set[str]:
+        """Those of some lanes that gave no work when they were loaded last."""
+        lanes = {key: found[1] for key in lane_keys if (found := self._cache.recall(key))}
+        return {key for key, lane in lanes.items() if isinstance(lane, Lane) and lane.state in GIVES_NO_WORK}
+
+    async def _walk(self, plan: Plan, position: str | None) -> list[str]:
+        reach = plan.reach
+        found: list[str] = []
+        for _ in range(SCOPE_READS_MAX):
+            page = await self._store.index_scopes(
+                ELIGIBLE, reach.prefix, after=position, limit=SCOPES_PER_READ
+            )
+            await self._requirements.learn(page)
+            found += [scope for scope in page if reach.serves(scope, self._requirements.known)]
+            position = reach.behind(page[-1]) if len(page) == SCOPES_PER_READ else None
+            if position is None or len(found) >= SCOPES_MAX:
+                break
+        plan.walk_from = position
+        return found
+
+
+def _lane_of(scope: str) -> LaneOfNamespace:
+    namespace, lane_id, _ = scope.split(SEPARATOR, 2)
+    return namespace, lane_id
+
+
+def _remember(notes: dict[Any, Any], key: Hashable, value: Any) -> None:
+    """Note something as the newest, and forget the oldest if there is too much."""
+    notes.pop(key, None)
+    notes[key] = value
+    if len(notes) > REMEMBERED_MAX:
+        del notes[next(iter(notes))]

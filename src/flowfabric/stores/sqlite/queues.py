@@ -1,0 +1,57 @@
+"""Reading the heads of queues; see ``stores.base.Take``."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from flowfabric.core.indexes import ELIGIBLE
+from flowfabric.core.records import Execution, Payload, decode_record, key_for
+from flowfabric.stores.base import BEFORE_ALL_ROWS, RESERVED_MS, SMALL_BYTES_MAX, Take, Taken
+from flowfabric.stores.clock import host_clock_ms
+from flowfabric.stores.keys import stored_key
+
+if TYPE_CHECKING:
+    from flowfabric.stores.sqlite.driver import Connection
+
+_OF_OTHERS: Final = "SELECT 1 FROM ff_reservation WHERE scope = ?1 AND ?2 NOT IN ('', taker) AND ends_at > ?3"
+_ROWS: Final = (
+    f"SELECT sort, member FROM index_row WHERE name = '{ELIGIBLE}' AND scope = ?1 "
+    "AND (sort, member) > (?4, ?5) "
+    f"AND NOT EXISTS ({_OF_OTHERS} AND (sort, member) BETWEEN (first_sort, first) AND (last_sort, last)) "
+    "ORDER BY sort, member LIMIT ?6"
+)
+
+
+def read_rows(connection: Connection, take: Take) -> Taken:
+    """The rows of one queue. A take that reserves needs a writing transaction."""
+    now = host_clock_ms()
+    asker = take.scope, take.taker, now
+    rows = connection.rows(_ROWS, (*asker, *(take.after or BEFORE_ALL_ROWS), take.limit))
+    if take.reserves and len(rows) == take.limit:
+        connection.run(
+            "DELETE FROM ff_reservation WHERE ends_at NOT BETWEEN ? AND ?", (now, now + RESERVED_MS)
+        )
+        connection.run(
+            "REPLACE INTO ff_reservation VALUES (?, ?, ?, ?, ?, ?, ?)",
+            (take.scope, take.taker, now + RESERVED_MS, *rows[0], *rows[-1]),
+        )
+    return Taken(rows, [], bool(connection.rows(_OF_OTHERS, asker)))
+
+
+def add_records(connection: Connection, take: Take, taken: Taken) -> Taken:
+    """Add the executions and the small inputs of the first rows."""
+    for table, record_type in (("record", Execution), ("large_record", Payload)):
+        keys = [key_for(record_type, member) for _, member in taken.rows[: take.records]]
+        found = connection.rows(
+            f"SELECT wanted.key, version, data FROM json_each(?) AS wanted CROSS JOIN {table} "
+            f"ON {table}.key = wanted.value WHERE length(data) <= ?",
+            (msgspec.json.encode([stored_key(key) for key in keys]).decode(), SMALL_BYTES_MAX),
+        )
+        with suppress(msgspec.DecodeError):  # its claim will say so, and fail no other
+            taken.records.extend(
+                (keys[at], version, decode_record(keys[at], data)) for at, version, data in found
+            )
+    return taken

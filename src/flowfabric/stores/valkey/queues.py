@@ -1,0 +1,75 @@
+"""Reading the heads of queues; see ``stores.base.Take``."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from flowfabric import errors
+from flowfabric.core.indexes import ELIGIBLE
+from flowfabric.core.records import Execution, Payload, key_for
+from flowfabric.stores.base import RESERVED_MS, SMALL_BYTES_MAX, Take, Taken
+from flowfabric.stores.valkey.keys import row_member, row_of, row_range
+from flowfabric.stores.valkey.library import library
+from flowfabric.stores.valkey.records import loaded_row
+
+if TYPE_CHECKING:
+    from flowfabric.stores.valkey.client import Client
+    from flowfabric.stores.valkey.connection import Command
+    from flowfabric.stores.valkey.keys import Keys, Shards
+
+
+async def take_from_server(client: Client, home: Keys, takes: list[Take]) -> list[Taken]:
+    """One round trip, for a store with one shard on one server."""
+    found = []
+    for contended, stored, executions, inputs in await client.read(
+        home.slot, *(_call(home, one) for one in takes)
+    ):
+        taken = Taken([row_of(row) for row in stored], [], bool(contended))
+        for (_, member), execution, payload in zip(taken.rows, executions, inputs, strict=False):
+            with suppress(errors.StoreCorrupt):  # its claim will say so, and fail no other
+                taken.records.append(loaded_row(key_for(Execution, member), execution))
+                if 0 < len(payload) <= SMALL_BYTES_MAX:
+                    taken.records.append(loaded_row(key_for(Payload, member), payload))
+        found.append(taken)
+    return found
+
+
+async def take_from_shards(client: Client, shards: Shards, takes: list[Take]) -> list[Taken]:
+    """Merge what all shards have, and then reserve in each its part of the first rows.
+
+    No records come along: a function of a cluster should touch only keys that it was given.
+    """
+
+    async def merged(take: Take) -> Taken:
+        looking = take._replace(reserves=False)
+        replies = await client.read_each([(shard.slot, _call(shard, looking)) for shard in shards.all])
+        rows = _first_rows(replies, take.limit)
+        if take.reserves and len(rows) == take.limit:
+            counts = [sum(row <= rows[-1] for row in reply[1]) for reply in replies]
+            parts = [(shard, count) for shard, count in zip(shards.all, counts, strict=True) if count]
+            calls = [(shard.slot, _call(shard, take._replace(limit=count))) for shard, count in parts]
+            reserved = _first_rows(await client.read_each(calls), take.limit)
+            rows = reserved if len(reserved) == take.limit else rows  # fewer would say that there is no more
+        return Taken([row_of(row) for row in rows], [], any(reply[0] for reply in replies))
+
+    return await asyncio.gather(*(merged(take._replace(records=0)) for take in takes))
+
+
+def _first_rows(replies: list[Any], limit: int) -> list[bytes]:
+    return list(islice(heapq.merge(*(reply[1] for reply in replies)), limit))
+
+
+def _call(shard: Keys, take: Take) -> Command:
+    """It travels with the reads also if it reserves: sending it twice does no harm."""
+    rows = row_range(take.scope, take.after, None, descending=False)
+    verb, function = ("FCALL", "take_and_reserve") if take.reserves else ("FCALL_RO", "take")
+    return (
+        *(verb, library().function(function), 2, shard.index(ELIGIBLE), shard.reservations(take.scope)),
+        *(rows.start, rows.end, take.limit, take.taker, RESERVED_MS if take.reserves else 0),
+        *(take.records, len(row_member(take.scope, 0, "")) + 1),
+        *(shard.record(key_for(Execution, "")), shard.record(key_for(Payload, "")), SMALL_BYTES_MAX),
+    )

@@ -1,0 +1,55 @@
+"""From format 1, which had a stream of events for each family, to format 2, which has log entries.
+
+First the state of every shard is moved, so that a program of format 1 that still runs fails before it writes.
+Then events are moved in small steps, each of which is atomic. The layout is raised last: after an
+interruption whoever opens the store next goes on. Records stay as they are.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.core.events import Family
+from flowfabric.stores.log import topics_of, unpack
+from flowfabric.stores.valkey.records import Argument, encode, entry_number
+
+if TYPE_CHECKING:
+    from flowfabric.stores.valkey.client import Client
+    from flowfabric.stores.valkey.keys import Keys, Shards
+
+FORMAT_1_LAYOUT: Final = 2
+LAYOUT: Final = 3
+"""How the keys are laid out. A program refuses a store with a layout that it does not know."""
+MOVED_AT_ONCE: Final = 500
+
+log = logging.getLogger("flowfabric.stores")
+
+
+async def move_state(client: Client, shard: Keys) -> None:
+    """Take over what format 1 has counted in a shard, if anything, and lock its programs out."""
+    await client.invoke(shard.slot, "move_state", [shard.state, f"{shard.tag}state"], [])
+
+
+async def upgrade(client: Client, shards: Shards) -> None:
+    """Bring a store of format 1 to this one."""
+    log.warning("converting the event log of %s; this may take a minute", client.settings.place)
+    for shard in shards.all:
+        await move_state(client, shard)
+    home = shards.home
+    for family in Family:
+        stream = f"{home.tag}log:{family}"
+        while page := (await client.read(home.slot, ("XRANGE", stream, "-", "+", "COUNT", MOVED_AT_ONCE)))[0]:
+            listings: set[str] = set()
+            arguments: list[Argument] = []
+            for stored in page:
+                data = stored[1][1]
+                [event] = unpack(data)
+                assert event is not None
+                listings.add(f"{home.tag}told:{event.execution_id}")
+                listings.add(f"{home.tag}told_in:{family}:{event.namespace}")
+                arguments += [entry_number(stored), data, encode(topics_of([event]))]
+            await client.invoke(
+                home.slot, "move_events", [home.log, home.topics, stream, *listings], arguments
+            )
+    await client.write(home.slot, ("HSET", home.state, "layout", LAYOUT))

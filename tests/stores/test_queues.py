@@ -1,0 +1,76 @@
+"""Reading the head of a queue, on the stores that processes share."""
+
+import pytest
+
+from flowfabric.core.indexes import eligible_scope
+from flowfabric.minting import new_execution_id
+from flowfabric.stores.base import SMALL_BYTES_MAX, Take
+from flowfabric.stores.sqlite import SqliteStore
+from flowfabric.testing import Bed
+from flowfabric.testing.conformance.budgets import claim_work
+from tests import postgres, valkey
+
+STORES = {
+    "sqlite": lambda path: SqliteStore(str(path / "work.db")),
+    "postgres": lambda path: postgres.server().store(path),
+    "valkey": lambda path: valkey.server().store(path),
+    "cluster": lambda path: valkey.cluster().store(path, shards=4),
+}
+
+
+def reserve_for(monkeypatch, milliseconds):
+    for module in ("sqlite.queues", "postgres.records", "valkey.queues"):
+        monkeypatch.setattr(f"flowfabric.stores.{module}.RESERVED_MS", milliseconds)
+
+
+@pytest.fixture(params=STORES)
+async def bed(request, tmp_path, monkeypatch):
+    reserve_for(monkeypatch, 60_000)
+    async with Bed(STORES[request.param](tmp_path)) as bed:
+        bed.ids = []
+        for size in (1, SMALL_BYTES_MAX, 1, 1, 1, 1):
+            bed.clock.advance(1)
+            bed.ids.append(await bed.create(execution_id=new_execution_id(), input_payload=b"x" * size))
+        bed.scope = eligible_scope(await bed.execution(bed.ids[0]))
+        yield bed
+
+
+async def take(bed, taker, limit=2, *, reserves=True):
+    [taken] = await bed.store.take([Take(bed.scope, None, limit, 0, taker, reserves)])
+    return [bed.ids.index(member) for _, member in taken.rows], taken.contended
+
+
+async def test_rows_come_in_order_from_each_queue_and_behind_a_row(bed):
+    rows = await bed.store.read_index("eligible", bed.scope)
+    first = Take(bed.scope, None, 3, 0, "a", reserves=False)
+    found = await bed.store.take([first, first._replace(scope="empty"), first._replace(after=rows[3])])
+    assert [taken.rows for taken in found] == [rows[:3], [], rows[4:]]
+
+
+@pytest.mark.parametrize("bed", ["sqlite", "postgres", "valkey"], indirect=True)
+async def test_the_first_rows_bring_their_executions_and_small_inputs(bed):
+    [taken] = await bed.store.take([Take(bed.scope, None, 4, 2, "a", reserves=False)])
+    keys = [f"execution/{bed.ids[0]}", f"execution/{bed.ids[1]}", f"payload/{bed.ids[0]}"]
+    assert sorted(taken.records) == sorted((await bed.store.load(keys)).rows)
+
+
+async def test_a_reservation_hides_rows_from_other_takers_only(bed):
+    assert await take(bed, "a") == ([0, 1], False)
+    assert await take(bed, "b") == ([2, 3], True)
+    assert await take(bed, "c", 3) == ([4, 5], True)
+    assert await take(bed, "d", reserves=False) == ([4, 5], True), "too few are not reserved"
+    assert await take(bed, "a") == ([0, 1], True)
+    assert await take(bed, "", 3, reserves=False) == ([0, 1, 2], False)
+
+
+@pytest.mark.realtime
+async def test_a_reservation_ends_by_itself(bed, monkeypatch):
+    reserve_for(monkeypatch, 1)
+    await take(bed, "a")
+    assert ([0, 1], False) in [await take(bed, "b", reserves=False) for _ in range(200)]
+
+
+async def test_reserved_work_is_claimed_last_but_is_never_withheld(bed):
+    await take(bed, "another process", 4)
+    claimed = [[work.execution_id for work in await claim_work(bed, limit=limit)] for limit in (2, 9)]
+    assert claimed == [bed.ids[4:], bed.ids[:4]]
