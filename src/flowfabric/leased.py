@@ -51,12 +51,15 @@ class Lease:
         asked_at: when the claim or the last renewal was sent, on the monotonic clock.
         alone: whether nothing else runs in this process.
         is_abandoned: whether its worker counts as dead although the process lives; see ``Worker.abandon``.
+        has_compensations: whether the execution may have to be rolled back.
+        must_stop: whether the store has said that nothing new may begin under this lease.
     """
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
         self.claim = claim
-        self.alone = False
         self.is_abandoned = False
+        self.alone = self.must_stop = False
+        self.has_compensations = claim.has_compensations
         self._ttl_s = claim.lease_ttl_ms / 1_000
         self.keep(asked_at)
 
@@ -123,7 +126,7 @@ class LeasedEngine:
                 self._engine, command, self.namespace, lambda: self.gone, self._outage
             )
         except LEASE_LOST as error:
-            self.gone = True
+            self.gone = self.lease.must_stop = True
             raise LeaseLostInterrupt(str(error)) from error
 
     async def execute_unfenced(self, command: Command[R]) -> R:

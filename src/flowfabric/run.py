@@ -172,14 +172,20 @@ class Run(Generic[T]):
                     attempts=view.total_attempt_count,
                 )
 
-    async def cancel(self, reason: str = "cancelled by its submitter") -> None:
+    async def cancel(self, reason: str = "cancelled by its submitter", *, rollback: bool = True) -> None:
         """Cancel the execution. A running handler is stopped when its worker renews the lease.
+
+        Args:
+            reason: why, for the record.
+            rollback: run what it has registered with ``on_rollback``; it ends only after that. With False it
+                ends at once, also in the middle of a rollback.
 
         Raises:
             ExecutionNotActive: it has ended otherwise already.
         """
         await self._engine.execute(
-            CancelExecutionArgs(execution_id=await self._id(), reason=reason), namespace=self._namespace
+            CancelExecutionArgs(execution_id=await self._id(), reason=reason, rollback=rollback),
+            namespace=self._namespace,
         )
 
     async def replay(self, *, keep_journal: bool = False) -> None:
@@ -386,9 +392,12 @@ class ChildRun(Run[T]):
         """See ``Run.wait``."""
         return await (self.group.wait() if self.group.is_attended else super().wait())
 
-    async def cancel(self, reason: str = "cancelled by its parent") -> None:
+    async def cancel(self, reason: str = "cancelled by its parent", *, rollback: bool = True) -> None:
         """Cancel the child. One that has ended stays as it is."""
-        await (self.group.cancel(reason) if self.group.is_attended else super().cancel(reason))
+        if self.group.is_attended and rollback:
+            await self.group.cancel(reason)
+        else:
+            await super().cancel(reason, rollback=rollback)
 
 
 def decoded_result(view: RunView, result_type: Any) -> Any:

@@ -26,6 +26,7 @@ from flowfabric.contracts.bulk import (
 )
 from flowfabric.contracts.executions import CancelExecutionArgs, ExecutionCancelled, ReplayExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.states import PublicState
 from flowfabric.core.instants import shown_time
 from flowfabric.errors import StoreError
 from flowfabric.minting import new_uuid4
@@ -48,9 +49,13 @@ WORDS: Final = {
 
 def cancel(arguments: Namespace) -> int:
     """Carry out ``cancel``."""
+    if arguments.no_rollback and not arguments.execution_ids:
+        raise UsageError("--no-rollback takes ids: what it leaves in place has to be undone by hand.")
 
     def command(execution_id: Any) -> Command[Any]:
-        return CancelExecutionArgs(execution_id=execution_id, reason=arguments.reason)
+        return CancelExecutionArgs(
+            execution_id=execution_id, reason=arguments.reason, rollback=not arguments.no_rollback
+        )
 
     return _operate(arguments, command)
 
@@ -180,6 +185,8 @@ def _report(execution_id: str, answer: Any, *, as_json: bool) -> int:
         return REFUSED
     if as_json:
         print_json(answer)
+    elif isinstance(answer, ExecutionCancelled) and answer.public_state is not PublicState.CANCELLED:
+        print(f"{execution_id} is rolling back, and ends after that")
     elif isinstance(answer, ExecutionCancelled):
         print(
             f"cancelled {execution_id}"

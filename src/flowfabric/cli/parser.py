@@ -382,6 +382,7 @@ def _cancel(verbs: Any) -> None:
     parser.add_argument(
         "--reason", default="cancelled by an operator", metavar="TEXT", help="why, for the record"
     )
+    parser.add_argument("--no-rollback", action="store_true", help="end at once, and run no compensations")
 
 
 def _replay(verbs: Any) -> None:

@@ -10,6 +10,7 @@ import msgspec
 from flowfabric import errors
 from flowfabric.cli.exits import OK
 from flowfabric.cli.following import event_told
+from flowfabric.cli.journal import JOURNAL_HEADERS, journal_rows
 from flowfabric.cli.output import (
     print_fields,
     print_json,
@@ -164,6 +165,9 @@ def _entry_fields(entry: JournalEntry) -> dict[str, Any]:
         "recorded_at": entry.recorded_at,
         "wake_at": entry.wake_at,
         "timed_out": entry.timed_out,
+        "started_at": entry.started_at,
+        "failed_try": entry.failed_try,
+        "compensation": entry.compensation,
     }
 
 
@@ -190,7 +194,7 @@ def _print_portrait(portrait: Portrait) -> None:
         "open waitpoints", ["WAITPOINT", "KEY", "STATE", "SIGNALS", "TOKEN"], _waitpoint_rows(portrait)
     )
     _print_section("signals that nothing has waited for", ["SIGNAL", "NAME", "FROM"], _mailbox_rows(portrait))
-    _print_section("journal", ["RECORDED", "KIND", "NAME", "#"], _journal_rows(portrait))
+    _print_section("journal", JOURNAL_HEADERS, journal_rows(portrait.journal))
     _print_section("timeline", ["AT", "FAMILY", "EVENT", "DETAIL"], _event_rows(portrait))
     print(f"\ninput\n{shown_payload(portrait.input, RESULT_CHARS)}")
     failed = [attempt for attempt in portrait.attempts if attempt.failure_traceback]
@@ -234,6 +238,7 @@ def _main_fields(portrait: Portrait) -> list[tuple[str, str]]:
         ("failure", " ".join(part for part in (view.failure_category, view.failure_reason) if part)),
         ("failed in step", view.failure_step),
         ("cancelled because", view.cancellation_reason),
+        _rollback_field(view),
     ]
     return [(name, value) for name, value in fields if value]
 
@@ -278,11 +283,11 @@ def _mailbox_rows(portrait: Portrait) -> list[list[str]]:
     return [[kept.signal_id, kept.signal_name, kept.source_identity] for kept in portrait.mailbox]
 
 
-def _journal_rows(portrait: Portrait) -> list[list[str]]:
-    return [
-        [shown_time(entry.recorded_at), entry.kind, entry.name, str(entry.ordinal)]
-        for entry in portrait.journal
-    ]
+def _rollback_field(view: RunView) -> tuple[str, str]:
+    if view.rollback is None:
+        return "rollback", ""
+    stage = "rolling back" if view.completed_at is None else "rolled back"
+    return "rollback", f"{stage}: {view.rollback.done} of {view.rollback.total}"
 
 
 def _event_rows(portrait: Portrait) -> list[list[str]]:

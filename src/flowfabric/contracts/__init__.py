@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.quotas import *
     from flowfabric.contracts.reads import *
     from flowfabric.contracts.retention import *
+    from flowfabric.contracts.rollback import *
     from flowfabric.contracts.runs import *
     from flowfabric.contracts.schedules import *
     from flowfabric.contracts.signals import *
@@ -85,6 +86,7 @@ else:
         "quotas",
         "reads",
         "retention",
+        "rollback",
         "runs",
         "schedules",
         "signals",

@@ -146,7 +146,7 @@ class FailExecutionArgs(Command[FailExecutionResult]):
 
 
 class ExecutionCancelled(Outcome, tag="Cancelled"):
-    """The execution is cancelled. ``cancelled_from`` is the phase it was in."""
+    """The execution is cancelled, or rolls back first. ``cancelled_from`` is the phase it ended in."""
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -166,6 +166,8 @@ class CancelExecutionArgs(Command[CancelExecutionResult]):
     lease_epoch: LeaseEpoch | None = None
     attempt_id: AttemptId | None = None
     now: TimestampMs | None = None
+    rollback: bool = True
+    """Whether its compensations run first. Without them it ends at once, also during a rollback."""
 
 
 class ExecutionDelayed(Outcome, tag="Delayed"):

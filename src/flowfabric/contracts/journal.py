@@ -37,6 +37,13 @@ class JournalKind(Word):
     SLEEP = "sleep"
 
 
+class CompensationState(Word):
+    """What a journal entry says about a compensation."""
+
+    REGISTERED = "registered"
+    DONE = "done"
+
+
 class FailedTry(Value):
     """One try of a step that has failed. It is recorded as the sleep until the next one."""
 
@@ -69,6 +76,7 @@ class JournalEntry(Value):
     started_at: TimestampMs | None = None
     """When a step began; of one that was tried several times, when this try did."""
     failed_try: FailedTry | None = None
+    compensation: CompensationState | None = None
 
 
 class JournalPage(Value):
@@ -82,6 +90,8 @@ class StepRecorded(Outcome, tag="Recorded"):
     """The entry is in the journal; it is the earlier one when it had been recorded before."""
 
     entry: JournalEntry
+    must_stop: bool = False
+    """Whether a rollback waits for the handler to stop."""
 
 
 RecordStepResult: TypeAlias = StepRecorded
@@ -98,6 +108,7 @@ class RecordStepArgs(Command[RecordStepResult]):
     value: StepValue
     took_ms: Amount | None = None
     """For how long the step has run."""
+    compensation: CompensationState | None = None
     ends_group: Name | None = None
     """A group of branches that is over with this entry, so that its waits are closed."""
     unused_signals: Annotated[tuple[Amount, ...], Meta(max_length=SIGNALS_PER_EXECUTION_MAX)] = ()

@@ -39,6 +39,7 @@ from flowfabric.contracts.limits import (
 )
 from flowfabric.contracts.partitions import Partition, PartitionKey, parse_partition_key
 from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
+from flowfabric.contracts.rollback import RollbackInfo
 from flowfabric.contracts.states import AttemptType
 
 LeaseTtlMs: TypeAlias = Annotated[int, Meta(ge=1, le=LEASE_TTL_MS_MAX)]
@@ -268,6 +269,9 @@ class ClaimedWork(Value):
     """How often the execution was replayed; each generation has a journal of its own."""
     notes: bytes | None = None
     """What earlier runs have noted, as JSON."""
+    has_compensations: bool = False
+    rollback: RollbackInfo | None = None
+    """Set if the holder is to run the compensations, and then to complete the execution."""
     replay_count: Amount = 0
     retry_count: Amount = 0
     """How many attempts have failed since the last replay."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from flowfabric.contracts.base import Command, Value
 from flowfabric.contracts.ids import Amount, AttemptIndex, ExecutionId, Name, Namespace, TimestampMs
+from flowfabric.contracts.rollback import RollbackInfo
 from flowfabric.contracts.states import PublicState
 
 
@@ -22,6 +23,7 @@ class RunView(Value):
     failure_reason: str = ""
     failure_category: str = ""
     cancellation_reason: str = ""
+    rollback: RollbackInfo | None = None
     progress_pct: int | None = None
     progress_message: str | None = None
     notes_version: Amount = 0

@@ -10,6 +10,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from flowfabric.contracts.conditions import OperatorOnly, TimeoutOnly
 from flowfabric.contracts.explaining import Detail, Explanation, WaitingReason
@@ -26,6 +27,7 @@ from flowfabric.core.records import (
     EdgeGroup,
     Execution,
     Flow,
+    JournalRecord,
     Lane,
     Question,
     Suspension,
@@ -69,6 +71,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """Signals that have come and that nothing has waited for."""
     waitpoints: tuple[Waitpoint, ...] = ()
     """Those that are open."""
+    next_try: JournalRecord | None = None
+    """The failed try of a step whose next one it waits for."""
     workers: tuple[WorkerRegistration, ...] = ()
     """Those on record that are alive and claim from the execution's lane, up to a bound."""
     quota: QuotaPolicyLimits | None = None
@@ -92,6 +96,10 @@ def explain(facts: Facts) -> Explanation:
     """The one reason why an execution stands where it stands."""
     execution = facts.execution
     reason = _PHASES[execution.phase](facts)
+    if facts.next_try is not None:
+        reason = _with_next_try(reason, facts.next_try)
+    if execution.rollback is not None:
+        reason = _with_rollback(reason, execution)
     return Explanation(
         execution_id=execution.execution_id,
         public_state=public_state(execution),
@@ -100,6 +108,41 @@ def explain(facts: Facts) -> Explanation:
         would_change_it=reason.would_change_it,
         details=reason.details,
     )
+
+
+def _with_next_try(reason: Reason, entry: JournalRecord) -> Reason:
+    failed = entry.failed_try
+    assert failed is not None
+    why = "because the provider said so" if failed.is_hinted else "after its backoff"
+    sentence = (
+        f"It waits for another try of {failed.step!r} at {shown_time(entry.wake_at)}, {why}. "
+        f"Try {failed.number} failed with {failed.error}"
+    )
+    return replace(
+        reason,
+        sentence=sentence if reason.code is WaitingReason.NOT_DUE else f"{reason.sentence} {sentence}",
+        details={
+            **reason.details,
+            "step": failed.step,
+            "failed_tries": failed.number,
+            "next_try_at": entry.wake_at,
+        },
+    )
+
+
+def _with_rollback(reason: Reason, execution: Execution) -> Reason:
+    rollback = execution.rollback
+    assert rollback is not None
+    progress, change = f"{rollback.done} of {execution.compensations} done", reason.would_change_it
+    if execution.phase is LifecyclePhase.TERMINAL:
+        sentence = f"{reason.sentence} It was rolled back: {progress}."
+        if not rollback.is_finished and execution.replay_count < replay_cap(execution):
+            change = "Replay it with --keep-journal to go on rolling back."
+    else:
+        sentence = f"It is rolling back: {progress}, and then ends as {rollback.outcome}. {reason.sentence}"
+        change = f"{change} To end it without undoing the rest, cancel it with --no-rollback.".lstrip()
+    details = {**reason.details, "rollback_done": rollback.done, "rollback_total": execution.compensations}
+    return Reason(reason.code, sentence, change, details)
 
 
 # Ended

@@ -335,7 +335,7 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
     if execution.phase is not LifecyclePhase.TERMINAL:
         if execution.deadline_at is not None:
             rows.add((DUE_DEADLINE, "", execution.deadline_at, member))
-        if execution.policy is not None and execution.policy.budget_ids:
+        if execution.policy is not None and execution.policy.budget_ids and execution.rollback is None:
             rows |= {(ATTACHED, found, execution.created_at, member) for found in execution.policy.budget_ids}
     return rows
 

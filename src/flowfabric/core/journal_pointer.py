@@ -12,6 +12,9 @@ from typing import Final, NamedTuple
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX, U32_MAX
 
+TRY: Final = " try"
+"""What follows a step's place in the names of its failed tries."""
+
 _POINTER: Final = re.compile(
     rf"journal:(?P<kind>wait|sleep):(?P<ordinal>[0-9]{{1,10}}):(?P<name>.{{1,{NAME_CHARS_MAX}}})"
 )

@@ -111,7 +111,7 @@ def adopt_policy(execution: Execution, handler: ExecutionPolicy | None) -> None:
     timeouts = None if execution.policy is None else execution.policy.timeout_policy
     if had_timeouts or timeouts is None or timeouts.execution_deadline_ms is None:
         return
-    if execution.deadline_at is None:
+    if execution.deadline_at is None and execution.rollback is None:
         deadline_at = execution.created_at + timeouts.execution_deadline_ms
         execution.deadline_at = min(deadline_at, SAFE_INTEGER_MAX)
 

@@ -24,7 +24,7 @@ from flowfabric.contracts.bulk import BulkRefusal, BulkState, StartBulkArgs
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.flows import AllOfEdges, EdgeDependencyPolicy, EdgeGroupState
 from flowfabric.contracts.ids import flow_partition, hyphenate, quota_key_id_of
-from flowfabric.contracts.journal import FailedTry
+from flowfabric.contracts.journal import CompensationState, FailedTry
 from flowfabric.contracts.partitions import (
     BUDGET_PARTITIONS,
     QUOTA_PARTITIONS,
@@ -190,6 +190,20 @@ class ParentLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     queue_lag_ms: int = 0
 
 
+class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The end of an execution that waits for its compensations."""
+
+    outcome: TerminalOutcome
+    requested_at: int
+    lease_epoch: int
+    """That of the last lease under which the handler went forward."""
+    failure_reason: str = ""
+    failure_category: str = ""
+    done: int = 0
+    """How many compensations have run."""
+    is_finished: bool = False
+
+
 class PastAttempt(Record):
     """An attempt that another one has followed."""
 
@@ -322,6 +336,9 @@ class Execution(Record):
     has_result: bool = False
     journal_generation: int = 0
     quota_key: str = ""
+    compensations: int = 0
+    """How many the journal has. With any, only success ends the execution at once."""
+    rollback: Rollback | None = None
     admitted_round: int | None = None
     """The lease epoch that the quota policy has admitted, while that admission is held."""
     held_back: bool = False
@@ -736,6 +753,7 @@ class JournalRecord(Record):
     timed_out: bool = False
     is_checked: bool = False
     failed_try: FailedTry | None = None
+    compensation: CompensationState | None = None
     started_at: int | None = None
 
     @property

@@ -294,6 +294,8 @@ TRANSITIONS: Final[dict[Situation, tuple[Situation, ...]]] = {
     Situation.RUNNING: (*_HOLDERS_WAYS, *_LAPSED),
     Situation.LEASE_EXPIRED: (Situation.RUNNING, *_HOLDERS_WAYS),
     Situation.LEASE_REVOKED: (
+        Situation.ELIGIBLE,
+        Situation.BLOCKED,
         Situation.RUNNING,
         Situation.FAILED,
         Situation.SKIPPED,

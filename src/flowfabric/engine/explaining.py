@@ -10,6 +10,7 @@ from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core import indexes
 from flowfabric.core.explaining import Facts, explain
 from flowfabric.core.indexes import eligible_scope, index_rows, scope_of
+from flowfabric.core.journal_pointer import TRY
 from flowfabric.core.records import (
     ChildGroup,
     Edge,
@@ -17,6 +18,7 @@ from flowfabric.core.records import (
     Execution,
     Flow,
     FlowNode,
+    JournalRecord,
     Lane,
     Record,
     Suspension,
@@ -29,7 +31,7 @@ from flowfabric.core.records import (
 from flowfabric.core.rules.joins import IMPOSSIBLE, PENDING
 from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.rules.mailbox import mailbox_identity
-from flowfabric.core.vocabulary import BlockerKind
+from flowfabric.core.vocabulary import BlockerKind, Continuation
 from flowfabric.engine.listing import load_executions, load_records
 from flowfabric.engine.operations import operation
 from flowfabric.engine.reach import Reach
@@ -44,6 +46,8 @@ AHEAD_MAX: Final = 1_000
 """How far the queue before an execution is counted."""
 CHAIN_MAX: Final = 20
 """How many skipped executions are gone past in search of what failed."""
+ENTRIES_MAX: Final = 256
+"""How many of the latest journal entries are searched for a try that is due."""
 SCOPES_MAX: Final = 64
 """In how many sets of capabilities the queue is counted."""
 
@@ -78,6 +82,7 @@ async def explain_execution(
             cause=await _cause(engine, execution),
             child_groups=await _awaited_groups(engine, execution),
             quota=await _quota_of_key(engine, execution),
+            next_try=await _next_try(engine, execution, suspension),
             workers=workers,
             ahead=ahead,
             ahead_is_all=ahead_is_all,
@@ -117,6 +122,22 @@ async def _quota_of_key(engine: Engine, execution: Execution) -> QuotaPolicyLimi
     return await engine.execute(
         ReadQuotaPolicyLimitsArgs(quota_policy_id=quota_id), namespace=execution.namespace
     )
+
+
+async def _next_try(engine: Engine, execution: Execution, suspension: Record | None) -> JournalRecord | None:
+    """The failed try whose wait is the one that wakes the execution."""
+    instants = [blocker.until_ms for blocker in execution.blockers]
+    if isinstance(suspension, Suspension):
+        instants.append(suspension.timeout_at)
+    if execution.continuation is not Continuation.RESUME or not any(instants):
+        return None
+    scope = scope_of(execution.execution_id, str(execution.journal_generation))
+    rows = await engine.store.read_index(indexes.JOURNAL, scope, limit=ENTRIES_MAX, descending=True)
+    keys = [key_for(JournalRecord, member) for _, member in rows if member.endswith(TRY)]
+    for entry in await load_records(engine.store, keys):
+        if isinstance(entry, JournalRecord) and entry.failed_try and entry.wake_at in instants:
+            return entry
+    return None
 
 
 async def _cause(engine: Engine, execution: Execution) -> Execution | None:

@@ -121,6 +121,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "fail_execution",
         "heartbeat_worker",
         "hold_back_execution",
+        "begin_rollback",
         "issue_claim_grant",
         "issue_grant_and_claim",
         "issue_reclaim_grant",

@@ -74,9 +74,9 @@ class Run(Generic[T]):
         """Wait for the end, whatever it is."""
         return self._portal.call(self._run.wait)
 
-    def cancel(self, reason: str = "cancelled by its submitter") -> None:
+    def cancel(self, reason: str = "cancelled by its submitter", *, rollback: bool = True) -> None:
         """Cancel the execution."""
-        self._portal.call(lambda: self._run.cancel(reason))
+        self._portal.call(lambda: self._run.cancel(reason, rollback=rollback))
 
     def replay(self, *, keep_journal: bool = False) -> None:
         """Run the execution again after its end; see ``flowfabric.Run.replay``."""

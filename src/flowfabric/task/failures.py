@@ -78,6 +78,8 @@ class FailedSteps:
     def __init__(self, journal: Mapping[Place, JournalEntry], record: RecordStep) -> None:
         self._journal = journal
         self._record = record
+        self.repeats_all = False
+        """Whether failures that ended an attempt are raised again, too: a rollback takes the same way."""
         self._pending: list[FailedStep] = []
         """Nobody knows yet whether the handler goes on after these."""
         self._recorded: list[tuple[BaseException, Place]] = []
@@ -154,6 +156,8 @@ class FailedSteps:
         """
         count = self.ended_attempts(place)
         entry = self._journal.get(beside(place, FAILED, count))
+        if entry is None and self.repeats_all and function is not None:
+            entry = self._journal.get(beside(place, FAILED, count - 1))
         if entry is None:
             return 0.0
         failure: StepFailure = step_value(entry, StepFailure)

@@ -14,7 +14,8 @@ import asyncio
 import functools
 import inspect
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import arguments
@@ -118,6 +119,8 @@ class Group:
         self._needed = self._tolerated = 0
         self._is_decided = False
         self._changed = Join()
+        self._replay = None if name == "map" else task._compensations.replaying()
+        """In a rollback no member is left out or stopped: each may have registered compensations."""
 
     async def all(self, *, return_exceptions: bool) -> list[Any]:
         """The outcome of every member, or else the first failure."""
@@ -140,7 +143,8 @@ class Group:
             return await self._repeat(task._step_value(entry, list[int]))
         await self._raise_recorded_failure()
         order = next((outer.order for outer in current_members() if outer.order), None) or WakeOrder(task)
-        order.add(self._members)
+        if self._replay is None:
+            order.add(self._members)
         with task._running_step(self._place, on_caught=self._close):
             await self._run(range(count), needed=k, tolerated=count - k)
             if len(self._results) < k:
@@ -160,6 +164,7 @@ class Group:
             self._task._leased.hold_back(
                 f"branch {max(winners)} has won {self._path!r}, and is not there any more"
             )
+        await self._replay_all_but(winners)
         with self._task._run.in_step(asyncio.current_task()):
             await self._run(winners, needed=len(winners), tolerated=0)
             if self._failures:
@@ -171,11 +176,26 @@ class Group:
         failed_steps = self._task.failed_steps
         await failed_steps.record(failed_steps.caught())  # once, and not by each member
         try:
-            if cancelled_within_s := failed_steps.raise_recorded(self._place, None):
+            cancelled_within_s = failed_steps.raise_recorded(self._place, None)
+            if cancelled_within_s and self._replay is None:
                 await asyncio.sleep(cancelled_within_s)
         except Exception:
+            await self._replay_all_but([])
             await self._close()  # the worker may have died between the record and this
             raise
+
+    async def _replay_all_but(self, winners: list[int]) -> None:
+        """In a rollback, run the members that later runs leave out. Their outcomes do not count."""
+
+        async def replay(start: Start) -> None:
+            with suppress(BaseException):
+                await start()
+
+        if self._replay is not None:
+            for index, start in enumerate(self._starts):
+                if index not in winners:
+                    self._begin(index, replay(start))
+            await asyncio.sleep(0)  # branches that have not begun are closed when the group ends
 
     async def _run(self, positions: Iterable[int], *, needed: int, tolerated: int) -> None:
         """Run members until enough have succeeded, too many have failed, or all have ended."""
@@ -185,18 +205,21 @@ class Group:
             while not self._is_decided and (queued or self._running):
                 self._changed = Join()
                 for _ in range(min(len(queued), self._concurrency - len(self._running))):
-                    self._begin(queued.popleft())
+                    index = queued.popleft()
+                    running = self._begin(index, self._run_member(index))
+                    if not running.done():  # an eager task factory may have run all of it
+                        self._running[index] = running
                 await self._changed
         finally:
             await self._stop_the_rest()
         if self._interrupt is not None:
             raise self._interrupt
 
-    def _begin(self, index: int) -> None:
-        path = f"{self._path}/{index} > "
-        running = begin_member(self._task._run, self._members[index], path, self._run_member(index))
-        if not running.done():  # an eager task factory may have run all of it
-            self._running[index] = running
+    def _begin(self, index: int, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        running = begin_member(self._task._run, self._members[index], f"{self._path}/{index} > ", coroutine)
+        if self._replay is not None:
+            self._replay.tasks.add(running)
+        return running
 
     async def _run_member(self, index: int) -> None:
         task = self._task
@@ -227,6 +250,8 @@ class Group:
         """From here on no outcome counts, and no member begins anything."""
         if not self._is_decided:
             self._is_decided = True
+            if self._replay is not None:
+                self._running.clear()
             for index in self._running:
                 self._members[index].is_stopped = True
 

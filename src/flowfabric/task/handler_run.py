@@ -126,7 +126,7 @@ class HandlerRun:
             self._steps[caller] -= 1
             if not self._steps[caller]:
                 del self._steps[caller]
-            if self.has_branches:
+            if (self.has_branches or self.is_over) and not self._loop.is_closed():
                 self._loop.call_soon_threadsafe(self.changed.set)  # a plain handler's steps run in threads
 
     async def settle(self) -> None:
@@ -150,19 +150,21 @@ class HandlerRun:
             self.has_left = True
             self.task.cancel()
 
-    async def end(self) -> None:
+    async def end(self, *, stop_s: float = 0.0) -> None:
         """Begin nothing more, and wait until the steps that have begun are on record.
 
         The next attempt would do them again while they run. Only if the handler was cancelled, with its
         lease or its time gone, they are cancelled too. A step that waits for something that the handler
         does not do any more is not waited for without end.
+
+        Args:
+            stop_s: how long to wait for steps that are cancelled; those in threads do not notice it.
         """
         self.is_over = True
         if self.task.cancelling():
             for task in self._in_steps():
                 task.cancel()
-            return
-        until = time.monotonic() + STEPS_S
+        until = time.monotonic() + (stop_s if self.task.cancelling() else STEPS_S)
         while self.steps_at_work() and time.monotonic() < until:
             self.changed.clear()
             with suppress(TimeoutError):
@@ -238,6 +240,10 @@ class HandlerRun:
         own = [self.task] if self._steps[self.task] else []
         return any(self._is_at_work(task, lending=lending) for task in own + self._in_steps())
 
+    def branches_at_work(self) -> bool:
+        """Whether anybody is at work besides the task that runs the handler."""
+        return self.steps_at_work() or any(map(self._is_at_work, self._branches))
+
     def others_at_work(self) -> list[str]:
         """The functions of branches that do anything else, and that the handler has to wait for.
 
@@ -263,6 +269,12 @@ class HandlerRun:
         return not all(
             one.done() or one in self._branches or self._waits(one, lending=lending) for one in gathered
         )
+
+
+async def give_way() -> None:
+    """Let the tasks that have just been woken go on, and those that they wake."""
+    for _ in range(STILL_TURNS):
+        await asyncio.sleep(0)
 
 
 def _joins(task: asyncio.Task[Any]) -> bool:

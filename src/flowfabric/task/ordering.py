@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.task.branches import current_branch, current_members, reach_present
+from flowfabric.task.handler_run import give_way
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -103,7 +104,7 @@ class WakeOrder:
 
     async def _catch_up(self) -> None:
         """Wait until each member has got to where it waits or works: it may have an earlier answer."""
-        await self._task._run.settle()
+        await give_way()
         until = time.monotonic() + CATCH_UP_S
         for member in self._members:
             while member.is_behind and not member.is_stopped and time.monotonic() < until:  # noqa: ASYNC110 - threads too

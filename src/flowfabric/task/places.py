@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import threading
 from contextlib import contextmanager
@@ -36,6 +37,7 @@ from flowfabric.task.failures import FailedStep, FailedSteps, OnCaught, Place
 from flowfabric.task.handler_run import HandlerRun, NoSlot
 from flowfabric.task.notes import TaskNotes
 from flowfabric.task.retries import NO_OPTIONS
+from flowfabric.task.rollback import Compensations, park
 from flowfabric.task.steps import step_bytes, step_value
 from flowfabric.task.waits import Waits
 
@@ -78,6 +80,9 @@ class Claimed:
         self._leased = leased
         self._options = NO_OPTIONS
         self._claimed_at = claim.lease_expires_at - claim.lease_ttl_ms
+        if claim.rollback is not None:  # a sleep that was not over then is where the handler has stopped
+            self._claimed_at = claim.rollback.requested_at
+        self._compensations = Compensations(journal, is_rollback=claim.rollback is not None)
         self._run = run = run or HandlerRun(NoSlot())
         self._frames = Window(EARLIER_REQUESTS_MAX)
         self._notes = TaskNotes(claim.notes)
@@ -192,7 +197,9 @@ class Claimed:
         """Record a value; ``more`` are further fields of the command."""
         command = self._recording(name, ordinal, step_bytes(name, value, returns), **more)
         with recording():
-            return (await self._leased.execute(command)).entry
+            recorded = await self._leased.execute(command)
+        self._leased.lease.must_stop |= recorded.must_stop
+        return recorded.entry
 
     def _recording(self, name: str, ordinal: int, value: bytes, **more: Any) -> RecordStepArgs:
         return RecordStepArgs(**self._leased_work, name=name, ordinal=ordinal, value=value, **more)
@@ -207,13 +214,18 @@ class Claimed:
 
         Raises:
             LeaseLostInterrupt: the handler has ended, or another worker runs it now.
+            CancelledError: this branch has lost, or the execution is rolled back.
         """
         reach_present()
+        if replay := self._compensations.replaying():
+            await park(replay)
         if self._run.has_branches:
             await self._waits.may_begin()
         if self._run.awaiting_others:
             await self._run.keep_slot()
         self._leased.require()
+        if self._leased.lease.must_stop:
+            raise asyncio.CancelledError
         if self._run.is_over:
             raise LeaseLostInterrupt("the handler had ended before this call")
         if caught:

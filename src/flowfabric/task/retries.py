@@ -27,6 +27,7 @@ from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.contracts.journal import FailedTry, ReadJournalArgs, RecordSleepArgs
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.policy import Backoff, ExponentialBackoff, FixedBackoff
+from flowfabric.core.journal_pointer import TRY
 from flowfabric.core.policies import retry_delay_ms
 from flowfabric.outcomes import Fatal, Retry
 from flowfabric.task.branches import Try, current_tries, inside_step
@@ -39,9 +40,6 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from flowfabric.task.task import Task
-
-TRY: Final = " try"
-"""What follows a step's place in the names of its failed tries."""
 
 HINT_MS_MAX: Final = 30 * 24 * 3_600_000
 """The longest wait that an error may ask for."""

@@ -101,6 +101,13 @@ class SyncTask(Claimed):
         """See ``Task.with_options``."""
         return SyncTask(self._task.with_options(**options), self._loop)
 
+    def on_rollback(
+        self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """See ``Task.on_rollback``. A plain function will run in a thread."""
+        self._go_on()
+        self._wait(self._task.on_rollback(name, function, *args, **kwargs))
+
     def gather(self, *branches: Callable[[], Any], return_exceptions: bool = False) -> list[Any]:
         """See ``Task.gather``. A branch is a function without arguments, and runs in a thread."""
         return self._join(self._task.gather(*_in_threads(branches), return_exceptions=return_exceptions))
@@ -260,8 +267,9 @@ class SyncTask(Claimed):
     def _begin_step(self) -> None:
         """See ``Task._go_on``. Most steps need not ask the event loop for it."""
         self._go_on()
-        if self._run.has_branches or self._leased.gone or self._pausing or current_scopes():
-            self._wait(self._task._go_on())
+        may_be_over = self._leased.gone or self._leased.lease.must_stop or self._run.is_over
+        if may_be_over or self._run.has_branches or self._pausing or current_scopes():
+            self._wait_without_work(self._task._go_on())
 
     def _join(self, group: Coroutine[Any, Any, T]) -> T:
         self._go_on()

@@ -35,6 +35,7 @@ from flowfabric.contracts.executions import DelayExecutionArgs, UpdateProgressAr
 from flowfabric.contracts.flows import ReadParentResultsArgs
 from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.journal import (
+    CompensationState,
     JournalEntry,
     JournalKind,
     ReadJournalArgs,
@@ -59,7 +60,7 @@ from flowfabric.core.journal_pointer import journal_pointer
 from flowfabric.interrupts import ExecutionSuspendedInterrupt
 from flowfabric.links import make_link
 from flowfabric.minting import new_suspension_id, new_waitpoint_id
-from flowfabric.task import children, groups
+from flowfabric.task import children, groups, rollback
 from flowfabric.task.approvals import ApprovalWait
 from flowfabric.task.branches import current_branch, is_inside_step
 from flowfabric.task.failures import Place, beside
@@ -140,8 +141,10 @@ class Task(Claimed):
         """
         return self._step(*self._next_place(name), functools.partial(function, *args, **kwargs))
 
-    async def _step(self, name: str, ordinal: int, call: functools.partial[Any]) -> Any:
-        returns = return_type(call.func)
+    async def _step(
+        self, name: str, ordinal: int, call: functools.partial[Any], *, is_compensation: bool = False
+    ) -> Any:
+        returns = Any if is_compensation else return_type(call.func)
         entry = self._entry(name, ordinal, JournalKind.STEP)
         if entry is None:
             self._require_recordable(name, ordinal, returns)
@@ -152,7 +155,10 @@ class Task(Claimed):
             with self._running_step((name, ordinal)):
                 tries = Tries(self, (name, ordinal))
                 value = await tries.until_success(call)
-                entry = await self._record_step(name, ordinal, value, returns, took_ms=tries.took_ms)
+                value, state = (None, CompensationState.DONE) if is_compensation else (value, None)
+                entry = await self._record_step(
+                    name, ordinal, value, returns, took_ms=tries.took_ms, compensation=state
+                )
         return self._step_value(entry, returns)
 
     def with_options(
@@ -175,6 +181,25 @@ class Task(Claimed):
         task = copy.copy(self)
         task._options = step_options(retries, backoff, timeout)
         return task
+
+    async def on_rollback(
+        self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """Register a compensation: what to call if the execution fails for good, is cancelled or expires.
+
+        Compensations run before the execution ends, the last one first, each as a step with ten retries.
+        The registration is on record when this returns.
+
+        Args:
+            name: the compensation's name; loops may repeat it.
+            function: sync or async. What it returns is not kept.
+            *args: for the function.
+            **kwargs: for the function.
+
+        Raises:
+            InvalidInput: it is called inside of a step.
+        """
+        await rollback.on_rollback(self, name, functools.partial(function, *args, **kwargs))
 
     @overload
     async def gather(self, *branches: Awaitable[T], return_exceptions: Literal[False] = False) -> list[T]: ...

@@ -32,6 +32,7 @@ from flowfabric.engine.topics import execution_topic
 from flowfabric.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.minting import new_suspension_id
 from flowfabric.task.branches import current_members
+from flowfabric.task.handler_run import give_way
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -145,7 +146,7 @@ class Waits:
     async def deliver(self) -> None:
         """Let the answers that are on their way from the store reach their branches."""
         async with self._looking:
-            await self._run.settle()
+            await give_way()
 
     async def look_for_new(self) -> None:
         """End the waits for signals that are over by now, unless nothing has changed since the last call."""
@@ -155,7 +156,7 @@ class Waits:
                 with suppress(Interrupt, Exception):  # the next look meets it again, and deals with it
                     self._end(await self._ask(asked, keep_lease=True))
                 self._unanswered = [wait for wait in asked if not wait.over.done()]
-            await self._run.settle()
+            await give_way()
 
     async def _attend(self) -> None:
         """End waits for as long as there are any, or leave with all of them."""

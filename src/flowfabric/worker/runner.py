@@ -10,6 +10,7 @@ import asyncio
 import inspect
 import logging
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec.structs import replace
@@ -28,6 +29,7 @@ from flowfabric.contracts.executions import (
 from flowfabric.contracts.journal import JournalEntry, ReadJournalArgs
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.contracts.states import AttemptType
 from flowfabric.interrupts import Interrupt
 from flowfabric.leased import LEASE_LOST, LeasedEngine
@@ -37,6 +39,7 @@ from flowfabric.submissions import Submissions
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.branches import branching, own_branch
 from flowfabric.task.retries import timed_retry, wait_ms_of
+from flowfabric.task.rollback import roll_back
 from flowfabric.task.threads import run_in_thread
 from flowfabric.worker.failures import (
     category_of,
@@ -128,6 +131,10 @@ class Runner:
                 isolation_here().end(lease)
         if report is not None:
             await self._report(report, lease)
+        if lease.has_compensations and (lease.must_stop or lease.stopped is not None):
+            stopped = BeginRollbackArgs(execution_id=lease.claim.execution_id, fence=lease.claim.fence)
+            with suppress(errors.FlowFabricError):  # a rollback then begins when the lease has run out
+                await self._engine.execute(stopped, namespace=self._namespace)
         return report
 
     async def _outcome(self, lease: HeldLease, leased: LeasedEngine, slot: Slot) -> Command[Any] | None:
@@ -172,24 +179,33 @@ class Runner:
             except Undecodable as error:
                 leased.hold_back(f"the input does not fit the handler's type: {error}")
             arguments.append(value)
+        stop_s = claim.lease_ttl_ms / 1_000  # a rollback must not overtake a step that still runs
         with branching(slot) as run:
             task = Task(leased, claim, journal, run, self._submissions)
             if handler.takes_task:
                 own = task if handler.is_async else SyncTask(task, asyncio.get_running_loop())
                 arguments.insert(0, own)
             try:
+                if claim.rollback is not None:
+                    return await roll_back(
+                        task, partial(handler.function, *arguments), is_async=handler.is_async
+                    )
                 if not handler.is_async:
                     thread = f"flowfabric-handler {claim.execution_id}"
-                    return await run_in_thread(own_branch, handler.function, *arguments, name=thread)
-                value = handler.function(*arguments)
-                return await value if inspect.isawaitable(value) else value
+                    value = await run_in_thread(own_branch, handler.function, *arguments, name=thread)
+                elif inspect.isawaitable(value := handler.function(*arguments)):
+                    value = await value
             except Interrupt:
+                if leased.lease.has_compensations and leased.lease.must_stop:
+                    await run.end(stop_s=stop_s)
                 raise
             except BaseException as error:
                 leased.failure_step = printable_name(task.failed_steps.step_of(error) or "")
-                await run.end()
+                await run.end(stop_s=stop_s if leased.lease.has_compensations else 0.0)
                 await task.failed_steps.end_attempt(error)
                 raise
+            await task.failed_steps.end_run()
+            return value
 
     async def _report(self, command: Command[Any], lease: HeldLease) -> None:
         """Send the outcome, until it is answered or somebody else is known to have the work."""
@@ -199,6 +215,7 @@ class Runner:
                 self._engine, command, self._namespace, lambda: lease.stopped is Stop.LOST, self._outage
             )
         except LEASE_LOST as error:
+            lease.must_stop = True
             log.warning("the end of %s came too late: %s", execution_id, error)
         except errors.FlowFabricError:
             log.exception("the end of %s is not recorded; it will run again", execution_id)

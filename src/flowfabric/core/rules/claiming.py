@@ -16,7 +16,7 @@ from flowfabric import errors
 from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.limits import RECLAIM_COUNT_MAX
 from flowfabric.contracts.policy import ExecutionPolicy, require_capabilities
-from flowfabric.contracts.states import AttemptLifecycle, AttemptType, LifecyclePhase, TerminalOutcome
+from flowfabric.contracts.states import AttemptLifecycle, AttemptType, LifecyclePhase
 from flowfabric.core.commands import (
     CandidateClaimed,
     CandidateEnded,
@@ -28,14 +28,15 @@ from flowfabric.core.commands import (
 from flowfabric.core.policies import adopt_policy
 from flowfabric.core.records import Execution, Lease, Payload, key_for
 from flowfabric.core.registry import rule
+from flowfabric.core.rules.fencing import is_stopping
 from flowfabric.core.rules.graph import refuse_cancelled_flow
 from flowfabric.core.rules.headroom import admit
 from flowfabric.core.rules.journal import journal_resumption
 from flowfabric.core.rules.lanes import refuse_claim_in_lane
 from flowfabric.core.rules.notes import notes_of
+from flowfabric.core.rules.rollback import fail_for_good, rollback_info
 from flowfabric.core.rules.transitions import (
     end_attempt,
-    end_execution,
     grant_lease,
     open_attempt,
 )
@@ -253,14 +254,8 @@ def reclaim_attempt(work: Work, execution: Execution, claimant: Claimant) -> Lea
 def fail_at_reclaim_cap(work: Work, execution: Execution) -> None:
     """End an execution that has been reclaimed as often as it may be, or has ended its process too often."""
     poison = f"its process died {execution.lost_alone} times while it ran nothing else"
-    end_execution(
-        work,
-        execution,
-        TerminalOutcome.FAILED,
-        release_reason="failed_terminal",
-        failure_reason=poison if execution.lost_alone >= LOST_ALONE_MAX else "max_reclaims_exceeded",
-        failure_category="infra_crash",
-    )
+    reason = poison if execution.lost_alone >= LOST_ALONE_MAX else "max_reclaims_exceeded"
+    fail_for_good(work, execution, reason, "infra_crash", by_holder=False)
 
 
 def _refuse_held_back(work: Work, execution: Execution) -> None:
@@ -319,6 +314,8 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         attempt_timeout_at=attempt.timeout_at,
         notes=notes_of(work, execution),
         generation=execution.journal_generation,
+        has_compensations=execution.compensations > 0,
+        rollback=None if is_stopping(execution) else rollback_info(execution),
         replay_count=execution.replay_count,
         retry_count=execution.retry_count,
         lost_leases=execution.lost_leases,

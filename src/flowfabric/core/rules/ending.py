@@ -16,17 +16,18 @@ from flowfabric.contracts.executions import (
     ExpireReason,
 )
 from flowfabric.contracts.ids import OPERATOR_OVERRIDE, LeaseFence
-from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase, PublicState, TerminalOutcome
+from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase, TerminalOutcome
 from flowfabric.core.policies import may_retry
 from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.acting import log_act
-from flowfabric.core.rules.fencing import check_lease, fence_from_parts, not_active
+from flowfabric.core.rules.fencing import check_lease, fence_from_parts, is_stopping, not_active
 from flowfabric.core.rules.finishing import retry_policy_of, schedule_retry
 from flowfabric.core.rules.reading import find
 from flowfabric.core.rules.resuming import abandon_suspension
+from flowfabric.core.rules.rollback import roll_back_first
 from flowfabric.core.rules.transitions import end_attempt, end_execution
-from flowfabric.core.state import is_terminal
+from flowfabric.core.state import is_terminal, public_state
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -55,16 +56,20 @@ def cancel_execution(work: Work, args: CancelExecutionArgs) -> CancelExecutionRe
     if is_terminal(execution):
         raise not_active(execution)
     _require_right(work, execution, fence, args.source)
+    if execution.rollback is not None and args.rollback:
+        return _cancelled(execution)
+    phase = execution.phase
     execution = work.edit(execution)
-    cancel(work, execution, args.reason, args.source)
+    cancel(work, execution, args.reason, args.source, rollback=args.rollback)
     if fence is None and args.source not in (FLOW_CASCADE, SYSTEM_TIMEOUT):
         log_act(
             work,
             "cancelled",
             execution=execution,
-            old=execution.cancelled_from,
+            old=phase,
             source=args.source,
             reason=args.reason,
+            **({} if args.rollback else {"rollback": "skipped"}),
         )
     return _cancelled(execution)
 
@@ -77,12 +82,21 @@ def _require_right(work: Work, execution: Execution, fence: LeaseFence | None, s
         raise errors.FenceRequired(execution_id=execution.execution_id, source=source)
 
 
-def cancel(work: Work, execution: Execution, reason: str, source: str) -> None:
-    """Cancel an execution that has not ended, with its suspension, attempt and lease."""
+def cancel(work: Work, execution: Execution, reason: str, source: str, *, rollback: bool = True) -> None:
+    """Cancel an execution that has not ended, with its suspension, attempt and lease.
+
+    One that has compensations ends only after them, and one that runs them already is left alone.
+    """
+    if rollback and execution.rollback is not None:
+        return
     if execution.phase is LifecyclePhase.SUSPENDED:
         abandon_suspension(work, execution, "cancelled")
     execution.cancellation_reason = reason
     execution.cancelled_by = source
+    if rollback and roll_back_first(work, execution, TerminalOutcome.CANCELLED):
+        return
+    if is_stopping(execution):
+        execution.rollback = None  # nothing was undone, so a replay may go on with the journal
     end_attempt(
         work,
         execution,
@@ -97,7 +111,7 @@ def cancel(work: Work, execution: Execution, reason: str, source: str) -> None:
 def _cancelled(execution: Execution) -> ExecutionCancelled:
     return ExecutionCancelled(
         execution_id=execution.execution_id,
-        public_state=PublicState.CANCELLED,
+        public_state=public_state(execution),
         cancelled_from=execution.cancelled_from,
     )
 
@@ -123,6 +137,8 @@ def expire_execution(work: Work, args: ExpireExecutionArgs) -> ExpireExecutionRe
         return ExecutionExpired(execution_id=args.execution_id)
     if execution.phase is LifecyclePhase.SUSPENDED:
         abandon_suspension(work, execution, release_reason)
+    if roll_back_first(work, execution, TerminalOutcome.EXPIRED, reason, TIMEOUT):
+        return ExecutionExpired(execution_id=args.execution_id)
     end_execution(
         work,
         execution,

@@ -75,7 +75,7 @@ def check_lease(work: Work, execution: Execution, fence: LeaseFence | None) -> t
         raise not_active(execution)
     if lease.state is LeaseState.REVOKED:
         raise errors.LeaseRevoked(execution_id=execution.execution_id)
-    if fence is not None and not _is_current(fence, lease, attempt):
+    if fence is not None and not is_current(fence, lease, attempt):
         raise errors.StaleLease(execution_id=execution.execution_id, current_epoch=lease.epoch)
     return lease, attempt
 
@@ -87,7 +87,14 @@ def hold_lease(work: Work, execution: Execution, fence: LeaseFence | None) -> tu
         ExecutionNotActive, LeaseRevoked, StaleLease: see ``check_lease``.
     """
     lease, attempt = check_lease(work, execution, fence)
+    if is_stopping(execution):
+        raise errors.LeaseRevoked(execution_id=execution.execution_id)
     return regain_lease(work, work.edit(execution)) if lease.state is LeaseState.EXPIRED else (lease, attempt)
+
+
+def is_stopping(execution: Execution) -> bool:
+    """Whether a rollback was asked for, and nobody has claimed the execution since."""
+    return execution.rollback is not None and execution.rollback.lease_epoch == execution.lease_epoch
 
 
 def has_lapsed(work: Work, execution: Execution) -> bool:
@@ -98,7 +105,8 @@ def has_lapsed(work: Work, execution: Execution) -> bool:
     return lease.state is not LeaseState.HELD or lease.expires_at <= work.now
 
 
-def _is_current(fence: LeaseFence, lease: Lease, attempt: Attempt) -> bool:
+def is_current(fence: LeaseFence, lease: Lease, attempt: Attempt) -> bool:
+    """Whether a fence is that of this lease and attempt."""
     return (
         fence.lease_id == lease.lease_id
         and fence.lease_epoch == lease.epoch

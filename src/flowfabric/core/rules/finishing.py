@@ -20,11 +20,12 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.policy import RetryPolicy, parse_retry_policy
-from flowfabric.contracts.states import AttemptLifecycle, BlockingReason, PublicState, TerminalOutcome
+from flowfabric.contracts.states import AttemptLifecycle, BlockingReason, TerminalOutcome
 from flowfabric.core.policies import may_retry, retry_delay_ms
 from flowfabric.core.records import Execution, ExecutionResult, Traceback
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.fencing import fenced, first_answer, remember_answer
+from flowfabric.core.rules.rollback import fail_for_good, finish_rollback
 from flowfabric.core.rules.transitions import (
     delay_blocker,
     end_attempt,
@@ -33,6 +34,7 @@ from flowfabric.core.rules.transitions import (
     make_runnable,
     release_lease,
 )
+from flowfabric.core.state import public_state
 from flowfabric.core.vocabulary import Continuation
 
 if TYPE_CHECKING:
@@ -40,8 +42,6 @@ if TYPE_CHECKING:
 
 COMPLETED: Final = "completed"
 """Why the lease of completed work was given up."""
-FAILED: Final = "failed_terminal"
-"""Why the lease of work was given up that has failed and gets no other attempt."""
 RETRIED: Final = "failed_retry_scheduled"
 """Why the lease of work was given up that has failed and gets another attempt."""
 
@@ -55,8 +55,11 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
         return answered
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
     execution = work.edit(execution)
-    end_execution(work, execution, TerminalOutcome.SUCCESS, release_reason=COMPLETED)
-    if args.result_payload is not None:
+    if execution.rollback is None:
+        end_execution(work, execution, TerminalOutcome.SUCCESS, release_reason=COMPLETED)
+    else:
+        finish_rollback(work, execution)
+    if args.result_payload is not None and execution.rollback is None:
         execution.has_result = True
         work.add(
             ExecutionResult(
@@ -66,7 +69,7 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
                 encoding=args.result_encoding,
             )
         )
-    outcome = ExecutionCompleted(execution_id=args.execution_id, public_state=PublicState.COMPLETED)
+    outcome = ExecutionCompleted(execution_id=args.execution_id, public_state=public_state(execution))
     remember_answer(execution, lease, attempt, args, outcome)
     return outcome
 
@@ -80,22 +83,16 @@ def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
         return answered
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
     execution = work.edit(execution)
-    _keep_failure_details(work, execution, args)
-    policy = retry_policy_of(execution, args.retry_policy_json)
+    if execution.rollback is None:  # or else the attempt has those of the failure that is rolled back
+        _keep_failure_details(work, execution, args)
+    policy = None if execution.rollback else retry_policy_of(execution, args.retry_policy_json)
     outcome: FailExecutionResult
     if policy is not None and may_retry(policy, args.failure_category, execution.retry_count):
         outcome = schedule_retry(
             work, execution, policy, args.failure_reason, args.failure_category, delay_ms=args.retry_after_ms
         )
     else:
-        end_execution(
-            work,
-            execution,
-            TerminalOutcome.FAILED,
-            release_reason=FAILED,
-            failure_reason=args.failure_reason,
-            failure_category=args.failure_category,
-        )
+        fail_for_good(work, execution, args.failure_reason, args.failure_category, by_holder=True)
         outcome = TerminalFailed()
     remember_answer(execution, lease, attempt, args, outcome)
     return outcome

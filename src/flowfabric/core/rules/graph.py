@@ -212,7 +212,9 @@ def refuse_cancelled_flow(work: Work, execution: Execution) -> None:
 
 
 def cancels(flow: Flow, execution: Execution) -> bool:
-    """Whether the cancelled flow's policy cancels this member."""
+    """Whether the cancelled flow's policy cancels this member. One that rolls back is left to do so."""
+    if execution.rollback is not None:
+        return False
     if flow.cancellation_policy == FlowCancellationPolicy.CANCEL_ALL:
         return True
     never_ran = execution.attempt is None

@@ -113,7 +113,7 @@ def require_headroom(work: Work, execution: Execution) -> None:
     policy = execution.policy
     if policy is None:
         return
-    if policy.budget_ids:
+    if policy.budget_ids and execution.rollback is None:
         _require_open_budgets(work, execution, policy.budget_ids)
     if policy.quota_policy_id is not None and execution.admitted_round is None:
         _require_admission(work, execution, policy.quota_policy_id)

@@ -61,6 +61,7 @@ from flowfabric.core.rules.ending import cancel
 from flowfabric.core.rules.graph import DROPPED, GOOD, the_edge, the_flow
 from flowfabric.core.rules.reading import find
 from flowfabric.core.rules.resuming import abandon_suspension
+from flowfabric.core.rules.rollback import roll_back_first
 from flowfabric.core.rules.transitions import (
     CHANGED,
     add_blocker,
@@ -201,9 +202,11 @@ def block_or_free(work: Work, child: Execution) -> None:
 
 
 def _skip(work: Work, child: Execution) -> None:
-    if child.phase is LifecyclePhase.SUSPENDED:
+    if child.phase is LifecyclePhase.SUSPENDED and child.rollback is None:
         abandon_suspension(work, child, DEPENDENCY_IMPOSSIBLE)
     child.unresolved_dependencies = 0
+    if roll_back_first(work, child, TerminalOutcome.SKIPPED, DEPENDENCY_IMPOSSIBLE):
+        return
     end_execution(
         work,
         child,

@@ -2,7 +2,7 @@
 
 An entry is named by (name, ordinal of that name) inside the execution's journal generation and is
 written once: whoever records it again gets the first entry back. The execution record is relied
-on and never written by recording, so steps do not disturb lease renewals.
+on and not written by recording a plain step, so steps do not disturb lease renewals.
 """
 
 from __future__ import annotations
@@ -10,9 +10,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.journal import (
+    CompensationState,
     FailedTry,
     JournalEntry,
     JournalKind,
@@ -34,7 +36,7 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.fencing import hold_lease
+from flowfabric.core.rules.fencing import check_lease, hold_lease, is_stopping
 from flowfabric.core.rules.mailbox import buffered_signal, find_mailbox, keep_unused
 from flowfabric.core.rules.transitions import close_waitpoints, forget_losses
 
@@ -99,7 +101,8 @@ def _record(
     failed_try: FailedTry | None = None,
 ) -> StepRecorded:
     execution = work.execution(args.execution_id)
-    lease, attempt = hold_lease(work, execution, args.fence)
+    must_stop = is_stopping(execution)
+    lease, attempt = (check_lease if must_stop else hold_lease)(work, execution, args.fence)
     if attempt.attempt_index != args.attempt_index:
         raise errors.StaleLease(execution_id=args.execution_id, current_epoch=lease.epoch)
     entry = _entry_at(work, execution, args.name, args.ordinal)
@@ -114,9 +117,14 @@ def _record(
             value=value,
             wake_at=wake_at,
             failed_try=failed_try,
+            compensation=args.compensation if isinstance(args, RecordStepArgs) else None,
             started_at=None if args.took_ms is None else max(work.now - args.took_ms, lease.acquired_at),
         )
         work.add(entry)
+        if entry.compensation is CompensationState.REGISTERED:
+            work.edit(execution).compensations += 1
+        elif entry.compensation is CompensationState.DONE and execution.rollback is not None:
+            work.edit(execution).rollback = replace(execution.rollback, done=execution.rollback.done + 1)
         if isinstance(args, RecordStepArgs) and args.ends_group is not None:
             _end_group(work, execution, args)
         if execution.lost_leases:
@@ -125,7 +133,7 @@ def _record(
         raise errors.JournalMismatch(
             name=args.name, ordinal=args.ordinal, recorded_kind=entry.kind, requested_kind=kind
         )
-    return StepRecorded(entry=journal_entry(entry))
+    return StepRecorded(entry=journal_entry(entry), must_stop=must_stop)
 
 
 def _end_group(work: Work, execution: Execution, args: RecordStepArgs) -> None:
@@ -278,4 +286,5 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
         is_checked=record.is_checked,
         started_at=record.started_at,
         failed_try=record.failed_try,
+        compensation=record.compensation,
     )

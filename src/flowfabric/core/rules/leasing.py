@@ -56,7 +56,7 @@ def claim_execution(work: Work, args: ClaimExecutionArgs) -> ClaimExecutionResul
     require_grant(work, execution, GrantKind.CLAIM, args.worker_id)
     execution = work.edit(execution)
     adopt_policy(execution, parse_policy(args.attempt_policy_json))
-    if execution.deadline_at is None and args.execution_deadline_at:
+    if execution.deadline_at is None and args.execution_deadline_at and execution.rollback is None:
         execution.deadline_at = args.execution_deadline_at
     claimant = _claimant(
         args, args.lease_id, args.attempt_id, args.attempt_policy_json, args.attempt_timeout_ms

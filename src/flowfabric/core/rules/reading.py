@@ -26,6 +26,7 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.history import tracebacks_of
 from flowfabric.core.rules.lanes import seen_in_lane
 from flowfabric.core.rules.resuming import awaited, current_suspension
+from flowfabric.core.rules.rollback import rollback_info
 from flowfabric.core.state import blocking_detail, blocking_reason, is_terminal, public_state, state_vector
 from flowfabric.core.vocabulary import LeaseState
 
@@ -205,6 +206,7 @@ def read_run(work: Work, args: ReadRunArgs) -> RunView:
         failure_reason=execution.failure_reason,
         failure_category=execution.failure_category,
         cancellation_reason=execution.cancellation_reason,
+        rollback=rollback_info(execution),
         progress_pct=execution.progress_pct,
         progress_message=execution.progress_message,
         notes_version=execution.notes_version,

@@ -25,6 +25,7 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
 
     Raises:
         ExecutionNotFound, ExecutionNotTerminal, ExecutionNotEligible, MaxReplaysExhausted: in this order.
+        ReplayNotAllowed: the journal is to be kept, and the execution was rolled back.
         FlowAlreadyTerminal, DepsNotSatisfied: its flow was cancelled, or it would be skipped again.
     """
     execution = work.execution(args.execution_id)
@@ -38,11 +39,18 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
     cap = replay_cap(execution)
     if execution.replay_count >= cap:
         raise errors.MaxReplaysExhausted(execution_id=args.execution_id, max_replay_count=cap)
+    if args.keep_journal and execution.rollback is not None and execution.rollback.is_finished:
+        raise errors.ReplayNotAllowed(
+            "It was rolled back, so its journal tells of what was undone. Replay it without the journal.",
+            execution_id=args.execution_id,
+        )
     execution = work.edit(execution)
     outcome = execution.outcome
-    reopen_join(work, execution)
+    if execution.rollback is None or not args.keep_journal:  # a rollback goes on whatever became of the flow
+        reopen_join(work, execution)
     reopen_execution(work, execution, keep_journal=args.keep_journal)
-    reopen_published(work, execution)
+    if execution.rollback is None:
+        reopen_published(work, execution)
     log_act(
         work,
         "replayed",

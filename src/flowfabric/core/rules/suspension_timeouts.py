@@ -18,6 +18,7 @@ from flowfabric.core.events import Family
 from flowfabric.core.records import Execution, Suspension, Waitpoint
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.resuming import TIMED_OUT, abandon_suspension, current_suspension, resume
+from flowfabric.core.rules.rollback import fail_for_good, roll_back_first
 from flowfabric.core.rules.signalling import Incoming, minted_signal_id, next_sequence, record_signal
 from flowfabric.core.rules.transitions import end_execution, mark_transition, publish
 from flowfabric.core.rules.waitpoints import find_waitpoint
@@ -64,15 +65,19 @@ def _apply_behavior(
         _escalate(work, execution, suspension)
     else:
         abandon_suspension(work, execution, f"timed_out_{behavior}")
-        end_execution(
-            work,
-            execution,
-            OUTCOME_OF[behavior],
-            release_reason="suspension_timeout",
-            stream_reason="suspension_timeout",
-            failure_reason=f"suspension_timeout:{behavior}",
-            failure_category="timeout",
-        )
+        outcome, reason = OUTCOME_OF[behavior], f"suspension_timeout:{behavior}"
+        if execution.rollback is not None:  # it was a compensation that waited
+            fail_for_good(work, execution, reason, "timeout", by_holder=False)
+        elif not roll_back_first(work, execution, outcome, reason, "timeout"):
+            end_execution(
+                work,
+                execution,
+                outcome,
+                release_reason="suspension_timeout",
+                stream_reason="suspension_timeout",
+                failure_reason=reason,
+                failure_category="timeout",
+            )
 
 
 def _inject_timeout_signal(work: Work, execution: Execution, suspension: Suspension) -> str:

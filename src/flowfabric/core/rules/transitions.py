@@ -179,7 +179,7 @@ def add_blocker(execution: Execution, blocker: Blocker) -> None:
 
 def dependency_blocker(execution: Execution) -> Blocker | None:
     """The blocker of an execution whose dependencies are not all met; None if nothing is open."""
-    if execution.unresolved_dependencies == 0:
+    if execution.unresolved_dependencies == 0 or execution.rollback is not None:
         return None
     return Blocker(
         kind=BlockerKind.DEPENDENCIES,
@@ -257,7 +257,7 @@ def grant_lease(
     execution.grant = None
     forget_awaited(execution)
     execution.held_back = False
-    if attempt.timeout_ms is not None:
+    if attempt.timeout_ms is not None and execution.rollback is None:
         timeout_at = min(work.now + attempt.timeout_ms, SAFE_INTEGER_MAX)
         execution.attempt = replace(attempt, timeout_at=timeout_at)
     if execution.started_at is None:
@@ -599,7 +599,11 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     forget_losses(execution)
     execution.retry_reason = f"replayed by {work.envelope.actor}" if work.envelope.actor else "replayed"
     execution.failure_reason = execution.failure_category = ""
-    execution.cancellation_reason = execution.cancelled_by = ""
+    if not keep_journal or (execution.rollback is not None and execution.rollback.is_finished):
+        keep_journal = False  # it would tell of what was undone
+        execution.compensations, execution.rollback = 0, None
+    if execution.rollback is None:
+        execution.cancellation_reason = execution.cancelled_by = ""
     execution.cancelled_from = execution.completed_at = execution.resumed_suspension_id = None
     execution.retention_from = None
     execution.reason_id, execution.restarted_at = "", None

@@ -1,0 +1,57 @@
+"""The journal as ``show`` prints it: what happened in a branch or a step is indented below its name."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.core.instants import shown_time
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from flowfabric.contracts.journal import JournalEntry
+
+JOURNAL_HEADERS: Final = ["RECORDED", "KIND", "NAME", "#", "DETAIL"]
+INDENT: Final = "  "
+
+_BETWEEN_PARTS: Final = re.compile(r"(?<=[0-9\]]) > ")
+
+
+def journal_rows(entries: Sequence[JournalEntry]) -> list[list[str]]:
+    """One row for each entry. A whole branch stands where its first entry was recorded."""
+    first_seen: dict[tuple[str, ...], int] = {}
+    placed = []
+    for index, entry in enumerate(entries):
+        *path, name = _BETWEEN_PARTS.split(entry.name)
+        order = [first_seen.setdefault(tuple(path[: depth + 1]), index) for depth in range(len(path))]
+        placed.append(([*order, index], path, name, entry))
+    rows = []
+    for order, path, name, entry in sorted(placed, key=lambda one: one[0]):
+        rows += [
+            ["", "", INDENT * depth + part, "", ""]
+            for depth, part in enumerate(path)
+            if order[depth] == order[-1]
+        ]
+        kind = "try" if entry.failed_try else entry.kind
+        rows.append(
+            [
+                shown_time(entry.recorded_at),
+                kind,
+                INDENT * len(path) + name,
+                str(entry.ordinal),
+                _detail(entry),
+            ]
+        )
+    return rows
+
+
+def _detail(entry: JournalEntry) -> str:
+    if failed := entry.failed_try:
+        then = "no more tries" if failed.is_last else f"next at {shown_time(entry.wake_at)}"
+        return f"{then}; {failed.error}"
+    if entry.wake_at is not None:
+        return f"until {shown_time(entry.wake_at)}"
+    if entry.started_at is not None:
+        return f"took {(entry.recorded_at - entry.started_at) / 1_000:g} s"
+    return "timed out" if entry.timed_out else ""

@@ -1,0 +1,173 @@
+"""Rollback: the end of an execution that has registered compensations waits until they have run.
+
+The rules this module keeps:
+
+- Whatever would end such an execution without success records that end, and makes the execution runnable.
+  The worker that completes it then brings about the recorded end.
+- Nothing is undone while the handler may still be doing it. A worker keeps its lease until it has stopped the
+  handler or the lease has run out. All that it may do meanwhile is to record the steps that have ended.
+- A rollback has no deadline, and no budget or cancelled flow keeps it from being claimed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.limits import TEXT_CHARS_MAX
+from flowfabric.contracts.rollback import (
+    BeginRollbackArgs,
+    BeginRollbackResult,
+    RollbackBegun,
+    RollbackInfo,
+    RollbackNotPending,
+)
+from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase, TerminalOutcome
+from flowfabric.core.records import Execution, Rollback
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.fencing import has_lapsed, is_current, is_stopping
+from flowfabric.core.rules.transitions import (
+    cancel_children,
+    close_waitpoints,
+    end_attempt,
+    end_execution,
+    forget_awaited,
+    forget_losses,
+    interrupt_attempt,
+    make_runnable,
+    release_lease,
+)
+from flowfabric.core.vocabulary import Continuation
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+FAILED: Final = "failed_terminal"
+"""Why the lease of work was given up that has failed and gets no other attempt."""
+ROLLBACK: Final = "rollback"
+"""Why a lease is released, a waitpoint closed, or an attempt put aside."""
+ROLLBACK_FAILED: Final = "rollback_failed"
+"""The failure category of an execution that could not undo everything."""
+
+
+def roll_back_first(
+    work: Work,
+    execution: Execution,
+    outcome: TerminalOutcome,
+    reason: str = "",
+    category: str = "",
+    *,
+    by_holder: bool = False,
+) -> bool:
+    """Put an end off until the compensations have run. Returns False if there are none, so that it ends now.
+
+    Args:
+        work: what the rule may change.
+        execution: a copy, whose suspension the caller has closed.
+        outcome: how it is to end. An end that was put off before stays.
+        reason: its failure reason then.
+        category: its failure category then.
+        by_holder: whether the holder of the lease asks for it, whose handler has ended.
+    """
+    if not execution.compensations:
+        return False
+    if execution.rollback is not None:
+        return True
+    execution.rollback = Rollback(
+        outcome=outcome,
+        failure_reason=reason,
+        failure_category=category,
+        requested_at=work.now,
+        lease_epoch=execution.lease_epoch,
+    )
+    if execution.attempt is not None:
+        execution.attempt = replace(execution.attempt, timeout_at=None)
+    execution.deadline_at = execution.pause_reason = None
+    execution.reclaim_count = 0
+    execution.last_mutation_at = work.now
+    forget_losses(execution)
+    close_waitpoints(work, execution, execution.open_waitpoint_ids, ROLLBACK)
+    cancel_children(work, execution, f"its parent is rolled back, and ends as {outcome}")
+    if by_holder or execution.lease is None or has_lapsed(work, execution):
+        _make_claimable(work, execution, is_lost=not by_holder)
+    return True
+
+
+@rule(BeginRollbackArgs)
+def begin_rollback(work: Work, args: BeginRollbackArgs) -> BeginRollbackResult:
+    """Release the lease that a rollback has waited for.
+
+    Raises:
+        ExecutionNotFound: there is no such execution.
+    """
+    execution = work.execution(args.execution_id)
+    lease, attempt = execution.lease, execution.attempt
+    if not (lease and attempt and is_stopping(execution) and is_current(args.fence, lease, attempt)):
+        return RollbackNotPending()
+    _make_claimable(work, work.edit(execution), is_lost=has_lapsed(work, execution))
+    return RollbackBegun()
+
+
+def _make_claimable(work: Work, execution: Execution, *, is_lost: bool) -> None:
+    """Have the next claim roll back: in the same attempt, unless that has lost its worker."""
+    if execution.phase is LifecyclePhase.ACTIVE:
+        release_lease(work, execution, ROLLBACK)
+        if is_lost:
+            end_attempt(work, execution, AttemptLifecycle.INTERRUPTED_RECLAIMED, "reclaimed")
+            execution.continuation, execution.retry_reason = Continuation.RETRY, ROLLBACK
+        else:
+            interrupt_attempt(work, execution, ROLLBACK)
+    execution.blockers = ()
+    execution.grant = execution.suspension_id = execution.waitpoint_id = None
+    forget_awaited(execution)
+    make_runnable(work, execution)
+
+
+def finish_rollback(work: Work, execution: Execution) -> None:
+    """End an execution as it was to end, now that all is undone."""
+    assert execution.rollback is not None
+    rollback = execution.rollback = replace(execution.rollback, is_finished=True)
+    end_execution(
+        work,
+        execution,
+        rollback.outcome,
+        release_reason=ROLLBACK,
+        failure_reason=rollback.failure_reason,
+        failure_category=rollback.failure_category,
+    )
+
+
+def fail_for_good(work: Work, execution: Execution, reason: str, category: str, *, by_holder: bool) -> None:
+    """End an execution that gets no other attempt: after its rollback, or because that has failed."""
+    rollback = execution.rollback
+    if is_stopping(execution):  # its worker has died, and nobody has tried to roll it back yet
+        _make_claimable(work, execution, is_lost=True)
+        return
+    if rollback is not None:
+        cause = rollback.failure_reason or execution.cancellation_reason
+        reason = f"{reason} (it was to end as {rollback.outcome}: {cause})"[:TEXT_CHARS_MAX]
+        category = ROLLBACK_FAILED
+    elif roll_back_first(work, execution, TerminalOutcome.FAILED, reason, category, by_holder=by_holder):
+        return
+    end_execution(
+        work,
+        execution,
+        TerminalOutcome.FAILED,
+        release_reason=FAILED,
+        failure_reason=reason,
+        failure_category=category,
+    )
+
+
+def rollback_info(execution: Execution) -> RollbackInfo | None:
+    """The rollback as callers see it."""
+    rollback = execution.rollback
+    if rollback is None:
+        return None
+    return RollbackInfo(
+        outcome=rollback.outcome,
+        requested_at=rollback.requested_at,
+        done=rollback.done,
+        total=execution.compensations,
+    )

@@ -1,0 +1,190 @@
+"""Compensations: what a handler registers with ``on_rollback``, and the run that carries them out.
+
+Functions cannot be stored, so the journal only says that a compensation was registered, and when. To find
+them again, a rollback replays the handler: recorded places answer, and each branch is parked at its first new
+place. When all are parked the handler is cancelled, and the compensations run as steps, the last one first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+import inspect
+import time
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from flowfabric import arguments
+from flowfabric.contracts.journal import CompensationState, JournalKind
+from flowfabric.task.branches import (
+    CancelScope,
+    Member,
+    begin_member,
+    current_branch,
+    current_scopes,
+    is_inside_step,
+    recording,
+)
+from flowfabric.task.failures import Place, beside, summary
+from flowfabric.task.handler_run import Join
+from flowfabric.task.threads import run_branch_in_thread
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.task.task import Task
+
+
+RETRIES: Final = 10
+DONE: Final = " done"
+"""What follows the place of a compensation in the name of the step that carries it out."""
+
+REPLAY_S: Final = 300.0
+"""How long the code outside of steps may take to reach all compensations that are on record."""
+GRACE_S: Final = 1.0
+"""How long it may take after that: it may be in the very await at which it was cancelled."""
+LOOK_S: Final = 0.005
+
+
+class Compensation(NamedTuple):
+    """One call of ``on_rollback``."""
+
+    name: str
+    number: int
+    task: Task
+    call: functools.partial[Any]
+
+
+class Compensations:
+    """The compensations that one run of a handler knows of.
+
+    Attributes:
+        on_record: the places of all that any run has registered.
+        found: those that this run has come by.
+        replay: what the handler runs in during a rollback; None in any other run.
+        undoing: what the compensations run in.
+    """
+
+    def __init__(self, journal: Iterable[JournalEntry], *, is_rollback: bool) -> None:
+        self.on_record = {
+            (entry.name, entry.ordinal)
+            for entry in journal
+            if entry.compensation is CompensationState.REGISTERED
+        }
+        self.found: dict[Place, Compensation] = {}
+        self.replay = Member("rollback", 0) if is_rollback else None
+        self.undoing = CancelScope() if is_rollback else None
+
+    def replaying(self) -> Member | None:
+        """The replay that the calling code is a part of, in which nothing new may begin."""
+        return None if self.replay is None or self.undoing in current_scopes() else self.replay
+
+
+async def park(replay: Member) -> None:
+    """Wait at a new place until the other branches have got as far as they can, and be cancelled then."""
+    task = asyncio.current_task()
+    if task is not None and not replay.is_stopped:
+        replay.tasks.add(task)
+        await Join()
+    raise asyncio.CancelledError
+
+
+async def on_rollback(task: Task, name: str, call: functools.partial[Any]) -> None:
+    """See ``Task.on_rollback``. A branch that is being stopped may still register what it has just done."""
+    if is_inside_step():
+        raise arguments.refusal(
+            "name", name, "on_rollback outside of steps: a recorded step does not run again"
+        )
+    compensations = task._compensations
+    place = task._next_place(f"on_rollback {name}")
+    entry = task._entry(*place, JournalKind.STEP)
+    if entry is None:
+        if compensations.replay is not None and compensations.replay.is_stopped:
+            raise asyncio.CancelledError
+        task._require_recordable(*place, int)
+        task._leased.lease.has_compensations = True
+        with recording(), task._run.in_step(asyncio.current_task()):
+            await task._waits.may_begin()
+            await task.failed_steps.record(task.failed_steps.caught())
+            compensations.on_record.add(place)
+            number = len(compensations.on_record)
+            entry = await task._record_step(*place, number, int, compensation=CompensationState.REGISTERED)
+    compensations.found[place] = Compensation(name, task._step_value(entry, int), task, call)
+
+
+async def roll_back(task: Task, handler: Callable[[], Any], *, is_async: bool) -> None:
+    """Find the compensations of a handler, and run those that have not run.
+
+    Raises:
+        ExceptionGroup: some have failed for good, or were not found. All others have run.
+    """
+    compensations, branch = task._compensations, current_branch()
+    assert branch is not None
+    assert compensations.undoing is not None
+    ending = await _replay(task, functools.partial(_call, handler, in_thread=not is_async))
+    task._leased.require()
+    branch.scopes += (compensations.undoing,)
+    failed: list[tuple[str, Exception]] = []
+    for place, (name, _, owner, call) in sorted(compensations.found.items(), key=lambda one: -one[1].number):
+        undoer = owner.with_options()
+        undoer._options = dataclasses.replace(owner._options, retries=owner._options.retries or RETRIES)
+        needs_thread = not is_async and undoer._options.in_callers_thread
+        step = functools.partial(_call, call, in_thread=True) if needs_thread else call
+        try:
+            await undoer._step(*beside(place, DONE, 0), step, is_compensation=True)
+        except Exception as error:  # noqa: BLE001 - the others still run
+            failed.append((name, error))
+    failed += [
+        (place[0], LookupError(f"the handler did not register it again; it ended with {ending}"))
+        for place in sorted(compensations.on_record - compensations.found.keys())
+        if beside(place, DONE, 0) not in task._journal
+    ]
+    if failed:
+        names = ", ".join(repr(name) for name, _ in failed)
+        raise ExceptionGroup(f"the rollback could not run {names}", [error for _, error in failed])
+
+
+async def _replay(task: Task, handler: Callable[[], Any]) -> str:
+    """Run the handler as far as its journal goes, and cancel it there. Returns how it has ended, in words."""
+    compensations, run = task._compensations, task._run
+    replay = compensations.replay
+    assert replay is not None
+    ending = "no answer"
+
+    async def run_handler() -> None:
+        nonlocal ending
+        try:
+            await handler()
+            ending = "a result"
+        except BaseException as error:  # noqa: BLE001 - nothing that it does changes the end
+            ending = summary(error)
+
+    task.failed_steps.repeats_all = True
+    begin_member(run, replay, "", run_handler())
+    try:
+        until = time.monotonic() + REPLAY_S
+        while await _is_at_work(task) and time.monotonic() < until:
+            if compensations.on_record <= compensations.found.keys():
+                until = min(until, time.monotonic() + GRACE_S)
+    finally:
+        replay.stop()
+    until = time.monotonic() + GRACE_S
+    while await _is_at_work(task) and time.monotonic() < until:
+        pass
+    task.failed_steps.repeats_all = False
+    return ending
+
+
+async def _is_at_work(task: Task) -> bool:
+    """Whether any part of the replayed handler still does something; it is given a moment then."""
+    await task._run.settle()
+    if at_work := task._run.branches_at_work():
+        await asyncio.sleep(LOOK_S)
+    return at_work
+
+
+async def _call(function: Callable[[], Any], *, in_thread: bool) -> None:
+    value = await run_branch_in_thread(function) if in_thread else function()
+    if inspect.isawaitable(value):
+        await value
