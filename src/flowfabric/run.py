@@ -13,6 +13,7 @@ from flowfabric.arguments import require, seconds
 from flowfabric.codec import decode_value, encode_value
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
+from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.ids import Name
 from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.questions import AnswerQuestionArgs, RevokeAnswerArgs
@@ -200,6 +201,24 @@ class Run(Generic[T]):
         """
         replay = ReplayExecutionArgs(execution_id=await self._id(), keep_journal=keep_journal)
         await self._engine.execute(replay, namespace=self._namespace)
+
+    async def fork(self, step: str, *, input: Any = None) -> Run[T]:  # noqa: A002 - as in submit
+        """Submit another run that goes on from a step. This one stays as it is.
+
+        Args:
+            step: what was recorded before its first use answers from the journal; the rest runs again.
+            input: what the handler gets; None for the same as in this run.
+
+        Raises:
+            InvalidInput: this run has used no such step; the message names those that it has.
+            ReplayNotAllowed: a rollback has undone what came before the step.
+        """
+        data, encoding = (None, None) if input is None else encode_value(input)
+        fork = ForkExecutionArgs(
+            execution_id=await self._id(), step=step, input_payload=data, payload_encoding=encoding
+        )
+        forked = await self._engine.execute(fork, namespace=self._namespace)
+        return Run(self._engine_now, forked.execution_id, self._namespace, result_type=self._result_type)
 
     async def signal(
         self,

@@ -38,6 +38,7 @@ from flowfabric.contracts.executions import (
     ChangePriorityArgs,
     CompleteExecutionArgs,
     CreateExecutionArgs,
+    FailExecutionArgs,
     ReplayExecutionArgs,
 )
 from flowfabric.contracts.filters import ExecutionFilter
@@ -47,6 +48,7 @@ from flowfabric.contracts.flows import (
     CreateFlowArgs,
     FlowCancellationPolicy,
 )
+from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.keyring import (
     RotateWaitpointHmacSecretAllArgs,
     RotateWaitpointHmacSecretArgs,
@@ -230,6 +232,20 @@ async def stopping_a_bulk(engine: Engine) -> Command[Any]:
     return StopBulkArgs(bulk_id=started.bulk_id, reason="why")
 
 
+async def forking(engine: Engine) -> Command[Any]:
+    execution_id = (await claimed(engine)).execution_id
+    await engine.execute(
+        FailExecutionArgs(
+            execution_id=execution_id,
+            attempt_index=0,
+            failure_reason="no",
+            failure_category="",
+            failure_step="print",
+        )
+    )
+    return ForkExecutionArgs(execution_id=execution_id, step="print", reason="why")
+
+
 async def revoking(engine: Engine) -> Command[Any]:
     return RevokeLeaseArgs(execution_id=(await claimed(engine)).execution_id, reason="why")
 
@@ -359,6 +375,7 @@ ACTS: Final[dict[str, tuple[Scene, str, dict[str, object]]]] = {
     "create_budget": (creating_a_budget, "budget_created", {"new": "tokens=10"}),
     "create_quota_policy": (creating_a_quota, "quota_policy_created", {"window_ms": 60_000}),
     "deliver_approval_signal": (deciding, "decided", {"new": "approve"}),
+    "fork_execution": (forking, "forked", {"step": "print", "reason": "why"}),
     "mark_worker_dead": (declaring_dead, "worker_dead", {"worker_instance_id": "w-1", "reason": "why"}),
     "pause_execution": (pausing, "paused", {"old": "waiting", "reason": "why"}),
     "replay_execution": (replaying, "replayed", {"old": "success", "replay_count": 1}),

@@ -1,4 +1,4 @@
-"""``cancel``, ``replay``, ``pause``, ``unpause``: for each of some ids, or for all that fit a filter."""
+"""``cancel``, ``replay``, ``pause`` and ``unpause``, for some ids or all that fit a filter; and ``fork``."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from flowfabric.cli.exits import OK, REFUSED, UsageError, failure_to_wire, print
 from flowfabric.cli.filters import filter_of
 from flowfabric.cli.output import print_json, print_note, printable
 from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.values import json_payload
 from flowfabric.contracts.blocking import (
     ExecutionPaused,
     ExecutionUnpaused,
@@ -27,6 +28,7 @@ from flowfabric.contracts.bulk import (
 from flowfabric.contracts.executions import CancelExecutionArgs, ExecutionCancelled, ReplayExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.states import PublicState
+from flowfabric.contracts.forks import ExecutionForked, ForkExecutionArgs
 from flowfabric.core.instants import shown_time
 from flowfabric.errors import StoreError
 from flowfabric.minting import new_uuid4
@@ -85,6 +87,25 @@ def unpause(arguments: Namespace) -> int:
         return UnpauseExecutionArgs(execution_id=execution_id)
 
     return _operate(arguments, command)
+
+
+def fork(arguments: Namespace) -> int:
+    """Carry out ``fork``."""
+    data = None if arguments.input is None else json_payload(arguments.input, "the input")
+    command = ForkExecutionArgs(
+        execution_id=arguments.execution_id, step=arguments.step, input_payload=data, payload_encoding="json"
+    )
+
+    async def send() -> ExecutionForked:
+        async with open_engine(arguments) as engine:
+            return await engine.execute(command)
+
+    forked = run(send())
+    if arguments.json:
+        print_json(forked)
+    else:
+        print(forked.execution_id)
+    return OK
 
 
 def _operate(arguments: Namespace, command: Callable[[Any], Command[Any]]) -> int:

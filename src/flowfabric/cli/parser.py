@@ -114,6 +114,7 @@ def build_parser() -> Parser:
         _events,
         _cancel,
         _replay,
+        _fork,
         _approve,
         _approvals,
         _signal,
@@ -389,6 +390,13 @@ def _replay(verbs: Any) -> None:
     parser = _verb(verbs, "replay", "run ended executions again", "operating:replay")
     _ids_or_filter(parser, by_reason=True)
     parser.add_argument("--keep-journal", action="store_true", help="do not run again what was recorded")
+
+
+def _fork(verbs: Any) -> None:
+    parser = _verb(verbs, "fork", "submit a copy of an execution that goes on from a step", "operating:fork")
+    _id(parser)
+    parser.add_argument("step", metavar="STEP", help="the first step that runs again")
+    parser.add_argument("--input", metavar="INPUT", help="JSON text, @file, or - (that of the original)")
 
 
 def _pause(verbs: Any) -> None:

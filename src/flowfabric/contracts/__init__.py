@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.explaining import *
     from flowfabric.contracts.filters import *
     from flowfabric.contracts.flows import *
+    from flowfabric.contracts.forks import *
     from flowfabric.contracts.handles import *
     from flowfabric.contracts.history import *
     from flowfabric.contracts.ids import *
@@ -71,6 +72,7 @@ else:
         "explaining",
         "filters",
         "flows",
+        "forks",
         "handles",
         "history",
         "ids",

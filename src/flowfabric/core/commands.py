@@ -7,6 +7,7 @@ from typing import TypeAlias
 import msgspec
 
 from flowfabric.contracts.base import Command, Outcome
+from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.ids import (
     BudgetId,
     BulkId,
@@ -149,6 +150,16 @@ class IndexExecutionArgs(Command[bool]):
     """Give an execution of an earlier release the index rows that it lacks."""
 
     execution_id: ExecutionId
+
+
+class CopyJournalArgs(Command[bool]):
+    """Copy some journal entries, named by their identities, into a fork."""
+
+    request: ForkExecutionArgs
+    fork_id: ExecutionId
+    entries: tuple[str, ...]
+    offset: int
+    is_last: bool
 
 
 class SaveBulkArgs(Command[bool]):

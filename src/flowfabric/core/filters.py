@@ -25,6 +25,7 @@ REASON_CHARS_COMPARED: Final = 300
 ELLIPSIS: Final = "…"
 _WORD: Final = re.compile(r"""\bb?'[^']*'|(?<!\w)'[^']*'|"[^"]*"|[^\s,;()\[\]{}<>='"]+""")
 _VARIABLE: Final = re.compile(r"""[\d@/\\'"]|\w\.\w""")
+_CUT_TOKEN: Final = re.compile(rb"(?<=[:#])[\w-]{16,}\Z")
 _ERROR_CLASS: Final = re.compile(r"(\w+\.)*[A-Z]\w*[a-z]:")
 
 
@@ -107,6 +108,15 @@ def generalize(reason: str) -> str:
     return _WORD.sub(general, reason)[:REASON_CHARS_COMPARED]
 
 
+def beginning_of(data: bytes, size: int) -> str:
+    """The first bytes as text. A token that would be cut is left out: masking only knows whole ones.
+
+    >>> beginning_of(b"see k1:" + b"a" * 64, 70), beginning_of(b"at 12:30", 7)
+    ('see k1:', 'at 12:3')
+    """
+    return (data if len(data) <= size else _CUT_TOKEN.sub(b"", data[:size])).decode(errors="ignore")
+
+
 def common_text(*reasons: str) -> str:
     """What some reasons of one group have in common.
 
@@ -115,4 +125,6 @@ def common_text(*reasons: str) -> str:
     """
     columns = zip(*map(_WORD.findall, reasons), strict=False)
     common = (words[0] if len(set(words)) == 1 else ELLIPSIS for words in columns)
-    return _WORD.sub(lambda _: next(common, ELLIPSIS), reasons[0])[:REASON_CHARS_COMPARED]
+    return beginning_of(
+        _WORD.sub(lambda _: next(common, ELLIPSIS), reasons[0]).encode(), REASON_CHARS_COMPARED
+    )

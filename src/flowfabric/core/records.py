@@ -320,6 +320,8 @@ class Execution(Record):
     """What similar failures have in common. Stored, so that its row outlives a change of the grouping."""
     indexed: bool = False
     """Whether it has rows in the indexes of tags and failures. Earlier releases wrote none."""
+    inputs_of: str | None = None
+    """In the fork of a member of a flow: that member, whose upstreams hand their results down to it."""
     restarted_at: int | None = None
     """Its first claim since the latest replay."""
     cancellation_reason: str = ""
@@ -751,6 +753,8 @@ class JournalRecord(Record):
     value: bytes | None = None
     wake_at: int | None = None
     timed_out: bool = False
+    position: int = 0
+    """In a fork: its place among the entries that were copied."""
     is_checked: bool = False
     failed_try: FailedTry | None = None
     compensation: CompensationState | None = None

@@ -309,7 +309,7 @@ async def summarize(
     for start in range(0, len(keys), PAYLOADS_PER_LOAD):
         for payload in await load_records(engine.store, keys[start : start + PAYLOADS_PER_LOAD]):
             if isinstance(payload, Payload):
-                previews[payload.execution_id] = payload.data[:PREVIEW_BYTES].decode(errors="ignore")
+                previews[payload.execution_id] = filters.beginning_of(payload.data, PREVIEW_BYTES)
     return tuple(
         ExecutionSummary(
             execution_id=execution.execution_id,

@@ -161,6 +161,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "deliver_approval_signal",
         "expire_execution",
         "expire_suspension",
+        "fork_execution",
         "mark_lease_expired",
         "mark_worker_dead",
         "pause_execution",

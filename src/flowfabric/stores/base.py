@@ -39,7 +39,8 @@ class Loaded(msgspec.Struct, gc=False):
     """Records as they are now. Version 0 stands for «no such record».
 
     What other versions mean is the store's own business. They only ever grow, and a record that is
-    removed and created again does not get a version it has had before.
+    removed and created again does not get a version it has had before. Within one partition, what a later
+    commit has written has a higher version.
     """
 
     now: int

@@ -82,6 +82,10 @@ class Run(Generic[T]):
         """Run the execution again after its end; see ``flowfabric.Run.replay``."""
         self._portal.call(lambda: self._run.replay(keep_journal=keep_journal))
 
+    def fork(self, step: str, *, input: Any = None) -> Run[T]:  # noqa: A002 - as in submit
+        """Submit another run that goes on from a step; see ``flowfabric.Run.fork``."""
+        return Run(self._portal, self._portal.call(lambda: self._run.fork(step, input=input)))
+
     def signal(
         self,
         name: str,

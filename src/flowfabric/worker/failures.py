@@ -70,7 +70,8 @@ def traceback_of(error: BaseException) -> str:
     data = text.replace("\x00", "").encode(errors="backslashreplace")
     if len(data) > TRACEBACK_BYTES_MAX:
         half = (TRACEBACK_BYTES_MAX - len(_LEFT_OUT)) // 2
-        data = data[:half] + _LEFT_OUT + data[-half:]
+        # Between words, so that no token is cut: a server masks only whole ones.
+        data = data[:half].rpartition(b" ")[0] + _LEFT_OUT + data[-half:].partition(b" ")[2]
     return data.decode(errors="ignore")
 
 

@@ -26,6 +26,7 @@ from flowfabric.contracts.executions import (
     HoldBackExecutionArgs,
     TerminalFailed,
 )
+from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import JournalEntry, ReadJournalArgs
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.reads import ServerTimeArgs
@@ -237,8 +238,8 @@ def _log_fields(claim: ClaimedWork) -> dict[str, str | int]:
 
 
 async def _journal(claim: ClaimedWork, leased: LeasedEngine) -> tuple[JournalEntry, ...]:
-    """What earlier runs of this generation recorded. A first run has nothing to read."""
-    if claim.attempt_type is AttemptType.INITIAL and not claim.resumed:
+    """What earlier runs of this generation recorded. A first run has nothing to read, but for a fork's."""
+    if claim.attempt_type is AttemptType.INITIAL and not claim.resumed and FORKED_FROM_TAG not in claim.tags:
         return ()
     page = await leased.execute(ReadJournalArgs(execution_id=claim.execution_id))
     return page.entries

@@ -459,7 +459,9 @@ def read_parent_results(work: Work, args: ReadParentResultsArgs) -> ParentResult
         ExecutionNotFound: there is no such execution.
     """
     execution = work.execution(args.execution_id)
-    node = work.read(FlowNode, args.execution_id)
+    if execution.flow_id is None and execution.inputs_of is not None:
+        execution = work.execution(execution.inputs_of)
+    node = work.read(FlowNode, execution.execution_id)
     if node is None or execution.flow_id is None:
         return ParentResults(results=())
     edges = [

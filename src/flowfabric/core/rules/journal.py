@@ -202,17 +202,26 @@ def journalled_waitpoint(work: Work, execution: Execution, args: CreatePendingWa
     entry = None if name is None else _entry_at(work, execution, name, ordinal)
     if entry is None:
         return None
+    waitpoint_id = published_waitpoint_id(entry)
+    if waitpoint_id is None:
+        raise errors.JournalMismatch(
+            name=name, ordinal=ordinal, recorded_kind=entry.kind, requested_kind="waitpoint"
+        )
+    return waitpoint_id
+
+
+def published_waitpoint_id(entry: JournalRecord) -> str | None:
+    """The id of the waitpoint that an entry hands out; None for any other entry."""
     try:
         published, _ = msgspec.msgpack.decode(entry.value or b"", type=tuple[bytes, str])
         return msgspec.json.decode(published, type=_Published).waitpoint_id
-    except msgspec.MsgspecError:
-        raise errors.JournalMismatch(
-            name=name, ordinal=ordinal, recorded_kind=entry.kind, requested_kind="waitpoint"
-        ) from None
+    except (msgspec.MsgspecError, UnicodeError):
+        return None
 
 
 class _Published(msgspec.Struct):
     waitpoint_id: str
+    token: str
 
 
 def journal_wait(

@@ -28,8 +28,11 @@ from flowfabric.engine.layers import operation_name
 from flowfabric.engine.topics import EVENTS
 from flowfabric.server.access import Role, role_missing
 from flowfabric.server.calls import Refused, refused
+from flowfabric.server.changes import ChangeSource
+from flowfabric.server.live import EVENT_STREAM
 from flowfabric.server.permissions import as_principal, roles_for
 from flowfabric.server.problems import UNEXPECTED, problem_of
+from flowfabric.server.routes.live import followed
 from flowfabric.server.routes.table import DATA_BODY_BYTES, route, text, whole_number
 
 if TYPE_CHECKING:
@@ -153,7 +156,9 @@ async def claim_work(call: Call) -> Response:
     },
 )
 async def wait_for_change(call: Call) -> Response:
-    """Wait until anything may have changed. It never says what."""
+    """Wait until anything may have changed. It never says what. Also as text/event-stream."""
+    if EVENT_STREAM in call.request.headers.get("accept", ""):
+        return await followed(call, lambda mark: ChangeSource(call.service.changes, mark))
     wait_ms = call.query_number("wait_ms", 0, WAIT_MS_MAX)
     mark = await call.wait_for(call.service.changes.next(call.query("after"), wait_ms))
     return call.answer({"mark": mark})

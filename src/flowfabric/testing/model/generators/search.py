@@ -19,10 +19,19 @@ from flowfabric.contracts.counts import (
 )
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.flows import ListRecentFlowsArgs, ReadFlowGraphArgs, ReplayFlowArgs
+from flowfabric.contracts.forks import ForkExecutionArgs
+from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.tallies import ReadTalliesArgs, TallyGrouping
-from flowfabric.core.commands import ForgetTallyArgs, IndexExecutionArgs, SaveBulkArgs, SaveTallyArgs
-from flowfabric.core.records import Bulk, Tally
+from flowfabric.core.commands import (
+    CopyJournalArgs,
+    ForgetTallyArgs,
+    IndexExecutionArgs,
+    SaveBulkArgs,
+    SaveTallyArgs,
+)
+from flowfabric.core.records import Bulk, JournalRecord, Tally
+from flowfabric.stores.base import split_tag
 from flowfabric.testing.bed import LANE, NAMESPACE
 from flowfabric.testing.model.draw import Draw, generator
 
@@ -146,6 +155,26 @@ def read_flow_graph(draw: Draw) -> ReadFlowGraphArgs:
 def replay_flow(draw: Draw) -> ReplayFlowArgs:
     """Any."""
     return ReplayFlowArgs(flow_id=draw.flow(open_only=False).flow_id, keep_journal=draw.chance(0.5))
+
+
+@generator(ForkExecutionArgs)
+def fork_execution(draw: Draw) -> ForkExecutionArgs:
+    """From a step that is on record."""
+    entry = draw.one_of(draw.world.all(JournalRecord), RecordStepArgs)
+    return ForkExecutionArgs(execution_id=entry.execution_id, step=entry.name)
+
+
+@generator(CopyJournalArgs)
+def copy_journal(draw: Draw) -> CopyJournalArgs:
+    """The first piece, as a process leaves it that ends then; or the only one."""
+    entry = draw.one_of(draw.world.all(JournalRecord), RecordStepArgs)
+    return CopyJournalArgs(
+        request=ForkExecutionArgs(execution_id=entry.execution_id, step=entry.name),
+        fork_id=split_tag(entry.execution_id)[1] + draw.new_id(),
+        entries=(entry.identity,),
+        offset=0,
+        is_last=draw.chance(0.5),
+    )
 
 
 def _filter(draw: Draw) -> ExecutionFilter:

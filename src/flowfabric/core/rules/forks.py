@@ -1,0 +1,103 @@
+"""Creating a fork and copying a journal into it. A long journal takes several commits; the fork waits."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.executions import TRACE_TAGS, CreateExecutionArgs
+from flowfabric.contracts.forks import FORKED_FROM_TAG
+from flowfabric.contracts.journal import CompensationState
+from flowfabric.contracts.schedules import SCHEDULE_TAG
+from flowfabric.core.commands import CopyJournalArgs
+from flowfabric.core.records import Execution, JournalRecord, Key, Notes, Payload, key_for
+from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.acting import log_act
+from flowfabric.core.rules.creation import create_execution
+from flowfabric.core.rules.notes import notes_of
+from flowfabric.core.rules.transitions import add_blocker, mark_transition, pause_blocker, remove_blocker
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+COPYING: Final = pause_blocker("its journal is being copied; if this stays, cancel it and fork again")
+TAGS_LEFT_OUT: Final = frozenset({SCHEDULE_TAG, *TRACE_TAGS.values()})
+
+
+def _reads(args: CopyJournalArgs) -> tuple[Key, ...]:
+    executions = key_for(Execution, args.fork_id), key_for(Execution, args.request.execution_id)
+    return *executions, *(key_for(JournalRecord, identity) for identity in args.entries)
+
+
+@rule(CopyJournalArgs, subject=no_subject, reads=_reads)
+def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
+    """Copy some entries into a fork, which is created with the first ones. False if it takes no more.
+
+    Raises:
+        ExecutionNotFound: the original is gone.
+        Contention: the original was replayed meanwhile.
+        LaneClosed: its lane takes no submissions.
+    """
+    original = work.execution(args.request.execution_id)
+    fork = work.read(Execution, args.fork_id) or _create_fork(work, original, args)
+    if COPYING not in fork.blockers:
+        return False
+    entries = [entry for entry in work.read_all(JournalRecord, args.entries) if entry is not None]
+    if len(entries) < len(args.entries):
+        raise errors.Contention(execution_id=original.execution_id)
+    copies = [
+        replace(entry, execution_id=args.fork_id, generation=0, position=position)
+        for position, entry in enumerate(entries, args.offset)
+    ]
+    fork = work.edit(fork)
+    for copy, there in zip(
+        copies, work.read_all(JournalRecord, [one.identity for one in copies]), strict=True
+    ):
+        if there is None:
+            work.add(copy)
+            fork.compensations += copy.compensation is CompensationState.REGISTERED
+    if args.is_last:
+        remove_blocker(fork, COPYING.kind)
+        mark_transition(work, fork)
+    return True
+
+
+def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Execution:
+    request = args.request
+    data, encoding = request.input_payload, request.payload_encoding
+    if data is None:
+        payload = work.read(Payload, original.execution_id)
+        if payload is None:
+            raise errors.StoreCorrupt(record=key_for(Payload, original.execution_id))
+        data, encoding = payload.data, original.payload_encoding
+    tags = {key: value for key, value in original.tags.items() if key not in TAGS_LEFT_OUT}
+    creation = CreateExecutionArgs(
+        execution_id=args.fork_id,
+        namespace=original.namespace,
+        lane_id=original.lane_id,
+        execution_kind=original.execution_kind,
+        input_payload=data,
+        payload_encoding=encoding,
+        priority=original.priority,
+        creator_identity=work.envelope.actor,
+        tags={**tags, FORKED_FROM_TAG: original.execution_id},
+        policy=original.policy,
+    )
+    create_execution(work, creation)
+    fork = work.edit(work.execution(args.fork_id))
+    add_blocker(fork, COPYING)
+    fork.inputs_of = original.inputs_of if original.flow_id is None else original.execution_id
+    if args.entries:
+        fork.set_version(original.version)
+        if (notes := notes_of(work, original)) is not None:
+            fork.notes_version = 1
+            work.add(Notes(execution_id=args.fork_id, document=notes))
+        # The entries may name children, whose results stay where they are.
+        if original.child_count or FORKED_FROM_TAG in original.tags:
+            work.edit(original).fork_ids = (*original.fork_ids, args.fork_id)
+    log_act(
+        work, "forked", execution=original, fork_id=args.fork_id, step=request.step, reason=request.reason
+    )
+    return fork

@@ -1,0 +1,101 @@
+"""Forking an execution: which entries of its journal came before a step, and copying them piece by piece."""
+
+from __future__ import annotations
+
+import re
+import uuid
+from typing import TYPE_CHECKING, Final
+
+from flowfabric import errors
+from flowfabric.contracts.forks import ExecutionForked, ForkExecutionArgs
+from flowfabric.contracts.limits import SUBMIT_BYTES_MAX
+from flowfabric.core.commands import CopyJournalArgs
+from flowfabric.core.filters import failure_step_of
+from flowfabric.core.indexes import JOURNAL, scope_of
+from flowfabric.core.records import Execution, JournalRecord, key_for
+from flowfabric.core.rules.journal import journal_entry, published_waitpoint_id
+from flowfabric.engine.listing import load_executions
+from flowfabric.engine.operations import operation
+from flowfabric.stores.base import split_tag
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.engine import Engine
+
+ENTRIES_PER_COMMIT: Final = 256
+NAMES_SHOWN: Final = 50
+_BELOW_A_PLACE: Final = re.compile(r"\[\d+\][ /].*")
+
+
+@operation(ForkExecutionArgs)
+async def fork_execution(engine: Engine, args: ForkExecutionArgs, envelope: Envelope) -> ExecutionForked:
+    """Submit a copy of an execution that goes on from a step.
+
+    Raises:
+        ExecutionNotFound: there is no such execution.
+        InvalidInput: it has used no such step.
+        ReplayNotAllowed: a rollback has undone what came before the step.
+    """
+    found = await load_executions(engine, [args.execution_id], envelope.namespace)
+    if not found:
+        raise errors.ExecutionNotFound(execution_id=args.execution_id)
+    [original] = found
+    entries = _entries_before(args.step, await _journal_in_order(engine, original), failure_step_of(original))
+    if original.rollback is not None and any(entry.compensation for entry in entries):
+        raise errors.ReplayNotAllowed(
+            f"A rollback undoes what came before {args.step!r}. Fork from an earlier step, or replay it.",
+            execution_id=args.execution_id,
+        )
+    # A waitpoint belongs to the original. Unless its answer is copied, the fork makes one of its own.
+    answered = {signal.waitpoint_id for entry in entries for signal in journal_entry(entry).signals}
+    entries = [
+        entry for entry in entries if (made := published_waitpoint_id(entry)) is None or made in answered
+    ]
+
+    # It lives in the partition of the original, so that one commit can write both.
+    own_id, partition = split_tag(args.execution_id)
+    fork_id = partition + str(uuid.uuid5(uuid.UUID(own_id), f"{envelope.request_id}\n{args.step}"))
+    largest = max((len(entry.value or b"") for entry in entries), default=0)
+    size = max(1, min(ENTRIES_PER_COMMIT, SUBMIT_BYTES_MAX // (largest + 1)))
+    for offset in range(0, len(entries) or 1, size):
+        piece = CopyJournalArgs(
+            request=args,
+            fork_id=fork_id,
+            entries=tuple(entry.identity for entry in entries[offset : offset + size]),
+            offset=offset,
+            is_last=offset + size >= len(entries),
+        )
+        if not await engine.carry_out(piece, envelope):
+            break
+    return ExecutionForked(execution_id=fork_id)
+
+
+async def _journal_in_order(engine: Engine, execution: Execution) -> list[JournalRecord]:
+    """The entries in the order of their commits. Each is written once, so its version tells it."""
+    scope, after = scope_of(execution.execution_id, str(execution.journal_generation)), None
+    found: list[tuple[int, JournalRecord]] = []
+    while rows := await engine.store.read_index(JOURNAL, scope, after=after, limit=ENTRIES_PER_COMMIT):
+        loaded = await engine.store.load([key_for(JournalRecord, identity) for _, identity in rows])
+        found += [(version, entry) for _, version, entry in loaded.rows if isinstance(entry, JournalRecord)]
+        after = rows[-1]
+    found.sort(key=lambda one: (one[1].recorded_at, one[0], one[1].position))
+    return [entry for _, entry in found]
+
+
+def _entries_before(step: str, entries: list[JournalRecord], failed_step: str) -> list[JournalRecord]:
+    """What was recorded before anything of the step: its result, its tries, or the places inside of it.
+
+    A step in a branch or in another step is known by its own name, too.
+    """
+    of_the_step = re.compile(rf"(\A| > ){re.escape(step)}(\Z|\[\d+\][ /])")
+    for position, entry in enumerate(entries):
+        if of_the_step.search(entry.name):
+            return entries[:position]
+    if of_the_step.search(failed_step):
+        return entries
+    paths = [*(entry.name for entry in entries), failed_step]
+    names = dict.fromkeys(_BELOW_A_PLACE.sub("", path.rpartition(" > ")[2]) for path in paths if path)
+    shown = ", ".join(map(repr, list(names)[:NAMES_SHOWN])) or "none"
+    raise errors.InvalidInput(
+        field="step", value=repr(step), rule=f"a step that the execution has used: {shown}"
+    )
