@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.questions import AnswerInfo, ListQuestionsArgs, QuestionInfo, QuestionsPage
+from flowfabric.core.filters import beginning_of
 from flowfabric.core.indexes import ANYBODY, ASKED, QUESTIONS, question_order, scope_of
 from flowfabric.core.questions import is_overdue, open_question, people_asked, people_missing, waits_for
 from flowfabric.core.records import Execution, Payload, Signal, Waitpoint, key_for
@@ -83,7 +84,7 @@ def _describe(
     waitpoint: Waitpoint, question: Question, records: dict[Key, Record | None], now: int
 ) -> QuestionInfo:
     execution, payload = (records[key_for(kind, waitpoint.execution_id)] for kind in (Execution, Payload))
-    preview = payload.data[:PREVIEW_BYTES] if isinstance(payload, Payload) else b""
+    preview = beginning_of(payload.data, PREVIEW_BYTES) if isinstance(payload, Payload) else ""
     return QuestionInfo(
         namespace=question.namespace,
         execution_id=waitpoint.execution_id,
@@ -95,7 +96,7 @@ def _describe(
         payload_schema=waitpoint.payload_schema,
         asked_at=question.asked_at,
         deadline=question.deadline,
-        input_preview=preview.decode(errors="replace"),
+        input_preview=preview,
         quorum=0 if question.terms is None else question.terms.quorum,
         of=people_asked(question, now),
         missing=people_missing(question, now),
