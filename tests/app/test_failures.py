@@ -42,7 +42,7 @@ async def shop(ff_store_url):
         await task.note(item=item)
         [done] = await task.map("order", [item])
         await task.on_rollback("refund", shop.do, "refund")
-        wrapped = await task.gather(lambda: task.step("wrap", shop.do, "wrap"))
+        wrapped = await task.gather(task.step("wrap", shop.do, "wrap"))
         return [*done, *wrapped, task.notes["item"]]
 
     @shop.ff.handler

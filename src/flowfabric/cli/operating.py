@@ -27,8 +27,8 @@ from flowfabric.contracts.bulk import (
 )
 from flowfabric.contracts.executions import CancelExecutionArgs, ExecutionCancelled, ReplayExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter
-from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.forks import ExecutionForked, ForkExecutionArgs
+from flowfabric.contracts.states import PublicState
 from flowfabric.core.instants import shown_time
 from flowfabric.errors import StoreError
 from flowfabric.minting import new_uuid4

@@ -1476,8 +1476,13 @@ class Bulk(Record):
         return self.state is not BulkState.RUNNING and not self.progress.batch
 
 
-TallyRow = tuple[int, str, bool, int]
-"""A minute of the hour, a lane, whether they failed, and how many executions ended so."""
+class TallyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How many executions of a lane completed, or failed, in one minute of an hour."""
+
+    minute: int
+    lane_id: str
+    has_failed: bool
+    count: int
 
 
 class Tally(Record):

@@ -48,7 +48,7 @@ class _Hour:
         self.saved = 0
 
     def rows(self) -> tuple[TallyRow, ...]:
-        return tuple((*key, count) for key, count in self.counts.items())
+        return tuple(TallyRow(*key, count) for key, count in self.counts.items())
 
 
 class Tallies:
@@ -94,7 +94,7 @@ class Tallies:
                 )
                 [answer] = await self._engine.decide([(saving, self._engine.envelope(None, namespace, ""))])
                 if isinstance(answer, Exception):
-                    log.info("the tallies were not saved, trying again later: %s", answer)
+                    log.warning("the tallies were not saved, trying again later: %s", answer)
                     return
                 hour.saved = total
             elif hour_at < latest:
@@ -123,10 +123,10 @@ async def read_tallies(engine: Engine, args: ReadTalliesArgs, envelope: Envelope
             hours[spread_identity(hour.tally_id)] = namespace, hour_at, hour.rows()
     sums: dict[tuple[int, str, str], list[int]] = {}
     for namespace, hour_at, rows in hours.values():
-        for minute, lane, has_failed, count in rows:
-            if (at := hour_at + minute * MINUTE_MS) >= since:
-                group = (namespace, lane) if args.by else ("", "")
-                sums.setdefault((at - at % interval_ms, *group), [0, 0])[has_failed] += count
+        for row in rows:
+            if (at := hour_at + row.minute * MINUTE_MS) >= since:
+                group = (namespace, row.lane_id) if args.by else ("", "")
+                sums.setdefault((at - at % interval_ms, *group), [0, 0])[row.has_failed] += row.count
     points = tuple(
         TallyPoint(at=at, namespace=namespace, lane_id=lane, completed=completed, failed=failed)
         for (at, namespace, lane), (completed, failed) in sorted(sums.items())

@@ -21,7 +21,7 @@ def save_tally(work: Work, args: SaveTallyArgs) -> bool:
     """Replace the totals of one process and hour. False if these, or later ones, are saved already."""
     work.require_namespace(args.namespace)
     saved = work.read(Tally, spread_identity(args.tally_id))
-    if saved is not None and sum(row[-1] for row in saved.rows) >= sum(row[-1] for row in args.rows):
+    if saved is not None and sum(row.count for row in saved.rows) >= sum(row.count for row in args.rows):
         return False
     work.add(Tally(tally_id=args.tally_id, namespace=args.namespace, hour_at=args.hour_at, rows=args.rows))
     return True

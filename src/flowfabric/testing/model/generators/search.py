@@ -30,7 +30,7 @@ from flowfabric.core.commands import (
     SaveBulkArgs,
     SaveTallyArgs,
 )
-from flowfabric.core.records import Bulk, JournalRecord, Tally
+from flowfabric.core.records import Bulk, JournalRecord, Tally, TallyRow
 from flowfabric.stores.base import split_tag
 from flowfabric.testing.bed import LANE, NAMESPACE
 from flowfabric.testing.model.draw import Draw, generator
@@ -123,7 +123,7 @@ def list_bulks(draw: Draw) -> ListBulksArgs:
 @generator(SaveTallyArgs)
 def save_tally(draw: Draw) -> SaveTallyArgs:
     """Of one of two processes; also totals that come late."""
-    rows = ((0, LANE, draw.chance(0.5), draw.pick((1, 2, 3))),)
+    rows = (TallyRow(0, LANE, draw.chance(0.5), draw.pick((1, 2, 3))),)
     return SaveTallyArgs(tally_id=draw.pick("ab"), namespace=NAMESPACE, hour_at=draw.later(), rows=rows)
 
 
