@@ -1,0 +1,230 @@
+"""Schedules as programs use them. Times are hours since the start of the simulation."""
+
+from datetime import timedelta
+
+import pytest
+
+from flowfabric import Cron, Every, FlowFabric, Task, errors, sync
+from flowfabric.contracts import Family, TailEventsArgs
+from flowfabric.testing import simulate
+from tests.simulations import START, everywhere, on
+
+HOUR = timedelta(hours=1)
+
+
+@pytest.fixture
+def begun(ff, sim):
+    """When the run of each time began, in that order. A run lasts as many hours as its input says."""
+    runs = []
+
+    @ff.handler
+    async def sweep(task: Task, hours: float = 0) -> None:
+        await task.step("begin", runs.append, ((task.scheduled_at - START) / HOUR, (sim.now - START) / HOUR))
+        await task.sleep(hours * HOUR)
+
+    return runs
+
+
+def release(when, version=None):
+    app = FlowFabric()
+    app.handler(name="nightly", schedule=when, version=version)(lambda: None)
+    return app
+
+
+@everywhere
+async def test_each_time_runs_once_across_a_crash_an_outage_and_a_backfill(ff, sim, begun):
+    schedule = await ff.create_schedule("s", Cron("0 * * * *"), "sweep")
+    await sim.advance(HOUR)
+    await sim.crash()
+    await sim.outage(3.5 * HOUR)
+    assert await schedule.backfill(START + HOUR, START + 9 * HOUR) == 2
+    await sim.advance(HOUR)
+    assert [at for at, _ in begun] == [1, 4, 2, 3, 5]
+    assert await ff.runs(schedule="s").count() == 5
+
+
+@pytest.mark.parametrize(
+    ("overlap", "expected", "skipped", "cancelled"),
+    [
+        ("skip", [(1, 1), (3, 3)], 1, 0),
+        ("queue", [(1, 1), (2, 2.5)], 0, 0),
+        ("cancel", [(1, 1), (2, 2), (3, 3)], 0, 2),
+        ("allow", [(1, 1), (2, 2), (3, 3)], 0, 0),
+    ],
+)
+async def test_overlap_decides_while_the_run_before_sleeps(
+    ff, sim, begun, *, overlap, expected, skipped, cancelled
+):
+    schedule = await ff.create_schedule("s", Every(HOUR, overlap=overlap), "sweep", 1.5)
+    await sim.advance(3 * HOUR)
+    assert begun == expected
+    assert ((await schedule.view()).skipped, await ff.runs(state="cancelled").count()) == (skipped, cancelled)
+
+
+@pytest.mark.parametrize(
+    ("catch_up", "late_s", "times"),
+    [("latest", 61, [3]), ("all", 61, [1, 2, 3]), ("none", 61, []), ("none", 60, [3]), ("latest", 0, [2, 3])],
+)
+async def test_catch_up_decides_about_what_is_over_a_minute_late(ff, sim, begun, *, catch_up, late_s, times):
+    schedule = await ff.create_schedule("s", Every(HOUR, catch_up=catch_up), "sweep")
+    await sim.outage(3 * 3_600 + late_s)
+    assert [at for at, _ in begun] == times
+    page = await sim.engine.execute(TailEventsArgs(families=frozenset({Family.EXECUTION}), after="start"))
+    named = sum(event.data["count"] for event in page.events if event.name == "schedule_missed")
+    assert named == (await schedule.view()).missed == 3 - len(times)
+
+
+@pytest.mark.parametrize(
+    ("when", "days"), [(Cron("* * * * *", catch_up="all"), 8), (Every(60, catch_up="all"), 3_000)]
+)
+async def test_a_long_outage_is_made_up_for_with_its_last_thousand_times(ff, sim, when, days):
+    schedule = await ff.create_schedule("s", when, "nobody runs it")
+    await sim.outage(timedelta(days=days, seconds=30))
+    view = await schedule.view()
+    assert (view.missed, view.queued) == (days * 1_440 - 1_001, 1_000)
+    assert [one.count for one in view.omissions] == [view.missed]
+
+
+async def test_more_overlapping_runs_than_one_commit_takes_are_all_submitted_at_once(ff, sim):
+    await ff.create_schedule("s", Every(HOUR, catch_up="all", overlap="allow"), "nobody runs it")
+    await sim.outage(210 * HOUR)
+    assert await ff.runs().count() == 210
+
+
+async def test_jitter_moves_the_beginning_and_not_the_time_and_misses_nothing(ff, sim, begun):
+    await ff.create_schedule("s", Every(HOUR, jitter=HOUR / 2, catch_up="none"), "sweep")
+    await sim.advance(4.5 * HOUR)
+    assert [at for at, _ in begun] == [1, 2, 3, 4]
+    assert len({began - at for at, began in begun if at < began <= at + 0.5}) == 4
+
+
+async def test_a_pause_is_not_made_up_for_and_lets_a_trigger_through(ff, sim, begun):
+    schedule = await ff.create_schedule("s", Every(HOUR, catch_up="all"), "sweep")
+    await schedule.pause("holiday")
+    await sim.advance(2.5 * HOUR)
+    run, view = await schedule.trigger(), await schedule.view()
+    assert (view.paused, view.next_at, view.last_run.execution_id) == (True, None, run.execution_id)
+    await schedule.resume()
+    await sim.advance(HOUR)
+    assert begun == [(2.5, 2.5), (3, 3)]
+
+
+async def test_a_backfill_runs_one_after_another_and_never_again(ff, sim, begun):
+    schedule = await ff.create_schedule("s", Every(HOUR, overlap="allow"), "sweep", 0.25)
+    await schedule.pause()
+    assert [await schedule.backfill(START - 3 * HOUR, START) for _ in range(2)] == [3, 0]
+    await sim.advance(72 * HOUR)
+    assert begun == [(-3, 0), (-2, 0.25), (-1, 0.5)]
+    assert (await ff.runs().count(), await schedule.backfill(START - 3 * HOUR, START)) == (0, 0)
+
+
+async def test_a_pause_ends_a_backfill_and_another_one_finds_the_rest(ff, sim, begun):
+    schedule = await ff.create_schedule("s", Every(HOUR), "sweep", 0.25)
+    await schedule.backfill(START - 3 * HOUR, START)
+    await schedule.pause()
+    await sim.advance(HOUR)
+    assert (len(begun), await schedule.backfill(START - 3 * HOUR, START)) == (1, 2)
+
+
+async def test_a_backfill_of_too_many_times_queues_none(ff, sim):
+    schedule = await ff.create_schedule("s", Every(1), "sweep")
+    with pytest.raises(errors.InvalidInput, match="shorter span"):
+        await schedule.backfill(START - 10_000 * HOUR, START)
+    assert (await schedule.view()).queued == 0
+
+
+async def test_a_change_counts_from_now_on(ff, sim, begun):
+    schedule = await ff.create_schedule("s", Every(12 * HOUR), "sweep", delay=HOUR / 4)
+    await sim.advance(2.5 * HOUR)
+    await schedule.change(Every(HOUR, catch_up="all"))
+    await sim.advance(HOUR)
+    assert begun == [(3, 3.25)]
+
+
+async def test_a_time_that_its_lane_refuses_is_skipped_with_the_reason(ff, sim, begun):
+    schedule = await ff.create_schedule("s", Every(HOUR), "sweep")
+    await ff.drain_lane("default")
+    await sim.advance(2 * HOUR)
+    await ff.resume_lane("default")
+    await sim.advance(HOUR)
+    [omission] = (await schedule.view()).omissions
+    assert (begun, omission.count) == ([(3, 3)], 2)
+    assert "takes no new work" in omission.reason
+
+
+@on("memory", "http")
+async def test_the_same_schedule_is_created_once_and_another_is_a_conflict(ff, sim):
+    for _ in range(2):
+        await ff.create_schedule("s", Every(HOUR), "sweep", 1, delay=5)
+        await sim.advance(1)
+    for when, value in ((Every(2 * HOUR), 1), (Every(HOUR), 2)):
+        with pytest.raises(errors.ScheduleConflict):
+            await ff.create_schedule("s", when, "sweep", value, delay=5)
+    assert [schedule.name for schedule in await ff.schedules()] == ["s"]
+
+
+@pytest.mark.parametrize(
+    ("releases", "expected"),
+    [
+        ([(Every(60), 1), (Every(120), 1)], ["every 2m"]),
+        ([(Every(60), 2), (Every(120), 1), (None, 1)], ["every 1m"]),
+        ([(Every(60), 1), (None, 1)], []),
+        ([(None, 2), (Every(60), 1)], []),
+    ],
+)
+async def test_the_highest_version_decides_and_then_the_last_worker(ff, sim, releases, expected):
+    for when, version in releases:
+        await sim.deploy(release(when, version))
+    await sim.deploy(FlowFabric())
+    assert [(await schedule.view()).when async for schedule in ff.schedules()] == expected
+
+
+@on("memory", "http")
+async def test_a_pause_outlives_the_end_and_the_return_of_a_declared_schedule(ff, sim):
+    await sim.deploy(release(Every(60)))
+    await ff.schedule("nightly").pause("audit")
+    await sim.deploy(release(None))
+    with pytest.raises(errors.ScheduleNotFound):
+        await ff.schedule("nightly").trigger()
+    await sim.deploy(release(Every(120)))
+    await sim.advance(HOUR)
+    view = await ff.schedule("nightly").view()
+    assert (view.pause_reason, view.last_run) == ("audit", None)
+
+
+async def test_a_declared_schedule_is_changed_in_code_only(ff, sim):
+    await sim.deploy(release(Every(60)))
+    with pytest.raises(errors.InvalidInput, match="declared in code"):
+        await ff.schedule("nightly").change(Every(5))
+
+
+async def test_no_handler_ends_or_takes_over_a_created_schedule_of_its_name(ff, sim, caplog):
+    schedule = await ff.create_schedule("nightly", Every(HOUR), "nightly")
+    await sim.deploy(release(None, 2))
+    await sim.deploy(release(Every(60), 3))
+    assert (await schedule.view()).when == "every 1h"
+    assert "not in force" in caplog.text
+
+
+@pytest.mark.parametrize("option", [{"idempotency_key": "k"}, {"deadline": START}, {"quota": "unknown"}])
+async def test_a_submission_that_cannot_be_repeated_makes_no_schedule(ff, sim, option):
+    with pytest.raises((errors.InvalidInput, errors.QuotaPolicyNotFound)):
+        await ff.create_schedule("s", Every(60), "sweep", **option)
+    assert await ff.schedules() == []
+
+
+def test_a_handler_that_needs_an_input_cannot_declare_a_schedule(ff):
+    def greet(name: str) -> None: ...
+
+    with pytest.raises(TypeError, match="create_schedule"):
+        ff.handler(schedule=Every(60))(greet)
+
+
+def test_a_plain_handler_gets_its_time_in_the_zone_of_the_schedule():
+    ff = sync.FlowFabric()
+    ff.handler(name="day", schedule=Cron("0 1 * * *", tz="Asia/Tokyo"))(lambda task: str(task.scheduled_at))
+    with simulate(ff, now=START) as sim:
+        sim.advance(5 * HOUR)
+        [schedule] = ff.schedules()
+        assert schedule.view().last_run.result() == "2027-01-05 01:00:00+09:00"
+        assert ff.submit("day").result() == "None"

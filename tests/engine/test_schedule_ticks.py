@@ -1,0 +1,36 @@
+"""What a tick costs, and what a clock that is set back does to it."""
+
+from flowfabric.contracts.schedules import (
+    DescribeScheduleArgs,
+    Overlap,
+    PauseScheduleArgs,
+    ResumeScheduleArgs,
+)
+from flowfabric.core.commands import TickScheduleArgs
+from flowfabric.core.records import schedule_identity
+from flowfabric.testing.conformance.schedules import NAMED, PERIOD_MS, scheduling
+
+
+async def test_a_tick_is_one_commit(beds):
+    bed, _ = beds
+    await bed.execute(scheduling(bed, overlap=Overlap.ALLOW))
+    bed.clock.advance(PERIOD_MS)
+    before = len(bed.store.commits)
+    await bed.execute(TickScheduleArgs(schedule_identity=schedule_identity(**NAMED)))
+    [commit] = bed.store.commits[before:]
+    assert {change.record.KIND for change in commit.changes} == {"schedule", "execution", "payload"}
+
+
+async def test_no_time_runs_again_after_the_clock_was_set_back(beds):
+    bed, _ = beds
+    await bed.execute(scheduling(bed, overlap=Overlap.ALLOW))
+    start = bed.clock.now_ms
+    await bed.advance(3 * PERIOD_MS)
+    await bed.execute(PauseScheduleArgs(**NAMED))
+    bed.clock.now_ms = start
+    await bed.store.set_clock_offset(0)
+    await bed.execute(ResumeScheduleArgs(**NAMED))
+    assert (await bed.execute(DescribeScheduleArgs(**NAMED))).next_at == start + PERIOD_MS
+    await bed.advance(4 * PERIOD_MS)
+    runs = (await bed.execute(DescribeScheduleArgs(**NAMED))).runs
+    assert [(run.scheduled_at - start) / PERIOD_MS for run in runs] == [4, 3, 2, 1]
