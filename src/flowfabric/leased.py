@@ -97,6 +97,7 @@ class LeasedEngine:
     Attributes:
         gone: True once the lease is lost or given up. From then on nothing is sent.
         held_back: why this version of the code cannot go on; None if it can.
+        has_begun: False if the handler could not even be called, and its journal is empty.
         namespace: the namespace that the task works in.
         lease: under which it works.
         notifier: wakes those who wait for something in this process.
@@ -107,6 +108,7 @@ class LeasedEngine:
         self.failure_step = ""
         """The step whose error has ended the handler, if one has."""
         self.held_back: str | None = None
+        self.has_begun = True
         self.namespace = namespace
         self.lease = lease
         self._engine = engine

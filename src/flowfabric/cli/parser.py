@@ -106,6 +106,7 @@ def build_parser() -> Parser:
         _init,
         _dev,
         _worker,
+        _check,
         _submit,
         _list,
         _show,
@@ -215,6 +216,13 @@ def _worker(verbs: Any) -> None:
     )
     add("--worker-id", metavar="NAME", help="the logical name, shared by workers that are alike (worker)")
     _process_options(parser)
+
+
+def _check(verbs: Any) -> None:
+    summary = "list the open executions that an app would hold back, and write nothing"
+    add = _verb(verbs, "check", summary, "checking:check").add_argument
+    add("app", metavar="APP", help="module:attribute of a FlowFabric, such as app:ff")
+    add("--kind", metavar="KIND", help="only executions of this kind")
 
 
 def _process_options(parser: argparse.ArgumentParser) -> None:

@@ -216,6 +216,8 @@ class HoldBackExecutionArgs(Command[HoldBackExecutionResult]):
     """What does not fit, for people."""
     release: OptionalName = ""
     """The code that the worker has. A worker that registers with another one tries again at once."""
+    has_begun: bool = True
+    """False if no handler has got anywhere with it. The next claim sets its version then."""
 
 
 class MovedToWaitingChildren(Outcome, tag="Moved"):

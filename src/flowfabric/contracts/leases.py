@@ -286,6 +286,12 @@ class ClaimedWork(Value):
         return LeaseFence(lease_id=self.lease_id, lease_epoch=self.lease_epoch, attempt_id=self.attempt_id)
 
 
+class ReadNextClaimArgs(Command[ClaimedWork]):
+    """Read what a handler would be given, for a dry run. Nothing is claimed, and its fence opens nothing."""
+
+    execution_id: ExecutionId
+
+
 class ClaimBatchResult(Value):
     """What the worker owns now; empty when nothing was waiting."""
 

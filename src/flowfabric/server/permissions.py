@@ -77,6 +77,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "read_frames",
         "read_journal",
         "read_notes",
+        "read_next_claim",
         "read_parent_results",
         "read_quota_policy_limits",
         "read_run",

@@ -50,6 +50,8 @@ SUMMARY_CHARS_MAX: Final = 1_000
 
 FAILED: Final = " failed"
 """What follows a step's place in the name of its failure. Programs that do not know it run the step again."""
+NOT_REMEMBERED: Final = " not remembered"
+"""The same, for the note that the handler has caught a failure which cannot be raised again."""
 BEGUN_ANEW: Final = " begun anew"
 """The same, for the note that an attempt has ended with the failure of this ordinal."""
 
@@ -135,6 +137,7 @@ class FailedSteps:
                     place[0],
                     type(error).__qualname__,
                 )
+                await self._record(*beside(place, NOT_REMEMBERED, 0), None, Any)
             else:
                 if isinstance(error, asyncio.CancelledError):
                     failure = msgspec.structs.replace(failure, cancelled_after_ms=after_ms)

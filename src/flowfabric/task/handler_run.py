@@ -244,6 +244,10 @@ class HandlerRun:
         """Whether anybody is at work besides the task that runs the handler."""
         return self.steps_at_work() or any(map(self._is_at_work, self._branches))
 
+    def is_at_work(self, caller: object) -> bool:
+        """Whether a caller is an asyncio task that does more than to wait for the handler's other tasks."""
+        return isinstance(caller, asyncio.Task) and self._is_at_work(caller)
+
     def others_at_work(self) -> list[str]:
         """The functions of branches that do anything else, and that the handler has to wait for.
 

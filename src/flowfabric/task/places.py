@@ -39,6 +39,7 @@ from flowfabric.task.notes import TaskNotes
 from flowfabric.task.retries import NO_OPTIONS
 from flowfabric.task.rollback import Compensations, park
 from flowfabric.task.steps import step_bytes, step_value
+from flowfabric.task.versions import JournalGuard
 from flowfabric.task.waits import Waits
 
 if TYPE_CHECKING:
@@ -69,6 +70,8 @@ class Claimed:
         journal: tuple[JournalEntry, ...] = (),
         run: HandlerRun | None = None,
         submissions: Submissions | None = None,
+        *,
+        is_versioned: bool = False,
     ) -> None:
         self.execution_id = claim.execution_id
         self.attempt = claim.attempt_index
@@ -102,6 +105,7 @@ class Claimed:
         """Names that were used by calls in no known order. They must not be used again."""
         self._lock = threading.Lock()
         self._journal = {(entry.name, entry.ordinal): entry for entry in journal}
+        self._guard = JournalGuard(() if claim.rollback else journal, self._ordinals, is_strict=is_versioned)
         self.failed_steps = FailedSteps(self._journal, self._record_step)
         self._children = Children(journal, submissions)
         self._waits = Waits(run, leased, self._leased_work, self._journal, self._record_sleep)
@@ -140,6 +144,7 @@ class Claimed:
         """
         branch = current_branch()
         is_in_order = current_caller() is self._run.caller if branch is None else branch.is_calling
+        self._guard.arrive(None)
         self._run.moves += 1
         if alike and not is_in_order:
             name = f"{name} {alike}"
@@ -162,6 +167,8 @@ class Claimed:
 
     def _entry(self, name: str, ordinal: int, kind: JournalKind) -> JournalEntry | None:
         entry = self._journal.get((name, ordinal))
+        if entry is None and not self._used_once:
+            self._guard.arrive((name, ordinal))
         if entry is not None and entry.kind is not kind:
             self._leased.hold_back(f"{name!r} is a {kind}, and the journal has a {entry.kind} there")
         return entry
@@ -219,6 +226,8 @@ class Claimed:
         reach_present()
         if replay := self._compensations.replaying():
             await park(replay)
+        if self._guard.has_doubt:
+            await self._guard.verify(self._run, self._leased)
         if self._run.has_branches:
             await self._waits.may_begin()
         if self._run.awaiting_others:

@@ -268,7 +268,13 @@ class SyncTask(Claimed):
         """See ``Task._go_on``. Most steps need not ask the event loop for it."""
         self._go_on()
         may_be_over = self._leased.gone or self._leased.lease.must_stop or self._run.is_over
-        if may_be_over or self._run.has_branches or self._pausing or current_scopes():
+        if (
+            may_be_over
+            or self._run.has_branches
+            or self._pausing
+            or self._guard.has_doubt
+            or current_scopes()
+        ):
             self._wait_without_work(self._task._go_on())
 
     def _join(self, group: Coroutine[Any, Any, T]) -> T:

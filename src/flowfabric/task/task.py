@@ -388,6 +388,8 @@ class Task(Claimed):
             await self._go_on()
             now = await self.now()
             entry = await self._record_sleep(place, now + _milliseconds(duration))
+        elif (entry.wake_at or 0) > self._claimed_at and not self._used_once:
+            self._guard.arrive(place)  # no step of this branch can be on record behind a sleep that lasts
         await self._sleep_until(entry.wake_at or 0, now)
         await wake_in_order(entry.wake_at or 0)
 

@@ -157,7 +157,7 @@ class Runner:
             _warn_of_swallowed_interrupt(lease.claim, leased, error)
             return None
         if (reason := leased.held_back or held_back_reason(error)) is not None:
-            return _held_back(lease.claim, reason, self._release)
+            return replace(_held_back(lease.claim, reason, self._release), has_begun=leased.has_begun)
         if lease.stopped is Stop.GIVE_BACK:
             return result or _given_back(lease.claim)
         if lease.stopped is not None:
@@ -178,11 +178,12 @@ class Runner:
             try:
                 value = decode_value(claim.input_payload, claim.payload_encoding, handler.input_type)
             except Undecodable as error:
+                leased.has_begun = bool(journal)
                 leased.hold_back(f"the input does not fit the handler's type: {error}")
             arguments.append(value)
         stop_s = claim.lease_ttl_ms / 1_000  # a rollback must not overtake a step that still runs
         with branching(slot) as run:
-            task = Task(leased, claim, journal, run, self._submissions)
+            task = Task(leased, claim, journal, run, self._submissions, is_versioned=bool(handler.version))
             if handler.takes_task:
                 own = task if handler.is_async else SyncTask(task, asyncio.get_running_loop())
                 arguments.insert(0, own)

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.leases import ClaimedWork
+from flowfabric.contracts.leases import ClaimedWork, ReadNextClaimArgs
 from flowfabric.contracts.limits import RECLAIM_COUNT_MAX
 from flowfabric.contracts.policy import ExecutionPolicy, require_capabilities
 from flowfabric.contracts.states import AttemptLifecycle, AttemptType, LifecyclePhase
@@ -26,7 +26,7 @@ from flowfabric.core.commands import (
     ClaimCandidateResult,
 )
 from flowfabric.core.policies import adopt_policy
-from flowfabric.core.records import Execution, Lease, Payload, key_for
+from flowfabric.core.records import Attempt, Execution, Lease, Payload, key_for
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.fencing import is_stopping
 from flowfabric.core.rules.graph import refuse_cancelled_flow
@@ -52,6 +52,8 @@ ATTEMPT_TYPE_OF: Final = {
     Continuation.REPLAY: AttemptType.REPLAY,
 }
 
+
+NO_ID: Final = "00000000-0000-0000-0000-000000000000"
 
 LOST_ALONE_MAX: Final = 5
 """How often in a row a process may die that runs nothing but one execution, before that has failed."""
@@ -143,6 +145,39 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
     payload = work.read(Payload, args.execution_id)
     assert payload is not None
     return CandidateClaimed(work=claimed_work(work, execution, payload, resumed=resumed))
+
+
+@rule(ReadNextClaimArgs, reads=lambda args: (key_for(Payload, args.execution_id),), query=True)
+def read_next_claim(work: Work, args: ReadNextClaimArgs) -> ClaimedWork:
+    """Describe a claim of the execution under a lease that does not exist.
+
+    Raises:
+        ExecutionNotFound: there is no such execution.
+    """
+    execution, payload = work.execution(args.execution_id), work.read(Payload, args.execution_id)
+    assert payload is not None
+    lease = Lease(
+        lease_id=NO_ID,
+        epoch=0,
+        worker_id="",
+        worker_instance_id="",
+        acquired_at=work.now,
+        expires_at=work.now + 1_000,
+        ttl_ms=1_000,
+    )
+    attempt = Attempt(
+        attempt_id=NO_ID,
+        attempt_index=max(0, execution.attempt_count - 1),
+        attempt_type=AttemptType.INITIAL,
+        state=AttemptLifecycle.STARTED,
+        started_at=work.now,
+        worker_id="",
+        worker_instance_id="",
+    )
+    pretended = replace(execution, lease=lease, attempt=attempt, deadline_at=None)
+    return replace(
+        claimed_work(work, pretended, payload, resumed=True), version=execution.version, lost_leases=0
+    )
 
 
 def refuse_granted(work: Work, execution: Execution) -> None:

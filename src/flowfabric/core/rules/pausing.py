@@ -96,6 +96,8 @@ def hold_back_execution(work: Work, args: HoldBackExecutionArgs) -> HoldBackExec
     )
     give_lease_up(work, execution, HELD_BACK, blocker)
     execution.held_back_count, execution.held_back_by = times + 1, args.release
+    if not args.has_begun:
+        execution.set_version(0)
     outcome = ExecutionHeldBack(
         execution_id=args.execution_id, public_state=public_state(execution), retry_at=retry_at
     )

@@ -7,7 +7,7 @@ from flowfabric.contracts.backend import CapabilitiesArgs, PingArgs
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.history import ListAttemptsArgs, ListSignalsArgs
-from flowfabric.contracts.leases import ScanEligibleArgs
+from flowfabric.contracts.leases import ReadNextClaimArgs, ScanEligibleArgs
 from flowfabric.contracts.reads import (
     DescribeExecutionArgs,
     GetExecutionNamespaceArgs,
@@ -69,6 +69,12 @@ def read_state_vector(draw: Draw) -> ReadStateVectorArgs:
 def get_execution_result(draw: Draw) -> GetExecutionResultArgs:
     """There or not yet."""
     return GetExecutionResultArgs(execution_id=draw.execution().execution_id)
+
+
+@generator(ReadNextClaimArgs)
+def read_next_claim(draw: Draw) -> ReadNextClaimArgs:
+    """Any."""
+    return ReadNextClaimArgs(execution_id=draw.execution().execution_id)
 
 
 @generator(ReadExecutionContextArgs)

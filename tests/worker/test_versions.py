@@ -1,0 +1,202 @@
+"""Code changes while work waits: what goes on, what is held back, and what a dry run says beforehand."""
+
+import asyncio
+
+import pytest
+
+from flowfabric import FlowFabric, SyncTask, Task
+from flowfabric.contracts import ExplainExecutionArgs
+from flowfabric.testing.dump import dump
+from flowfabric.worker.dry_run import dry_run
+from tests.simulations import everywhere
+
+
+@pytest.fixture
+def did():
+    return []
+
+
+def app_of(function, version=2, **options):
+    app = FlowFabric()
+    app.handler(name="order", version=version, **options)(function)
+    return app
+
+
+def script(words, did):
+    """A handler with a step for each word; ``.`` is a sleep."""
+
+    async def order(task: Task) -> int:
+        await task.emit("begun")
+        for word in words.split():
+            await (task.sleep(60) if word == "." else task.step(word, did.append, word))
+        return task.version
+
+    return order
+
+
+def in_a_thread(words, did):
+    def order(task: SyncTask) -> None:
+        for word in words.split():
+            task.sleep(60) if word == "." else task.step(word, did.append, word)
+
+    return order
+
+
+def in_a_group(words, did):
+    async def order(task: Task) -> None:
+        await task.gather(task.sleep(90), script(words, did)(task))
+
+    return order
+
+
+def in_tasks(words, did):
+    async def order(task: Task) -> None:
+        for part in words.split("."):
+            await asyncio.gather(*(task.step(word, did.append, word) for word in part.split()))
+            await task.sleep(60)
+
+    return order
+
+
+async def begin(sim, app, value=None):
+    await sim.deploy(app)
+    run = await app.submit("order", value)
+    await sim.settle()
+    return run
+
+
+async def why(sim, run):
+    return (await sim.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))).sentence
+
+
+def check(sim, app, run):
+    return dry_run(sim.engine, app.handlers, "default", run.execution_id)
+
+
+@everywhere
+async def test_work_keeps_its_version_and_earlier_versions_leave_it_alone(sim, did):
+    run = await begin(sim, app_of(script("a . b", did), 10))
+    older = app_of(script("a . b", did), 9)
+    assert "version 10" in (await check(sim, older, run)).reason
+    assert await (await begin(sim, older)).result() == 9
+    assert "of version 10 or later" in await why(sim, run)
+    await sim.deploy(app_of(script("a . b", did), 11))
+    assert await run.result() == 10
+
+
+@pytest.mark.parametrize(("keep_journal", "version"), [(True, 1), (False, 2)])
+async def test_the_version_goes_with_the_journal_in_a_replay(sim, did, keep_journal, version):
+    run = await begin(sim, app_of(script("a", did), None))
+    await sim.deploy(app_of(script("a", did), 2))
+    await run.replay(keep_journal=keep_journal)
+    assert await run.result() == version
+
+
+@pytest.mark.parametrize("shape", [script, in_a_thread, in_a_group, in_tasks])
+@pytest.mark.parametrize("changed", ["a x . c", "a . x"], ids=["renamed", "removed"])
+async def test_a_new_step_does_not_pass_a_recorded_one(sim, did, shape, changed):
+    fitting = app_of(shape("a b . c", did), 1)
+    run = await begin(sim, fitting)
+    await sim.deploy(app_of(shape(changed, did)))
+    await sim.advance(60)
+    assert (await run.state(), did) == ("waiting", ["a", "b"])
+    sentence = (await why(sim, run)).replace("gather[0]/1 > ", "")
+    assert "'x' would run, but 'b' was recorded and was not asked for" in sentence
+    await sim.deploy(fitting)
+    await run.result()
+    assert did == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize(("old", "new"), [(script, in_a_group), (in_a_group, script)])
+async def test_a_step_that_moves_into_a_group_or_out_of_it_does_not_run_again(sim, did, old, new):
+    run = await begin(sim, app_of(old("a .", did), 1))
+    await sim.deploy(app_of(new("a .", did)))
+    await sim.advance(60)
+    assert (await run.state(), did) == ("waiting", ["a"])
+
+
+async def test_steps_behind_all_that_is_recorded_may_change(sim, did):
+    run = await begin(sim, app_of(script("a . b", did), 1))
+    await sim.deploy(app_of(script("a x . y", did)))
+    await run.result()
+    assert did == ["a", "x", "y"]
+
+
+async def test_without_a_version_a_renamed_step_runs_and_one_warning_names_both(sim, did, caplog):
+    run = await begin(sim, app_of(script("a .", did), None))
+    await sim.deploy(app_of(script("x y .", did), None))
+    await run.result()
+    [warning] = caplog.messages
+    assert "'x' would run, but 'a' was recorded" in warning
+
+
+@pytest.mark.parametrize("error", [OSError, type("Nameless", (Exception,), {})])
+async def test_what_a_failed_attempt_did_about_its_failure_holds_no_retry_back(sim, did, error):
+    def charge(attempt):
+        if not attempt:
+            raise error
+
+    async def order(task: Task) -> None:
+        try:
+            await task.step("charge", charge, task.attempt)
+        except error:
+            await task.step("alert", did.append, "alert")
+            raise
+        await task.step("ship", did.append, "ship")
+
+    await (await begin(sim, app_of(order, retries=1))).result(timeout=60)
+    assert did == ["alert", "ship"]
+
+
+async def test_a_step_in_the_background_that_was_overtaken_goes_on_after_a_crash(sim, did):
+    async def order(task: Task) -> None:
+        slow = asyncio.create_task(task.step("slow", asyncio.sleep, 0 if task.attempt else 60))
+        await asyncio.sleep(0.02)
+        await task.step("quick", did.append, "quick")
+        if not task.attempt:
+            await sim.crash()
+        await slow
+
+    await (await begin(sim, app_of(order))).result(timeout=60)
+    assert did == ["quick"]
+
+
+async def test_a_version_that_cannot_read_the_input_has_not_begun_the_work(ff, sim, did):
+    async def order(number: int) -> None:
+        did.append(number)
+
+    await sim.deploy(app_of(order, 3))
+    run = await ff.submit("order", "seven")
+    assert "input does not fit" in (await check(sim, app_of(order, 3), run)).reason
+    await sim.deploy(app_of(script("a", did), 2))
+    assert await run.result(timeout=60) == 2
+
+
+@pytest.mark.parametrize("shape", [script, in_a_thread, in_a_group, in_tasks])
+async def test_a_dry_run_finds_a_mismatch_and_neither_runs_a_step_nor_writes(sim, did, shape):
+    run = await begin(sim, app_of(shape("a b . c", did), 1))
+    before = await dump(sim.engine.store)
+    assert await check(sim, app_of(shape("a b . y", did)), run) is None
+    assert await check(sim, app_of(shape("a b x . c", did)), run) is None
+    assert (await check(sim, app_of(shape("a x . c", did)), run)).held_back
+    assert (await check(sim, app_of(shape("a . c", did)), run)).held_back
+    assert (did, await dump(sim.engine.store)) == (["a", "b"], before)
+
+
+async def test_a_dry_run_calls_no_handler_that_has_recorded_nothing(ff, sim, did):
+    run = await ff.submit("order")
+    assert await check(sim, app_of(lambda task: did.append("called")), run) is None
+    assert not did
+
+
+async def test_a_sleep_that_was_cut_short_holds_nothing_back(sim, did):
+    async def order(task: Task) -> None:
+        reminder = asyncio.create_task(task.sleep(3_600, "reminder"))
+        await task.sleep(10)
+        await task.step("a", did.append, "a")
+        await task.sleep(10)
+        reminder.cancel()
+        await task.step("b", did.append, "b")
+
+    await (await begin(sim, app_of(order))).result(timeout=30)
+    assert did == ["a", "b"]
