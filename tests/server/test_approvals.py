@@ -36,8 +36,8 @@ def held(link):
 
 
 @pytest.fixture
-def engine(ff_sim):
-    return ff_sim.engine
+def engine(sim):
+    return sim.engine
 
 
 @pytest.fixture
@@ -51,21 +51,21 @@ def links():
 
 
 @pytest.fixture
-async def run(ff_app, ff_sim, links, monkeypatch):
+async def run(ff, sim, links, monkeypatch):
     monkeypatch.setenv("FF_PUBLIC_URL", PUBLIC)
 
     def mail(request):
         links[request.person] = held(request.link)
 
-    @ff_app.handler(signals={"paid": int})
+    @ff.handler(signals={"paid": int})
     async def refund(task: Task):
         decision = await task.wait_for_approval(
             "refund", question="Refund?", of=["ada", "bob"], quorum=2, payload_type=Refund, notify=mail
         )
         return {answer.by: answer.payload.amount for answer in decision.answers}
 
-    run = await ff_app.submit(refund, idempotency_key="orders/7")
-    await ff_sim.settle()
+    run = await ff.submit(refund, idempotency_key="orders/7")
+    await sim.settle()
     return run
 
 

@@ -24,9 +24,11 @@ from flowfabric.contracts.bulk import BulkAct, StartBulkArgs
 from flowfabric.contracts.executions import CreateExecutionArgs, FailExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.flows import AddExecutionToFlowArgs, CreateFlowArgs, StageDependencyEdgeArgs
+from flowfabric.contracts.ids import LeaseFence
 from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.packed import JSON, pack
+from flowfabric.contracts.questions import RequestApprovalArgs
 from flowfabric.contracts.quotas import CheckAdmissionArgs, CreateQuotaPolicyArgs
 from flowfabric.contracts.schedules import CreateScheduleArgs, ScheduleTiming
 from flowfabric.contracts.states import LaneState
@@ -86,6 +88,7 @@ def everything() -> list[Command[Any]]:
         creation(upstream),
         creation(downstream),
         *failure_and_retry(),
+        *open_approval(),
         StartBulkArgs(
             bulk_id=OTHERS, namespace="other", act=BulkAct.PAUSE, filter=ExecutionFilter(kind="none")
         ),
@@ -140,6 +143,21 @@ def failure_and_retry() -> list[Command[Any]]:
         )
         commands += [creation(execution_id), claim, failure]
     return commands
+
+
+def open_approval() -> list[Command[Any]]:
+    """An execution that anybody may approve."""
+    execution_id = new_execution_id()
+    claim = Bed(MemoryStore()).claiming(execution_id, lane_id="default")
+    request = RequestApprovalArgs(
+        execution_id=execution_id,
+        fence=LeaseFence(lease_id=claim.lease_id, lease_epoch=1, attempt_id=claim.attempt_id),
+        attempt_index=0,
+        waitpoint_id=OTHERS,
+        name="secret",
+        journal_name="secret",
+    )
+    return [creation(execution_id), claim, request]
 
 
 def creation(execution_id: str) -> CreateExecutionArgs:

@@ -10,6 +10,7 @@ import pytest
 from flowfabric import Answer, FlowFabric, SignalTimeout, SyncTask, Task, errors, sync
 from flowfabric.contracts import ExplainExecutionArgs, ListQuestionsArgs
 from flowfabric.testing import crash_at_each_step, simulate
+from tests.simulations import everywhere
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 THREE = ["ada", "bob", "eve"]
@@ -37,10 +38,10 @@ def asking(ff, **options):
 
 
 @pytest.fixture
-def ask(ff_app, ff_sim):
+def ask(ff, sim):
     async def submit(**options):
-        run = await ff_app.submit(asking(ff_app, **options))
-        await ff_sim.settle()
+        run = await ff.submit(asking(ff, **options))
+        await sim.settle()
         return run
 
     return submit
@@ -56,16 +57,17 @@ async def inbox(ff, of=None):
     return [approval async for approval in ff.approvals(of=of)]
 
 
-async def test_a_person_counts_once_with_their_last_answer(ask, ff_app, ff_sim):
+@everywhere
+async def test_a_person_counts_once_with_their_last_answer(ask, ff, sim):
     run = await ask(of=THREE, quorum=2, timeout=DAY)
     await run.approve(by="ada", comment="first")
     await run.approve(by="ada", comment="second")
-    [approval] = await inbox(ff_app)
+    [approval] = await inbox(ff)
     assert approval.answers == [Answer("ada", {"approved": True, "comment": "second"})]
-    assert (approval.missing, approval.deadline) == (["bob", "eve"], ff_sim.now + DAY)
-    assert [len(await inbox(ff_app, person)) for person in ("ada", "bob", "mallory")] == [0, 1, 0]
+    assert (approval.missing, approval.deadline) == (["bob", "eve"], sim.now + DAY)
+    assert [len(await inbox(ff, person)) for person in ("ada", "bob", "mallory")] == [0, 1, 0]
     await run.approve(by="eve")
-    assert await inbox(ff_app) == []
+    assert await inbox(ff) == []
     assert await run.result() == [True, "ada", "eve"]
 
 
@@ -76,7 +78,7 @@ async def test_one_refusal_decides(ask):
     assert await run.result() == [False, "ada", "bob"]
 
 
-async def test_wrong_answers_are_refused_and_count_nothing(ask, ff_app):
+async def test_wrong_answers_are_refused_and_count_nothing(ask, ff):
     run = await ask(of=THREE, payload_type=Refund)
     with pytest.raises(errors.Unauthorized):
         await run.approve(by="mallory")
@@ -86,32 +88,32 @@ async def test_wrong_answers_are_refused_and_count_nothing(ask, ff_app):
         await run.approve(by="ada", amount="much")
     with pytest.raises(TypeError, match="approved"):
         await run.refuse(by="ada", approved=True)
-    assert [approval.answers for approval in await inbox(ff_app)] == [[]]
+    assert [approval.answers for approval in await inbox(ff)] == [[]]
 
 
-async def test_an_answer_that_only_the_type_refuses_is_put_aside_and_the_others_stay(ask, ff_sim):
+async def test_an_answer_that_only_the_type_refuses_is_put_aside_and_the_others_stay(ask, sim):
     run = await ask(of=THREE, quorum=2, payload_type=Refund)
     await run.approve(by="ada", amount=13)
     await run.approve(by="bob")
-    assert await ff_sim.waits(run) == ["approval"]
+    assert await sim.waits(run) == ["approval"]
     await run.approve(by="ada", amount=12)
     assert await run.result() == [True, "bob", "ada"]
 
 
-async def test_nothing_is_approved_before_it_is_asked(ff_app, ff_sim):
-    run = await ff_app.submit(asking(ff_app, timeout=DAY), delay=HOUR)
+async def test_nothing_is_approved_before_it_is_asked(ff, sim):
+    run = await ff.submit(asking(ff, timeout=DAY), delay=HOUR)
     with pytest.raises(errors.WaitpointNotFound):
         await run.approve(by="ada")
     await run.signal("approval", {"approved": True}, source_identity="ada")
     assert await run.result() == "late"
 
 
-async def test_an_answer_counts_while_others_are_still_being_notified(ff_app, ff_sim):
+async def test_an_answer_counts_while_others_are_still_being_notified(ff, sim):
     async def notify(request):
         if request.person == "bob":
-            await ff_app.run(idempotency_key="7").approve(by="ada")
+            await ff.run(idempotency_key="7").approve(by="ada")
 
-    run = await ff_app.submit(asking(ff_app, of=THREE, notify=notify), idempotency_key="7")
+    run = await ff.submit(asking(ff, of=THREE, notify=notify), idempotency_key="7")
     assert await run.result() == [True, "ada"]
 
 
@@ -124,29 +126,62 @@ async def test_reminders_and_the_escalation_count_from_the_question(ask):
     assert mails == ["ada 0", "bob 0", "bob 1", "chief 0", "bob 2", "chief 1"]
 
 
-async def test_the_people_of_an_escalation_have_no_say_before_it(ask, ff_sim):
+async def test_the_people_of_an_escalation_have_no_say_before_it(ask, sim):
     run = await ask(of=["ada"], escalate_after=DAY, escalate_to=["chief"])
     with pytest.raises(errors.Unauthorized):
         await run.approve(by="chief")
-    await ff_sim.advance(DAY)
+    await sim.advance(DAY)
     await run.approve(by="chief")
     assert await run.result() == [True, "chief"]
 
 
-async def test_reminders_do_not_pile_up_in_an_outage(ask, ff_sim):
+async def test_a_failed_notification_that_was_caught_stays_the_outcome(ff, sim):
+    @ff.handler
+    async def refund(task: Task):
+        try:
+            outcome = bool(await task.wait_for_approval(of=["ada"], notify=lambda _: 1 / 0))
+        except ZeroDivisionError:
+            outcome = "not sent"
+        await task.sleep(DAY)
+        return outcome
+
+    run = await ff.submit(refund)
+    await sim.settle()
+    await run.approve(by="ada")
+    assert await run.result() == "not sent"
+
+
+async def test_a_notification_is_retried_with_the_options_of_the_task(ff, sim):
+    tries = []
+
+    def notify(request):
+        tries.append(request.person)
+        if len(tries) == 2:
+            raise ConnectionError
+
+    @ff.handler
+    async def refund(task: Task):
+        await task.with_options(retries=1).wait_for_approval(of=THREE, notify=notify)
+
+    await ff.submit(refund)
+    await sim.advance(HOUR)
+    assert tries == ["ada", "bob", "bob", "eve"]
+
+
+async def test_reminders_do_not_pile_up_in_an_outage(ask, sim):
     mails = Mails()
     await ask(of=["ada"], notify=mails.send, remind_every=HOUR)
-    await ff_sim.outage(5 * HOUR)
+    await sim.outage(5 * HOUR)
     assert mails == ["ada 0", "ada 5"]
 
 
-async def test_the_deadline_holds_while_no_worker_runs_the_handler(ask, ff_app, ff_sim):
+async def test_the_deadline_holds_while_no_worker_runs_the_handler(ask, ff, sim):
     run = await ask(timeout=HOUR)
-    await ff_app.pause_lane("default")
-    await ff_sim.advance(HOUR)
+    await ff.pause_lane("default")
+    await sim.advance(HOUR)
     with pytest.raises(errors.WaitpointClosed):
         await run.approve(by="ada")
-    assert await inbox(ff_app) == []
+    assert await inbox(ff) == []
 
 
 async def test_who_is_revoked_loses_their_answer_and_their_say(ask):
@@ -162,40 +197,40 @@ async def test_who_is_revoked_loses_their_answer_and_their_say(ask):
     assert await run.result() == [True, "bob", "eve"]
 
 
-async def test_a_deployment_changes_no_open_approval(ask, ff_sim):
+async def test_a_deployment_changes_no_open_approval(ask, sim):
     mails, newer = Mails(), FlowFabric()
     run = await ask(of=["ada", "bob"], quorum=2, notify=mails.send, remind_every=DAY)
     await run.approve(by="ada")
     asking(newer, of=["eve"], notify=mails.send, remind_every=DAY)
-    await ff_sim.deploy(newer)
-    await ff_sim.advance(DAY)
+    await sim.deploy(newer)
+    await sim.advance(DAY)
     await run.approve(by="bob")
     assert await run.result() == [True, "ada", "bob"]
     assert mails == ["ada 0", "bob 0", "bob 1"]
 
 
-async def test_earlier_notifications_hold_no_handler_with_a_version_back(ff_app, ff_sim):
-    @ff_app.handler(version=2)
+async def test_earlier_notifications_hold_no_handler_with_a_version_back(ff, sim):
+    @ff.handler(version=2)
     async def refund(task: Task):
         await task.wait_for_approval(of=THREE, notify=Mails().send, remind_every=DAY)
         return await task.step("pay", int, "7")
 
-    run = await ff_app.submit(refund)
-    await ff_sim.advance(2 * DAY)
+    run = await ff.submit(refund)
+    await sim.advance(2 * DAY)
     assert await run.state() == "suspended"
     await run.approve(by="ada")
     assert await run.result() == 7
 
 
 @pytest.mark.parametrize(("keep_journal", "missing"), [(True, ["bob", "eve"]), (False, THREE)])
-async def test_a_replay_has_the_answers_only_with_the_journal(ask, ff_app, ff_sim, keep_journal, missing):
+async def test_a_replay_has_the_answers_only_with_the_journal(ask, ff, sim, keep_journal, missing):
     run = await ask(of=THREE, quorum=2)
     await run.approve(by="ada")
     await run.cancel()
-    assert await inbox(ff_app) == []
+    assert await inbox(ff) == []
     await run.replay(keep_journal=keep_journal)
-    await ff_sim.settle()
-    assert [approval.missing for approval in await inbox(ff_app)] == [missing]
+    await sim.settle()
+    assert [approval.missing for approval in await inbox(ff)] == [missing]
 
 
 async def test_a_crash_repeats_at_most_the_notification_that_it_interrupts():
@@ -211,39 +246,39 @@ async def test_a_crash_repeats_at_most_the_notification_that_it_interrupts():
 @pytest.mark.parametrize(
     ("answer", "result"), [(True, [True, "person 1", "person 2"]), (False, [False, "person 1"])]
 )
-async def test_a_simulation_answers_for_as_many_people_as_it_takes(ask, ff_sim, answer, result):
-    ff_sim.answers["approval"] = answer
+async def test_a_simulation_answers_for_as_many_people_as_it_takes(ask, sim, answer, result):
+    sim.answers["approval"] = answer
     assert await (await ask(quorum=2)).result() == result
 
 
-async def test_approvals_of_one_name_are_told_apart_by_their_ids(ff_app, ff_sim):
-    @ff_app.handler
+async def test_approvals_of_one_name_are_told_apart_by_their_ids(ff, sim):
+    @ff.handler
     async def both(task: Task):
         return [
             bool(one) for one in await asyncio.gather(*(task.wait_for_approval(question=q) for q in "ab"))
         ]
 
-    run = await ff_app.submit(both)
-    await ff_sim.settle()
+    run = await ff.submit(both)
+    await sim.settle()
     with pytest.raises(errors.InvalidInput, match="several"):
         await run.approve(by="ada")
-    ids = {approval.question: approval.waitpoint_id for approval in await inbox(ff_app)}
+    ids = {approval.question: approval.waitpoint_id for approval in await inbox(ff)}
     await run.refuse(ids["b"], by="ada")
     await run.approve(ids["a"], by="ada")
     assert await run.result() == [True, False]
 
 
-async def test_an_approval_that_loses_a_race_leaves_the_inbox(ff_app, ff_sim):
-    @ff_app.handler
+async def test_an_approval_that_loses_a_race_leaves_the_inbox(ff, sim):
+    @ff.handler
     async def refund(task: Task):
         await task.race(task.wait_for_approval(of=THREE, notify=Mails().send), task.sleep(HOUR))
         await task.sleep(DAY)
 
-    await ff_app.submit(refund)
-    await ff_sim.settle()
-    assert len(await inbox(ff_app)) == 1
-    await ff_sim.advance(2 * HOUR)
-    assert await inbox(ff_app) == []
+    await ff.submit(refund)
+    await sim.settle()
+    assert len(await inbox(ff)) == 1
+    await sim.advance(2 * HOUR)
+    assert await inbox(ff) == []
 
 
 @pytest.mark.parametrize(
@@ -260,22 +295,23 @@ async def test_an_approval_that_cannot_be_meant_fails_its_handler(ask, options, 
         await (await ask(**options)).result()
 
 
-async def test_the_explanation_says_who_is_missing(ask, ff_app):
+async def test_the_explanation_says_who_is_missing(ask, ff):
     run = await ask(of=THREE, quorum=2)
     await run.approve(by="bob")
-    explanation = await ff_app.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
+    explanation = await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
     assert "(Refund?): 1 of 2 given, no answer from ada, eve" in explanation.sentence
 
 
-async def test_the_inbox_pages_questions_by_deadline_and_holds_answers_to_the_choices(ff_app, ff_sim):
-    @ff_app.handler
+@everywhere
+async def test_the_inbox_pages_questions_by_deadline_and_holds_answers_to_the_choices(ff, sim):
+    @ff.handler
     async def paint(task: Task, seconds: int | None):
         return (await task.wait_for_signal("colour", choices={"Red": 1, "Blue": 2}, timeout=seconds)).payload
 
-    run, *_ = await ff_app.submit_many(paint, [None, 90, 30])
-    await ff_sim.settle()
-    first = await ff_app.engine.execute(ListQuestionsArgs(limit=2))
-    rest = await ff_app.engine.execute(ListQuestionsArgs(cursor=first.next_cursor))
+    run, *_ = await ff.submit_many(paint, [None, 90, 30])
+    await sim.settle()
+    first = await ff.engine.execute(ListQuestionsArgs(limit=2))
+    rest = await ff.engine.execute(ListQuestionsArgs(cursor=first.next_cursor))
     assert [one.input_preview for one in first.questions + rest.questions] == ["30", "90", "null"]
     assert rest.questions[0].choices == {"Red": "1", "Blue": "2"}
     with pytest.raises(errors.InvalidInput, match="one of 1, 2"):

@@ -9,6 +9,7 @@ from flowfabric.contracts import SummaryMode
 from flowfabric.server import ServerOptions, Service
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.server.live import Follower
+from tests.simulations import everywhere
 
 
 async def named(name, updates):
@@ -31,54 +32,55 @@ async def test_a_note_outside_of_steps_is_written_once_whatever_crashes():
         assert crash.result == {"rounds": 2}, crash.place
 
 
-async def test_followers_get_what_has_changed_in_the_notes(ff_app, ff_sim):
-    @ff_app.handler
+@everywhere
+async def test_followers_get_what_has_changed_in_the_notes(ff, sim):
+    @ff.handler
     async def report(task: Task):
         await task.note(phase="drafting", pages=1, title="Tides")
         await task.sleep(60)
         await task.note(phase=None, pages=2)
 
-    run = await ff_app.submit(report)
+    run = await ff.submit(report)
     assert (await named("note", run.follow()))[1:] == [{"phase": None, "pages": 2}]
     assert await named("note", run.follow()) == [await run.notes()] == [{"pages": 2, "title": "Tides"}]
 
 
-async def test_notes_that_would_be_too_large_together_change_nothing(ff_app, ff_sim):
-    @ff_app.handler
+async def test_notes_that_would_be_too_large_together_change_nothing(ff, sim):
+    @ff.handler
     async def report(task: Task):
         await task.note(one="x" * 40_000)
         await task.note(two="x" * 40_000)
 
-    run = await ff_app.submit(report)
+    run = await ff.submit(report)
     with pytest.raises(errors.RunFailed, match="65536 bytes in all"):
         await run.result()
     assert list(await run.notes()) == ["one"]
 
 
 @pytest.mark.parametrize(("keep_journal", "found"), [(True, {"done": True}), (False, {})])
-async def test_notes_last_as_long_as_the_journal(ff_app, ff_sim, keep_journal, found):
-    @ff_app.handler
+async def test_notes_last_as_long_as_the_journal(ff, sim, keep_journal, found):
+    @ff.handler
     async def report(task: Task):
         before = task.notes
         await task.note(done=True)
         return before
 
-    run = await ff_app.submit(report)
+    run = await ff.submit(report)
     await run.result()
     await run.replay(keep_journal=keep_journal)
     assert await run.result() == found
 
 
-async def test_every_cursor_leads_to_the_later_frames_once_also_across_attempts(ff_app, ff_sim):
+async def test_every_cursor_leads_to_the_later_frames_once_also_across_attempts(ff, sim):
     payloads = ["text", {"a": 1}, b"bytes", b"\xff"]
 
-    @ff_app.handler(retries=1)
+    @ff.handler(retries=1)
     async def report(task: Task):
         for payload in payloads:
             await task.emit("part", payload)
         raise Retry
 
-    run = await ff_app.submit(report)
+    run = await ff.submit(report)
     updates = [update async for update in run.follow()]
     frames = [{"type": "part", "payload": one, "attempt": attempt} for attempt in (0, 1) for one in payloads]
     assert (updates[-1].name, updates[-1].content["state"]) == ("ended", "failed")
@@ -89,14 +91,14 @@ async def test_every_cursor_leads_to_the_later_frames_once_also_across_attempts(
     assert frames == []
 
 
-async def test_removed_frames_are_an_error_for_who_comes_back_but_not_for_a_newcomer(ff_app, ff_sim):
-    @ff_app.handler(max_frames=2)
+async def test_removed_frames_are_an_error_for_who_comes_back_but_not_for_a_newcomer(ff, sim):
+    @ff.handler(max_frames=2)
     async def report(task: Task):
         for number in range(5):
             await task.step("write", task.emit, "part", number)
             await task.sleep(1)
 
-    run = await ff_app.submit(report)
+    run = await ff.submit(report)
     first, *_ = [update.cursor async for update in run.follow() if update.name == "frame"]
     assert [frame["payload"] for frame in await named("frame", run.follow())] == [3, 4]
     with pytest.raises(errors.EventsTrimmed):
@@ -105,10 +107,10 @@ async def test_removed_frames_are_an_error_for_who_comes_back_but_not_for_a_newc
     assert text.startswith(f'id: {first}\nevent: error\ndata: {{"code":"events_trimmed"')
 
 
-async def test_the_live_route_tells_of_a_step_while_its_handler_goes_on(ff_app, ff_sim):
+async def test_the_live_route_tells_of_a_step_while_its_handler_goes_on(ff, sim):
     seen, connected = asyncio.Event(), asyncio.Event()
 
-    @ff_app.handler
+    @ff.handler
     async def report(task: Task):
         await task.note(phase="drafting")
         await connected.wait()
@@ -116,8 +118,8 @@ async def test_the_live_route_tells_of_a_step_while_its_handler_goes_on(ff_app, 
         await seen.wait()
         await task.step("check", int)
 
-    run = await ff_app.submit(report)
-    service = Service(ff_sim.engine, ServerOptions())
+    run = await ff.submit(report)
+    service = Service(sim.engine, ServerOptions())
     async with Follower(service, f"/v1/live/executions/{run.execution_id}") as follower:
         assert (await follower.until("note")).content == {"phase": "drafting"}
         connected.set()

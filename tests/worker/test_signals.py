@@ -8,6 +8,7 @@ import pytest
 from flowfabric import FlowFabric, Run, Task, errors
 from flowfabric.contracts import CreateExecutionArgs, ExecutionPolicy, SignalAccepted, SignalDuplicate
 from flowfabric.core.rules.creation import request_digest
+from tests.simulations import everywhere
 
 
 class Payment(msgspec.Struct):
@@ -15,7 +16,7 @@ class Payment(msgspec.Struct):
 
 
 @pytest.fixture
-def ff_app():
+def ff():
     ff = FlowFabric()
 
     @ff.handler(signals={"paid": Payment})
@@ -27,38 +28,39 @@ def ff_app():
     return ff
 
 
-async def test_a_declared_type_is_checked_before_any_worker_has_seen_the_work(ff_app, ff_sim):
-    run = await ff_app.submit("order", delay=60)
+async def test_a_declared_type_is_checked_before_any_worker_has_seen_the_work(ff, sim):
+    run = await ff.submit("order", delay=60)
     with pytest.raises(errors.InvalidInput, match=r"\$\.cents: expected int, got str"):
         await run.signal("paid", {"cents": "three"}, idempotency_key="first")
     await run.signal("paid", {"cents": 3}, idempotency_key="first")
     await run.signal("paid", {"cents": 4})
-    ff_sim.answers["packed"] = None
+    sim.answers["packed"] = None
     assert await run.result() == [3, 4]
     assert isinstance(await run.signal("paid", {"cents": 3}, idempotency_key="first"), SignalDuplicate)
 
 
-async def test_a_name_that_is_not_declared_is_taken_only_while_it_is_waited_for(ff_app, ff_sim):
-    run = await ff_app.submit("order")
+async def test_a_name_that_is_not_declared_is_taken_only_while_it_is_waited_for(ff, sim):
+    run = await ff.submit("order")
     with pytest.raises(errors.InvalidInput, match="waited for: 'paid'"):
         await run.signal("packed")
-    await ff_sim.advance(60)
+    await sim.advance(60)
     with pytest.raises(errors.InvalidInput, match="'packed', 'paid'"):
         await run.signal("payed")
     assert isinstance(await run.signal("packed"), SignalAccepted)
 
 
-async def test_a_run_by_key_is_found_from_its_submission_on(ff_app, ff_sim):
-    by_key = ff_app.run(idempotency_key="order 7")
+@everywhere
+async def test_a_run_by_key_is_found_from_its_submission_on(ff, sim):
+    by_key = ff.run(idempotency_key="order 7")
     with pytest.raises(errors.ExecutionNotFound, match="order 7"):
         await by_key.signal("paid", {"cents": 3})
-    run = await ff_app.submit("order", idempotency_key="order 7")
+    run = await ff.submit("order", idempotency_key="order 7")
     await by_key.signal("paid", {"cents": 3})
     assert by_key.execution_id == run.execution_id
 
 
-async def test_every_call_of_a_run_looks_its_key_up(ff_app, ff_sim):
-    run = ff_app.run(idempotency_key="order 7")
+async def test_every_call_of_a_run_looks_its_key_up(ff, sim):
+    run = ff.run(idempotency_key="order 7")
     for name, method in inspect.getmembers(Run, inspect.iscoroutinefunction):
         _, *parameters = inspect.signature(method).parameters.values()
         required = {
@@ -69,11 +71,11 @@ async def test_every_call_of_a_run_looks_its_key_up(ff_app, ff_sim):
                 await method(run, **required)
 
 
-async def test_a_key_finds_its_run_after_a_deployment_has_changed_the_declaration(ff_app, ff_sim):
-    await ff_app.submit("order", idempotency_key="order 7", delay=60)
+async def test_a_key_finds_its_run_after_a_deployment_has_changed_the_declaration(ff, sim):
+    await ff.submit("order", idempotency_key="order 7", delay=60)
     newer = FlowFabric()
     newer.handler(name="order")(lambda: None)
-    await ff_sim.deploy(newer)
+    await sim.deploy(newer)
     assert (await newer.submit("order", idempotency_key="order 7")).duplicate
 
 

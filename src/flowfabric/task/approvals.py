@@ -11,6 +11,7 @@ import json
 import logging
 import math
 from collections.abc import Mapping
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -37,7 +38,7 @@ from flowfabric.task.signals import (
 from flowfabric.task.waits import Wait
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Awaitable, Callable, Iterable, Iterator
     from datetime import timedelta
 
     from flowfabric.contracts.journal import JournalEntry
@@ -107,7 +108,7 @@ class ApprovalWait:
 
         while not isinstance(due := await self._advance(), Decision):
             for request in due:
-                with inside_step(self._task._run, *self._place):
+                with self._notifying():
                     await self._task.step(_step_name(request), notify, request)
         return due
 
@@ -120,13 +121,20 @@ class ApprovalWait:
 
         while not isinstance(due := task._wait_without_work(self._advance()), Decision):
             for request in due:
-                with inside_step(task._run, *self._place):
+                with self._notifying():
                     task.step(_step_name(request), notify, request)
         return due
+
+    @contextmanager
+    def _notifying(self) -> Iterator[None]:
+        """A failure that the handler catches is that of the whole wait, whatever is answered afterwards."""
+        with self._task.failed_steps.noted(self._place), inside_step(self._task._run, *self._place):
+            yield
 
     async def _advance(self) -> Decision | list[ApprovalRequest]:
         """Wait until it is decided, or until people are to be notified."""
         task = self._task
+        task.failed_steps.raise_recorded(self._place, self._notify)
         while True:
             entry = task._entry(self._request.journal_name, self._request.journal_ordinal, JournalKind.WAIT)
             if entry is None:
