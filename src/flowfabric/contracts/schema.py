@@ -7,9 +7,10 @@ The schemas say what the types say; rules that span fields are only in the comma
 
 from __future__ import annotations
 
+from datetime import datetime
 from enum import Enum, StrEnum
 from types import NoneType, UnionType
-from typing import Any, Final, Union, get_args, get_origin, get_type_hints
+from typing import Any, Final, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -32,6 +33,7 @@ _SCALARS: Final[dict[Any, Schema]] = {
     int: {"type": "integer"},
     float: {"type": "number"},
     bool: {"type": "boolean"},
+    datetime: {"type": "string", "format": "date-time"},
     object: {},
     Any: {},
     msgspec.Raw: {},
@@ -68,6 +70,8 @@ class Schemas:
         origin = get_origin(plain) or plain
         if origin in (Union, UnionType):
             return self._union(get_args(plain))
+        if origin is Literal:
+            return {"enum": list(get_args(plain))}
         schema = self._plain(plain, origin)
         return {**schema, **_limits(origin, rules)}
 
