@@ -295,6 +295,21 @@ async def test_an_approval_that_cannot_be_meant_fails_its_handler(ask, options, 
         await (await ask(**options)).result()
 
 
+async def test_an_approval_is_closed_as_soon_as_its_run_begins_to_roll_back(ff, sim):
+    undone = []
+
+    @ff.handler
+    async def refund(task: Task):
+        await task.on_rollback("release", undone.append, "stock")
+        await task.wait_for_approval()
+
+    run = await ff.submit(refund)
+    await sim.settle()
+    await run.cancel()
+    assert await inbox(ff) == []
+    assert ((await run.wait()).public_state, undone) == ("cancelled", ["stock"])
+
+
 async def test_the_explanation_says_who_is_missing(ask, ff):
     run = await ask(of=THREE, quorum=2)
     await run.approve(by="bob")

@@ -463,7 +463,8 @@ def _approve(verbs: Any) -> None:
         _id(parser)
         add = parser.add_argument
         add("--signal", default="approval", metavar="NAME", help="the approval or signal (approval)")
-        add("--payload", metavar="JSON", help="JSON text, @file or -: the fields of the answer")
+        plain = '{"approved": true}' if approved else '{"approved": false}'
+        add("--payload", default=plain, metavar="JSON", help=f"the answer: JSON text, @file or - ({plain})")
         add("--as", dest="identity", metavar="WHO", help="who decides (the token's name, else the user's)")
 
 
@@ -485,9 +486,9 @@ def _approvals(verbs: Any) -> None:
 def _signal(verbs: Any) -> None:
     parser = _verb(verbs, "signal", "send a signal to an execution", "signalling:send_signal")
     add = parser.add_argument
-    add("first", metavar="ID", help="the execution's full id; left out with --key")
+    add("execution_id", metavar="ID", help="the execution's full id; left out with --key")
     # Not nargs="?" for the id: argparse would then take it for the name whenever an option follows it.
-    add("second", metavar="NAME", help="the signal's name").required = False
+    add("name", metavar="NAME", help="the signal's name").required = False
     add("--key", metavar="KEY", help="name the execution by the idempotency key it was submitted with")
     add("--payload", metavar="JSON", help="JSON text, @file, or - for standard input")
     add(

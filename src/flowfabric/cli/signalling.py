@@ -57,14 +57,14 @@ EFFECTS: Final = {
 
 def approve(arguments: Namespace) -> int:
     """Carry out ``approve`` and ``refuse``."""
-    given = None if arguments.payload is None else json_payload(arguments.payload, "the payload")
-    fields = msgspec.json.decode(given or b"{}")
+    given = json_payload(arguments.payload, "the payload")
+    fields = msgspec.json.decode(given)
     if isinstance(fields, dict):
         fields = {"approved": arguments.approved, **fields}
         if fields["approved"] and not arguments.approved:
             raise UsageError("the payload of a refusal says that it is approved. Leave that field out.")
     answer = msgspec.json.encode(fields)
-    return run(_approve(arguments, answer, given if given and arguments.approved else answer))
+    return run(_approve(arguments, answer, given if arguments.approved else answer))
 
 
 async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
@@ -98,7 +98,7 @@ async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
 
 def send_signal(arguments: Namespace) -> int:
     """Carry out ``signal``."""
-    if (arguments.key is None) == (arguments.second is None):
+    if (arguments.key is None) == (arguments.name is None):
         raise UsageError("name one execution and the signal: signal ID NAME, or signal --key KEY NAME.")
     if arguments.token is not None and arguments.waitpoint is None:
         raise UsageError(
@@ -110,12 +110,12 @@ def send_signal(arguments: Namespace) -> int:
 
 async def _send_signal(arguments: Namespace, payload: bytes | None) -> int:
     try:
-        execution_id = None if arguments.key else values.execution_id(arguments.first)
+        execution_id = None if arguments.key else values.execution_id(arguments.execution_id)
     except ArgumentTypeError as error:
         raise UsageError(f"{error}. For an idempotency key, add --key.") from error
     said: dict[str, Any] = {
         "signal_id": new_signal_id(),
-        "signal_name": arguments.second or arguments.first,
+        "signal_name": arguments.name or arguments.execution_id,  # with --key the only word is the name
         "signal_category": "",
         "source_type": "operator" if arguments.token is None else "external",
         "source_identity": arguments.identity or _user_name(),
