@@ -97,8 +97,10 @@ class Budget:
         """Begin a new period now: usage is zero again. Scheduled resets stay where they are."""
         await self._engine.execute(ResetBudgetArgs(budget_id=self.budget_id), namespace=self._namespace)
 
-    async def change_limits(self, *, hard: Amounts | None = None, soft: Amounts | None = None) -> None:
-        """Set limits by dimension; 0 means none. Those that are not named stay.
+    async def change_limits(
+        self, *, hard: Amounts | None = None, soft: Amounts | None = None, reason: str = ""
+    ) -> None:
+        """Set limits by dimension; 0 means none. Those that are not named stay. The reason is logged.
 
         Raises:
             BudgetNotFound: there is no such budget.
@@ -113,6 +115,7 @@ class Budget:
                 dimensions=dimensions,
                 hard_limits=_limits(dimensions, {**known[0], **hard}),
                 soft_limits=_limits(dimensions, {**known[1], **soft}),
+                reason=reason,
             ),
             namespace=self._namespace,
         )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 import msgspec
 
 from flowfabric import errors
-from flowfabric.arguments import require, seconds
+from flowfabric.arguments import amounts, require, seconds
 from flowfabric.codec import decode_value, encode_value
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
@@ -189,17 +189,20 @@ class Run(Generic[T]):
             namespace=self._namespace,
         )
 
-    async def replay(self, *, keep_journal: bool = False) -> None:
+    async def replay(self, *, keep_journal: bool = False, limits: Mapping[str, int] | None = None) -> None:
         """Run the execution again after its end, with the same id and input.
 
         Args:
             keep_journal: whether recorded steps answer from the journal instead of running again.
+            limits: new limits for these dimensions. What it has spent so far still counts.
 
         Raises:
             ExecutionNotTerminal: it has not ended.
             MaxReplaysExhausted: it was replayed as often as its policy allows.
         """
-        replay = ReplayExecutionArgs(execution_id=await self._id(), keep_journal=keep_journal)
+        replay = ReplayExecutionArgs(
+            execution_id=await self._id(), keep_journal=keep_journal, limits=amounts(limits, "limits") or None
+        )
         await self._engine.execute(replay, namespace=self._namespace)
 
     async def fork(self, step: str, *, input: Any = None) -> Run[T]:  # noqa: A002 - as in submit

@@ -10,6 +10,7 @@ from flowfabric.contracts.blocking import (
     UnblockExecutionArgs,
     UnpauseExecutionArgs,
 )
+from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.contracts.budgets import (
     ChangeBudgetLimitsArgs,
     OnHardLimit,
@@ -21,6 +22,7 @@ from flowfabric.contracts.budgets import (
     UsageHardBreach,
     UsageSoftBreach,
 )
+from flowfabric.contracts.children import CancelChildrenArgs, SubmitChildrenArgs
 from flowfabric.contracts.executions import CancelExecutionArgs
 from flowfabric.contracts.ids import LeaseFence, partition_of
 from flowfabric.contracts.leases import IssueClaimGrantArgs, IssueGrantAndClaimArgs
@@ -28,6 +30,7 @@ from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
 from flowfabric.contracts.partitions import Partition
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.quotas import CheckAdmissionArgs, ReleaseAdmissionArgs
+from flowfabric.contracts.spending import RecordCostArgs, ReserveUsageArgs, SettleUsageArgs
 from flowfabric.core.rules.quotas import ADMISSION_GRACE_MS
 from flowfabric.testing.bed import LANE, TTL_MS
 from flowfabric.testing.conformance.admission import quota_creation
@@ -37,6 +40,7 @@ from tests.engine.lost_calls import (
     claimed,
     completed,
     created,
+    held,
     kept_for_worker,
     lost,
     started,
@@ -263,7 +267,32 @@ async def pausing_what_runs(caller):
     await completed(caller, await claimed(caller, claim.execution_id))
 
 
+async def a_child_that_reserves_and_one_that_is_cancelled(caller):
+    budget_id, parent = await budgeted(caller), await started(caller)
+    for ordinal in range(2):
+        children = (caller.bed.creation(),)
+        submitted = await caller.ask(
+            SubmitChildrenArgs(**held(parent), name="child", ordinal=ordinal, size=1, children=children)
+        )
+    await caller.ask(CancelChildrenArgs(**held(parent), group=0, reason="lost"))
+    await caller.ask(
+        SuspendBranchesArgs(**held(parent), suspension_id=caller.bed.new_id(), child_groups=(1,))
+    )
+    child = await claimed(caller, submitted.entry.first_child_id)
+    for account in (budget_id, None):
+        named = {"execution_id": child.execution_id, "reservation_id": "r", "budget_id": account}
+        await caller.ask(ReserveUsageArgs(**named, fence=child.fence, amounts={"tokens": 5}))
+        await caller.ask(SettleUsageArgs(**named, spent={"tokens": 2}))
+    await caller.ask(
+        RecordCostArgs(
+            execution_id=child.execution_id, fence=child.fence, amounts={"tokens": 1}, dedup_key="k"
+        )
+    )
+    await completed(caller, child)
+
+
 SCENARIOS = [
+    a_child_that_reserves_and_one_that_is_cancelled,
     reporting_usage_side_by_side,
     reporting_usage_without_keys,
     passing_limits,

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import asdict
 
 from flowfabric.budgeting import Budget, Quota, budget_creation, quota_creation
-from flowfabric.cli.exits import OK
+from flowfabric.cli.exits import OK, UsageError
 from flowfabric.cli.output import print_fields, print_json, print_table, shown_age
 from flowfabric.cli.session import open_engine, run
 from flowfabric.contracts.budgets import BudgetCreated, ResetBudgetArgs
 from flowfabric.contracts.quotas import QuotaPolicyCreated
+from flowfabric.contracts.spending import BudgetSummary, ListBudgetsArgs, ListTopSpendersArgs
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_time
 
@@ -19,10 +22,14 @@ if TYPE_CHECKING:
     from flowfabric.contracts.budgets import BudgetStatus
     from flowfabric.contracts.quotas import QuotaPolicyLimits
 
+DIMENSION_HEADERS: Final = ("DIMENSION", "USED", "SOFT", "HARD", "RESERVED")
+
 
 def manage_budget(arguments: Namespace) -> int:
     """Carry out ``budget``."""
-    actions = {"create": _create, "show": _show, "limit": _limit, "reset": _reset}
+    actions = {"create": _create, "show": _show, "limit": _limit, "reset": _reset, "list": _list, "top": _top}
+    if arguments.name is None and arguments.action != "list":
+        raise UsageError(f"name the budget: flowfabric budget {arguments.action} NAME")
     return run(actions[arguments.action](arguments))
 
 
@@ -65,23 +72,70 @@ def _print_status(status: BudgetStatus, now: int) -> None:
             ("next reset", "none" if status.next_reset_at is None else shown_time(status.next_reset_at)),
         ]
     )
+    print_table(list(DIMENSION_HEADERS), _dimension_rows(status), flexible=0)
+
+
+def _dimension_rows(status: BudgetStatus | BudgetSummary) -> list[list[str]]:
     names = sorted({*status.usage, *status.hard_limits, *status.soft_limits})
-    limits = (status.soft_limits, status.hard_limits)
-    rows = [
+    limits = (status.soft_limits, status.hard_limits, status.reserved)
+    return [
         [name, str(status.usage.get(name, 0)), *(str(known.get(name) or "-") for known in limits)]
         for name in names
     ]
-    print_table(["DIMENSION", "USED", "SOFT", "HARD"], rows, flexible=0)
 
 
 def _shown_headroom(status: BudgetStatus, now: int) -> str:
     return "yes" if status.closed_at is None else f"none since {shown_age(status.closed_at, now)}"
 
 
+async def _list(arguments: Namespace) -> int:
+    async with open_engine(arguments) as engine:
+        page = await engine.execute(ListBudgetsArgs())
+        budgets = list(page.budgets)
+        while page.next_after is not None:
+            page = await engine.execute(ListBudgetsArgs(after=page.next_after))
+            budgets += page.budgets
+    budgets.sort(key=lambda budget: budget.name)
+    if arguments.json:
+        for budget in budgets:
+            instants = {"closed_at": budget.closed_at, "next_reset_at": budget.next_reset_at}
+            print_json(
+                asdict(budget)
+                | {name: shown_time(at).replace(" ", "T") or None for name, at in instants.items()}
+            )
+        return OK
+    rows = [
+        [budget.name or budget.budget_id, *row, str(budget.waiting)]
+        for budget in budgets
+        for row in _dimension_rows(budget) or [["-"] * len(DIMENSION_HEADERS)]
+    ]
+    print_table(["BUDGET", *DIMENSION_HEADERS, "WAITING"], rows, flexible=0)
+    return OK
+
+
+async def _top(arguments: Namespace) -> int:
+    async with open_engine(arguments) as engine:
+        budget_id = Budget(engine, arguments.namespace, arguments.name).budget_id
+        top = await engine.execute(
+            ListTopSpendersArgs(budget_id=budget_id, dimension=arguments.dimension, limit=arguments.limit)
+        )
+    if arguments.json:
+        print_json(top)
+    else:
+        rows = [
+            [one.spender, one.execution_kind, f"{one.spent.get(top.dimension, 0)} {top.dimension}"]
+            for one in top.spenders
+        ]
+        print_table(["SPENDER", "KIND", "SPENT"], rows, flexible=1)
+    return OK
+
+
 async def _limit(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         budget = Budget(engine, arguments.namespace, arguments.name)
-        await budget.change_limits(hard=dict(arguments.hard), soft=dict(arguments.soft))
+        await budget.change_limits(
+            hard=dict(arguments.hard), soft=dict(arguments.soft), reason=arguments.reason
+        )
         status = await budget.status()
     return _report(status, f"the limits of {arguments.name} hold from now on", as_json=arguments.json)
 

@@ -421,11 +421,17 @@ def _unpause(verbs: Any) -> None:
 
 
 def _budget(verbs: Any) -> None:
-    parser = _verb(verbs, "budget", "create, show, limit or reset a budget", "budgets:manage_budget")
+    parser = _verb(
+        verbs, "budget", "create, list, show, limit or reset budgets; see who spends", "budgets:manage_budget"
+    )
     add = parser.add_argument
-    actions = ("create", "show", "limit", "reset")
+    actions = ("create", "list", "show", "top", "limit", "reset")
     add("action", choices=actions, metavar="ACTION", help=f"{', '.join(actions[:-1])} or {actions[-1]}")
-    add("name", metavar="NAME", help="the budget's name or id")
+    # With nargs="?" a name behind an option would be refused.
+    add("name", metavar="NAME", help="the budget's name or id; none for list").required = False
+    add("--reason", type=str, default="", metavar="TEXT", help="limit: why, for the record")
+    add("--dimension", metavar="NAME", help="top: what to rank by (the one nearest to its hard limit)")
+    add("--limit", type=values.positive, metavar="N", default=10, help="top: how many spenders (10)")
     for kind, meaning in (("hard", "may not be passed"), ("soft", "is told of when passed")):
         add(
             f"--{kind}",

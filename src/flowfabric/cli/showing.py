@@ -21,6 +21,7 @@ from flowfabric.cli.output import (
 )
 from flowfabric.cli.session import open_engine, run
 from flowfabric.cli.submitting import run_to_wire
+from flowfabric.cli.trees import Tree, read_tree
 from flowfabric.cli.values import decoded_json
 from flowfabric.contracts.events import ListEventsArgs, family_of
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
@@ -69,6 +70,7 @@ class Portrait(msgspec.Struct, frozen=True, kw_only=True):
     notes: bytes
     journal: tuple[JournalEntry, ...]
     timeline: tuple[AnyEvent, ...]
+    tree: Tree
 
 
 def show(arguments: Namespace) -> int:
@@ -112,6 +114,7 @@ async def gather(engine: AnyEngine, execution_id: ExecutionId) -> Portrait:
         notes=(await engine.execute(ReadNotesArgs(execution_id=execution_id))).document,
         journal=journal.entries,
         timeline=await _latest_events(engine, execution_id),
+        tree=await read_tree(engine, execution_id),
     )
 
 
@@ -147,6 +150,7 @@ def portrait_to_wire(portrait: Portrait) -> dict[str, Any]:
         "input": decoded_json(portrait.input, None),
         "explanation": portrait.explanation,
         "required_capabilities": list(portrait.snapshot.required_capabilities),
+        **msgspec.structs.asdict(portrait.tree),
         "attempts": list(portrait.attempts),
         "waitpoints": list(portrait.waitpoints),
         "mailbox": list(portrait.mailbox),
@@ -195,6 +199,7 @@ def _print_portrait(portrait: Portrait) -> None:
     )
     _print_section("signals that nothing has waited for", ["SIGNAL", "NAME", "FROM"], _mailbox_rows(portrait))
     _print_section("journal", JOURNAL_HEADERS, journal_rows(portrait.journal))
+    _print_section("cost of steps", ["STEP", "COST"], portrait.tree.step_rows())
     _print_section("timeline", ["AT", "FAMILY", "EVENT", "DETAIL"], _event_rows(portrait))
     print(f"\ninput\n{shown_payload(portrait.input, RESULT_CHARS)}")
     failed = [attempt for attempt in portrait.attempts if attempt.failure_traceback]
@@ -229,6 +234,7 @@ def _main_fields(portrait: Portrait) -> list[tuple[str, str]]:
         ("priority", str(info.priority)),
         ("capabilities", ", ".join(portrait.snapshot.required_capabilities)),
         ("tags", ", ".join(f"{key}={value}" for key, value in sorted(portrait.snapshot.tags.items()))),
+        *portrait.tree.fields(),
         ("created", shown_time(info.created_at)),
         ("started", shown_time(info.started_at)),
         ("ended", shown_time(info.completed_at)),

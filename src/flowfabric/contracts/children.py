@@ -34,6 +34,15 @@ class ChildGroupEntry(Value):
     attempt_index: AttemptIndex
     lineage: tuple[str, ...] = ()
 
+    @staticmethod
+    def read(value: bytes | None) -> ChildGroupEntry | None:
+        """The group that a journal entry with this value stands for; None if it is something else."""
+        try:
+            data, _ = msgspec.msgpack.decode(value or b"", type=tuple[bytes, str])
+            return msgspec.json.decode(data, type=ChildGroupEntry)
+        except msgspec.MsgspecError:
+            return None
+
 
 class ChildrenSubmitted(Outcome, tag="Submitted"):
     """The children exist, and their group is in the journal."""

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Outcome
+from flowfabric.contracts.budgets import AmountByDimension
 from flowfabric.contracts.ids import (
     OPERATOR_OVERRIDE,
     TEXT_PATTERN,
@@ -139,6 +140,8 @@ class FailExecutionArgs(Command[FailExecutionResult]):
     next_attempt_policy_json: JsonText = ""
     retry_after_ms: Amount | None = None
     """How long to wait before the next attempt, in place of the policy's backoff."""
+    is_final: bool = False
+    """Make no further attempt, whatever the policy allows."""
     source: CancelSource = OPERATOR_OVERRIDE
     failure_step: OptionalName = ""
     """The step that raised the error, if one did."""
@@ -323,6 +326,8 @@ class ReplayExecutionArgs(Command[ReplayExecutionResult]):
     """For the operator log."""
     generation: Amount | None = None
     """Only if it was replayed exactly so often before: two who saw the same failure replay it once."""
+    limits: AmountByDimension | None = None
+    """New limits for these dimensions; the others stay."""
 
 
 class DelayedPromoted(Outcome, tag="Promoted"):

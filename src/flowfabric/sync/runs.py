@@ -78,9 +78,9 @@ class Run(Generic[T]):
         """Cancel the execution."""
         self._portal.call(lambda: self._run.cancel(reason, rollback=rollback))
 
-    def replay(self, *, keep_journal: bool = False) -> None:
+    def replay(self, *, keep_journal: bool = False, limits: Amounts | None = None) -> None:
         """Run the execution again after its end; see ``flowfabric.Run.replay``."""
-        self._portal.call(lambda: self._run.replay(keep_journal=keep_journal))
+        self._portal.call(lambda: self._run.replay(keep_journal=keep_journal, limits=limits))
 
     def fork(self, step: str, *, input: Any = None) -> Run[T]:  # noqa: A002 - as in submit
         """Submit another run that goes on from a step; see ``flowfabric.Run.fork``."""
@@ -276,9 +276,11 @@ class Budget:
         """Begin a new period: what was spent no longer counts."""
         self._portal.call(self._budget.reset)
 
-    def change_limits(self, *, hard: Amounts | None = None, soft: Amounts | None = None) -> None:
+    def change_limits(
+        self, *, hard: Amounts | None = None, soft: Amounts | None = None, reason: str = ""
+    ) -> None:
         """Set limits; dimensions that are not named keep theirs."""
-        self._portal.call(lambda: self._budget.change_limits(hard=hard, soft=soft))
+        self._portal.call(lambda: self._budget.change_limits(hard=hard, soft=soft, reason=reason))
 
 
 class Quota:

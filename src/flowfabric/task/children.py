@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -24,14 +25,13 @@ from flowfabric.contracts.children import (
 )
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
-from flowfabric.core.rules.children import group_entry
 from flowfabric.task.branches import current_branch, current_caller, current_lineage
 from flowfabric.task.failures import Place, beside
 from flowfabric.task.ordering import wake_in_order
 from flowfabric.task.waits import Wait
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Coroutine, Iterable, Sequence
+    from collections.abc import Collection, Coroutine, Iterable, Iterator, Sequence
     from datetime import timedelta
 
     from flowfabric.contracts.journal import JournalEntry
@@ -120,7 +120,7 @@ class Children:
     def take_groups_of(self, branches: Collection[str]) -> list[ChildGroupEntry]:
         """The groups of these branches, each of them once."""
         for recorded in self._unread:
-            self.add(group_entry(recorded.value))
+            self.add(ChildGroupEntry.read(recorded.value))
         labels = set(branches)
         found = [key for key, entry in self._in_branches.items() if labels.intersection(entry.lineage)]
         return [self._in_branches.pop(key) for key in found]
@@ -158,14 +158,14 @@ class Group:
     async def call(self) -> Any:
         """Submit the only child and return its result."""
         self._raise_recorded()
-        with self._task.failed_steps.noted(self._place):
+        with self._at_work(self._place):
             await self._submit()
             return await self._only_result(None)
 
     async def start(self, *, detach: bool) -> Run[Any]:
         """Submit the only child and return its run."""
         self._raise_recorded()
-        with self._task.failed_steps.noted(self._place):
+        with self._at_work(self._place):
             await self._submit(detach=detach)
         return self._run(self._entry.first_child_id)
 
@@ -175,7 +175,7 @@ class Group:
         if not self._inputs and self._place not in self._task._journal:
             return []
         results = []
-        with self._task.failed_steps.noted(self._place):
+        with self._at_work(self._place):
             await self._submit(concurrency=concurrency, waits_for_all=return_exceptions)
             for view in await self._until_decided(None):
                 try:
@@ -194,12 +194,13 @@ class Group:
         task = self._task
         place = task._next_place(f"result of child {self._entry.group}", alike=str(timeout))
         task.failed_steps.raise_recorded(place, None)
-        with task.failed_steps.noted(place):
+        with self._at_work(place):
             return await self._only_result(None if timeout is None else (place, timeout))
 
     async def wait(self) -> RunView:
         """How it has ended."""
-        return (await self._until_decided(None))[0]
+        with self._task._run.in_step(current_caller()):
+            return (await self._until_decided(None))[0]
 
     async def cancel(self, reason: str) -> None:
         """Cancel it, unless it has ended."""
@@ -218,6 +219,12 @@ class Group:
         """Whether the code that asks is a part of the parent's handler."""
         branch = current_branch()
         return not self._task._run.is_over and (branch is None or branch.run is self._task._run)
+
+    @contextmanager
+    def _at_work(self, place: Place) -> Iterator[None]:
+        """Note failures as a step does. The handler is not left before its waits know of these children."""
+        with self._task._run.in_step(current_caller()), self._task.failed_steps.noted(place):
+            yield
 
     def _raise_recorded(self) -> None:
         self._task._entry(*self._place, JournalKind.STEP)
@@ -252,8 +259,7 @@ class Group:
             sending = asyncio.create_task(self._send(command), name="flowfabric children")
             task._children.sending.add(sending)
             sending.add_done_callback(task._children.sending.discard)
-            with task._run.in_step(current_caller()):
-                offset = await asyncio.shield(sending)
+            offset = await asyncio.shield(sending)
         self._is_new = True
 
     async def _send(self, command: SubmitChildrenArgs) -> int | None:

@@ -165,6 +165,7 @@ def exceeded(limit: OverLimit, *, is_own: bool) -> errors.BudgetExceeded:
         dimension=limit.dimension,
         current_usage=limit.current_usage,
         hard_limit=limit.hard_limit,
+        is_final=True,
     )
 
 

@@ -45,6 +45,16 @@ def category_of(error: BaseException) -> str:
     return "handler_panic"
 
 
+def is_out_of_budget(error: BaseException) -> bool:
+    """Whether a refused reservation or an execution's own limit has ended the handler. That is not retried.
+
+    After a report that has passed a budget a retry does help: it is not claimed before there is headroom.
+    """
+    return any(
+        isinstance(leaf, errors.BudgetExceeded) and "is_final" in leaf.details for leaf in _leaves(error)
+    )
+
+
 def held_back_reason(error: BaseException | None) -> str | None:
     """Why this version of the code cannot go on, if that is what ended the handler."""
     leaves = () if error is None else _leaves(error)

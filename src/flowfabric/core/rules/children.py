@@ -150,21 +150,12 @@ def _recorded_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> 
     record = (work.read if args.offset else work.read_new)(JournalRecord, identity)
     if record is None:
         return None
-    entry = group_entry(record.value)
+    entry = ChildGroupEntry.read(record.value)
     if entry is None or (entry.parent_id, entry.size) != (parent.execution_id, args.size):
         raise errors.JournalMismatch(
             name=args.name, ordinal=args.ordinal, recorded_kind=record.kind, requested_kind="children"
         )
     return entry
-
-
-def group_entry(value: bytes | None) -> ChildGroupEntry | None:
-    """The group that a journal entry with this value stands for; None if it is something else."""
-    try:
-        data, _ = msgspec.msgpack.decode(value or b"", type=tuple[bytes, str])
-        return msgspec.json.decode(data, type=ChildGroupEntry)
-    except msgspec.MsgspecError:
-        return None
 
 
 def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> ChildGroupEntry:
@@ -241,7 +232,7 @@ def _submit_from(parent: Execution, group: ChildGroup) -> int | None:
 def _runs_again(parent: Execution, group: ChildGroup) -> bool:
     """Whether the parent was replayed since it sent the group, or an earlier attempt has abandoned it."""
     has_succeeded = group.is_decided and group.failed is None and not group.has_failures
-    if group.is_final or has_succeeded:
+    if group.is_final or has_succeeded or parent.rollback is not None:
         return False
     return group.generation != parent.replay_count or group.abandoned_in not in (None, parent.attempt_count)
 

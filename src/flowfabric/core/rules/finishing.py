@@ -85,7 +85,9 @@ def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
     execution = work.edit(execution)
     if execution.rollback is None:  # or else the attempt has those of the failure that is rolled back
         _keep_failure_details(work, execution, args)
-    policy = None if execution.rollback else retry_policy_of(execution, args.retry_policy_json)
+    policy = (
+        None if execution.rollback or args.is_final else retry_policy_of(execution, args.retry_policy_json)
+    )
     outcome: FailExecutionResult
     if policy is not None and may_retry(policy, args.failure_category, execution.retry_count):
         outcome = schedule_retry(

@@ -9,7 +9,8 @@ from flowfabric.contracts.executions import ExecutionReplayed, ReplayExecutionAr
 from flowfabric.contracts.limits import REPLAY_COUNT_MAX
 from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.acting import log_act
+from flowfabric.core.rules.acting import log_act, spelled
+from flowfabric.core.rules.costs import change_limits
 from flowfabric.core.rules.joins import reopen_join
 from flowfabric.core.rules.transitions import reopen_execution
 from flowfabric.core.rules.waitpoints import reopen_published
@@ -51,6 +52,8 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
     reopen_execution(work, execution, keep_journal=args.keep_journal)
     if execution.rollback is None:
         reopen_published(work, execution)
+    if args.limits:
+        change_limits(work, execution, args.limits)
     log_act(
         work,
         "replayed",
@@ -59,6 +62,7 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
         replay_count=execution.replay_count,
         keeps_journal=int(args.keep_journal),
         reason=args.reason,
+        limits=spelled(args.limits) if args.limits else None,
     )
     return ExecutionReplayed(public_state=public_state(execution))
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from flowfabric import errors
+from flowfabric.contracts.children import ListChildrenArgs
 from flowfabric.contracts.counts import CountStatesArgs, CountVersionsArgs, ListFailureReasonsArgs
 from flowfabric.contracts.events import FROM_START, EventsPage, ListEventsArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs
@@ -52,6 +53,7 @@ from flowfabric.contracts.reads import (
     ReadExecutionContextArgs,
 )
 from flowfabric.contracts.schema import Form, Schemas
+from flowfabric.contracts.spending import ListBudgetsArgs, ListTopSpendersArgs, ReadCostArgs
 from flowfabric.contracts.streams import ReadSummaryArgs
 from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs
 from flowfabric.contracts.tallies import ReadTalliesArgs
@@ -75,6 +77,7 @@ T = TypeVar("T")
 _BETWEEN_TAGS: Final = re.compile(r",(?=\w+\.[\w.]+=)")
 _PARSERS: Final[dict[str, Callable[[str], str] | None]] = {
     "execution_id": parse_any_execution_id,
+    "budget_id": None,
     "flow_id": None,
     "edge_id": None,
     "bulk_id": None,
@@ -254,6 +257,10 @@ view(f"{EXECUTION}/signals", ListSignalsArgs, "List the signals that an executio
 view(f"{EXECUTION}/waitpoints", ListPendingWaitpointsArgs, "List what an execution waits for.")
 view(f"{EXECUTION}/journal", ReadJournalArgs, "Read the journal of an execution's current generation.")
 view(f"{EXECUTION}/events", ListEventsArgs, "Read the history of an execution, the oldest events first.")
+view(f"{EXECUTION}/children", ListChildrenArgs, "List the children of an execution, the oldest first.")
+view(f"{EXECUTION}/cost", ReadCostArgs, "Read what an execution, its steps and its tree have spent.")
+view("/v1/view/budgets", ListBudgetsArgs, "List budgets with what is spent and reserved.")
+view("/v1/view/budgets/{budget_id}/top", ListTopSpendersArgs, "List who has spent most of a budget.")
 view("/v1/view/inbox", ListQuestionsArgs, "List open questions and approvals, the earliest deadline first.")
 view("/v1/view/suspended", ListSuspendedArgs, "List suspended executions, the earliest deadline first.")
 view("/v1/view/expired-leases", ListExpiredLeasesArgs, "List lapsed leases, the oldest first.")

@@ -1,0 +1,274 @@
+"""Reserving before a paid call, and the limits of a tree of executions."""
+
+import asyncio
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+
+from flowfabric import FlowFabric, RunFailed, SyncTask, Task, errors
+from flowfabric.audit import audit
+from flowfabric.contracts.explaining import ExplainExecutionArgs
+from flowfabric.contracts.spending import ListBudgetsArgs, ReadCostArgs
+from flowfabric.testing import simulate
+
+DAY = timedelta(days=1)
+ff = FlowFabric("memory://")
+billed = []
+bodies = []
+
+
+@pytest.fixture
+async def sim(ff_store_url):
+    billed.clear()
+    async with simulate(ff, url=ff_store_url) as simulation:
+        yield simulation
+        await simulation.settle()
+        assert (await audit(ff.engine)).violations == ()
+
+
+async def pay(task, reserved, cost=None, meanwhile=None):
+    async with task.reserve(tokens=reserved) as spent:
+        cost = reserved if cost is None else cost
+        billed.append(cost)
+        if meanwhile is not None:
+            await meanwhile()
+        spent.settle(tokens=cost)
+
+
+@ff.handler
+async def ask(task: Task, tokens: int) -> None:
+    await task.step("ask", pay, task, tokens)
+
+
+@ff.handler
+async def agent(task: Task, body: int):
+    return await bodies[body](task)
+
+
+async def start(body, budgets=("team",), **options):
+    bodies.append(body)
+    return await ff.submit(agent, len(bodies) - 1, budgets=budgets, **options)
+
+
+async def team(tokens=100, **options):
+    return await ff.create_budget("team", hard={"tokens": tokens}, **options)
+
+
+async def counted(budget):
+    """The usage, and the part of it that is reserved."""
+    status = await budget.status()
+    return status.usage.get("tokens", 0), status.reserved.get("tokens", 0)
+
+
+async def cost_of(run):
+    return await ff.engine.execute(ReadCostArgs(execution_id=run.execution_id))
+
+
+async def test_a_reservation_counts_until_it_is_settled(sim):
+    budget, seen = await team(), []
+
+    async def look():
+        seen.append(await counted(budget))
+
+    await (await start(lambda task: pay(task, 100, 30, look))).result()
+    assert [*seen, await counted(budget)] == [(100, 100), (30, 0)]
+    assert (await budget.status()).closed_at is None
+
+
+@pytest.mark.parametrize(
+    ("settled", "raises", "counts"), [(None, False, 50), (None, True, 0), (20, True, 20)]
+)
+async def test_what_counts_when_the_block_is_left(sim, settled, raises, counts):
+    async def body(task):
+        with suppress(ConnectionError):
+            async with task.reserve(tokens=50) as spent:
+                if settled:
+                    spent.settle(tokens=settled)
+                if raises:
+                    raise ConnectionError
+
+    budget = await team()
+    await (await start(body)).result()
+    assert await counted(budget) == (counts, 0)
+
+
+async def test_an_overrun_counts_in_full_and_the_next_call_is_refused(sim):
+    async def body(task):
+        await pay(task, 10, 150)
+        await pay(task, 1)
+
+    budget = await team()
+    with pytest.raises(RunFailed, match="150 of 100 tokens"):
+        await (await start(body)).result()
+    assert (billed, await counted(budget)) == ([150], (150, 0))
+
+
+@pytest.mark.parametrize("bound", ["budget", "limits"])
+async def test_a_hundred_spenders_whose_workers_die_never_pass_the_limit(sim, bound):
+    async def die_sometimes():
+        await (sim.crash() if len(billed) in (5, 25) else asyncio.sleep(0))
+
+    async def root(task):
+        await task.map(agent, [spender] * 100, return_exceptions=True)
+
+    spender = len(bodies)
+    bodies.append(lambda task: task.step("ask", pay, task, 100, 70, die_sometimes))
+    budget = await team(6_005 if bound == "budget" else 0)
+    run = await start(root, limits={"tokens": 6_005} if bound == "limits" else None)
+    await run.result()
+    await sim.advance(600)
+    used, reserved = await counted(budget)
+    assert (
+        25 * 70 < sum(billed) < (used if bound == "budget" else (await cost_of(run)).tree["tokens"]) <= 6_005
+    )
+    assert reserved == 0
+
+
+async def test_what_a_dead_worker_has_reserved_becomes_spent_without_another_run(sim):
+    budget = await team()
+    await start(lambda task: pay(task, 100, 1, sim.crash))
+    await sim.advance(120)
+    assert (billed, await counted(budget)) == ([1], (100, 0))
+
+
+async def test_a_call_that_is_cut_off_by_a_cancellation_counts_in_full(sim):
+    async def body(task):
+        async with task.reserve(tokens=40):
+            await ff.run(task.execution_id).cancel()
+            await task.progress(1)
+
+    budget = await team()
+    await start(body)
+    await sim.settle()
+    assert await counted(budget) == (40, 0)
+
+
+async def test_a_refusal_frees_what_other_accounts_had_granted(sim):
+    budget = await team()
+    await (await start(lambda task: pay(task, 50), limits={"tokens": 0})).wait()
+    assert (billed, await counted(budget)) == ([], (0, 0))
+
+
+async def test_without_a_name_each_budget_counts_the_dimensions_that_it_has(sim):
+    async def body(task):
+        await task.report_usage(tokens=1, seconds=5)
+        await task.sleep(DAY)
+        async with task.reserve(tokens=10) as spent:
+            spent.settle(cents=2)
+
+    budgets = [await team(), await ff.create_budget("money", soft={"cents": 9})]
+    run = await start(body, budgets=["team", "money"])
+    await run.result()
+    assert [(await budget.status()).usage for budget in budgets] == [{"tokens": 11}, {"cents": 2}]
+    assert (await cost_of(run)).own == {"tokens": 11, "cents": 2, "seconds": 5}
+
+
+@pytest.mark.parametrize("relief", ["raised", "period", "released"])
+async def test_a_pause_holds_one_execution_until_its_amount_fits(sim, relief):
+    budget = await team(on_hard_limit="pause", reset_every=DAY if relief == "period" else None)
+    first = await ff.submit(ask, 60, budgets=["team"])
+    await first.result()
+    large = await ff.submit(ask, 50, budgets=["team"])
+    await sim.settle()
+    await (await ff.submit(ask, 10, budgets=["team"])).result()
+    explanation = await ff.engine.execute(ExplainExecutionArgs(execution_id=large.execution_id))
+    assert "no room for 50 more tokens" in explanation.sentence
+    assert (await ff.engine.execute(ListBudgetsArgs())).budgets[0].waiting == 1
+    if relief == "raised":
+        await budget.change_limits(hard={"tokens": 120})
+    if relief == "released":
+        await budget.release(first.execution_id)
+    await large.result()
+    assert billed == [60, 10, 50]
+
+
+async def test_what_a_settlement_frees_lets_the_paused_go_on(sim):
+    async def until_another_waits():
+        runs.append(await ff.submit(ask, 60, budgets=["team"]))
+        while await runs[0].state() != "rate_limited":
+            await asyncio.sleep(0)
+
+    runs = []
+    await team(on_hard_limit="pause")
+    await (await start(lambda task: pay(task, 60, 5, until_another_waits))).result()
+    await runs[0].result()
+    assert billed == [5, 60]
+
+
+async def test_a_paused_branch_does_not_keep_the_time_from_another(sim):
+    await (await team(on_hard_limit="pause")).report({"tokens": 60})
+    await (await start(lambda task: task.race(pay(task, 50), task.sleep(DAY)))).result()
+    assert billed == []
+
+
+@pytest.mark.parametrize(
+    ("action", "tokens", "end"),
+    [
+        ("deny", 50, "failed"),
+        ("cancel", 50, "cancelled"),
+        ("cancel", 101, "failed"),
+        ("pause", 101, "failed"),
+    ],
+)
+async def test_a_refusal_follows_the_budget_unless_the_amount_can_never_fit(sim, action, tokens, end):
+    await (await team(on_hard_limit=action)).report({"tokens": 60})
+    view = await (await ff.submit(ask, tokens, budgets=["team"])).wait()
+    assert (view.public_state, billed) == (end, [])
+
+
+async def test_a_reservation_counts_in_the_period_in_which_it_was_made(sim):
+    budget = await team()
+    await (await start(lambda task: pay(task, 50, 20, budget.reset))).result()
+    assert await counted(budget) == (0, 0)
+
+
+async def test_a_replay_with_higher_limits_pays_for_nothing_twice(sim):
+    async def body(task):
+        await task.step("plan", pay, task, 30)
+        await task.submit(ask, 500, detach=True)
+        await task.map(ask, [40, 50], concurrency=1)
+
+    run = await start(body, budgets=(), limits={"tokens": 100})
+    with pytest.raises(RunFailed, match="70 of 100 tokens"):
+        await run.result()
+    await run.replay(keep_journal=True, limits={"tokens": 120})
+    await run.result()
+    cost = await cost_of(run)
+    assert sorted(billed) == [30, 40, 50, 500]
+    assert (cost.tree, cost.steps) == ({"tokens": 120}, {"plan[0]": {"tokens": 30}})
+
+
+async def test_limits_outlast_the_retention_while_a_child_is_open(sim):
+    async def body(task):
+        await task.submit(ask, 50, delay=4 * DAY)
+
+    run = await start(body, budgets=(), limits={"tokens": 10})
+    for _ in range(7):
+        await sim.advance(DAY)
+    assert billed == []
+    assert await ff.runs(kind="ask", state="failed").count() == 1
+    with pytest.raises(errors.ExecutionNotFound):
+        await run.view()
+
+
+@ff.handler(limits={"tokens": 10}, retries=2)
+def plainly(task: SyncTask) -> None:
+    with task.reserve(tokens=10) as spent:
+        spent.settle(tokens=4)
+    task.report_usage(tokens=7)
+
+
+async def test_a_report_counts_past_the_limits_of_a_plain_handler_and_ends_it(sim):
+    run = await ff.submit(plainly)
+    view = await run.wait()
+    assert (view.failure_category, view.total_attempt_count) == ("budget_exceeded", 1)
+    assert (await cost_of(run)).own == {"tokens": 11}
+
+
+@pytest.mark.parametrize("tokens", [-1, 1.5])
+async def test_an_amount_that_is_no_count_is_refused(sim, tokens):
+    budget = await team()
+    with pytest.raises(RunFailed, match="InvalidInput"):
+        await (await start(lambda task: pay(task, tokens))).result()
+    assert (billed, await counted(budget)) == ([], (0, 0))
