@@ -329,7 +329,7 @@ def begin_member(
     branch = Branch(run, path, None, _current.get(), is_in_step=is_inside_step())
     branch.is_member = run.has_branches = True
     branch.scopes += (member,)
-    task = asyncio.create_task(BranchCoroutine(coroutine, branch), name=member.label)
+    task: asyncio.Task[None] = asyncio.create_task(BranchCoroutine(coroutine, branch), name=member.label)
     if not task.done():
         run.add(task, branch)
         member.tasks.add(task)

@@ -194,7 +194,7 @@ class Group:
         if self._replay is not None:
             for index, start in enumerate(self._starts):
                 if index not in winners:
-                    self._begin(index, replay(start))
+                    _ = self._begin(index, replay(start))
             await asyncio.sleep(0)  # branches that have not begun are closed when the group ends
 
     async def _run(self, positions: Iterable[int], *, needed: int, tolerated: int) -> None:

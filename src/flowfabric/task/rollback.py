@@ -161,7 +161,7 @@ async def _replay(task: Task, handler: Callable[[], Any]) -> str:
             ending = summary(error)
 
     task.failed_steps.repeats_all = True
-    begin_member(run, replay, "", run_handler())
+    _ = begin_member(run, replay, "", run_handler())
     try:
         until = time.monotonic() + REPLAY_S
         while await _is_at_work(task) and time.monotonic() < until:

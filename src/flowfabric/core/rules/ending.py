@@ -69,7 +69,7 @@ def cancel_execution(work: Work, args: CancelExecutionArgs) -> CancelExecutionRe
             old=phase,
             source=args.source,
             reason=args.reason,
-            **({} if args.rollback else {"rollback": "skipped"}),
+            rollback=None if args.rollback else "skipped",
         )
     return _cancelled(execution)
 

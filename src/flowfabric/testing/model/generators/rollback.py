@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from flowfabric import errors
 from flowfabric.contracts.executions import (
@@ -17,9 +17,6 @@ from flowfabric.core.commands import ClaimCandidateArgs
 from flowfabric.core.rules.fencing import is_stopping
 from flowfabric.core.state import Situation
 from flowfabric.testing.model.draw import Draw, generator
-
-if TYPE_CHECKING:
-    from flowfabric.contracts.base import Command
 
 
 @generator(RecordStepArgs)
@@ -51,7 +48,7 @@ def begin_rollback(draw: Draw) -> BeginRollbackArgs:
 
 
 @generator(ReplayExecutionArgs, provokes=errors.ReplayNotAllowed)
-def replay_execution_that_was_rolled_back(draw: Draw) -> Command[Any]:
+def replay_execution_that_was_rolled_back(draw: Draw) -> Any:
     """With its journal; or the next command on the way there, which is too long to be left to chance."""
     for one in draw.executions():
         if one.rollback is not None and one.rollback.is_finished:
