@@ -29,7 +29,7 @@ from flowfabric.contracts.flows import (
     SetFlowTagArgs,
     StageDependencyEdgeArgs,
 )
-from flowfabric.contracts.journal import ReadJournalArgs, RecordSleepArgs, RecordStepArgs
+from flowfabric.contracts.journal import CompensationState, ReadJournalArgs, RecordSleepArgs, RecordStepArgs
 from flowfabric.contracts.keyring import RotateWaitpointHmacSecretArgs
 from flowfabric.contracts.leases import (
     ClaimExecutionArgs,
@@ -49,6 +49,7 @@ from flowfabric.contracts.questions import (
     RequestApprovalArgs,
     RevokeAnswerArgs,
 )
+from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.contracts.signals import DeliverApprovalSignalArgs, SendSignalArgs
 from flowfabric.contracts.streams import BestEffortMode, SummaryMode, TailFramesArgs
 from flowfabric.contracts.suspensions import (
@@ -435,6 +436,19 @@ async def recording_steps(caller):
     await failed(caller, claim)
 
 
+async def rolling_back(caller):
+    claim = await started(caller)
+    entry = {"name": "undo", "value": b"1"}
+    await caller.ask(
+        RecordStepArgs(**held(claim), **entry, ordinal=0, compensation=CompensationState.REGISTERED)
+    )
+    await caller.ask(CancelExecutionArgs(execution_id=claim.execution_id, reason="unwanted"))
+    await caller.ask(BeginRollbackArgs(execution_id=claim.execution_id, fence=claim.fence))
+    claim = await claimed(caller, claim.execution_id)
+    await caller.ask(RecordStepArgs(**held(claim), **entry, ordinal=1, compensation=CompensationState.DONE))
+    await completed(caller, claim)
+
+
 async def labelling_side_by_side(caller):
     claim = await started(caller)
     execution_id = claim.execution_id
@@ -482,6 +496,7 @@ SCENARIOS = [
     writing_frames,
     writing_frames_side_by_side,
     recording_steps,
+    rolling_back,
     labelling_side_by_side,
 ]
 

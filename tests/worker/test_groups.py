@@ -8,13 +8,9 @@ import pytest
 
 from flowfabric import FlowFabric, RunFailed, SyncTask, Task, errors
 from flowfabric.testing import crash_at_each_step, simulate
+from tests.simulations import everywhere
 
 HOUR = timedelta(hours=1)
-
-
-@pytest.fixture
-def ff():
-    return FlowFabric()
 
 
 @pytest.fixture
@@ -133,14 +129,14 @@ async def test_a_loser_is_cancelled_and_begins_nothing_more(ff, calls):
     assert calls == ["cancelled"]
 
 
-async def test_the_wait_of_a_loser_is_closed_and_its_signal_goes_to_the_next_wait(ff):
+async def test_the_wait_of_a_loser_is_closed_and_its_signal_goes_to_the_next_wait(simulating, ff):
     @ff.handler
     async def handler(task: Task):
         first = await task.race(task.wait_for_signal("yes"), task.sleep(HOUR))
         await task.sleep(2 * HOUR)
         return [first, (await task.wait_for_signal("yes")).payload]
 
-    async with simulate(ff) as sim:
+    async with simulating(ff) as sim:
         run = await ff.submit(handler)
         await sim.advance(2 * HOUR)
         assert await sim.waits(run) == []
@@ -148,13 +144,14 @@ async def test_the_wait_of_a_loser_is_closed_and_its_signal_goes_to_the_next_wai
         assert await run.result() == [None, 7]
 
 
-async def test_races_in_a_loop_get_every_signal_in_the_order_of_arrival(ff):
+@everywhere
+async def test_races_in_a_loop_get_every_signal_in_the_order_of_arrival(simulating, ff):
     @ff.handler
     async def handler(task: Task):
         await task.sleep(HOUR)
         return [(await task.race(*map(task.wait_for_signal, "ab"))).payload for _ in range(5)]
 
-    async with simulate(ff):
+    async with simulating(ff):
         run = await ff.submit(handler)
         for number, name in enumerate("babba"):
             await run.signal(name, number)
@@ -203,6 +200,38 @@ async def test_the_children_of_a_loser_are_cancelled(ff, calls, group):
         await (await ff.submit(handler)).result()
         await sim.settle()
         assert await ff.runs(kind="child", state="cancelled").count() == 1
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+async def test_any_of_more_signals_than_one_suspension_opens_can_win(ff, is_early):
+    @ff.handler
+    async def handler(task: Task):
+        await task.sleep(HOUR)
+        return (await task.race(*(task.wait_for_signal(f"s{number}") for number in range(300)))).name
+
+    async with simulate(ff) as sim:
+        run = await ff.submit(handler)
+        await sim.advance(0 if is_early else HOUR)
+        await run.signal("s299")
+        assert await run.result() == "s299"
+
+
+async def test_the_state_is_that_of_a_signal_then_of_children_then_of_a_time(ff):
+    @ff.handler
+    async def child(task: Task):
+        await task.sleep(HOUR)
+
+    @ff.handler
+    async def handler(task: Task):
+        await task.gather(task.sleep(2 * HOUR), task.call(child), task.wait_for_signal("go"))
+
+    async with simulate(ff, concurrency=1) as sim:
+        run, states = await ff.submit(handler), []
+        for act in (sim.settle(), run.signal("go"), sim.advance(HOUR), sim.advance(HOUR)):
+            await act
+            await sim.settle()
+            states.append(await run.state())
+    assert states == ["suspended", "waiting_children", "delayed", "completed"]
 
 
 async def test_the_handler_stays_for_a_branch_that_awaits_something_else(ff):

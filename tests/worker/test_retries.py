@@ -7,16 +7,13 @@ from datetime import UTC, datetime, timedelta
 import httpx
 import pytest
 
-from flowfabric import Fatal, FlowFabric, Retry, RunFailed, SyncTask, Task, errors
+from flowfabric import Fatal, Retry, RunFailed, SyncTask, Task, errors
 from flowfabric.contracts.explaining import ExplainExecutionArgs
+from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.testing import simulate
+from tests.simulations import everywhere
 
 NOON = datetime(2031, 3, 3, 12, tzinfo=UTC)
-
-
-@pytest.fixture
-def ff():
-    return FlowFabric()
 
 
 class Provider:
@@ -82,6 +79,29 @@ async def test_a_final_error_is_not_tried_again(ff, error):
     with pytest.raises(RunFailed):
         await provider.serve(ff, asking(ff, provider, retries=3))
     assert provider.seconds == [0]
+
+
+async def test_a_run_that_has_passed_its_own_limits_gets_no_other_attempt(ff):
+    @ff.handler(retries=3, limits={"cents": 1})
+    async def handler(task: Task):
+        await task.report_usage(cents=2)
+
+    async with simulate(ff):
+        view = await (await ff.submit(handler)).wait()
+    assert (view.failure_category, view.total_attempt_count) == ("budget_exceeded", 1)
+
+
+@pytest.mark.realtime
+async def test_the_journal_says_when_a_step_began(ff):
+    @ff.handler
+    async def handler(task: Task):
+        await task.step("slow", asyncio.sleep, 0.03)
+
+    async with ff, ff.worker():
+        run = await ff.submit(handler)
+        await run.result()
+        [entry] = (await ff.engine.execute(ReadJournalArgs(execution_id=run.execution_id))).entries
+    assert entry.recorded_at - entry.started_at >= 25
 
 
 async def test_each_attempt_and_each_replay_has_all_tries_and_a_death_uses_none(ff):
@@ -192,10 +212,11 @@ async def test_a_handler_names_the_time_of_its_next_attempt_while_it_has_one(ff)
     assert provider.seconds == [0, 2 * 86_400]
 
 
-async def test_the_explanation_names_the_step_the_time_and_who_asked_for_it(ff):
+@everywhere
+async def test_the_explanation_names_the_step_the_time_and_who_asked_for_it(simulating, ff):
     provider = Provider(too_many("240"))
     handler = asking(ff, provider, retries=1)
-    async with simulate(ff, now=NOON) as provider.sim:
+    async with simulating(ff, now=NOON) as provider.sim:
         run = await ff.submit(handler)
         await provider.sim.settle()
         sentence = (await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))).sentence

@@ -1,6 +1,7 @@
 """Compensations run before an execution ends without success."""
 
 import asyncio
+import threading
 from contextlib import suppress
 from datetime import timedelta
 
@@ -9,6 +10,7 @@ import pytest
 from flowfabric import Fatal, FlowFabric, RunCancelled, RunExpired, RunFailed, SyncTask, Task, errors
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.testing import crash_at_each_step, simulate
+from tests.simulations import everywhere, on
 
 HOUR = timedelta(hours=1)
 
@@ -37,11 +39,6 @@ class Agency:
 
 def sold_out():
     raise LookupError("sold out")
-
-
-@pytest.fixture
-def ff():
-    return FlowFabric()
 
 
 @pytest.fixture
@@ -137,31 +134,57 @@ async def test_a_cancelled_handler_is_told_where_it_stopped_and_cannot_go_on(ff,
     assert str(agency) == "+a told -a"
 
 
-@pytest.mark.parametrize("dies", [False, True])
-async def test_a_rollback_waits_for_the_step_that_runs_and_undoes_it_too(ff, agency, dies):
-    async def book_while_cancelled(run):
-        await run.cancel()
-        agency.log.append(await run.state())
-        if dies:
-            await sim.crash()
+@everywhere
+async def test_a_rollback_waits_for_the_step_that_runs_and_undoes_it_too(simulating, ff, agency):
+    begun, released = threading.Event(), threading.Event()
+
+    def book_slowly():
+        begun.set()
+        released.wait(30)
         agency.log.append("+b")
 
     @ff.handler
-    async def handler(task: Task):
-        await agency.book(task, "a")
-        await task.step("slow", book_while_cancelled, ff.run(task.execution_id))
-        await task.on_rollback("give b back", agency.give_back, "b")
-        await agency.book(task, "c")
+    def handler(task: SyncTask):
+        task.on_rollback("give a back", agency.give_back, "a")
+        task.step("slow", book_slowly)
+        task.on_rollback("give b back", agency.give_back, "b")
+        task.step("more", agency.log.append, "+c")
 
-    async with simulate(ff) as sim:
-        run = await started(ff, sim, handler)
+    async with simulating(ff) as sim:
+        run = await ff.submit(handler)
+        settled = asyncio.create_task(sim.settle())
+        await asyncio.to_thread(begun.wait, 30)
+        await run.cancel()
+        assert await run.state() == "active"
+        released.set()
+        await settled
         assert await run.state() == "cancelled"
-    assert str(agency) == ("+a active -a" if dies else "+a active +b -b -a")
+    assert str(agency) == "+b -b -a"
 
 
-async def test_a_compensation_that_fails_for_good_stops_no_other_and_a_replay_goes_on(ff, agency, waiting):
-    agency.stuck = {"b"}
+async def test_a_rollback_begins_although_the_worker_dies_before_it_has_stopped(ff, agency):
+    @ff.handler
+    async def handler(task: Task):
+        async def cancel_and_die():
+            try:
+                await ff.run(task.execution_id).cancel()
+            finally:
+                await sim.crash()
+
+        await agency.book(task, "a")
+        await task.step("last", cancel_and_die)
+
     async with simulate(ff) as sim:
+        assert await (await started(ff, sim, handler)).state() == "cancelled"
+    assert str(agency) == "+a -a"
+
+
+@on("memory", "http")
+async def test_a_compensation_that_fails_for_good_stops_no_other_and_a_replay_goes_on(
+    simulating, ff, agency, waiting
+):
+    agency.stuck = {"b"}
+    async with simulating(ff) as sim:
         run = await started(ff, sim, waiting)
         await run.cancel("too dear")
         view = await run.wait()

@@ -20,7 +20,12 @@ from flowfabric.contracts.ids import (
     WaitpointId,
 )
 from flowfabric.contracts.journal import JournalEntry, Ordinal
-from flowfabric.contracts.limits import BRANCH_WAITS_MAX, CHILDREN_MAX, WAITPOINTS_PER_SUSPENSION_MAX
+from flowfabric.contracts.limits import (
+    BRANCH_WAITS_MAX,
+    CHILDREN_MAX,
+    SIGNALS_PER_EXECUTION_MAX,
+    WAITPOINTS_PER_SUSPENSION_MAX,
+)
 from flowfabric.contracts.suspensions import SuspensionReasonCode, UnreadableSignal, WaitpointBinding
 from flowfabric.errors import InvalidInput
 
@@ -41,6 +46,14 @@ class BranchWait(Value):
     """The groups of branches that it waits in. Its new waitpoints are closed when one of them ends."""
 
 
+class QueuedWait(Value):
+    """A wait for a signal beyond those that one command opens. It wakes the handler all the same."""
+
+    waitpoint_id: WaitpointId
+    signal_name: Name
+    timeout_at: TimestampMs | None = None
+
+
 class HeadroomWait(Value):
     """An amount that a budget has refused to reserve, and that is waited for."""
 
@@ -57,6 +70,8 @@ class BranchesAnswered(Outcome, tag="Answered"):
     """Those that are decided."""
     headroom: tuple[HeadroomWait, ...] = ()
     """The amounts that fit by now."""
+    due: tuple[WaitpointId, ...] = ()
+    """The queued waits whose signal or time has come. They end when they are asked for."""
 
 
 class BranchesSuspended(Outcome, tag="Suspended"):
@@ -74,6 +89,7 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     attempt_index: AttemptIndex
     suspension_id: SuspensionId
     waits: Annotated[tuple[BranchWait, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
+    queued: Annotated[tuple[QueuedWait, ...], Meta(max_length=SIGNALS_PER_EXECUTION_MAX)] = ()
     child_groups: Annotated[tuple[Ordinal, ...], Meta(max_length=CHILDREN_MAX)] = ()
     """The groups of children that are waited for."""
     headroom: Annotated[tuple[HeadroomWait, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()

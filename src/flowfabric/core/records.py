@@ -293,6 +293,8 @@ class Execution(Record):
     """How many children its journal has, without detached ones."""
     next_child: int = 0
     """The number of its next child. Numbers are never used again."""
+    awaited_signals: tuple[str, ...] = ()
+    """The names that wake it although its suspension has no room for their waits."""
     awaited_groups: tuple[int, ...] = ()
     """The groups of children of which any wakes it."""
     awaited_headroom: tuple[HeadroomWait, ...] = ()

@@ -18,7 +18,14 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgspec.structs import replace
 
-from flowfabric.contracts.branches import BranchesAnswered, BranchWait, HeadroomWait, SuspendBranchesArgs
+from flowfabric.contracts.branches import (
+    BranchesAnswered,
+    BranchWait,
+    HeadroomWait,
+    QueuedWait,
+    SuspendBranchesArgs,
+)
+from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.executions import DelayExecutionArgs
 from flowfabric.contracts.limits import BRANCH_WAITS_MAX
 from flowfabric.contracts.reads import ServerTimeArgs
@@ -81,6 +88,13 @@ class Wait:
         self.signals = signals
         self.group = group
         self.headroom = headroom
+        self.queued: QueuedWait | None = None
+        """What stands for it while more signals are waited for than one command opens."""
+        match signals:
+            case BranchWait(resume_condition=Single(matcher=ByName(name=name)), waitpoints=(only,)):
+                self.queued = QueuedWait(
+                    waitpoint_id=only.waitpoint_id, signal_name=name, timeout_at=signals.timeout_at
+                )
         self.command = command
         self.reason = reason
         self.caller: object = asyncio.current_task()
@@ -226,11 +240,14 @@ class Waits:
         """Which waits are over. If none is, the lease is given up unless it is to be kept."""
         given_up, self._given_up = self._given_up[:BRANCH_WAITS_MAX], self._given_up[BRANCH_WAITS_MAX:]
         wanted = {wait.headroom for wait in waits if wait.headroom is not None}
+        asked = set(waits)
+        queued = {wait: wait.queued for wait in self._waits if wait.queued and wait not in asked}
         outcome = await self._leased.execute(
             SuspendBranchesArgs(
                 **self._leased_work,
                 suspension_id=new_suspension_id(),
                 waits=tuple(wait.signals for wait in waits if wait.signals is not None),
+                queued=tuple(queued.values()),
                 child_groups=tuple({wait.group: None for wait in waits if wait.group is not None}),
                 headroom=tuple(sorted(wanted, key=lambda one: one.amount)[:BRANCH_WAITS_MAX]),
                 wake_at=wake_at,
@@ -243,10 +260,18 @@ class Waits:
             return []
         by_place = {(wait.signals.name, wait.signals.ordinal): wait for wait in waits if wait.signals}
         decided = set(outcome.child_groups)
-        return [
+        ended: list[tuple[Wait, JournalEntry | None]] = [
             *((by_place[entry.name, entry.ordinal], entry) for entry in outcome.entries),
             *((wait, None) for wait in waits if wait.group in decided or wait.headroom in outcome.headroom),
         ]
+        due = [wait for wait, one in queued.items() if one.waitpoint_id in outcome.due][:BRANCH_WAITS_MAX]
+        if ended or not due:
+            return ended
+        for wait in due:
+            wait.queued = None  # once only, so that this ends even if the signal is of no use to it
+        return await self._ask(due, keep_lease=True) or await self._ask(
+            waits, wake_at=wake_at, keep_lease=keep_lease
+        )
 
     def _patience_s(self) -> float:
         """For how long the handler still has to stay for a step or another branch that is at work."""

@@ -10,6 +10,7 @@ The rules this module keeps:
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -20,11 +21,13 @@ from flowfabric.contracts.branches import (
     BranchesSuspended,
     BranchWait,
     HeadroomWait,
+    QueuedWait,
     SuspendBranchesArgs,
     SuspendBranchesResult,
 )
 from flowfabric.contracts.conditions import Composite, Count, CountKind
 from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.limits import BRANCH_WAITS_MAX
 from flowfabric.contracts.policy import TimeoutBehavior
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase, WaitpointState
 from flowfabric.contracts.suspensions import (
@@ -59,6 +62,7 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets import fits
 from flowfabric.core.rules.fencing import fenced
 from flowfabric.core.rules.journal import GIVEN_UP, journal_entry, journal_wait
+from flowfabric.core.rules.mailbox import find_mailbox
 from flowfabric.core.rules.pausing import WAITING_CHILDREN, give_lease_up
 from flowfabric.core.rules.payloads import put_aside
 from flowfabric.core.rules.resuming import RESUMED, TIMED_OUT, resume
@@ -77,7 +81,7 @@ from flowfabric.core.rules.transitions import (
     remove_blocker,
     suspend_attempt,
 )
-from flowfabric.core.rules.waitpoints import ask_at, find_waitpoint, open_again
+from flowfabric.core.rules.waitpoints import ask_at, find_waitpoint, open_again, open_waitpoints
 from flowfabric.core.vocabulary import BlockerKind
 
 if TYPE_CHECKING:
@@ -136,16 +140,18 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
             over.append(entry)
     decided = tuple(group for group in args.child_groups if child_group(work, execution, group).is_decided)
     fitting = tuple(wanted for wanted in args.headroom if has_headroom(work, execution, wanted))
-    if over or decided or fitting or args.keep_lease:
+    due = _due(work, execution, args.queued) if args.queued else ()
+    if over or due or decided or fitting or args.keep_lease:
         for waitpoint in waiting:
             waitpoint.state = WaitpointState.PENDING
         if not (over or work.events) and execution.open_waitpoint_ids == before:
             work.discard()  # whoever looks again and again need not write each time
         return BranchesAnswered(
-            entries=tuple(map(journal_entry, over)), child_groups=decided, headroom=fitting
+            entries=tuple(map(journal_entry, over)), child_groups=decided, headroom=fitting, due=due
         )
     if waiting:
         _suspend(work, execution, args, waiting)
+        execution.awaited_signals = tuple(dict.fromkeys(wait.signal_name for wait in args.queued))
     else:
         forget_losses(execution)
         give_lease_up(work, execution, WAITING_CHILDREN, _blocker(work, args))
@@ -190,6 +196,21 @@ def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool
     if budget is None or usage is None or budget.namespace != execution.namespace:
         return True
     return fits(budget, usage.usage, wanted.dimension, wanted.amount)
+
+
+def _due(work: Work, execution: Execution, queued: tuple[QueuedWait, ...]) -> tuple[str, ...]:
+    """The waitpoints of the queued waits that would be over at once."""
+    mailbox = find_mailbox(work, execution)
+    kept = Counter(signal.signal_name for signal in (mailbox.buffered if mailbox else ()))
+    opened = open_waitpoints(work, execution.execution_id, execution.open_waitpoint_ids)
+    received = {(one.waitpoint_id, signal.signal_name) for one in opened for signal in one.buffered}
+    due = []
+    for wait in queued:
+        kept[wait.signal_name] -= 1
+        has_signal = kept[wait.signal_name] >= 0 or (wait.waitpoint_id, wait.signal_name) in received
+        if has_signal or (wait.timeout_at is not None and wait.timeout_at <= work.now):
+            due.append(wait.waitpoint_id)
+    return tuple(due[:BRANCH_WAITS_MAX])
 
 
 def _blocker(work: Work, args: SuspendBranchesArgs) -> Blocker:
@@ -299,7 +320,11 @@ def _suspend(
     """Release the lease until a signal comes to any of the waitpoints, or the instant does."""
     keys = tuple(dict.fromkeys(waitpoint.waitpoint_key for waitpoint in waitpoints))
     anything = Count(n=1, count_kind=CountKind.DISTINCT_SIGNALS, waitpoints=keys)
-    instants = [args.wake_at, *(wait.timeout_at for wait in args.waits)]
+    instants = [
+        args.wake_at,
+        *(wait.timeout_at for wait in args.waits),
+        *(wait.timeout_at for wait in args.queued),
+    ]
     suspension = Suspension(
         execution_id=execution.execution_id,
         suspension_id=args.suspension_id,

@@ -57,6 +57,7 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.acting import log_act
 from flowfabric.core.rules.approvals import count_vote, record_decision, require_say
+from flowfabric.core.rules.branches import wake
 from flowfabric.core.rules.fencing import check_lease, not_active
 from flowfabric.core.rules.journal import satisfying_signals
 from flowfabric.core.rules.mailbox import mailbox_identity, open_mailbox, waitpoint_for
@@ -384,6 +385,8 @@ def _accept(
             record_decision(work, execution, waitpoint)
         else:
             _resume(work, execution, incoming)
+    elif incoming.signal_name in execution.awaited_signals:
+        wake(work, execution, "signal")
     return SignalAccepted(signal_id=incoming.signal_id, effect=effect)
 
 

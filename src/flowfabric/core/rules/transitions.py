@@ -146,7 +146,7 @@ def cancel_children(work: Work, parent: Execution, reason: str, group: ChildGrou
 
 def forget_awaited(execution: Execution) -> None:
     """The handler goes on or has ended, so what it has waited for wakes it no more."""
-    execution.awaited_groups = execution.awaited_headroom = ()
+    execution.awaited_signals = execution.awaited_groups = execution.awaited_headroom = ()
 
 
 def mark_transition(work: Work, execution: Execution) -> None:
