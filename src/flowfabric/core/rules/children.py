@@ -367,16 +367,15 @@ def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
 
 @rule(CancelChildrenArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def cancel_child_group(work: Work, args: CancelChildrenArgs) -> CancelChildrenResult:
-    """Cancel the children of a group that is not decided.
+    """Cancel the children of a group, if there is one that is not decided.
 
     Raises:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the parent.
-        InvalidInput: it has no such group.
     """
     parent = work.execution(args.execution_id)
     fenced(work, parent, args.fence, attempt_index=args.attempt_index)
-    group = child_group(work, parent, args.group)
-    if not group.is_decided and group.abandoned_in is None:
+    group = work.read(ChildGroup, f"{args.execution_id}/{args.group}")
+    if group is not None and not group.is_decided and group.abandoned_in is None:
         group = work.edit(group)
         group.abandoned_in, group.is_stopped = parent.attempt_count, True
         group.is_final |= args.for_good

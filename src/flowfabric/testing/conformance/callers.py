@@ -145,7 +145,7 @@ _QUOTA_POLICY: Final = CreateQuotaPolicyArgs(
     max_concurrent=0,
 )
 
-_GIVEN_ANYWAY: Final = frozenset({*FENCE_PARTS, "fence", "source", "current_attempt_index"})
+_GIVEN_ANYWAY: Final = frozenset({*FENCE_PARTS, "fence", "source", "current_attempt_index", "waits"})
 """Optional fields that a caller fills in all the same."""
 
 
@@ -216,6 +216,15 @@ def _values(bed: Bed, place: Place, record: Execution, caller: str) -> dict[str,
         "waitpoints": (FreshWaitpoint(waitpoint_id=bed.new_id(), waitpoint_key=KEY),),
         "resume_condition": Single(waitpoint_key=KEY),
         "waits": (branch_wait(bed, KEY),),
+        "group": 0,
+        "size": 1,
+        "children": (bed.creation(execution_id=place.execution_id),),
+        "reservation_id": "reservation",
+        "amounts": {"tokens": 1},
+        "spent": {"tokens": 1},
+        "dedup_key": "key",
+        "step": "step",
+        "fork_id": f"{Partition(index=partition_of(place.execution_id)).key}:{bed.new_id()}",
         "budget_id": BUDGET_ID,
         "quota_policy_id": QUOTA_POLICY_ID,
         "dimensions": ("tokens",),
