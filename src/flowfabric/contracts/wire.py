@@ -253,11 +253,9 @@ def _read_scalar(raw: Any) -> Any:
 def _read_bytes(raw: Any) -> Any:
     """Read an array of numbers; a string would be taken for base64 by msgspec, so it is refused."""
     if isinstance(raw, list):
-        if bool in set(map(type, raw)):  # true and false would count as 1 and 0
-            raise msgspec.ValidationError("Expected an array of numbers from 0 to 255, got `bool`")
         try:
-            return bytes(raw)
-        except (TypeError, ValueError) as error:
+            return bytes(bytearray(msgspec.convert(raw, list[int])))  # true and false would count as 1 and 0
+        except (msgspec.ValidationError, ValueError) as error:
             raise msgspec.ValidationError("Expected an array of numbers from 0 to 255") from error
     if isinstance(raw, str):
         raise msgspec.ValidationError("Expected an array of numbers from 0 to 255, got `str`")

@@ -1609,3 +1609,13 @@ def decode_record(key: Key, data: bytes) -> Record:
 def key_for(record_type: type[Record], identity: str) -> Key:
     """The key of the record of this type with this identity."""
     return f"{record_type.KIND}/{identity}"
+
+
+def wait_keys(execution: Execution) -> list[Key]:
+    """The records of what an execution waits for."""
+    waitpoints = [
+        key_for(Waitpoint, f"{execution.execution_id}/{found}") for found in execution.open_waitpoint_ids
+    ]
+    if execution.suspension_id is None:
+        return waitpoints
+    return [key_for(Suspension, f"{execution.execution_id}/{execution.suspension_id}"), *waitpoints]

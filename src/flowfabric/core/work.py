@@ -113,16 +113,16 @@ class WorkingSet:
     def assume_absent(self, key: Key) -> None:
         """Go on as if there were no such record, unless it is known; the commit finds out.
 
-        Where nothing is remembered, after a conflict, and of what is just being written, nothing is taken
+        Where nothing is remembered, once that was wrong, and of what is just being written, nothing is taken
         for granted.
         """
         if self._assumes and self._cache and key not in self._cache.in_flight and not self.has(key):
             self.versions[key], self.loaded[key] = 0, None
             self.unverified.add(key)
 
-    def clear(self) -> None:
-        """Forget everything, so that it is loaded again: something was not as it was thought to be."""
-        self._assumes = False
+    def clear(self, changed: Iterable[Key]) -> None:
+        """Forget everything, so that it is loaded again: these were not as they were thought to be."""
+        self._assumes = self._assumes and all(map(self.versions.get, changed))
         self.now = 0
         self.loaded.clear()
         self.versions.clear()

@@ -40,8 +40,10 @@ if TYPE_CHECKING:
     from flowfabric.engine.observing import Observer
     from flowfabric.stores.base import Commit, Ledger, Store
 
-CONFLICTS_MAX: Final = 8
+CONFLICTS_MAX: Final = 64
 """After so many conflicts a command is answered with ``Contention``."""
+BACK_OFF_MS_MAX: Final = 32
+"""Pauses that kept growing would leave a hot record to whoever has won it last."""
 LOADS_MAX: Final = 1_100
 """How often the rules of a batch may ask for more records. One that creates many may ask once for each."""
 MESSAGE_LOADS_MAX: Final = 16
@@ -218,7 +220,6 @@ class Batcher:
                     request.finish(request.answer)
                 batch = again
                 if batch:
-                    working_set.clear()
                     await _back_off(max(request.conflicts for request in batch))
         except Exception as error:  # noqa: BLE001 - it is somebody's answer
             if isinstance(error, errors.StoreUnreachable):
@@ -261,6 +262,7 @@ class Batcher:
             What was committed, the requests that it answers, and those that must be decided again.
         """
         again: list[Request] = []
+        outdated: set[Key] = set()
         while commit := build_commit(works := [request.work for request in batch], working_set):
             began = time.perf_counter()
             try:
@@ -273,6 +275,7 @@ class Batcher:
                 break
             if self._observer is not None:
                 self._observer.conflicted(len(batch), time.perf_counter() - began)
+            outdated |= changed
             self._cache.invalidate(changed)
             tried, batch = batch, []
             for request, is_affected in zip(tried, affected_by(changed, works), strict=True):
@@ -283,6 +286,7 @@ class Batcher:
                     request.finish(errors.Contention(record=min(changed), tries=CONFLICTS_MAX))
                 elif request.waiter is not None:  # a delivery comes up again with its message
                     again.append(request)
+        working_set.clear(outdated)
         return commit, batch, again
 
     async def _announce(self, commit: Commit, backlog: list[outbox.Entry] | None) -> None:
@@ -376,4 +380,4 @@ def _may_be_caused_by_data(error: Exception) -> bool:
 async def _back_off(conflicts: int) -> None:
     """Keep engines that want one record from meeting again. A first conflict is mostly an outdated cache."""
     if conflicts > 1:
-        await asyncio.sleep(random.random() * 2**conflicts / 1_000)  # noqa: S311 - spreads retries
+        await asyncio.sleep(random.random() * min(2**conflicts, BACK_OFF_MS_MAX) / 1_000)  # noqa: S311

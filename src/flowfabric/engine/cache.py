@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from flowfabric.core.records import Execution, Lane, Suspension, Waitpoint, key_for
+from flowfabric.core.records import Execution, Lane, key_for, wait_keys
 from flowfabric.engine.sizes import payload_bytes
 from flowfabric.stores.base import SMALL_BYTES_MAX
 
@@ -108,7 +108,7 @@ class RecordCache:
         """Forget a record, and with an execution its wait. Returns whether it was remembered."""
         found = self._records.pop(key, None)
         if found is not None and isinstance(found[1], Execution):
-            for part in _wait_of(found[1]):
+            for part in wait_keys(found[1]):
                 self._records.pop(part, None)
         return found is not None
 
@@ -139,16 +139,6 @@ class RecordCache:
         """Forget everything."""
         self._records.clear()
         self._shared.clear()
-
-
-def _wait_of(execution: Execution) -> list[Key]:
-    """The records of what an execution waits for."""
-    waitpoints = [
-        key_for(Waitpoint, f"{execution.execution_id}/{found}") for found in execution.open_waitpoint_ids
-    ]
-    if execution.suspension_id is None:
-        return waitpoints
-    return [key_for(Suspension, f"{execution.execution_id}/{execution.suspension_id}"), *waitpoints]
 
 
 def _detached(record: Record | None) -> Record | None:

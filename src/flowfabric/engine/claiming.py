@@ -82,16 +82,23 @@ async def claim_batch(engine: Engine, args: ClaimBatchArgs, envelope: Envelope) 
     behind, plan.passed = plan.passed, {}
     claims: list[ClaimedWork] = []
     faults: list[Exception] = []
-    offered = 0
+    offered = losses = 0
     try:
         for _ in range(PAGES_MAX):
             if behind:
-                size = max(args.limit - len(claims), PAGE_ROWS if offered else 0)
+                # What others were faster at is soon gone. What stays is passed over in larger pages.
+                size = max(
+                    args.limit - len(claims), PAGE_ROWS if offered and not 0 < losses < PAGES_MAX // 2 else 0
+                )
                 page, has_more = await planner.look(plan, size, behind)
             else:
                 page, has_more = await planner.next(plan, args.limit)
             offered += len(page)
-            faults += await _claim_page(engine, page, args, envelope, claims)
+            refusals = await _claim_page(engine, page, args, envelope, claims)
+            faults += [one for one in refusals if isinstance(one, errors.StoreCorrupt)]
+            losses = losses + 1 if any(isinstance(one, LOST) for one in refusals) else 0
+            if losses:
+                await planner.back_off(losses if has_more and not claims else 1)
             if not has_more or len(claims) == args.limit:
                 break
             behind |= _positions(page)
@@ -111,9 +118,9 @@ async def claim_batch(engine: Engine, args: ClaimBatchArgs, envelope: Envelope) 
 
 async def _claim_page(
     engine: Engine, page: list[Candidate], args: ClaimBatchArgs, envelope: Envelope, claims: list[ClaimedWork]
-) -> list[errors.StoreCorrupt]:
-    """Add to ``claims`` until the limit is reached or all of the page was tried. Returns what is damaged."""
-    damaged: list[errors.StoreCorrupt] = []
+) -> list[Exception]:
+    """Add to ``claims`` until the limit is reached or all of the page was tried. Returns the refusals."""
+    refusals: list[Exception] = []
     in_flight = engine.planner.in_flight
     while page and (wanted := args.limit - len(claims)):
         page = [one for one in page if one.execution_id not in in_flight]
@@ -129,18 +136,16 @@ async def _claim_page(
         for answer in others:
             if isinstance(answer, CandidateEnded):
                 log.error("%s is given up: its workers fell silent again and again", answer.execution_id)
-            elif isinstance(answer, LOST):
-                engine.planner.note_lost()
-            elif isinstance(answer, errors.StoreCorrupt):
-                damaged.append(answer)
-            elif isinstance(answer, Exception) and not isinstance(answer, PASSED_OVER):
+            elif isinstance(answer, (*PASSED_OVER, errors.StoreCorrupt)):
+                refusals.append(answer)
+            elif isinstance(answer, Exception):
                 raise answer
         if page and any(isinstance(answer, NO_HEADROOM) for answer in others):
             # Where there is none for one there is none for many, and one commit can block them all.
             holding = [HoldBackArgs(execution_id=one.execution_id, policies=args.policies) for one in page]
             blocked = await hold_back(engine, holding, envelope)
             page = [one for one in page if one.execution_id not in blocked]
-    return damaged
+    return refusals
 
 
 def _claims_of(candidates: list[Candidate], args: ClaimBatchArgs) -> list[ClaimCandidateArgs]:

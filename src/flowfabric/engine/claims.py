@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import itertools
+import random
 import secrets
 import time
 from collections import deque
@@ -26,7 +27,7 @@ from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR
 from flowfabric.core.records import Lane, key_for, lane_identity
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.engine.reach import Reach, Requirements
-from flowfabric.stores.base import Take, Taken, take_by_reading
+from flowfabric.stores.base import RESERVED_MS, Take, Taken, take_by_reading
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Mapping
@@ -146,9 +147,11 @@ class ClaimPlanner:
         """The same behind what was tried in vain, for a caller that may need few: rows alone are read."""
         return self._choose(plan, await self._read(plan, limit, limit, behind), limit)
 
-    def note_lost(self) -> None:
-        """Take note that another process is after the same work."""
+    async def back_off(self, losses: int) -> None:
+        """Give way after a claim has lost to other processes so often in a row, and reserve from now on."""
         self._contended_until = time.monotonic() + CONTENDED_S
+        if losses > 1:
+            await asyncio.sleep(random.random() * min(4**losses, RESERVED_MS) / 1_000)  # noqa: S311
 
     def note_commit(self, commit: Commit) -> None:
         """Keep what was read ahead true to a commit of this engine, or give it up."""
@@ -229,7 +232,7 @@ class ClaimPlanner:
             plan.scopes = scopes or plan.scopes
             taken |= await self._take([scope for scope in scopes if scope not in taken], rows, behind)
             if reserved := [scope for scope in scopes if taken[scope].contended]:
-                self.note_lost()
+                self._contended_until = time.monotonic() + CONTENDED_S
                 if all(len(taken[scope].rows) < needed + len(self.in_flight) for scope in scopes):
                     taken |= await self._take(reserved, rows, behind, stealing=True)
         except BaseException:

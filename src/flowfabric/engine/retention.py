@@ -55,7 +55,7 @@ log = logging.getLogger("flowfabric.retention")
 RECORDS_PER_STEP: Final = 100
 LARGE_RECORDS_PER_STEP: Final = 10
 """Records with payloads are loaded before they are removed, so only few at once."""
-EVENTS_PER_STEP: Final = 1_000
+EVENTS_PER_STEP: Final = 500
 PAGE: Final = 20
 """How many executions or flows are removed side by side: their first steps share one commit."""
 
@@ -202,6 +202,7 @@ async def trim_log(engine: Engine, retention_ms: int) -> int:
         page = await store.read_events(trimmed, limit=EVENTS_PER_STEP)
         old = list(takewhile(lambda stored: stored.event.at_ms <= horizon, page))
         if old:
+            await asyncio.sleep(0)  # an embedded store does not let others run by itself
             await store.trim_events(old[-1].sequence, sparing=SPARED)
         count += sum(stored.event.family not in SPARED for stored in old)
         if not old or len(old) < len(page):

@@ -307,7 +307,9 @@ class Call:
 _DIGITS_MAX: Final = 18
 _INTEGER_DIGITS_MAX: Final = 308
 """What a floating-point number can hold, which is all that many readers of JSON have."""
-_LONG_DIGITS: Final = re.compile(rb"[0-9]{%d}" % (_INTEGER_DIGITS_MAX + 1))
+_DIGITS_AS_ZEROS: Final = bytes.maketrans(b"123456789", b"000000000")
+_PAYLOAD_NUMBERS: Final = re.compile(rb'payload": ?\[[0-9, ]*\]')
+"""Most of a body, and without names. A quote behind a letter ends a string, so this is never inside one."""
 
 
 class _Ambiguous(ValueError):
@@ -320,7 +322,11 @@ def ambiguity_of(data: bytes) -> str | None:
     >>> ambiguity_of(b'{"role": "read", "role": "admin"}')
     "the name 'role' is there twice"
     """
-    read_integer = _bounded_integer if _LONG_DIGITS.search(data) else None  # which is much slower
+    read_integer = None
+    if b"0" * (_INTEGER_DIGITS_MAX + 1) in data.translate(_DIGITS_AS_ZEROS):
+        read_integer = _bounded_integer  # which is much slower
+    else:
+        data = _PAYLOAD_NUMBERS.sub(b'payload":[]', data)
     try:
         json.loads(data.decode(), object_pairs_hook=_require_distinct, parse_int=read_integer)
     except _Ambiguous as doubt:

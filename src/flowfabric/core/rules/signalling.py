@@ -53,6 +53,7 @@ from flowfabric.core.records import (
     Suspension,
     Waitpoint,
     key_for,
+    wait_keys,
 )
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.acting import log_act
@@ -190,6 +191,7 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
         SignalLimitExceeded: the execution, or its mailbox, has its maximum.
     """
     execution = work.execution(args.execution_id)
+    work.load(*wait_keys(execution))
     incoming = _incoming(args)
     sender = mailbox_identity(args.execution_id, execution.journal_generation)
     earlier = received_before(work, args.execution_id, sender, incoming)

@@ -378,7 +378,7 @@ class SqliteStore(PackedLog):
 
     async def _patiently(self, act: Callable[[], R]) -> R:
         """Do something inline; while another process holds the lock, wait and try again."""
-        deadline = 0.0
+        deadline, pause_s = 0.0, 0.002
         while True:
             try:
                 return act()
@@ -388,7 +388,8 @@ class SqliteStore(PackedLog):
                 if now >= deadline:
                     raise self._locked_too_long() from busy
             self._statistics.busy_waits += 1
-            await asyncio.sleep(random.uniform(0.000_2, 0.003))  # noqa: S311 - spreads the tries
+            await asyncio.sleep(random.uniform(0.000_5, pause_s))  # noqa: S311 - spreads the tries
+            pause_s = min(pause_s * 1.25, 0.05)  # or many who wait would keep the holder from running
 
     def _locked_too_long(self) -> errors.StoreTimeout:
         return errors.StoreTimeout(

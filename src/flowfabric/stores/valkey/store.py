@@ -246,10 +246,11 @@ class ValkeyStore(PackedLog):
     async def list_owned(self, identity: str, *, limit: int = 100) -> list[Key]:
         shard = self._shards.of(identity)
         wanted = text_range(*owned_bounds(identity), None)
-        parts = await self._read(
-            shard, *(wanted.command(shard.listing(kind), limit) for kind in RECORD_TYPES)
+        call = ("FCALL_RO", library().function("read_ranges"), len(RECORD_TYPES))
+        [names] = await self._read(
+            shard, (*call, *map(shard.listing, RECORD_TYPES), wanted.start, wanted.end, limit)
         )
-        keys = [restored_key(name.decode()) for part in parts for name in part]
+        keys = [restored_key(name.decode()) for name in names]
         return sorted((key for key in keys if is_owned(key, identity)), key=key_order)[:limit]
 
     async def read_frames(

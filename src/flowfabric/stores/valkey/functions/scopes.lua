@@ -23,3 +23,20 @@ local function list_scopes(keys, arguments)
 end
 
 register('list_scopes', list_scopes, {'no-writes'})
+
+-- The same range of several ordered sets.
+--
+-- KEYS  the sets
+-- ARGV  1 the beginning and 2 the end of the range   3 how many members of each set at most
+local function read_ranges(keys, arguments)
+  local found = {}
+  for _, key in ipairs(keys) do
+    for _, member in ipairs(server.call('ZRANGE', key, arguments[1], arguments[2], 'BYLEX', 'LIMIT', '0',
+      arguments[3])) do
+      found[#found + 1] = member
+    end
+  end
+  return found
+end
+
+register('read_ranges', read_ranges, {'no-writes'})
