@@ -21,7 +21,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test check format bench docs failovers fuzz faults model races lock clean
+.PHONY: help demo test check format bench docs failovers fuzz faults model peers races lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-9s %s\n' "$$name" "$$text"; done
@@ -47,8 +47,11 @@ format: $(READY) ## format the code and repair what the linter can
 	@$(PY) -m ruff check --fix-only --exit-zero $(CODE)
 	@$(PY) -m ruff format $(CODE)
 
-bench: $(READY) ## run the benchmarks
+bench: $(READY) $(if $(ARGS),,peers) ## run the benchmarks; without ARGS, make peers comes first
 	@$(PY) -m bench $(ARGS)
+
+peers: $(READY) .bench-venv/.ready ## measure beside dramatiq, taskiq, pgqueuer and dbos
+	@$(PY) -m bench.peers $(ARGS)
 
 model: $(READY) ## compare the stores with the model for 50,000 random steps each
 	@$(PY) -m tests.model $(ARGS)
@@ -72,7 +75,7 @@ lock: ## pin requirements/*.txt anew; UPGRADE=1 takes the newest versions allowe
 	@PYTHON='$(PYTHON)' requirements/lock $(if $(UPGRADE),--upgrade)
 
 clean: ## remove .venv, caches and build products
-	@rm -rf .venv .lock-venv .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
+	@rm -rf .venv .bench-venv .lock-venv .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(PACKAGES): requirements/dev.txt
@@ -86,4 +89,9 @@ $(PACKAGES): requirements/dev.txt
 
 $(READY): $(PACKAGES) pyproject.toml
 	@$(PY) -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e .
+	@touch $@
+
+.bench-venv/.ready: bench/systems/requirements.txt | $(READY)
+	@$(PY) -m venv --clear .bench-venv
+	@.bench-venv/bin/python -m pip install --quiet --disable-pip-version-check -r $<
 	@touch $@

@@ -20,6 +20,7 @@ from bench.scene import PAYLOAD, Figure, processor_s
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.contracts.packed import MSGPACK, pack
+from flowfabric.contracts.wire import to_json
 from flowfabric.minting import new_execution_id
 
 CONNECTIONS = 16
@@ -37,6 +38,7 @@ async def measure(url: str, *, single: int = SINGLE, many: int = MANY) -> list[F
         return [
             *await client.run("nothing (server_time)", _nothings(), single),
             *await client.run("submit one", _submits(), single),
+            *await client.run("submit one as numbers", _submits_as_numbers(), single),
             *await client.run("claim one", _claims(1), single),
             *await client.run(f"submit {TOGETHER}", _submits_together(), many, TOGETHER),
             *await client.run(f"claim {TOGETHER}", _claims(TOGETHER), many, TOGETHER),
@@ -69,13 +71,14 @@ class Client:
         host, _, port = self._address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         for path, body in bodies:
+            form = MSGPACK if path.startswith("/v1/commands") else "application/json"
             writer.write(
-                f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Type: {MSGPACK}\r\n"
+                f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Type: {form}\r\n"
                 f"FlowFabric-Namespace: bench\r\nContent-Length: {len(body)}\r\n\r\n".encode()
             )
             writer.write(body)
             head = await reader.readuntil(b"\r\n\r\n")
-            assert head.startswith(b"HTTP/1.1 200"), head
+            assert head.startswith(b"HTTP/1.1 20"), head
             length = next(line for line in head.lower().split(b"\r\n") if line.startswith(b"content-length"))
             await reader.readexactly(int(length.partition(b":")[2]))
         writer.close()
@@ -99,6 +102,10 @@ def _creation() -> CreateExecutionArgs:
 
 def _submits() -> Iterator[tuple[str, bytes]]:
     return (("/v1/commands/create_execution", pack(_creation(), MSGPACK)) for _ in count())
+
+
+def _submits_as_numbers() -> Iterator[tuple[str, bytes]]:
+    return (("/v1/executions", to_json(_creation())) for _ in count())
 
 
 def _submits_together() -> Iterator[tuple[str, bytes]]:

@@ -11,7 +11,15 @@ from flowfabric.testing.bed import Bed
 from tests.stores.monitor import monitored
 from tests.valkey import Server, server
 
-FUNCTIONS = {"commit", "commit_when_full", "log", "read_entries", "rewrite_entries", "list_scopes"}
+FUNCTIONS = {
+    "commit",
+    "commit_when_full",
+    "log",
+    "read_entries",
+    "read_ranges",
+    "rewrite_entries",
+    "list_scopes",
+}
 
 
 def test_every_file_of_the_folder_is_a_part_of_the_library() -> None:
