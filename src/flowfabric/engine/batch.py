@@ -69,8 +69,8 @@ class Request:
     work: Work
 
     def __init__(self, command: Command[Any], envelope: Envelope) -> None:
-        check(command)
         self.command = command
+        check(command)
         self.envelope = envelope
         self.rule = rule = RULES[type(command)]
         self.subject = rule.subject(command)
