@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from flowfabric.app import FlowFabric
     from flowfabric.approvals import Answer, Approval, ApprovalRequest, Decision, OpenApproval
     from flowfabric.contracts.policy import ExponentialBackoff, FixedBackoff
+    from flowfabric.dependencies import Depends
     from flowfabric.errors import FlowFabricError, RunCancelled, RunExpired, RunFailed, RunSkipped
     from flowfabric.flows import Flow, FlowRun, Member, all_of, any_of, quorum
     from flowfabric.following import Update
@@ -30,6 +31,7 @@ __all__ = [
     "ApprovalRequest",
     "Cron",
     "Decision",
+    "Depends",
     "Every",
     "ExponentialBackoff",
     "Fatal",
@@ -66,6 +68,7 @@ if not TYPE_CHECKING:  # or every name would seem to be there
         "contracts.policy",
         "approvals",
         "following",
+        "dependencies",
         "run",
         "runs",
         "task",

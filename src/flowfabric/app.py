@@ -77,6 +77,9 @@ class FlowFabric(Registering):
         metrics: counts what this process does; see ``flowfabric.observability.metrics``.
         tracing: opens spans for it; see ``flowfabric.observability.tracing``.
         store: a store to use instead of a URL, for tests.
+
+    Attributes:
+        dependency_overrides: providers that take the place of others: ``overrides[database] = fake``.
     """
 
     def __init__(
@@ -109,6 +112,7 @@ class FlowFabric(Registering):
         self.tracing = tracing
         self._layers = tuple(layers)
         self._token = token
+        self.dependency_overrides: dict[Callable[..., Any], Callable[..., Any]] = {}
         self._on_start: list[Callable[[], object]] = []
         self._engines = Engines(
             self._started_engine, self._scanners_of, self._is_opened_once, self._run_on_start
@@ -590,6 +594,7 @@ class FlowFabric(Registering):
             options=WorkerOptions(**{"lanes": lanes, **options}),
             observer=self.metrics,
             tracing=self.tracing,
+            dependency_overrides=self.dependency_overrides,
             open_engine=self._open_anew if self._store is None and self._engines.simulated is None else None,
         )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import typing
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Generic, ParamSpec, TypeVar
 from uuid import UUID
@@ -27,6 +27,7 @@ from flowfabric.contracts.policy import (
     policy_from_builtins,
 )
 from flowfabric.contracts.schedules import ScheduleTiming
+from flowfabric.dependencies import dependencies_of, type_hints, written_function
 from flowfabric.errors import InvalidInput
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.signals import declared_schemas
@@ -58,6 +59,7 @@ class Handler(Generic[P, R]):
         version: int | None = None,
         quota_key: Callable[[Any], str | int | UUID | None] | None = None,
         schedule: ScheduleTiming | None = None,
+        process: bool = False,
     ) -> None:
         self.function = function
         self.kind = kind
@@ -67,8 +69,19 @@ class Handler(Generic[P, R]):
         self.version = version
         self.quota_key = quota_key
         self.schedule = schedule
+        self.process = process
+        self.dependencies = dependencies_of(function)
         self.is_async = _is_async(function)
-        self.takes_task, parameter, hints = _signature(function, Task if self.is_async else SyncTask)
+        self.takes_task, parameter, hints = _signature(
+            function, Task if self.is_async else SyncTask, self.dependencies
+        )
+        if process and self.takes_task:
+            raise TypeError(
+                f"{kind!r} cannot hold a task in another process; leave process=True out here, and "
+                "write task.with_options(process=True).step(...) for the part that computes"
+            )
+        if process and "<" in getattr(function, "__qualname__", ""):
+            raise TypeError(f"another process cannot import {kind!r}; define it at the top of a module")
         self.takes_input = parameter is not None
         self.input_type = Any if parameter is None else hints.get(parameter.name, Any)
         self.has_default = parameter is not None and parameter.default is not parameter.empty
@@ -108,6 +121,14 @@ class Handler(Generic[P, R]):
             raise refusal("quota_key", key, "its function returns a str, an int, a UUID or None")
         return None if key is None else str(key)
 
+    def bound(self, arguments: Iterable[Any], provided: Mapping[str, Any]) -> functools.partial[Any]:
+        """The function with its task and its input, and with its dependencies wherever they stand."""
+        positional, named = list(arguments), dict(provided)
+        for index, name in enumerate(inspect.signature(self.function).parameters if named else ()):
+            if name in named and index < len(positional):
+                positional.insert(index, named.pop(name))
+        return functools.partial(self.function, *positional, **named)
+
     def encode_input(self, value: Any) -> tuple[bytes, str]:
         """The bytes of an input and their encoding; what this handler could not read is refused.
 
@@ -143,11 +164,11 @@ def _is_async(function: Callable[..., Any]) -> bool:
 
 
 def _signature(
-    function: Callable[..., Any], task_type: type[Any]
+    function: Callable[..., Any], task_type: type[Any], dependencies: Container[str]
 ) -> tuple[bool, inspect.Parameter | None, dict[str, Any]]:
     """Whether the first parameter is the task, the parameter for the input, and all types."""
-    hints = _type_hints(function)
-    parameters = list(inspect.signature(function).parameters.values())
+    hints = _type_hints(function, dependencies)
+    parameters = [p for p in inspect.signature(function).parameters.values() if p.name not in dependencies]
     takes_task = bool(parameters) and _is_task(parameters[0], hints, task_type)
     rest = parameters[1:] if takes_task else parameters
     taken = [p for p in rest if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
@@ -170,12 +191,12 @@ def _is_task(parameter: inspect.Parameter, hints: dict[str, Any], task_type: typ
     return hint is task_type or (hint is None and parameter.name == "task")
 
 
-def _type_hints(function: Callable[..., Any]) -> dict[str, Any]:
-    while isinstance(function, functools.partial):
-        function = function.func
-    described = function if hasattr(function, "__annotations__") else type(function).__call__
+def _type_hints(function: Callable[..., Any], dependencies: Container[str]) -> dict[str, Any]:
+    annotations = getattr(written_function(function), "__annotations__", {})
     try:
-        return typing.get_type_hints(described)
+        return type_hints(
+            function, {name: one for name, one in annotations.items() if name not in dependencies}
+        )
     except NameError as error:
         raise TypeError(
             f"the types of {getattr(function, '__name__', function)!r} cannot be resolved ({error}); "

@@ -71,7 +71,8 @@ class Lease:
     def has_run_out(self) -> bool:
         """Whether somebody else may have taken the work by now."""
         return (
-            time.monotonic() - self.asked_at >= self._ttl_s
+            self.is_abandoned
+            or time.monotonic() - self.asked_at >= self._ttl_s
             or time.time() - self._asked_at_by_the_wall >= self._ttl_s
         )
 

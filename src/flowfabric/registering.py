@@ -67,6 +67,7 @@ class Registering:
         max_frames: int | None = None,
         version: int | None = None,
         schedule: Cron | Every | None = None,
+        process: bool = False,
     ) -> Registration: ...
 
     def handler(
@@ -91,11 +92,13 @@ class Registering:
         max_frames: int | None = None,
         version: int | None = None,
         schedule: Cron | Every | None = None,
+        process: bool = False,
     ) -> Any:
         """Register a function as the handler of an execution kind.
 
         Args:
-            function: ``async def`` or ``def``; takes a ``Task``, an input, both, or nothing.
+            function: ``async def`` or ``def``; takes a ``Task``, an input, both, or nothing,
+                and any number of ``Depends``.
             name: the execution kind; the function's name when absent.
             lane: where its executions wait.
             priority: 0 to 9000; higher is claimed first.
@@ -117,12 +120,14 @@ class Registering:
             version: raise it when you change the handler's steps. ``task.version`` says with which version
                 an execution began, and one whose journal does not fit the code is held back.
             schedule: when it is submitted by itself, once a worker with this handler has started.
+            process: run it in a process of the worker's pool. It holds no task, and can be imported.
 
         Raises:
             TypeError: the function cannot be a handler; the message says what to change.
             ValueError: another handler has this name, or a value breaks a rule.
         """
         require(lane, LaneId, "lane", f"a name of 1 to {LANE_BYTES_MAX} printable ASCII characters")
+        require(process, bool, "process", "True or False")
         require(priority, int, "priority", "a whole number")
         if version is not None:
             require(version, Version, "version", "a whole number from 1 on")
@@ -167,6 +172,7 @@ class Registering:
                 version=version,
                 quota_key=quota_key,
                 schedule=timing,
+                process=process,
             )
             self.handlers[kind] = made
             return made

@@ -384,6 +384,14 @@ WORKER: Final = (
         has_flag=True,
     ),
     Setting(
+        name="processes",
+        variable="FF_WORKER_PROCESSES",
+        read=whole_number,
+        default_shown="one for each core",
+        summary="processes for handlers and steps with `process=True`",
+        has_flag=True,
+    ),
+    Setting(
         name="capabilities",
         variable="FF_WORKER_CAPABILITIES",
         read=names,

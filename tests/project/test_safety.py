@@ -84,6 +84,16 @@ def test_nothing_can_turn_bytes_into_code() -> None:
     assert found_in(SOURCES, lambda text: RUNS_CODE & set(imported(ast.parse(text)))) == []
 
 
+def test_only_the_process_pool_has_pipes_that_pickle() -> None:
+    texts = {path: path.read_text(encoding="utf-8") for path in SOURCES}
+    users = [
+        path
+        for path, text in texts.items()
+        if "multiprocessing" in text and "multiprocessing" in imported(ast.parse(text))
+    ]
+    assert users == [ROOT / "src" / "flowfabric" / "task" / "processes.py"]
+
+
 def test_secrets_are_compared_in_constant_time() -> None:
     assert found_in(SOURCES, lambda text: compared_secrets(ast.parse(text))) == []
     holders = [path for path in SOURCES if path.name in HOLD_DIGESTS_OF_SECRETS]

@@ -33,7 +33,7 @@ def journal_rows(entries: Sequence[JournalEntry]) -> list[list[str]]:
             for depth, part in enumerate(path)
             if order[depth] == order[-1]
         ]
-        kind = "try" if entry.failed_try else entry.kind
+        kind = "try" if entry.failed_try else "process" if entry.process else entry.kind
         rows.append(
             [
                 shown_time(entry.recorded_at),
@@ -47,6 +47,8 @@ def journal_rows(entries: Sequence[JournalEntry]) -> list[list[str]]:
 
 
 def _detail(entry: JournalEntry) -> str:
+    if entry.process:
+        return str(entry.process)
     if failed := entry.failed_try:
         then = "no more tries" if failed.is_last else f"next at {shown_time(entry.wake_at)}"
         return f"{then}; {failed.error}"

@@ -201,6 +201,7 @@ def _worker(verbs: Any) -> None:
     add("app", metavar="APP", help="module:attribute of a FlowFabric, such as app:ff")
     add("--lanes", type=values.names, metavar="NAMES", help="lanes to claim from (those of the handlers)")
     add("--concurrency", type=values.positive, metavar="N", help="handlers that run at the same time (16)")
+    add("--processes", type=values.positive, metavar="N", help="processes for process=True (one a core)")
     add("--capabilities", type=values.names, metavar="NAMES", help="what this worker offers")
     add(
         "--lease-ttl",

@@ -172,6 +172,7 @@ def _entry_fields(entry: JournalEntry) -> dict[str, Any]:
         "started_at": entry.started_at,
         "failed_try": entry.failed_try,
         "compensation": entry.compensation,
+        "process": entry.process,
     }
 
 

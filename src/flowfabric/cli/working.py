@@ -144,6 +144,7 @@ def worker_options(settings: Mapping[str, Any]) -> dict[str, Any]:
     options = {
         "lanes": settings["lanes"],
         "concurrency": settings["concurrency"],
+        "processes": settings["processes"],
         "capabilities": frozenset(settings["capabilities"] or ()),
         "worker_id": settings["worker_id"],
         "lease_ttl_ms": settings["lease_ttl"],

@@ -59,6 +59,19 @@ class FailedTry(Value):
     """Whether the error has named the time of the next try."""
 
 
+class ProcessUsage(Value):
+    """What one try has used of a process. Of one that was killed, only the id is known."""
+
+    pid: Amount
+    cpu_ms: Amount | None = None
+    peak_bytes: Amount | None = None
+
+    def __str__(self) -> str:
+        cpu = "killed" if self.cpu_ms is None else f"{self.cpu_ms / 1_000:g} s of CPU"
+        memory = "" if self.peak_bytes is None else f", {self.peak_bytes >> 20} MiB at most"
+        return f"pid {self.pid}, {cpu}{memory}"
+
+
 class JournalEntry(Value):
     """One thing that a handler has done; ``ordinal`` counts the uses of the name."""
 
@@ -77,6 +90,7 @@ class JournalEntry(Value):
     """When a step began; of one that was tried several times, when this try did."""
     failed_try: FailedTry | None = None
     compensation: CompensationState | None = None
+    process: ProcessUsage | None = None
 
 
 class JournalPage(Value):
@@ -127,6 +141,8 @@ class RecordSleepArgs(Command[RecordStepResult]):
     failed_try: FailedTry | None = None
     took_ms: Amount | None = None
     """For how long that try has run."""
+    process: ProcessUsage | None = None
+    """Makes it the record of a try in a process, which nobody waits for."""
 
 
 class ReadJournalArgs(Command[JournalPage]):

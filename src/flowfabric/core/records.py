@@ -24,7 +24,7 @@ from flowfabric.contracts.bulk import BulkRefusal, BulkState, StartBulkArgs
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.flows import AllOfEdges, EdgeDependencyPolicy, EdgeGroupState
 from flowfabric.contracts.ids import flow_partition, hyphenate, quota_key_id_of
-from flowfabric.contracts.journal import CompensationState, FailedTry
+from flowfabric.contracts.journal import CompensationState, FailedTry, ProcessUsage
 from flowfabric.contracts.partitions import (
     BUDGET_PARTITIONS,
     QUOTA_PARTITIONS,
@@ -761,6 +761,7 @@ class JournalRecord(Record):
     failed_try: FailedTry | None = None
     compensation: CompensationState | None = None
     started_at: int | None = None
+    process: ProcessUsage | None = None
 
     @property
     def identity(self) -> str:

@@ -53,6 +53,7 @@ class FlowFabric(Registering):
         super().__init__(self._app.handlers)
         self.url = self._app.url
         self.namespace = self._app.namespace
+        self.dependency_overrides = self._app.dependency_overrides
         self.metrics = self._app.metrics
         self.tracing = self._app.tracing
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterator
 
     from flowfabric.task.branches import Branch
+    from flowfabric.task.processes import ProcessPool
 
 STILL_TURNS: Final = 4
 """After so many turns of the event loop in which no branch has moved, none will by itself. What a branch
@@ -77,6 +78,7 @@ class HandlerRun:
     Attributes:
         task: the asyncio task that runs the handler, or waits for its thread.
         caller: who makes the handler's own calls: that task, or the number of the thread.
+        processes: the pool of its worker.
         has_branches: whether anybody else has taken part.
         waiting: all who wait for ``task`` at the moment, as callers.
         awaiting_others: all who wait for other executions.
@@ -93,6 +95,7 @@ class HandlerRun:
         self.task: asyncio.Task[Any] = task
         self.caller: object = task
         self._loop = task.get_loop()
+        self.processes: ProcessPool | None = None
         self.has_branches = False
         self.waiting: Counter[object] = Counter()
         self.awaiting_others: Counter[object] = Counter()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import itertools
 import math
 import random
 import time
@@ -41,6 +42,9 @@ if TYPE_CHECKING:
 
     from flowfabric.task.task import Task
 
+PROCESS: Final = " process"
+"""What follows a step's place in the names of the entries that say what each try has used of a process."""
+
 HINT_MS_MAX: Final = 30 * 24 * 3_600_000
 """The longest wait that an error may ask for."""
 
@@ -56,18 +60,23 @@ class StepOptions:
     retries: int = 0
     backoff: Backoff = DEFAULT_BACKOFF
     timeout_ms: int | None = None
+    process: bool = False
 
     @property
     def in_callers_thread(self) -> bool:
         """Whether a plain function is simply called."""
-        return self.timeout_ms is None
+        return self.timeout_ms is None and not self.process
 
 
 NO_OPTIONS: Final = StepOptions()
 
 
 def step_options(
-    retries: int, backoff: Backoff | timedelta | float | None, timeout: timedelta | float | None
+    retries: int,
+    backoff: Backoff | timedelta | float | None,
+    timeout: timedelta | float | None,
+    *,
+    process: bool,
 ) -> StepOptions:
     """Check what a handler has passed to ``with_options``."""
     if type(retries) is not int or retries < 0:
@@ -81,7 +90,8 @@ def step_options(
     else:
         backoff = FixedBackoff(delay_ms=arguments.milliseconds(backoff, "backoff") or 0)
     timeout_ms = arguments.milliseconds(timeout, "timeout", may_be_zero=False)
-    return StepOptions(retries=retries, backoff=backoff, timeout_ms=timeout_ms)
+    arguments.require(process, bool, "process", "True or False")
+    return StepOptions(retries=retries, backoff=backoff, timeout_ms=timeout_ms, process=process)
 
 
 async def call_once(call: functools.partial[Any], options: StepOptions) -> Any:
@@ -100,6 +110,20 @@ async def call_once(call: functools.partial[Any], options: StepOptions) -> Any:
         raise TimeoutError(
             f"the step took longer than its timeout of {options.timeout_ms / 1_000:g} s"
         ) from error
+
+
+async def call_in_process(task: Task, place: Place, call: functools.partial[Any]) -> Any:
+    """Make one try in a process of the worker's pool, and record what it has used."""
+    if task._run.processes is None:
+        raise RuntimeError("process=True needs a task that a worker has made")
+    answer = await task._run.processes.call(call, task._options.timeout_ms)
+    places = (beside(place, PROCESS, index) for index in itertools.count())
+    name, ordinal = next(one for one in places if one not in task._journal)
+    usage = RecordSleepArgs(**task._leased_work, name=name, ordinal=ordinal, wake_at=0, process=answer.usage)
+    task._journal[name, ordinal] = (await task._leased.execute(usage)).entry
+    if answer.error is not None:
+        raise answer.error
+    return answer.value
 
 
 class Tries:
@@ -136,6 +160,8 @@ class Tries:
             await self.until_due()
             try:
                 with self.running():
+                    if self._task._options.process:
+                        return await call_in_process(self._task, self._place, call)
                     return await call_once(call, self._task._options)
             except Exception as error:
                 if not await self.retry_after(error):

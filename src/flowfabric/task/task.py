@@ -167,6 +167,7 @@ class Task(Claimed):
         retries: int = 0,
         backoff: Backoff | timedelta | float | None = None,
         timeout: timedelta | float | None = None,
+        process: bool = False,
     ) -> Task:
         """The same task, with other options for the steps that are run through it.
 
@@ -177,9 +178,11 @@ class Task(Claimed):
                 when absent. ``Retry(after=...)`` and a ``Retry-After`` in ``error.response.headers`` win.
             timeout: seconds or a timedelta, after which one try fails with ``TimeoutError``. An async
                 function is cancelled. A plain one runs in a thread, whose late result is thrown away.
+            process: run the function in a process of the worker's pool, which is killed at the timeout. The
+                function must be importable, its arguments and its result picklable.
         """
         task = copy.copy(self)
-        task._options = step_options(retries, backoff, timeout)
+        task._options = step_options(retries, backoff, timeout, process=process)
         return task
 
     async def on_rollback(

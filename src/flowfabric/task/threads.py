@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
-from typing import TYPE_CHECKING, Any, TypeVar
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from flowfabric.task.branches import current_branch
 from flowfabric.task.handler_run import Join
@@ -20,6 +21,10 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 _Answer = tuple[Any, BaseException | None]
+
+_handler_thread: contextvars.ContextVar[HandlerThread | None] = contextvars.ContextVar(
+    "flowfabric_thread", default=None
+)
 
 
 async def run_in_thread(function: Callable[..., R], *args: Any, name: str) -> R:
@@ -62,10 +67,73 @@ async def run_branch_in_thread(function: Callable[[], Any]) -> Any:
     return _result(answered.result())
 
 
+class HandlerThread:
+    """One thread for a plain handler and its plain providers, since a connection may belong to its thread.
+
+    Inside of its block it is taken instead of a new thread whenever it is free.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.is_busy = False
+        self.is_closed = False
+        self._name = name
+        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._inherited = contextvars.copy_context()
+        self._context = self._inherited.copy()
+
+    def __enter__(self) -> Self:
+        threading.Thread(target=self._work, name=self._name, daemon=True).start()
+        self._token = _handler_thread.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _handler_thread.reset(self._token)
+        self._jobs.put(None)
+        self.is_closed = True
+
+    async def run(self, function: Callable[[], Any]) -> Any:
+        """Open or close a provider. Behind a handler that was stopped and runs on, nobody waits for that."""
+        job, answered = _job(self._context, function)
+        self._jobs.put(job)
+        return None if self.is_busy else _result(await answered)
+
+    def start(self, function: Callable[..., Any], *args: Any) -> asyncio.Future[_Answer]:
+        """Call a function in the caller's context, with the context variables that providers have set."""
+
+        def call() -> Any:
+            for variable, value in self._context.items():
+                if value is not self._inherited.get(variable):
+                    variable.set(value)
+            try:
+                return function(*args)
+            finally:
+                self.is_busy = False
+
+        self.is_busy = True
+        job, answered = _job(contextvars.copy_context(), call)
+        self._jobs.put(job)
+        return answered
+
+    def _work(self) -> None:
+        while job := self._jobs.get():
+            job()
+
+
 def _start_thread(function: Callable[..., Any], *args: Any, name: str) -> asyncio.Future[_Answer]:
+    own = _handler_thread.get()
+    if own is not None and not (own.is_busy or own.is_closed):
+        return own.start(function, *args)
+    job, answered = _job(contextvars.copy_context(), function, *args)
+    threading.Thread(target=job, name=name, daemon=True).start()
+    return answered
+
+
+def _job(
+    context: contextvars.Context, function: Callable[..., Any], *args: Any
+) -> tuple[Callable[[], None], asyncio.Future[_Answer]]:
+    """What a thread has to call, and where its answer arrives."""
     loop = asyncio.get_running_loop()
     answered: asyncio.Future[_Answer] = loop.create_future()
-    context = contextvars.copy_context()
 
     def run() -> None:
         answer: _Answer
@@ -76,8 +144,7 @@ def _start_thread(function: Callable[..., Any], *args: Any, name: str) -> asynci
         if not loop.is_closed():
             loop.call_soon_threadsafe(_answer, answered, answer)
 
-    threading.Thread(target=run, name=name, daemon=True).start()
-    return answered
+    return run, answered
 
 
 def _result(answer: _Answer) -> Any:

@@ -70,11 +70,18 @@ class Activity:
         self.before_test_call = before_test_call
         self.on_worker_command: Callable[[Command[Any], bool], None] = lambda _command, _is_done: None
         self._waiters: list[Waiter] = []
+        self._awake: dict[Subscription, SimulatedWorker] = {}
+        """Subscriptions of workers' code that does not wait for them at the moment."""
 
     @property
     def waiters(self) -> list[Waiter]:
         """Who waits for a run and has not been woken."""
         return [one for one in self._waiters if not (one.is_timed_out or one.subscription.event.is_set())]
+
+    def is_looking(self, worker: SimulatedWorker) -> bool:
+        """Whether a handler that has lent its slot is finding out if one of its other waits is over."""
+        own = {execution_topic(lease.claim.execution_id) for lease in worker.worker.leases}
+        return any(by is worker and own.intersection(one.topics) for one, by in list(self._awake.items()))
 
     def layer(self, inner: Door) -> Door:
         """The layer that an engine needs to be watched."""
@@ -95,13 +102,20 @@ class Activity:
 
     def watch(self, notifier: Notifier) -> None:
         """See every wait for this notifier, so that no way to wait for a run has to know of simulations."""
-        subscribe, loop = notifier.subscribe, asyncio.get_running_loop()
+        subscribe, unsubscribe, loop = notifier.subscribe, notifier.unsubscribe, asyncio.get_running_loop()
 
         def subscribe_watched(*topics: str) -> Subscription:
             subscription = subscribe(*topics)
             subscription.wait = partial(self._wait, loop, subscription)  # type: ignore[method-assign]
+            if (worker := current_worker.get()) is not None:
+                self._awake[subscription] = worker
             return subscription
 
+        def unsubscribe_watched(subscription: Subscription) -> None:
+            self._awake.pop(subscription, None)
+            unsubscribe(subscription)
+
+        notifier.unsubscribe = unsubscribe_watched  # type: ignore[method-assign]
         notifier.subscribe = subscribe_watched  # type: ignore[method-assign]
 
     async def _wait(
@@ -113,6 +127,7 @@ class Activity:
         topic = next((topic for topic in subscription.topics if topic.startswith(_RUN_TOPICS)), None)
         paused = self.calls & {call}
         self.calls -= paused
+        sleeper = self._awake.pop(subscription, None)
         try:
             if worker is not None or topic is None:
                 return await wait(timeout_ms)
@@ -125,6 +140,8 @@ class Activity:
                 self._waiters.remove(waiter)
         finally:
             self.calls |= paused
+            if sleeper is not None:
+                self._awake[subscription] = sleeper
         if waiter.error is not None:
             if call is None:
                 raise waiter.error

@@ -22,7 +22,6 @@ from flowfabric.arguments import milliseconds
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.workers import DeregisterWorkerArgs, MarkWorkerDeadArgs
-from flowfabric.core import indexes
 from flowfabric.engine.topics import claimable_topic, execution_topic, flow_topic
 from flowfabric.interrupts import freeze_thread
 from flowfabric.opening import open_engine
@@ -204,7 +203,7 @@ class Simulation:
         with self._steered():
             await self._settle()
             while self._clock.now_ms < target:
-                await self._jump(min([target, *self._upcoming().values()]))
+                await self._jump(min([target, *self._timers.upcoming.values()]))
                 await self._settle()
 
     async def waits(self, run: Run[Any]) -> list[str]:
@@ -341,23 +340,31 @@ class Simulation:
 
     async def _settle(self) -> None:
         await self._learn_handlers()
-        has_claimed = False
+        has_polled = False
         while True:
             await self._until(self._is_idle, QUIET_TURNS)
             moves = self._activity.moves
             if await self._do_chores():
                 continue
-            if not has_claimed:  # in place of the worker's slow poll, for work that nothing announces
-                has_claimed, lanes = True, self._worker.worker.options.lanes
+            if not has_polled:  # in place of the worker's slow polls, for what nothing announces
+                has_polled, lanes = True, self._worker.worker.options.lanes
                 self.engine.notifier.publish(claimable_topic(self._app.namespace, lane) for lane in lanes)
+                self.engine.notifier.publish(map(execution_topic, self._running()))
             await self._until(self._is_idle, QUIET_TURNS)
             if moves == self._activity.moves:
                 return
 
+    def _running(self) -> list[str]:
+        return [lease.claim.execution_id for lease in self._worker.worker.leases]
+
     def _is_idle(self) -> bool:
         worker = self._worker
         return not (
-            self._activity.calls or self._changing.locked() or worker.is_dead or worker.worker.is_busy
+            self._activity.calls
+            or self._changing.locked()
+            or worker.is_dead
+            or worker.worker.is_busy
+            or self._activity.is_looking(worker)
         )
 
     async def _until(self, holds: Callable[[], bool], turns: int = 1) -> None:
@@ -379,10 +386,8 @@ class Simulation:
                     for lease, answer in zip(leases, answers, strict=True):
                         if isinstance(answer, (errors.StateRefusal, errors.NotFound)):
                             lease.stop(Stop.LOST)
-                has_answered = await self._answering.give(
-                    self.answers, [one.claim.execution_id for one in leases]
-                )
-                return await self._timers.fire(self._clock.now_ms) or has_answered
+                has_answered = await self._answering.give(self.answers, self._running())
+                return await self._timers.fire(self._clock.now_ms, self._running()) or has_answered
 
     async def _do_chores_meanwhile(self) -> None:
         """A handler that stays at work must not keep its own cancellation, or other work, from going on."""
@@ -410,13 +415,6 @@ class Simulation:
         finally:
             self._steering -= 1
             self._activity.has_waiters.set()
-
-    def _upcoming(self) -> dict[str, int]:
-        """The next instant of each duty, without those that a living worker keeps putting off."""
-        put_off = {indexes.DUE_WORKER}
-        if self._worker.worker.leases:
-            put_off.add(indexes.DUE_LEASE)
-        return {duty.name: instant for instant, duty in self._timers.upcoming if duty.index not in put_off}
 
     async def _jump(self, instant: int) -> None:
         """Move the clock. The worker is off the record meanwhile, or it would count as fallen silent."""
@@ -448,7 +446,7 @@ class Simulation:
 
     async def _jump_for_waiters(self) -> None:
         """Jump to the next instant, unless that cannot help any of those who wait."""
-        waiters, upcoming = self._activity.waiters, self._upcoming()
+        waiters, upcoming = self._activity.waiters, self._timers.upcoming
         waited = {waiter.topic: self._waited[waiter.topic] for waiter in waiters}
         # Who reads a stream sees some endings only after a wait that has brought nothing.
         readers = [one for one in waiters if one.topic.startswith(execution_topic(""))]

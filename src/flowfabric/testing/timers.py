@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
+from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.core import indexes
 from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.listing import load_records
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.scanners.duties import Duty
     from flowfabric.stores.base import Store
 
+_SLEEP: Final = "a sleep in the worker"
 _LAST_MEMBER: Final = "\U0010ffff"
 
 
@@ -26,14 +28,22 @@ class Timers:
     """
 
     def __init__(self, engine: Engine, duties: Iterable[Duty]) -> None:
-        self.upcoming: list[tuple[int, Duty]] = []
+        self.upcoming: dict[str, int] = {}
         self._engine = engine
         self._duties = tuple(duties)
         self._fired_at: int | None = None
 
-    async def fire(self, now_ms: int) -> bool:
-        """Do once what is due. Returns whether that has changed anything."""
-        read, upcoming, has_changed = self._engine.store.read_index, [], False
+    async def fire(self, now_ms: int, running: Sequence[str] = ()) -> bool:
+        """Do once what is due. Returns whether that has changed anything.
+
+        Args:
+            now_ms: the time.
+            running: the executions that the worker holds. Their sleeps are in no index.
+        """
+        put_off = (
+            {indexes.DUE_WORKER, indexes.DUE_LEASE} if running else {indexes.DUE_WORKER}
+        )  # by the worker
+        read, upcoming, has_changed = self._engine.store.read_index, {}, False
         for duty in self._duties:
             if duty.whole is not None:
                 if self._fired_at != now_ms:
@@ -47,8 +57,13 @@ class Timers:
                 await sweep(self._engine, duty, upto=upto)
                 has_changed |= before != await self._progress(duty, upto)
                 first = await read(duty.index, duty.scope, after=(upto, _LAST_MEMBER), limit=1)
-            if first and first[0][0] + duty.grace_ms < indexes.FOREVER:
-                upcoming.append((first[0][0] + duty.grace_ms, duty))
+            if first and duty.index not in put_off and first[0][0] + duty.grace_ms < indexes.FOREVER:
+                upcoming[duty.name] = first[0][0] + duty.grace_ms
+        for execution_id in running:
+            journal = await self._engine.execute(ReadJournalArgs(execution_id=execution_id))
+            for entry in journal.entries:
+                if now_ms < (entry.wake_at or 0) < upcoming.get(_SLEEP, indexes.FOREVER):
+                    upcoming[_SLEEP] = entry.wake_at or 0
         self.upcoming, self._fired_at = upcoming, now_ms
         return has_changed
 
@@ -64,7 +79,7 @@ class Timers:
                 [found] = await load_records(store, [key_for(Execution, member)])
                 if isinstance(found, Execution) and not _recurs(found):
                     return True
-        return False
+        return _SLEEP in self.upcoming
 
 
 def _recurs(execution: Execution) -> bool:

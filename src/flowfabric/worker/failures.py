@@ -11,6 +11,7 @@ from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX, TRACEBACK_BYTES_MAX
 from flowfabric.interrupts import HeldBackInterrupt
 from flowfabric.outcomes import Fatal, Retry
+from flowfabric.task.processes import RemoteTraceback
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -65,7 +66,7 @@ def describe(error: BaseException) -> str:
     """An exception with its causes, outermost first, and the members of groups."""
     parts: list[str] = []
     cause: BaseException | None = error
-    while cause is not None and len(parts) < CAUSES_MAX:
+    while cause is not None and not isinstance(cause, RemoteTraceback) and len(parts) < CAUSES_MAX:
         parts.append(_in_words(cause))
         cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
     return printable(": ".join(parts))

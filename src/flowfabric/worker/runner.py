@@ -9,8 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from contextlib import suppress
-from functools import partial
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec.structs import replace
@@ -39,9 +38,10 @@ from flowfabric.outages import execute_patiently
 from flowfabric.submissions import Submissions
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.branches import branching, own_branch
-from flowfabric.task.retries import timed_retry, wait_ms_of
+from flowfabric.task.processes import ProcessPool
+from flowfabric.task.retries import call_in_process, timed_retry, wait_ms_of
 from flowfabric.task.rollback import roll_back
-from flowfabric.task.threads import run_in_thread
+from flowfabric.task.threads import HandlerThread, run_in_thread
 from flowfabric.worker.failures import (
     category_of,
     describe,
@@ -53,6 +53,7 @@ from flowfabric.worker.failures import (
 )
 from flowfabric.worker.heartbeat import HeldLease, Stop
 from flowfabric.worker.isolation import GIVEN_BACK_MS, is_suspect, isolation_here
+from flowfabric.worker.providers import Providers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -95,7 +96,11 @@ class Runner:
         instance_id: str,
         release: str,
         tracing: RunTracing | None = None,
+        processes: int | None = None,
+        dependency_overrides: Mapping[Any, Any] | None = None,
     ) -> None:
+        self.processes = ProcessPool(processes)
+        self.providers = Providers({} if dependency_overrides is None else dependency_overrides)
         self._engine = engine
         self._handlers = handlers
         self._namespace = namespace
@@ -104,6 +109,11 @@ class Runner:
         self._release = release
         self._tracing = tracing
         self._submissions = Submissions(handlers, namespace, dict if tracing is None else tracing.carried)
+
+    async def close(self) -> None:
+        """End the processes, and close what all handlers have shared."""
+        self.processes.close()
+        await self.providers.close()
 
     async def run(self, lease: HeldLease, slot: Slot) -> None:
         """Run what was claimed to its end, its suspension, or the loss of its lease, in a task of its own.
@@ -147,7 +157,7 @@ class Runner:
                 if is_suspect(lease) and not await isolation_here().begin(lease):
                     return await _given_back_for_a_while(lease.claim, leased)
                 await leased.confirm()
-                returned = await self._call(lease.claim, leased, slot)
+                returned = await self._call(lease, leased, slot)
                 handler = self._handlers[lease.claim.execution_kind]
                 result = _completed(lease.claim, returned, handler.result_type)
         except BaseException as raised:  # noqa: BLE001 - whatever a handler raises must not end the worker
@@ -168,7 +178,8 @@ class Runner:
             return result
         return await _with_hint(_failed(lease.claim, error, leased.failure_step), error, leased)
 
-    async def _call(self, claim: ClaimedWork, leased: LeasedEngine, slot: Slot) -> Any:
+    async def _call(self, lease: HeldLease, leased: LeasedEngine, slot: Slot) -> Any:
+        claim = lease.claim
         handler = self._handlers.get(claim.execution_kind)
         if handler is None:
             known = ", ".join(sorted(self._handlers)) or "none"
@@ -182,21 +193,44 @@ class Runner:
                 leased.has_begun = bool(journal)
                 leased.hold_back(f"the input does not fit the handler's type: {error}")
             arguments.append(value)
+        if not handler.dependencies:
+            return await self._call_with(leased, slot, journal, arguments, {})
+        thread = (
+            nullcontext() if handler.is_async else HandlerThread(f"flowfabric-handler {claim.execution_id}")
+        )
+        with thread as own_thread:
+            async with self.providers.opened(handler.dependencies, own_thread) as provided:
+                try:
+                    return await self._call_with(leased, slot, journal, arguments, provided)
+                finally:
+                    lease.over = leased.gone  # a lease that was given up must not cut the closing short
+
+    async def _call_with(
+        self,
+        leased: LeasedEngine,
+        slot: Slot,
+        journal: tuple[JournalEntry, ...],
+        arguments: list[Any],
+        provided: Mapping[str, Any],
+    ) -> Any:
+        claim = leased.lease.claim
+        handler = self._handlers[claim.execution_kind]
         stop_s = claim.lease_ttl_ms / 1_000  # a rollback must not overtake a step that still runs
         with branching(slot) as run:
             task = Task(leased, claim, journal, run, self._submissions, is_versioned=bool(handler.version))
             if handler.takes_task:
                 own = task if handler.is_async else SyncTask(task, asyncio.get_running_loop())
                 arguments.insert(0, own)
+            call, run.processes = handler.bound(arguments, provided), self.processes
             try:
                 if claim.rollback is not None:
-                    return await roll_back(
-                        task, partial(handler.function, *arguments), is_async=handler.is_async
-                    )
-                if not handler.is_async:
+                    return await roll_back(task, call, is_async=handler.is_async)
+                if handler.process:
+                    value = await call_in_process(task, (handler.kind, 0), call)
+                elif not handler.is_async:
                     thread = f"flowfabric-handler {claim.execution_id}"
-                    value = await run_in_thread(own_branch, handler.function, *arguments, name=thread)
-                elif inspect.isawaitable(value := handler.function(*arguments)):
+                    value = await run_in_thread(own_branch, call, name=thread)
+                elif inspect.isawaitable(value := call()):
                     value = await value
             except Interrupt:
                 if leased.lease.has_compensations and leased.lease.must_stop:
@@ -260,6 +294,8 @@ def _is_cancelled_from_outside(lease: HeldLease) -> bool:
 def _warn_of_swallowed_interrupt(
     claim: ClaimedWork, leased: LeasedEngine, error: BaseException | None
 ) -> None:
+    if leased.gone and isinstance(error, Exception):
+        log.warning("the handler of %s has left, and its cleanup failed", claim.execution_id, exc_info=error)
     if leased.gone and error is None:
         log.warning(
             "the handler of %s went on after its lease was given up or lost, and returned; "

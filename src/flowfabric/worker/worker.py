@@ -13,6 +13,7 @@ import os
 import socket
 import time
 from contextlib import suppress
+from contextvars import copy_context
 from typing import TYPE_CHECKING, Annotated, Final, Protocol, Self
 
 import msgspec
@@ -68,6 +69,8 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     lease_ttl_ms: LeaseTtlMs = 30_000
     drain_timeout_s: Annotated[float, Meta(ge=0)] = 30.0
     """How long running handlers may take to finish after the worker was told to stop."""
+    processes: Annotated[int, Meta(ge=1)] | None = None
+    """Processes for work with ``process=True``; one for each core when absent."""
     release: str = ""
     """What tells this code from other deployments; a digest of the program's files when empty."""
 
@@ -93,6 +96,7 @@ class Worker:
         observer: is told what it does besides commands.
         tracing: opens a span around each run of a handler.
         open_engine: opens the same store anew, to keep leases while a handler blocks the event loop.
+        dependency_overrides: providers that take the place of others.
 
     Raises:
         InvalidInput: an option breaks a rule.
@@ -108,6 +112,7 @@ class Worker:
         observer: WorkerObserver | None = None,
         tracing: RunTracing | None = None,
         open_engine: OpenEngine | None = None,
+        dependency_overrides: Mapping[Any, Any] | None = None,
     ) -> None:
         self.options = _checked(options or WorkerOptions())
         self.instance_id = f"{socket.gethostname()}-{os.getpid()}-{new_uuid4()[:8]}"
@@ -129,6 +134,8 @@ class Worker:
             instance_id=self.instance_id,
             release=self._release,
             tracing=tracing,
+            processes=self.options.processes,
+            dependency_overrides=dependency_overrides,
         )
         self._running: set[asyncio.Task[None]] = set()
         self._slots = Slots(self.options.concurrency, self._wake_up)
@@ -181,6 +188,7 @@ class Worker:
     def abandon(self) -> None:
         """End what would end with the process, and tell nobody. For a simulation, which freezes the rest."""
         self._watchdog.stop()
+        self._runner.processes.close()
         for lease in self.leases:
             lease.is_abandoned = True
             self._heartbeat.let_go(lease)
@@ -193,6 +201,7 @@ class Worker:
     async def run(self) -> None:
         """Work until ``stop`` is called, then drain. Cancelling it gives everything back at once."""
         self._loop = asyncio.get_running_loop()
+        self._runner.providers.context = copy_context()
         topics = [claimable_topic(self._namespace, lane) for lane in self.options.lanes]
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
@@ -221,6 +230,7 @@ class Worker:
                 heartbeat.cancel()
                 for task in self._running:
                     task.cancel()
+                await self._runner.close()
 
     def _wake_up(self) -> None:
         """Claim for a slot that is free again, unless there was no work for it: new work wakes by itself."""

@@ -118,6 +118,7 @@ def _record(
             wake_at=wake_at,
             failed_try=failed_try,
             compensation=args.compensation if isinstance(args, RecordStepArgs) else None,
+            process=args.process if isinstance(args, RecordSleepArgs) else None,
             started_at=None if args.took_ms is None else max(work.now - args.took_ms, lease.acquired_at),
         )
         work.add(entry)
@@ -127,7 +128,7 @@ def _record(
             work.edit(execution).rollback = replace(execution.rollback, done=execution.rollback.done + 1)
         if isinstance(args, RecordStepArgs) and args.ends_group is not None:
             _end_group(work, execution, args)
-        if execution.lost_leases:
+        if execution.lost_leases and entry.process is None:
             forget_losses(work.edit(execution))
     elif entry.kind != kind:
         raise errors.JournalMismatch(
@@ -296,4 +297,5 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
         started_at=record.started_at,
         failed_try=record.failed_try,
         compensation=record.compensation,
+        process=record.process,
     )

@@ -1,0 +1,47 @@
+"""What an app does whenever it opens its store."""
+
+import asyncio
+
+import pytest
+
+from flowfabric import sync
+
+
+async def test_it_runs_once_for_each_opening_before_any_start_returns(ff):
+    log = []
+
+    @ff.on_start
+    async def declare():
+        async with ff:
+            await ff.create_quota("imports", max_concurrent=1)
+        log.append("declared")
+
+    async def start():
+        await ff.start()
+        log.append("started")
+
+    await asyncio.gather(start(), start())
+    await asyncio.gather(ff.stop(), ff.stop())
+    async with ff:
+        assert log == ["declared", "started", "started", "declared"]
+
+
+async def test_its_failure_is_that_of_the_start_and_leaves_the_app_stopped(ff, simulating):
+    ff.on_start(lambda: 1 / 0)
+    for block in (ff, simulating(ff)):
+        with pytest.raises(ZeroDivisionError):
+            await block.__aenter__()
+        with pytest.raises(RuntimeError, match="not started"):
+            _ = ff.engine
+
+
+def test_a_blocking_app_declares_with_blocking_calls():
+    ff = sync.FlowFabric("memory://")
+    ff.on_start(lambda: ff.create_budget("team", hard={"tokens": 5}))
+    with ff:
+        assert ff.budget("team").status().hard_limits == {"tokens": 5}
+
+
+def test_a_function_that_wants_arguments_is_refused(ff):
+    with pytest.raises(TypeError, match="without arguments"):
+        ff.on_start(lambda app: None)

@@ -1,0 +1,107 @@
+"""Workers that die in a simulation."""
+
+import asyncio
+import gc
+import threading
+
+from flowfabric import Depends, Fatal, RunFailed, SyncTask, Task, sync
+from flowfabric.testing import crash_at_each_step, simulate
+from tests.simulations import START
+from tests.worker.stage import until
+
+
+def test_nothing_of_a_dead_worker_cleans_up_even_when_the_event_loop_ends(ff):
+    log = []
+
+    async def resource():
+        try:
+            yield
+        finally:
+            log.append("closed")
+
+    async def hang():
+        try:
+            log.append("hangs")
+            await asyncio.Event().wait()
+        finally:
+            log.append("finally")
+
+    @ff.handler
+    async def work(task: Task, own=Depends(resource), shared=Depends(resource, scope="worker")):
+        if task.attempt == 0:
+            await asyncio.gather(hang(), task.step("hang", hang))
+
+    async def main():
+        async with simulate(ff, now=START) as sim:
+            run = await ff.submit(work)
+            await until(lambda: len(log) == 2)
+            await sim.crash()
+            await run.result()
+            assert sim.now == START
+
+    asyncio.run(main())
+    gc.collect(1)
+    assert log == ["hangs", "hangs", "closed", "closed"]  # those of the second worker
+
+
+async def test_a_thread_of_a_dead_worker_begins_no_further_step(ff, sim):
+    log, go_on = [], threading.Event()
+
+    @ff.handler
+    def work(task: SyncTask):
+        log.append("begin")
+        go_on.wait()
+        task.step("charge", log.append, task.attempt)
+
+    run = await ff.submit(work)
+    await until(lambda: log)
+    await sim.crash()
+    go_on.set()
+    await run.result()
+    assert log == ["begin", "begin", 1]
+
+
+async def test_work_that_kills_every_worker_fails_in_the_end(ff, sim):
+    run = await ff.submit(ff.handler(sim.crash))
+    assert (await run.wait()).public_state == "failed"
+
+
+async def test_a_worker_dies_in_each_step_and_behind_each_record(ff):
+    did, seen = [], {}
+
+    @ff.handler
+    async def child(task: Task):
+        await task.step("pack", did.append, "c")
+
+    @ff.handler
+    async def order(task: Task):
+        for letter in "ab":
+            await task.step("charge", did.append, letter)
+        await task.sleep(60, "rest")
+        await task.call(child)
+        return (await task.wait_for_signal("here")).payload
+
+    async for crash in crash_at_each_step(ff, order, answers={"here": 1}):
+        assert crash.result == 1
+        seen[crash.place] = "".join(did)
+        did.clear()
+    assert {place: one for place, one in seen.items() if one != "abc"} == {
+        "in 'charge', before its record": "aabc",
+        "in 'charge', before its record (#2)": "abbc",
+        "in 'pack', before its record": "abcc",
+    }
+    assert next(iter(seen)) == "undisturbed"
+    assert {f"behind the record of {name!r}" for name in ("charge", "rest", "child child", "pack")} < set(
+        seen
+    )
+
+
+def test_a_blocking_app_is_crashed_in_a_plain_loop_and_an_error_is_a_result():
+    ff = sync.FlowFabric("memory://")
+
+    @ff.handler
+    def order(task: SyncTask):
+        task.step("charge", lambda: None)
+        raise Fatal("sold out")
+
+    assert [type(crash.result) for crash in crash_at_each_step(ff, order)] == [RunFailed] * 3

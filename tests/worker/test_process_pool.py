@@ -1,0 +1,108 @@
+"""Handlers and steps with ``process=True``."""
+
+import multiprocessing
+import os
+import subprocess
+import sys
+import threading
+import time
+
+import pytest
+
+from flowfabric import RunFailed, SyncTask, Task
+from flowfabric.cli.journal import journal_rows
+from flowfabric.contracts.history import ListAttemptsArgs
+from flowfabric.contracts.journal import ReadJournalArgs
+from tests.simulations import on
+from tests.worker import computing
+from tests.worker.stage import until
+
+pytestmark = pytest.mark.slow
+
+
+def living():
+    return {child.pid for child in multiprocessing.active_children()}
+
+
+@on("http")
+async def test_a_process_that_dies_costs_one_attempt_and_each_try_is_shown(simulating, tmp_path):
+    async with simulating(computing.app) as sim:
+        run = await computing.app.submit(computing.die_once, str(tmp_path / "died"))
+        pid = await run.result()
+        attempts = await sim.engine.execute(ListAttemptsArgs(execution_id=run.execution_id))
+        journal = await sim.engine.execute(ReadJournalArgs(execution_id=run.execution_id))
+        assert pid in living()
+    assert pid not in living()
+    assert "ended with signal 9" in attempts.attempts[0].failure_reason
+    first, second = (row[-1] for row in journal_rows(journal.entries))
+    assert first.endswith("killed")
+    assert second.startswith(f"pid {pid}, ")
+    assert "s of CPU" in second
+
+
+async def test_errors_arrive_as_they_were_raised_and_the_process_is_used_again(ff, simulating):
+    @ff.handler
+    def work(task: SyncTask):
+        apart = task.with_options(process=True)
+        first = apart.step("pid", os.getpid)
+        with pytest.raises(computing.TooLarge, match=r"^9 pixels$") as raised:
+            apart.step("refuse", computing.refuse)
+        assert raised.value.pixels == 9
+        assert "in refuse" in str(raised.value.__cause__)
+        with pytest.raises(TypeError, match="result of a process"):
+            apart.step("lock", threading.RLock)
+        return [first, *task.gather(*[lambda: apart.step("pid", os.getpid)] * 3)]
+
+    async with simulating(ff, processes=1):
+        [pid] = set(await (await ff.submit(work)).result())
+    assert pid != os.getpid()
+
+
+async def test_a_timeout_kills_the_process(ff, sim):
+    @ff.handler
+    async def work(task: Task):
+        pid = await task.with_options(process=True).step("pid", os.getpid)
+        with pytest.raises(TimeoutError):
+            await task.with_options(process=True, timeout=0.01).step("hang", time.sleep, 100)
+        return pid
+
+    assert await (await ff.submit(work)).result() not in living()
+
+
+async def test_cancelling_kills_its_process_and_no_other(ff, simulating, tmp_path):
+    hang, paths = ff.handler(process=True)(computing.hang), [tmp_path / "a", tmp_path / "b"]
+    async with simulating(ff, processes=2):
+        cancelled, other = await ff.submit_many(hang, [str(path) for path in paths])
+        await until(lambda: all(path.exists() and path.read_text() for path in paths))
+        first, second = (int(path.read_text()) for path in paths)
+        await cancelled.cancel()
+        await until(lambda: first not in living())
+        assert (second in living(), await other.state()) == (True, "active")
+    await until(lambda: second not in living())
+
+
+def test_processes_end_with_a_worker_that_is_killed():
+    program = (
+        "import asyncio, functools, os; from flowfabric.task.processes import ProcessPool; "
+        "asyncio.run(ProcessPool().call(functools.partial(os.system, 'echo busy; sleep 100')))"
+    )
+    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE) as worker:
+        assert worker.stdout.readline() == b"busy\n"
+        worker.kill()
+        assert worker.communicate(timeout=60)[0] == b""  # the pipe ends with the last process that has it
+
+
+async def test_what_cannot_be_sent_fails_before_it_runs_and_is_not_retried(ff, sim):
+    @ff.handler(retries=3)
+    async def work(task: Task):
+        await task.with_options(process=True, retries=3).step("local", lambda: 1)
+
+    with pytest.raises(RunFailed, match=r"top of a module.*attempts='1'"):
+        await (await ff.submit(work)).result()
+
+
+def test_a_handler_that_cannot_run_there_is_refused_where_it_is_written(ff):
+    with pytest.raises(TypeError, match="cannot hold a task"):
+        ff.handler(process=True)(lambda task: None)
+    with pytest.raises(TypeError, match="top of a module"):
+        ff.handler(process=True)(lambda: None)
