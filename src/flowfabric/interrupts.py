@@ -34,4 +34,5 @@ class LeaseLostInterrupt(Interrupt):
 def freeze_thread() -> None:
     """Stop a thread of an abandoned handler for good, unless that would keep the process from ending."""
     if threading.current_thread().daemon:
+        threading.current_thread().name = "frozen by a simulated crash"
         threading.Event().wait()

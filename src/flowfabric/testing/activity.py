@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.engine.topics import ended_topic, execution_topic, flow_topic
 from flowfabric.testing.crashing import SimulatedWorker, current_worker, freeze_if_dead
@@ -56,7 +57,7 @@ class Activity:
 
     Attributes:
         calls: those that are under way, without those that only wait for news.
-        moves: grows whenever a call ends.
+        moves: grows whenever a call ends that may have changed something.
         has_waiters: set when the test begins to wait.
         before_test_call: awaited before each call that no worker makes.
         on_worker_command: is told each command of a worker twice: with False before it is carried out,
@@ -173,7 +174,7 @@ class _Watched:
                 answer = await send()
             self._tell(worker, commands, is_done=True)
         finally:
-            activity.moves += 1
+            activity.moves += not all(map(_only_looks, commands))
             await freeze_if_dead()
         if call.error is not None:
             raise call.error
@@ -188,3 +189,8 @@ class _Watched:
                     worker.registration = command
                     worker.registered.set()
                 self._activity.on_worker_command(command, is_done)
+
+
+def _only_looks(command: Command[Any]) -> bool:
+    """Whether it is what a handler that waits in its worker asks again and again."""
+    return isinstance(command, ServerTimeArgs) or getattr(command, "keep_lease", False)
