@@ -32,11 +32,13 @@ class Client(HttpEngine):
 class HttpSimulation(Simulation):
     """The app reaches the engine through a server as an admin, and the worker with the role of a worker."""
 
+    app_role = "admin"
+
     async def _connect(self):
         from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 
         namespace = self._app.namespace
-        roles = {"token-of-the-app": Role.ADMIN, "token-of-the-worker": Role.WORKER}
+        roles = {"token-of-the-app": Role(self.app_role), "token-of-the-worker": Role.WORKER}
         entries = tuple(entry_for(token, str(role), (role,), namespace) for token, role in roles.items())
         service = Service(self.engine, ServerOptions(tokens=entries))
         self._exits.callback(service.close)

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from flowfabric import sync
+from flowfabric import Every, errors, sync
+from tests.simulations import HttpSimulation
 
 
 async def test_it_runs_once_for_each_opening_before_any_start_returns(ff):
@@ -45,3 +46,24 @@ def test_a_blocking_app_declares_with_blocking_calls():
 def test_a_function_that_wants_arguments_is_refused(ff):
     with pytest.raises(TypeError, match="without arguments"):
         ff.on_start(lambda app: None)
+
+
+@pytest.mark.parametrize(
+    "declare",
+    [
+        lambda ff: ff.create_budget("team", hard={"tokens": 5}),
+        lambda ff: ff.create_quota("team", max_concurrent=1),
+        lambda ff: ff.create_schedule("team", Every(60), "report"),
+    ],
+    ids=["budget", "quota", "schedule"],
+)
+async def test_through_a_server_a_worker_declares_and_a_submitter_only_what_exists(ff, declare):
+    sim = HttpSimulation(ff)
+    sim.app_role = "submit"
+    async with sim:
+        for _ in range(2):
+            with pytest.raises(errors.Unauthorized, match="'team' yet"):
+                await declare(ff)
+        for engine in (sim._worker_engine, sim._app_engine):
+            ff._engines.simulated = engine
+            await declare(ff)

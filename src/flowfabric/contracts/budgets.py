@@ -104,6 +104,8 @@ class CreateBudgetArgs(Command[CreateBudgetResult]):
     """The caller's own when absent; ``default`` for a caller who has none."""
     name: OptionalName = ""
     now: TimestampMs | None = None
+    existing_only: bool = False
+    """Only confirm that the same one is there. The server sets it for who may not create any."""
 
     def validate(self) -> None:
         """Check that the lists are parallel, name each dimension once, and that a period is long enough."""

@@ -56,6 +56,8 @@ class CreateQuotaPolicyArgs(Command[CreateQuotaPolicyResult]):
     """The caller's own when absent; ``default`` for a caller who has none."""
     name: OptionalName = ""
     now: TimestampMs | None = None
+    existing_only: bool = False
+    """Only confirm that the same one is there. The server sets it for who may not create any."""
 
     def validate(self) -> None:
         """Check the number of requests in a window, and the window unless they are unlimited."""

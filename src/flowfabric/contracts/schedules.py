@@ -164,6 +164,8 @@ class CreateScheduleArgs(Command[ScheduleUpdated]):
     """What is submitted each time. The schedule sets its id and its namespace."""
     delay_ms: DurationMs = 0
     """How long each execution waits after it was submitted."""
+    existing_only: bool = False
+    """Only confirm that the same one is there. The server sets it for who may not create any."""
 
     def validate(self) -> None:
         """Check the timing, and that the submission can be repeated."""

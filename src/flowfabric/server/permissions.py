@@ -7,7 +7,10 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from flowfabric.contracts.base import Command
+from flowfabric.contracts.budgets import CreateBudgetArgs
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs
+from flowfabric.contracts.quotas import CreateQuotaPolicyArgs
+from flowfabric.contracts.schedules import CreateScheduleArgs
 from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.errors import Unauthorized
 from flowfabric.server.access import Principal, Role
@@ -19,6 +22,9 @@ _SUBMITS: Final = frozenset({Role.SUBMIT})
 _WORKS: Final = frozenset({Role.WORKER})
 _SIGNALS: Final = frozenset({Role.SIGNAL})
 _OPERATES: Final = frozenset({Role.OPERATOR})
+
+_DECLARATIONS: Final = (CreateBudgetArgs, CreateQuotaPolicyArgs, CreateScheduleArgs)
+"""What an app's ``on_start`` sends, also in a process that only submits."""
 
 _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
     _READS: (
@@ -143,7 +149,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "update_progress",
         "write_notes",
     ),
-    _WORKS | _OPERATES: ("create_schedule",),
+    _SUBMITS | _WORKS | _OPERATES: ("create_budget", "create_quota_policy", "create_schedule"),
     _SIGNALS: ("answer_question", "buffer_signal", "deliver_signal", "send_signal"),
     _READS | _SIGNALS: ("find_run", "list_questions"),
     _OPERATES: (
@@ -157,8 +163,6 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "change_priority",
         "check_admission",
         "close_waitpoint",
-        "create_budget",
-        "create_quota_policy",
         "deliver_approval_signal",
         "expire_execution",
         "expire_suspension",
@@ -224,6 +228,8 @@ def as_principal(principal: Principal, command: C) -> C:
         return replace(command, of=_own_name(principal, command.of))
     if isinstance(command, SendSignalArgs) and not principal.may(_OPERATES):
         return replace(command, source_identity=principal.name, declared_only=True)
+    if isinstance(command, _DECLARATIONS) and not principal.may(_WORKS | _OPERATES):
+        return replace(command, existing_only=True)
     return command
 
 

@@ -36,11 +36,17 @@ class SimulatedWorker:
     def __init__(self, worker: Worker, context: Context) -> None:
         self.worker = worker
         self.is_dead = False
+        self.was_resumed = False
         self.registered = asyncio.Event()
         self.tasks: dict[asyncio.Task[Any], Context] = {}
         context.run(current_worker.set, self)
         self.running = context.run(asyncio.create_task, worker.run(), name="flowfabric worker")
         self.running.add_done_callback(lambda _: self.registered.set())
+
+    def is_at_work(self) -> bool:
+        """Whether a handler has a slot, or one that has lent it has moved since the last look."""
+        was_resumed, self.was_resumed = self.was_resumed, False
+        return self.worker.is_busy or (was_resumed and bool(self.worker.leases))
 
     def kill(self) -> None:
         """Freeze all its code. A command that has reached the engine is still carried out."""
@@ -117,6 +123,8 @@ class _Freezable(Coroutine[Any, Any, Any]):
             # Python closes a coroutine with its last reference, at the latest when the interpreter ends.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._coroutine))
             raise asyncio.CancelledError
+        if worker is not None:
+            worker.was_resumed = True
         # An event loop that ends closes the async generators that it was told of.
         hooks = sys.get_asyncgen_hooks()
         sys.set_asyncgen_hooks(firstiter=None)

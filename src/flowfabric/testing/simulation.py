@@ -363,7 +363,7 @@ class Simulation:
             self._activity.calls
             or self._changing.locked()
             or worker.is_dead
-            or worker.worker.is_busy
+            or worker.is_at_work()
             or self._activity.is_looking(worker)
         )
 
@@ -446,7 +446,7 @@ class Simulation:
 
     async def _jump_for_waiters(self) -> None:
         """Jump to the next instant, unless that cannot help any of those who wait."""
-        waiters, upcoming = self._activity.waiters, self._timers.upcoming
+        waiters, upcoming = self._activity.waiters, self._timers.upcoming if self._timers.can_move_work else {}
         waited = {waiter.topic: self._waited[waiter.topic] for waiter in waiters}
         # Who reads a stream sees some endings only after a wait that has brought nothing.
         readers = [one for one in waiters if one.topic.startswith(execution_topic(""))]

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.scanners.duties import Duty
     from flowfabric.stores.base import Store
 
+_REMOVALS: Final = (indexes.RETENTION, indexes.DUE_TALLY, indexes.DUE_DEDUP)
 _SLEEP: Final = "a sleep in the worker"
 _LAST_MEMBER: Final = "\U0010ffff"
 
@@ -70,6 +71,11 @@ class Timers:
     async def _progress(self, duty: Duty, upto: int) -> object:
         store = self._engine.store
         return await store.last_event(), await store.read_index(duty.index, duty.scope, upto=upto)
+
+    @property
+    def can_move_work(self) -> bool:
+        """Whether anything is to come other than the removal of what has ended."""
+        return bool(self.upcoming.keys() - {duty.name for duty in self._duties if duty.index in _REMOVALS})
 
     async def has_one_off(self) -> bool:
         """Whether work sleeps or has a timeout, other than work that is held back or comes of a schedule."""

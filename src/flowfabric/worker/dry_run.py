@@ -7,7 +7,6 @@ run out, so each new step first tries to renew it, and stops there before its fu
 from __future__ import annotations
 
 import asyncio
-import copy
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -61,7 +60,7 @@ async def dry_run(
         ExecutionNotFound: there is no such execution.
     """
     claim = await engine.execute(ReadNextClaimArgs(execution_id=execution_id), namespace=namespace)
-    handler = copy.copy(handlers[claim.execution_kind])
+    handler = handlers[claim.execution_kind]
     if claim.version > (handler.version or 1):
         return Finding(
             f"it began with version {claim.version}, and this is {handler.version or 1}", held_back=True
@@ -78,7 +77,7 @@ async def dry_run(
     read_only, lease = _ReadOnlyEngine(engine, journal), _LapsedLease(claim, time.monotonic())
     runner = Runner(
         cast("AnyEngine", read_only),
-        {**handlers, handler.kind: handler},
+        handlers,
         namespace,
         Outage(),
         instance_id="check",
@@ -99,6 +98,7 @@ async def dry_run(
         read_only.close()
         await asyncio.wait([running], timeout=GRACE_S)
         running.cancel()
+        await runner.close()
     if is_too_slow:
         return Finding(f"its code outside of steps took more than {PATIENCE_S:g} s", held_back=False)
     return read_only.finding

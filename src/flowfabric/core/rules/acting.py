@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from flowfabric import errors
 from flowfabric.core.commands import ActLogged, LogActArgs
 from flowfabric.core.events import Event, Family
 from flowfabric.core.registry import no_subject, rule
@@ -79,3 +80,11 @@ def spelled(values: dict[str, int]) -> str:
     'cents=7 tokens=5'
     """
     return " ".join(f"{name}={values[name]}" for name in sorted(values))
+
+
+def not_declared(what: str, name: str) -> errors.Unauthorized:
+    """The refusal for somebody who may declare only what exists already."""
+    return errors.Unauthorized(
+        f"There is no {what} {name!r} yet, and the role submit cannot create one. "
+        "Start a worker that declares it first, or use a token with the role operator."
+    )

@@ -31,7 +31,7 @@ from flowfabric.contracts.limits import DIMENSIONS_MAX, LEDGERS_JOINED_EVERY_MS,
 from flowfabric.core.commands import BudgetRolled, RollBudgetArgs
 from flowfabric.core.records import Budget, BudgetUsage, Key, budget_identity, key_for
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.acting import log_act, spelled
+from flowfabric.core.rules.acting import log_act, not_declared, spelled
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -121,6 +121,8 @@ def create_budget(work: Work, args: CreateBudgetArgs) -> CreateBudgetResult:
         if existing.namespace != namespace or _definition(existing) != _definition(budget):
             raise errors.BudgetConflict(budget_id=args.budget_id, name=args.name)
         return BudgetExists(budget_id=args.budget_id)
+    if args.existing_only:
+        raise not_declared("budget", args.name)
     work.add(budget)
     work.add(BudgetUsage(budget_id=args.budget_id, namespace=namespace))
     _log(work, budget, "budget_created", new=spelled(budget.hard_limits))

@@ -53,7 +53,7 @@ from flowfabric.core.records import (
     quota_identity,
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
-from flowfabric.core.rules.acting import log_act, spelled
+from flowfabric.core.rules.acting import log_act, not_declared, spelled
 from flowfabric.core.rules.budgets import own_namespace
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import LeaseState
@@ -145,6 +145,8 @@ def create_quota_policy(work: Work, args: CreateQuotaPolicyArgs) -> CreateQuotaP
         if _definition(existing) != _definition(quota):
             raise errors.QuotaPolicyConflict(quota_policy_id=args.quota_policy_id, name=args.name)
         return QuotaPolicyExists(quota_policy_id=args.quota_policy_id)
+    if args.existing_only:
+        raise not_declared("quota", args.name)
     work.add(quota)
     log_act(
         work,

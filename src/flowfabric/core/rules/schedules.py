@@ -34,7 +34,7 @@ from flowfabric.core.records import (
     schedule_identity,
 )
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.acting import log_act
+from flowfabric.core.rules.acting import log_act, not_declared
 from flowfabric.core.rules.headroom import require_known
 from flowfabric.core.rules.ticks import (
     HISTORY,
@@ -89,6 +89,8 @@ def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
                 name=args.name, when=str(existing.timing), kind=existing.execution_kind
             )
         return UNCHANGED
+    if args.existing_only:
+        raise not_declared("schedule", args.name)
     require_known(work, args.submission.policy, args.namespace)
     schedule = _editable(work, args, existing)
     schedule.version = 0
