@@ -96,7 +96,7 @@ def written_function(function: Callable[..., Any]) -> Callable[..., Any]:
     while isinstance(function, functools.partial):
         function = function.func
     if inspect.isclass(function):
-        return function.__init__  # type: ignore[no-any-return]
+        return function.__init__
     is_written = inspect.isroutine(function) or hasattr(function, "__wrapped__")
     return function if is_written else type(function).__call__
 

@@ -120,6 +120,7 @@ class Engines:
             except BaseException:
                 mine.users -= 1
                 raise
+            assert mine.engine is not None
             if scanners and mine.scanners is None:
                 mine.scanners = self._make_scanners(mine.engine)
                 if mine.scanners is not None:

@@ -398,6 +398,8 @@ async def waiting_for_others() -> AsyncIterator[None]:
         return
     run = branch.run
     caller = branch.caller if isinstance(branch.caller, int) else current_caller()
+    for member in current_members():  # a race need not wait for it to reach an earlier answer
+        member.is_behind = False
     await run.in_own_loop(run.lend_slot(caller))
     try:
         yield
