@@ -21,10 +21,10 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test check format bench docs failovers fuzz faults model peers races lock clean
+.PHONY: help demo test test-browser check format bench docs failovers fuzz faults model peers races lock clean
 
 help: ## show this list
-	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-9s %s\n' "$$name" "$$text"; done
+	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-13s %s\n' "$$name" "$$text"; done
 	@echo
 	@echo '  PYTHON=python3.12 chooses the interpreter of a new .venv; ARGS="-k lease" reaches pytest, bench and demo.'
 
@@ -33,6 +33,9 @@ demo: $(READY) ## run the document review example
 
 test: $(READY) ## run the whole suite, in parallel and in random order
 	@$(PYTEST) $(ARGS)
+
+test-browser: $(READY) ## test the web page in Chromium (on the path, or CHROMIUM=...); pictures go to build/pictures
+	@$(PY) -m pytest tests/browser $(ARGS)
 
 check: $(READY) ## format and lint of all code, types and imports of the source, and its lines by folder
 	@$(PY) -m ruff format --check $(CODE)

@@ -43,6 +43,8 @@ def dev(shell):
 
 def greet(shell):
     execution_id = shell.submit("greet", "Ada")
+    until(lambda: shell.state(execution_id) == "suspended")
+    shell.out("approve", execution_id)
     until(lambda: shell.state(execution_id) == "completed")
     return shell.out("show", execution_id)
 
@@ -57,7 +59,7 @@ def test_dev_runs_what_was_saved_last_and_outlives_broken_code(shell, dev):
     app.write_text(code + "def (")
     until(lambda: "when you save a file" in log.read_text())
     assert "SyntaxError" in log.read_text()
-    assert httpx.get(dev.address + "healthz", follow_redirects=True, timeout=60).status_code == 200
+    assert httpx.get(dev.address, follow_redirects=True, timeout=60).status_code == 200
 
     app.write_text(code.replace("Hello", "Howdy"))
     assert "Howdy, Ada!" in greet(shell)

@@ -9,7 +9,7 @@ from tests.project.tree import ROOT
 
 DAILY = ["check", "test", "docs", "bench", "demo"]
 MAKEFILE = (ROOT / "Makefile").read_text()
-TARGETS = re.findall(r"^([a-z]+):", MAKEFILE, re.MULTILINE)
+TARGETS = re.findall(r"^([a-z-]+):", MAKEFILE, re.MULTILINE)
 
 
 def missing_commands(text: str) -> list[str]:
@@ -22,7 +22,7 @@ def test_the_five_commands_exist() -> None:
 
 def test_every_target_is_phony_and_explained() -> None:
     (phony,) = re.findall(r"^\.PHONY: (.*)$", MAKEFILE, re.MULTILINE)
-    explained = re.findall(r"^([a-z]+):.*## \w+", MAKEFILE, re.MULTILINE)
+    explained = re.findall(r"^([a-z-]+):.*## \w+", MAKEFILE, re.MULTILINE)
     assert sorted(phony.split()) == sorted(TARGETS) == sorted(explained)
 
 

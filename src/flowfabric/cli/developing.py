@@ -39,7 +39,9 @@ def write_greeting(name: str) -> str:
 async def greet(task: Task, name: str) -> str:
     # The result of a step is recorded, so a retry or a restart does not run it again.
     greeting = await task.step("write", write_greeting, name)
-    return greeting
+    # The question appears in the inbox of the web page. No worker is held while it waits.
+    decision = await task.wait_for_approval(question=f"Send {greeting!r}?")
+    return greeting if decision.approved else "Not sent."
 '''
 
 

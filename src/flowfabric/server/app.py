@@ -1,7 +1,7 @@
 """The ASGI application: the door in front of the routes.
 
 Deny by default: a route exists only as a row of the table, every row names its role, and a request
-without a known token goes no further, whatever its path.
+without a known token goes no further, whatever its path. The web page checks its own sessions.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from flowfabric.server.calls import PLACE, Call, Refused
 from flowfabric.server.problems import UNEXPECTED, Problem, plain_problem, problem_of
 from flowfabric.server.routes import ROUTES
 from flowfabric.server.service import Service
+from flowfabric.server.ui import WebPage
 from flowfabric.server.watching import TEMPLATE, Watch
 
 if TYPE_CHECKING:
@@ -87,6 +88,7 @@ def _middleware(service: Service) -> list[Middleware]:
         Middleware(Outermost, insecure=service.options.insecure),
         *cors,
         Middleware(Watch, service=service),
+        Middleware(WebPage, service=service),
         Middleware(Door, service=service),
     ]
 

@@ -1,0 +1,31 @@
+"""The web page: HTML that the server renders from the same operations that every client uses.
+
+``app`` signs people in and routes requests, and ``visit`` is one request. Each subject has a module with
+its pages and their actions, and templates of the same name. Nothing is kept in the server's memory.
+"""
+
+from flowfabric.server.ui import (
+    budgets,
+    bulk,
+    execution,
+    executions,
+    flows,
+    inbox,
+    lanes,
+    overview,
+    schedules,
+)
+from flowfabric.server.ui.app import WebPage
+
+__all__ = [
+    "WebPage",
+    "budgets",
+    "bulk",
+    "execution",
+    "executions",
+    "flows",
+    "inbox",
+    "lanes",
+    "overview",
+    "schedules",
+]

@@ -1,0 +1,152 @@
+"""The middleware that answers ``/`` and everything below ``/ui``, and signing in.
+
+The page has its own way in: a cookie opens nothing of the API, and a bearer token nothing here.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import cached_property
+from typing import TYPE_CHECKING, Final
+
+from starlette.responses import RedirectResponse, Response
+from starlette.routing import Route as StarletteRoute
+from starlette.routing import Router
+
+from flowfabric import errors
+from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.server.access import NOBODY, role_missing
+from flowfabric.server.calls import NO_STORE, PLACE, Refused, refused
+from flowfabric.server.ui.assets import serve_asset
+from flowfabric.server.ui.routing import ROUTES, describe_error, route
+from flowfabric.server.ui.sessions import (
+    SESSION_COOKIE,
+    SESSION_S,
+    is_same_origin,
+    open_session,
+    principal_of,
+)
+from flowfabric.server.ui.visit import Visit
+from flowfabric.server.watching import TEMPLATE
+
+if TYPE_CHECKING:
+    from starlette.requests import Request
+    from starlette.types import ASGIApp, Receive, Scope, Send
+
+    from flowfabric.server.routes.table import Route
+    from flowfabric.server.service import Service
+
+log = logging.getLogger("flowfabric.server")
+
+POLICY: Final = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+    "form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+)
+
+
+class WebPage:
+    """Serves the web page, and passes every other request on."""
+
+    def __init__(self, app: ASGIApp, service: Service) -> None:
+        self._app = app
+        self._service = service
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer the request if it is for the page."""
+        path = scope["path"] if scope["type"] == "http" else ""
+        if path in ("/", "/ui"):
+            await RedirectResponse("/ui/", 303)(scope, receive, send)
+        elif path.startswith("/ui/"):
+            try:
+                await self._router(scope, receive, send)
+            finally:
+                if PLACE in scope:
+                    scope[PLACE].give_back()
+        else:
+            await self._app(scope, receive, send)
+
+    @cached_property
+    def _router(self) -> Router:
+        rows = sorted(ROUTES, key=lambda row: row.path.endswith(":path}"))
+        return Router([StarletteRoute("/ui/static/{name:path}", serve_asset), *map(self._served, rows)])
+
+    def _served(self, row: Route) -> StarletteRoute:
+        template = row.template
+
+        async def endpoint(request: Request) -> Response:
+            request.scope[TEMPLATE] = template
+            visit = Visit(request, row, self._service, NOBODY)
+            try:
+                response = await _admit(visit)
+            except (errors.FlowFabricError, Refused) as error:
+                status, problem = describe_error(error)
+                response = visit.render("error", status, status=status, problem=problem)
+            except Exception:
+                log.exception("%s %s failed unexpectedly", row.method, row.path)
+                response = visit.render("error", 500, status=500, problem="The server's log says why.")
+            response.headers.update({"Content-Security-Policy": POLICY, **NO_STORE})
+            return response
+
+        return StarletteRoute(row.path, endpoint, methods=[row.method])
+
+
+async def _admit(visit: Visit) -> Response:
+    """Check origin, session and role, in this order, and then let the route answer."""
+    request, roles = visit.request, visit.route.roles
+    if request.method == "POST" and not is_same_origin(request):
+        raise refused(403, "This form was not sent from a page of this server.")
+    visit.check_head()
+    if roles:
+        principal = await principal_of(visit.service, request)
+        if principal is None:
+            return RedirectResponse(
+                visit.url("sign-in", back=visit.back if request.method == "POST" else visit.here()), 303
+            )
+        visit.principal = request.scope["principal"] = principal
+        if not principal.may(roles):
+            if visit.route.path == "/ui/":  # a token that only answers questions
+                return RedirectResponse(visit.url("inbox"), 303)
+            raise role_missing(roles)
+        request.scope[PLACE] = visit.service.place_for(principal)
+        visit.now = (await visit.engine.execute(ServerTimeArgs())).now_ms
+    if request.method == "POST":
+        await visit.read_form()
+    return await visit.route.answer(visit)
+
+
+@route("GET", "sign-in", None)
+async def ask_for_token(visit: Visit) -> Response:
+    """Show the form, unless the visitor is signed in.
+
+    A link on another site, such as a chat, arrives without the strict cookie. Then the form reloads
+    itself once, which the browser does with the cookie.
+    """
+    if await principal_of(visit.service, visit.request) is not None:
+        return RedirectResponse(visit.back, 303)
+    is_from_here = visit.request.headers.get("sec-fetch-site") in ("none", "same-origin")
+    return visit.render("sign_in", reload=not is_from_here and visit.query("reloaded") is None)
+
+
+@route("POST", "sign-in", None)
+async def sign_in(visit: Visit) -> Response:
+    """Exchange a token for a session."""
+    session = await open_session(visit.service, visit.form.get("token", "").strip())
+    if session is None:
+        return visit.render("sign_in", 403, reload=False, problem="This token is unknown or has expired.")
+    response = RedirectResponse(visit.back, 303)
+    visit.set_cookie(response, SESSION_COOKIE, session, SESSION_S)
+    return response
+
+
+@route("POST", "sign-out", None)
+async def sign_out(visit: Visit) -> Response:
+    """Make the browser forget its session."""
+    response = RedirectResponse("/ui/sign-in", 303)
+    visit.set_cookie(response, SESSION_COOKIE, "", 0)
+    return response
+
+
+@route("GET", "{unknown:path}", "ping")
+async def not_found(visit: Visit) -> Response:
+    """Answer every address that no other route has."""
+    raise refused(404, "There is no page at this address.")

@@ -1,0 +1,96 @@
+"""The list of executions. Its filter is in its address, and bulk actions take the same one."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+from starlette.responses import RedirectResponse, Response
+
+from flowfabric import errors
+from flowfabric.contracts.counts import CappedCount, CountStatesArgs
+from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.ids import parse_any_execution_id
+from flowfabric.contracts.packed import refusal_of
+from flowfabric.contracts.reads import ListExecutionSummariesArgs, ListLanesArgs
+from flowfabric.server.ui.formats import STATES, total
+from flowfabric.server.ui.lanes import WORKERS
+from flowfabric.server.ui.routing import Context, page, route
+from flowfabric.server.ui.visit import LANES_MAX, Visit
+
+FILTERS: Final = (
+    "state",
+    "kind",
+    "lane",
+    "since",
+    "tag",
+    "reason",
+    "why",
+    "flow",
+    "version",
+    "schedule",
+    "open",
+)
+_FIELDS: Final = {"why": "reason_id", "flow": "flow_id"}
+
+
+def filter_query(visit: Visit) -> dict[str, str]:
+    """The parameters of the address that filter."""
+    return {name: value for name in FILTERS if (value := visit.query(name))}
+
+
+def filter_of(visit: Visit) -> ExecutionFilter:
+    """The filter in the address.
+
+    Raises:
+        InvalidInput: a value is not one that its parameter can have.
+    """
+    fields: dict[str, Any] = {_FIELDS.get(name, name): value for name, value in filter_query(visit).items()}
+    if "tag" in fields:
+        key, _, value = fields.pop("tag").partition("=")
+        fields["tags"] = {key: value}
+    if fields.get("state") == "retrying":
+        fields.update(state=None, retrying=True)
+    try:
+        return msgspec.convert(fields, ExecutionFilter, strict=False)
+    except msgspec.ValidationError as error:
+        raise refusal_of(error) from error
+
+
+@page("executions", "executions", "list_execution_summaries")
+async def executions(visit: Visit) -> Context:
+    """Read one page of the list, and how many each state has under the same filter."""
+    wanted, state, cursor = filter_of(visit).at(visit.now), visit.query("state") or "", visit.query("cursor")
+    listed = await visit.read(
+        ListExecutionSummariesArgs(filter=wanted, newest_first=True, with_input=True, cursor=cursor)
+    )
+    counted = await visit.read(
+        CountStatesArgs(filter=replace(wanted, state=None, retrying=False), by_lane=False)
+    )
+    counts = {"": total(counted.states.values()), **counted.states, "retrying": counted.retrying}
+    is_whole = cursor is None and listed.next_cursor is None
+    if is_whole or counts[state].count < len(listed.executions):  # the number never contradicts the rows
+        counts[state] = CappedCount(count=len(listed.executions), exact=is_whole)
+    kinds = {kind for worker in (await visit.read(WORKERS)).workers for kind in worker.kinds}
+    return {
+        "filters": filter_query(visit),
+        "state": state,
+        "listed": listed,
+        "counts": {name: counts[name] for name in ("", *STATES)},
+        "kinds": sorted(kinds | {row.execution_kind for row in listed.executions}),
+        "lanes": (await visit.read(ListLanesArgs(limit=LANES_MAX))).lanes,
+    }
+
+
+@route("GET", "search", "list_execution_summaries")
+async def search(visit: Visit) -> Response:
+    """Turn what was typed into an address: an id, a tag such as ``order.id=7``, or words of a reason."""
+    typed, filters = (visit.query("q") or "").strip(), filter_query(visit)
+    try:
+        return RedirectResponse(visit.execution_url(parse_any_execution_id(typed)), 303)
+    except errors.InvalidInput:
+        key, equals, _ = typed.partition("=")
+    if typed:
+        filters["tag" if equals and "." in key and " " not in key else "reason"] = typed
+    return RedirectResponse(visit.url("executions", **filters), 303)

@@ -1,0 +1,132 @@
+"""The stream of a page: it says that the page is out of date, and brings the output of an execution.
+
+A page names the position at which it was rendered, so one that is still current is never fetched again.
+The stream sleeps until a commit wakes it, and compares at most every two seconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Awaitable, Callable, Iterable
+from time import monotonic
+from typing import Final, TypeAlias
+
+import msgspec
+
+from flowfabric import errors
+from flowfabric.contracts.cursors import StreamCursor
+from flowfabric.contracts.events import FROM_NOW, AnyEvent, Family, LeaseChange, LeaseEvent, TailEventsArgs
+from flowfabric.contracts.streams import FRAMES_REMOVED, StreamFrame, TailFramesArgs
+from flowfabric.engine.topics import EVENTS, execution_topic, journal_topic
+from flowfabric.server.ui.visit import Visit
+from flowfabric.sse import Message
+
+Probe: TypeAlias = Callable[[Visit], Awaitable[object]]
+
+COMPARE_S: Final = 2.0
+OUTPUT_S: Final = 0.1
+EVENTS_READ: Final = 50
+FRAMES_AT_ONCE: Final = 100
+PIECES: Final = frozenset({"token", "text", "delta", "chunk"})
+"""The types of frames that are pieces of one text."""
+
+
+class PageSource:
+    """Sends ``changed``, and ``output`` behind the ``attempt`` and ``frame`` in the address."""
+
+    over = False
+
+    def __init__(self, visit: Visit, probe: Probe | None, position: str) -> None:
+        if not (position.isascii() and position.isprintable()):
+            raise errors.InvalidEventCursor(field="after", rule="the position that a page has named")
+        self.place = position
+        self._visit = visit
+        self._probe = probe
+        self._frame = visit.query("frame") if "execution_id" in visit.request.path_params else None
+        self._compare_at = 0.0
+        self._awaits_tallies = False
+
+    async def look(self, block_ms: int) -> list[Message]:
+        """What has happened; waits up to ``block_ms`` for it."""
+        deadline = monotonic() + block_ms / 1_000
+        topics = [EVENTS]
+        if self._frame is not None:
+            topics += [execution_topic(self._visit.execution_id), journal_topic(self._visit.execution_id)]
+        with self._visit.engine.notifier.subscribe(*topics) as commits:
+            while True:
+                messages = await self._output()
+                is_due = monotonic() >= self._compare_at
+                if is_due and await self._has_changed():
+                    self._awaits_tallies = self._visit.query("tallies") is not None
+                    messages.append(Message("changed", {}, self.place))
+                if messages:
+                    return messages
+                if monotonic() >= deadline:
+                    break
+                await commits.wait(((deadline if is_due else self._compare_at) - monotonic()) * 1_000)
+                await asyncio.sleep(OUTPUT_S)
+        # Workers write their tallies some seconds after the work, and without an event.
+        messages = [Message("changed", {}, self.place)] if self._awaits_tallies else []
+        self._awaits_tallies = False
+        return messages
+
+    async def _has_changed(self) -> bool:
+        self._compare_at = monotonic() + COMPARE_S
+        cursor, _, digest = self.place.partition(".")
+        self.place = await position_of(self._visit, self._probe)
+        if not self.place.endswith(f".{digest}"):
+            return True
+        if self.place.startswith(f"{cursor}."):
+            return False
+        events = (await self._visit.execute(_events_after(self._visit, cursor))).events
+        return len(events) == EVENTS_READ or not all(map(is_renewal, events))
+
+    async def _output(self) -> list[Message]:
+        if self._frame is None:
+            return []
+        frames = await read_frames(self._visit, self._visit.query_number("attempt"), self._frame)
+        if not frames:
+            return []
+        self._frame = frames[-1].id
+        return [Message("output", output_text(frames), self.place)]
+
+
+async def position_of(visit: Visit, probe: Probe | None) -> str:
+    """The end of the log of events, and a digest of what the probe reads."""
+    log = await visit.execute(_events_after(visit, FROM_NOW))
+    probed = None if probe is None else await probe(visit)
+    return f"{log.next_cursor}.{hashlib.sha256(msgspec.msgpack.encode(probed)).hexdigest()[:12]}"
+
+
+async def read_frames(visit: Visit, attempt: int, after: str) -> tuple[StreamFrame, ...]:
+    """The next frames of an attempt of the execution in the path."""
+    asked = TailFramesArgs(
+        execution_id=visit.execution_id,
+        attempt_index=attempt,
+        after=StreamCursor(after),
+        count_limit=FRAMES_AT_ONCE,
+    )
+    return (await visit.execute(asked)).frames
+
+
+def output_text(frames: Iterable[StreamFrame]) -> str:
+    """Frames as people read them: pieces of a text run together, and any other frame has a line."""
+    parts = []
+    for frame in frames:
+        kind, text = frame.fields.get("frame_type", ""), frame.payload.decode(errors="replace")
+        if kind == FRAMES_REMOVED:
+            parts.append("[earlier output is no longer kept]\n")
+        else:
+            parts.append(text if kind in PIECES else f"{kind}: {text.rstrip()}\n")
+    return "".join(parts)
+
+
+def is_renewal(event: AnyEvent) -> bool:
+    """Whether an event only says that a worker still holds its lease, which no page shows."""
+    return isinstance(event, LeaseEvent) and event.change is LeaseChange.RENEWED
+
+
+def _events_after(visit: Visit, cursor: str) -> TailEventsArgs:
+    only = visit.execution_id if "execution_id" in visit.request.path_params else None
+    return TailEventsArgs(families=frozenset(Family), after=cursor, execution_id=only, limit=EVENTS_READ)

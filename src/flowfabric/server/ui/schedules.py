@@ -1,0 +1,75 @@
+"""One schedule: its next times, its last runs, and what it has left out."""
+
+from __future__ import annotations
+
+from flowfabric.contracts.reads import ReadExecutionStateArgs
+from flowfabric.contracts.schedules import (
+    DescribeScheduleArgs,
+    PauseScheduleArgs,
+    ResumeScheduleArgs,
+    ScheduleInfo,
+    TriggerScheduleArgs,
+)
+from flowfabric.server.ui.routing import Context, Dialog, action, page
+from flowfabric.server.ui.visit import Said, Visit
+
+
+@page("schedule", "schedule", "describe_schedule")
+async def schedule(visit: Visit) -> Context:
+    """Read a schedule, and what became of its runs."""
+    found = await _named(visit)
+    runs = [
+        (run, await visit.execute(ReadExecutionStateArgs(execution_id=run.execution_id)))
+        for run in found.runs
+    ]
+    return {"schedule": found, "runs": runs}
+
+
+@action("schedule/trigger", "trigger_schedule")
+async def trigger(visit: Visit) -> Dialog:
+    """Run a schedule once, now."""
+    found = await _named(visit)
+
+    async def act(reason: str) -> Said:
+        run = await visit.execute(
+            TriggerScheduleArgs(namespace=found.namespace, name=found.name, reason=reason)
+        )
+        return Said(f"{found.execution_kind} was submitted.", link=visit.execution_url(run.execution_id))
+
+    text = "This is one extra run, even if the last one has not ended. The scheduled times stay."
+    return Dialog(title=f"Run {found.name} now?", text=text, button="Run now", act=act)
+
+
+@action("schedule/pause", "pause_schedule")
+async def pause(visit: Visit) -> Dialog:
+    """Pause a schedule."""
+    found = await _named(visit)
+
+    async def act(reason: str) -> Said:
+        await visit.execute(PauseScheduleArgs(namespace=found.namespace, name=found.name, reason=reason))
+        return Said(
+            f"{found.name} is paused.", undo=visit.url("schedule/resume", name=found.name, back=visit.back)
+        )
+
+    text = "Times that pass during the pause are not made up for."
+    return Dialog(title=f"Pause {found.name}?", text=text, button="Pause", act=act)
+
+
+@action("schedule/resume", "resume_schedule")
+async def resume(visit: Visit) -> Dialog:
+    """End the pause of a schedule."""
+    found = await _named(visit)
+
+    async def act(reason: str) -> Said:
+        await visit.execute(ResumeScheduleArgs(namespace=found.namespace, name=found.name, reason=reason))
+        return Said(
+            f"{found.name} is resumed.", undo=visit.url("schedule/pause", name=found.name, back=visit.back)
+        )
+
+    return Dialog(
+        title=f"Resume {found.name}?", text="It runs again from its next time on.", button="Resume", act=act
+    )
+
+
+async def _named(visit: Visit) -> ScheduleInfo:
+    return await visit.read(DescribeScheduleArgs(namespace=visit.required("ns"), name=visit.required("name")))

@@ -1,0 +1,69 @@
+"""A server on a port of this host, beside a shop and its worker."""
+
+import asyncio
+import socket
+from contextlib import asynccontextmanager
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from flowfabric import FlowFabric
+from flowfabric.engine.engine import Engine
+from flowfabric.server import ServerOptions, Service
+from flowfabric.server.access import Role, entry_for
+from flowfabric.server.serving import make_server
+from flowfabric.server.settings import read_settings
+from flowfabric.urls import store_for
+from tests.server.shop import Shop
+
+PATIENCE_MS = 30_000
+DESKTOP = {"width": 1280, "height": 860}
+PHONE = {"width": 390, "height": 844}
+TOKEN = "token-of-ana"
+
+
+class Site(NamedTuple):
+    address: str
+    shop: Shop
+    service: Service
+
+
+@asynccontextmanager
+async def open_site(url):
+    shop = Shop(FlowFabric(url, namespace="shop"))
+    options = ServerOptions(tokens=(entry_for(TOKEN, "ana", [Role.OPERATOR], None),))
+    async with shop.ff, shop.ff.worker(drain_timeout_s=0.1), Engine(store_for(url)) as engine:
+        server = make_server(engine, replace(read_settings({}, {}, None), options=options))
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            serving = asyncio.create_task(server.serve([listener]))
+            try:
+                yield Site(f"http://127.0.0.1:{listener.getsockname()[1]}", shop, server.service)
+            finally:
+                server.stop()
+                await serving
+
+
+async def sign_in(page):
+    await page.get_by_label("API token").fill(TOKEN)
+    await page.get_by_role("button", name="Sign in").click()
+    await page.wait_for_url(lambda url: "sign-in" not in url)
+
+
+def link(page, name):
+    return page.get_by_role("link", name=name)
+
+
+def button(page, name):
+    return page.get_by_role("button", name=name)
+
+
+async def confirm(page, name):
+    await page.get_by_label("Reason for").fill("on call")
+    await button(page, name).click()
+
+
+async def stop_clock(page):
+    """From now on the page's timers run only when the test says so."""
+    await page.clock.install(time=0)
+    await page.clock.pause_at(3_600)
+    await page.reload()

@@ -1,0 +1,243 @@
+"""A shop with real handlers, and work in every state for the page to show."""
+
+import asyncio
+from datetime import timedelta
+from typing import Literal
+from urllib.parse import quote
+
+import msgspec
+
+from flowfabric import Cron, Flow, FlowFabric, Retry, Task
+from flowfabric.contracts.bulk import ListBulksArgs
+from flowfabric.contracts.ids import budget_id_of, short_execution_id
+
+LISTS = {"overview": "/ui/"} | {
+    name: f"/ui/{name}" for name in ("executions", "inbox", "flows", "lanes", "budgets")
+}
+CUSTOMERS = ("ada", "bo", "chen", "dara", "emil", "femi")
+MARKUP = "\"'><img src=x id=injected><script>x()</script>"
+
+
+class Refund(msgspec.Struct):
+    approved: bool
+    cents: int = 0
+    method: Literal["card", "voucher"] = "card"
+    comment: str = ""
+
+
+def order(number: int) -> dict:
+    return {"order": number, "customer": CUSTOMERS[number % 6], "cents": number * 7919 % 50_000}
+
+
+def address_of(run) -> str:
+    return f"/ui/executions/{short_execution_id(run.execution_id)}"
+
+
+async def reach(run, state: str):
+    async with asyncio.timeout(60):
+        while await run.state() != state:
+            await asyncio.sleep(0.02)
+    return run
+
+
+class Shop:
+    def __init__(self, ff: FlowFabric) -> None:
+        self.ff = ff
+        self.is_broken = True
+        self.rendered = 0
+        self.words: asyncio.Queue[str] = asyncio.Queue()
+        """What `write_reply` emits; an empty one ends it."""
+        self.pace_s = 0.002
+        ff.handler(lane="mail")(self.send_invoice)
+        ff.handler(retries=5)(self.sync_stock)
+        ff.handler(name=MARKUP, lane=MARKUP)(self.markup)
+        for handler in (
+            self.refund,
+            self.publish,
+            self.choose_carrier,
+            self.write_reply,
+            self.fulfil,
+            self.pack,
+        ):
+            ff.handler(handler)
+        for name in ("download", "import_part", "import_prices", "check_prices", "merge", "warm_cache"):
+            ff.handler(name=name, lane="catalogue")(self.catalogue)
+
+    async def work(self, effort: int, result=None):
+        await asyncio.sleep(effort * self.pace_s)
+        return result
+
+    async def send_invoice(self, task: Task, order: dict) -> str:
+        async def render():
+            self.rendered += 1
+            return await self.work(5, {"pages": 2, "bytes": 48_113})
+
+        async def send():
+            await self.work(2)
+            if order["order"] % 100 == 0:
+                raise LookupError(f"550 no such mailbox: {order['customer']}@example.com")
+            if self.is_broken and order["order"] % 2:
+                raise TimeoutError(f"the mail server did not accept invoice {order['order']} in time")
+
+        await task.step("load order", self.work, 1, order)
+        await task.step("render", render)
+        await task.step("send", send)
+        return "sent"
+
+    async def sync_stock(self, task: Task) -> None:
+        raise Retry("the warehouse answered 503", after=timedelta(hours=1))
+
+    async def refund(self, task: Task, order: dict) -> list:
+        decision = await task.wait_for_approval(
+            question=f"Refund {order['cents'] / 100:.2f} € for order {order['order']}?",
+            of=["ana", "ben", "cleo"],
+            quorum=2,
+            payload_type=Refund,
+            timeout=timedelta(minutes=90),
+        )
+        return [answer.payload for answer in decision.answers]
+
+    async def publish(self, task: Task) -> bool:
+        return (
+            await task.wait_for_approval(question="Publish the new catalogue?", timeout=timedelta(days=3))
+        ).approved
+
+    async def choose_carrier(self, task: Task, order: dict) -> str:
+        choices = {"By road": "road", "By air": "air"}
+        return (
+            await task.wait_for_signal("carrier", question="How shall it travel?", choices=choices)
+        ).payload
+
+    async def write_reply(self, task: Task, ticket: dict) -> None:
+        async def draft():
+            async with task.reserve("support", tokens=40_000):
+                while word := await self.words.get():
+                    await task.emit("token", word)
+
+        await task.step("read ticket", self.work, 3, {"language": "en"})
+        await task.note(phase="drafting")
+        await task.progress(60, "Drafting the reply")
+        await task.step("draft", draft)
+
+    async def fulfil(self, task: Task, order: dict) -> list:
+        async def ask(carrier: str, effort: int):
+            return await task.step(f"ask {carrier}", self.work, effort, {"cents": effort * 90})
+
+        await task.step("reserve stock", self.work, 4, {"shelf": "B7"})
+        await task.gather(ask("road", 6), ask("air", 10))
+        await task.sleep(0.05)
+        return await task.map(self.ff.handlers["pack"], [0, 1, 0])
+
+    async def pack(self, task: Task, inner: int) -> str:
+        await task.report_usage("support", tokens=80_000, cents=120)
+        return await task.call("pack", inner - 1) if inner else await self.work(3, "packed")
+
+    async def catalogue(self, task: Task, price: str | None) -> float:
+        return float(price) if price and self.is_broken else 0.0
+
+    async def markup(self, task: Task, given: dict) -> None:
+        await task.step(MARKUP, str, MARKUP)
+        await task.emit(MARKUP, MARKUP)
+        await task.note(text=MARKUP)
+        await task.progress(1, MARKUP)
+        if given["asks"]:
+            await task.wait_for_signal(MARKUP, question=MARKUP, choices={MARKUP: 1})
+        raise ValueError(MARKUP)
+
+    # Work
+
+    async def invoices(self, *numbers: int):
+        """Odd numbers fail while the shop is broken, and hundreds always do."""
+        runs = [
+            await self.ff.submit("send_invoice", order(number), tags={"order.id": str(number)})
+            for number in numbers
+        ]
+        for run in runs:
+            await run.wait()
+        return runs
+
+    async def question(self, kind: str = "publish"):
+        return await reach(
+            await self.ff.submit(kind, None if kind == "publish" else order(73104)), "suspended"
+        )
+
+    async def budget(self):
+        limits = {"hard": {"tokens": 500_000, "cents": 2_000}, "soft": {"tokens": 300_000}}
+        return await self.ff.create_budget(
+            "support", on_hard_limit="pause", reset_every=timedelta(days=1), **limits
+        )
+
+    async def reply(self):
+        await self.budget()
+        return await reach(
+            await self.ff.submit("write_reply", {"ticket": 881, "subject": "Where is my lamp?"}), "active"
+        )
+
+    async def flow(self):
+        flow = Flow("import_catalogue")
+        first = flow.add("download")
+        parts = [flow.add("import_part", after=[first], name=f"part {number}") for number in range(22)]
+        prices = [flow.add("import_prices", price, after=[first]) for price in ("12,5O", "3.20", "n/a")]
+        flow.add("check_prices", after=prices)
+        published = flow.add("publish", after=[flow.add("merge", after=parts)])
+        for _ in range(3):
+            flow.add("warm_cache", after=[published])
+        run = await self.ff.submit_flow(flow)
+        await reach(run.member(published), "suspended")
+        return run
+
+    async def schedule(self, name: str = "close books"):
+        return await self.ff.create_schedule(name, Cron("30 2 1 * *", tz="Europe/Berlin"), "merge")
+
+    async def everything(self) -> dict[str, str]:
+        """Fill every page, and return their addresses by name."""
+        failed, *_ = await self.invoices(*range(73097, 73108))
+        refund = await self.question("refund")
+        await refund.approve(by="ben", cents=1_200, comment="It arrived broken.")
+        await self.question("choose_carrier")
+        reply = await self.reply()
+        self.words.put_nowait("Your lamp left our warehouse on Monday, and should reach you")
+        parent = await reach(await self.ff.submit("fulfil", order(73110)), "completed")
+        retrying = await reach(await self.ff.submit("sync_stock"), "delayed")
+        await self.ff.submit_many("transcribe_call", [{"call": number} for number in range(4)], lane="audio")
+        flow = await self.flow()
+        await (await self.schedule()).trigger()
+        await self.ff.submit("send_newsletter")
+        await self.ff.runs(kind="send_newsletter").cancel("sent by mistake")
+        [bulk] = (await self.ff.engine.execute(ListBulksArgs())).bulks
+        return {
+            **LISTS,
+            "executions-failed": "/ui/executions?state=failed&reason=mail",
+            "execution-failed": address_of(failed),
+            "execution-running": address_of(reply),
+            "execution-retrying": address_of(retrying),
+            "execution-suspended": address_of(refund),
+            "execution-tree": address_of(parent),
+            "flow": f"/ui/flows/{flow.flow_id}",
+            "schedule": "/ui/schedule?ns=shop&name=close+books",
+            "budgets": f"/ui/budgets?top={budget_id_of('shop', 'support')}",
+            "bulk": f"/ui/bulk/{bulk.bulk_id}",
+        }
+
+    async def everything_with_markup(self) -> list[str]:
+        """Put markup into every field that users fill, and return the addresses that show it."""
+        runs = [
+            await reach(
+                await self.ff.submit(MARKUP, {MARKUP: MARKUP, "asks": asks}, tags={"a.b": MARKUP}), state
+            )
+            for asks, state in ((True, "suspended"), (False, "failed"))
+        ]
+        await self.ff.pause_lane(MARKUP, reason=MARKUP)
+        flow = Flow(MARKUP)
+        flow.add(MARKUP, {}, name=MARKUP)
+        flow_run = await self.ff.submit_flow(flow)
+        await self.ff.create_budget(MARKUP, hard={"tokens": 1})
+        await (await self.schedule(MARKUP)).pause(MARKUP)
+        return [
+            *LISTS.values(),
+            *map(address_of, runs),
+            f"/ui/flows/{flow_run.flow_id}?box=0",
+            f"/ui/schedule?ns=shop&name={quote(MARKUP)}",
+            f"/ui/executions?reason={quote(MARKUP)}",
+            f"/ui/replay?state=failed&back={quote(MARKUP)}",
+        ]

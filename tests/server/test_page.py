@@ -1,0 +1,355 @@
+"""The web page over HTTP: sessions, roles, actions and streams. What needs a browser is in tests/browser."""
+
+import asyncio
+import html
+import re
+
+import httpx
+import pytest
+
+from flowfabric import FlowFabric
+from flowfabric.contracts.events import Family, TailEventsArgs
+from flowfabric.engine.engine import Engine
+from flowfabric.minting import new_uuid4
+from flowfabric.server import ServerOptions, Service, make_app
+from flowfabric.server.access import Role, entry_for
+from flowfabric.server.ui.routing import ROUTES
+from flowfabric.urls import store_for
+from tests.server.live import Follower
+from tests.server.shop import LISTS, Shop, address_of, reach
+
+pytestmark = pytest.mark.slow
+
+TOKENS = (
+    entry_for("operator", "ana", [Role.OPERATOR], None),
+    entry_for("read", "rita", [Role.READ], "shop"),
+    entry_for("signal", "ben", [Role.SIGNAL], "shop"),
+    entry_for("stranger", "sam", [Role.OPERATOR], "elsewhere"),
+)
+
+
+@pytest.fixture
+def options():
+    return ServerOptions(tokens=TOKENS, heartbeat_ms=50)
+
+
+@pytest.fixture
+async def shop(tmp_path):
+    shop = Shop(FlowFabric(f"sqlite:///{tmp_path}/shop.db", namespace="shop"))
+    async with shop.ff, shop.ff.worker(drain_timeout_s=0.01):
+        yield shop
+
+
+@pytest.fixture
+async def engine(shop):
+    async with Engine(store_for(shop.ff.url)) as started:
+        yield started
+
+
+@pytest.fixture
+async def client(client):
+    client.headers["Sec-Fetch-Site"] = "same-origin"
+    await sign_in(client, "operator")
+    return client
+
+
+async def sign_in(client, token, **options):
+    return await client.post("/ui/sign-in", data={"token": token}, **options)
+
+
+async def read(client, address):
+    answer = await client.get(address, follow_redirects=True)
+    assert answer.status_code == 200, address
+    return answer.text
+
+
+def addresses(page, attribute):
+    return [html.unescape(found) for found in re.findall(rf'{attribute}="(/ui/[^"#]*)', page)]
+
+
+async def dialog(client, address):
+    """Where the form of a dialog is sent, and its fields as they are filled at first."""
+    page = await read(client, address)
+    fields = re.findall(r'name="(request|limit\.\w+)" value="([^"]*)"', page)
+    return addresses(page, "action")[0], {**dict(fields), "reason": f"because {new_uuid4()}"}
+
+
+def concrete(route):
+    return re.sub(r"\{.*?\}", new_uuid4(), route.path.replace("{execution_id}", f"1:{new_uuid4()}"))
+
+
+# Sessions
+
+
+async def test_without_a_session_every_route_leads_to_signing_in(client):
+    client.cookies.clear()
+    for route in ROUTES:
+        if route.path not in ("/ui/sign-in", "/ui/sign-out"):
+            answer = await client.request(route.method, concrete(route))
+            assert answer.headers["location"].startswith("/ui/sign-in?back="), route.path
+
+
+async def test_a_wrong_token_opens_no_session(client):
+    answer = await sign_in(client, "operato")
+    assert (answer.status_code, answer.headers.get("set-cookie")) == (403, None)
+
+
+async def test_the_cookie_is_guarded_and_opens_nothing_of_the_api(client):
+    cookie, *flags = (
+        (await sign_in(client, "operator", headers={"Origin": "https://server"}))
+        .headers["set-cookie"]
+        .split("; ")
+    )
+    assert set(flags) == {"HttpOnly", "Max-Age=43200", "Path=/ui", "SameSite=strict", "Secure"}
+    assert "operator" not in cookie
+    assert (await client.get("/v1/view/lanes", headers={"Cookie": cookie})).status_code == 401
+
+
+async def test_a_session_ends_and_cannot_be_prolonged(client, monkeypatch):
+    monkeypatch.setattr("flowfabric.server.ui.sessions.SESSION_S", -1)
+    session = (await sign_in(client, "operator")).cookies["flowfabric_session"]
+    for cookie in (session, f"9{session}"):
+        assert (
+            await client.get("/ui/", headers={"Cookie": f"flowfabric_session={cookie}"})
+        ).status_code == 303
+
+
+@pytest.mark.parametrize(("tokens", "status"), [(TOKENS, 200), (TOKENS[1:], 303)])
+async def test_a_session_holds_on_every_server_that_still_has_its_token(client, engine, tokens, status):
+    transport = httpx.ASGITransport(make_app(Service(engine, ServerOptions(tokens=tokens))))
+    async with httpx.AsyncClient(transport=transport, cookies=client.cookies) as other:
+        assert (await other.get("http://server/ui/")).status_code == status
+
+
+async def test_signing_in_leads_only_to_our_own_pages(client):
+    for back in ("//other.example/", "https://other.example/ui/", "/ui/../v1/audit", "/ui/\r\nx: y"):
+        assert (await sign_in(client, "read", params={"back": back})).headers["location"] == "/ui/"
+
+
+async def test_a_form_of_another_site_changes_nothing(client, shop):
+    run = await shop.question()
+    del client.headers["Sec-Fetch-Site"]
+    for headers in ({}, {"Sec-Fetch-Site": "same-site"}, {"Origin": "null"}, {"Origin": "http://server:81"}):
+        answer = await client.post(f"{address_of(run)}/cancel", data={"reason": "x"}, headers=headers)
+        assert answer.status_code == 403
+    assert await run.state() == "suspended"
+
+
+# Roles and namespaces
+
+
+async def test_a_reader_sees_every_page_and_no_button_and_may_post_nothing(client, shop):
+    await sign_in(client, "read")
+    for address in (await shop.everything()).values():
+        assert not re.search('data-dialog|name="pressed"', await read(client, address)), address
+    for route in ROUTES:
+        if route.method == "POST" and route.roles:
+            assert (await client.post(concrete(route), data={"reason": "x"})).status_code == 403
+
+
+async def test_a_reader_sees_no_waitpoint_token(client, shop):
+    link = await (await shop.question("choose_carrier")).waitpoint_link("carrier", public_url="http://server")
+    run = await shop.ff.submit("mail_link", link)
+    secret = link.partition("#")[2]
+    assert secret in await read(client, address_of(run))
+    await sign_in(client, "read")
+    assert secret not in await read(client, address_of(run))
+
+
+async def test_another_namespace_sees_nothing(client, shop):
+    pages = await shop.everything()
+    await sign_in(client, "stranger")
+    for address in {*pages.values(), *LISTS.values()}:
+        answer = await client.get(address)
+        assert not re.search(
+            "shop|send_invoice|catalogue|Refund|support", answer.text.replace("ns=shop", "")
+        ), address
+        assert answer.status_code in (
+            (200,) if address in LISTS.values() or "state=" in address else (403, 404)
+        ), address
+
+
+async def test_who_may_only_signal_answers_in_their_own_name(client, shop):
+    await shop.question("refund")
+    await sign_in(client, "signal")
+    address = addresses(await read(client, "/"), "action")[-1]
+    assert (await client.post(address, data={"pressed": "Approve", "by": "cleo"})).status_code == 403
+    await client.post(address, data={"pressed": "Approve"})
+    assert [answer.by async for asked in shop.ff.approvals() for answer in asked.answers] == ["ben"]
+
+
+# Pages
+
+
+async def test_every_link_leads_to_a_page_that_keeps_the_namespace(client, shop):
+    links = set()
+    for address in (await shop.everything()).values():
+        page = await read(client, httpx.URL(address).copy_set_param("ns", "shop"))
+        links.update(addresses(page.partition("<main")[2], "href"))
+    assert all("ns=shop" in link for link in links)
+    for link in {re.sub(r"\d+:[-\w]+|&back=[^&]*", "", link): link for link in sorted(links)}.values():
+        await read(client, link)
+
+
+async def test_an_empty_page_says_what_fills_it(client):
+    for address in LISTS.values():
+        assert '<div class="empty">' in await read(client, address)
+
+
+async def test_markup_is_escaped(client, shop):
+    for address in await shop.everything_with_markup():
+        page = await read(client, address)
+        assert ("&lt;img" in page, "<img" in page) == (True, False), address
+
+
+async def test_a_wrong_address_gets_a_page_that_says_so(client, shop):
+    execution = address_of(await shop.question())
+    for address in (
+        *("/ui/nothing", "/ui/?since=soon", "/ui/executions/7", f"/ui/flows/{new_uuid4()}", "/ui/schedule"),
+        *(f"/ui/executions?{name}=x" for name in ("state", "version", "flow", "cursor")),
+        *(f"{execution}?{name}=x" for name in ("attempt", "frame", "steps", "events", "cursor")),
+        "/ui/live/inbox?after=%0A",
+    ):
+        answer = await client.get(address)
+        assert answer.status_code in (400, 404), address
+        assert 'role="alert"' in answer.text
+        assert answer.headers["content-security-policy"].startswith("default-src 'none'")
+        assert answer.headers["cache-control"] == "no-store"
+
+
+async def test_a_first_visit_takes_less_than_30_kb(client, shop):
+    await shop.invoices(*range(1, 8))
+    page = await client.get("/ui/executions")
+    files = [
+        await client.get(address) for address in addresses(page.text, "(?:src|href)") if "static" in address
+    ]
+    assert len(files) == 4
+    assert all("immutable" in file.headers["cache-control"] for file in files)
+    assert sum(int(answer.headers["content-length"]) for answer in (page, *files)) < 30_000
+
+
+async def test_searching_for_an_id_opens_the_execution(client, shop):
+    run = await shop.question()
+    assert (await client.get("/ui/search", params={"q": run.execution_id})).headers["location"] == address_of(
+        run
+    )
+
+
+# Actions
+
+
+async def test_every_button_needs_a_reason_and_logs_it_with_the_name(client, shop, engine):
+    pages = await shop.everything()
+    pages["waiting"] = "/ui/executions?state=waiting&lane=audio"
+    for name in (
+        "execution-failed",
+        "execution-suspended",
+        "overview",
+        "waiting",
+        "flow",
+        "schedule",
+        "schedule",
+        "budgets",
+        "lanes",
+    ):
+        buttons = addresses(await read(client, pages[name]), "data-dialog href")[:2]
+        assert buttons, name
+        for address in buttons:
+            target, fields = await dialog(client, address)
+            log = await engine.execute(TailEventsArgs(families=frozenset({Family.OPERATOR})))
+            assert (await client.post(target, data={**fields, "reason": " "})).status_code == 400
+            assert (await client.post(target, data=fields)).status_code == 303, address
+            log = await engine.execute(
+                TailEventsArgs(families=frozenset({Family.OPERATOR}), after=log.next_cursor)
+            )
+            assert ("ana", fields["reason"]) in [
+                (event.data.get("actor"), event.data.get("reason")) for event in log.events
+            ], address
+
+
+async def test_a_form_that_is_sent_twice_acts_once(client, shop):
+    [run] = await shop.invoices(1)
+    target, fields = await dialog(client, f"{address_of(run)}/replay")
+    for _ in range(2):
+        await client.post(target, data=fields)
+        await reach(run, "failed")
+    assert shop.rendered == 2
+
+
+async def test_a_bulk_action_leaves_out_what_came_after_its_dialog(client, shop):
+    [seen] = await shop.invoices(1)
+    target, fields = await dialog(client, "/ui/replay?state=failed")
+    [later] = await shop.invoices(3)
+    await client.post(target, data=fields)
+    assert [(await run.view()).generation for run in (seen, later)] == [1, 0]
+
+
+async def test_a_bulk_replay_can_be_stopped(client, shop):
+    await shop.invoices(1, 3, 5)
+    await shop.ff.pause_lane("mail")
+    target, fields = await dialog(client, "/ui/replay?state=failed")
+    page = (await client.post(target, data={**fields, "at_once": "1"}, follow_redirects=True)).text
+    [stop] = addresses(await read(client, addresses(page, "href")[-1]), "data-dialog href")
+    page = (await client.post(stop, data={"reason": "enough"}, follow_redirects=True)).text
+    assert re.search("Replay of 1 execution .*stopped", page)
+
+
+async def test_a_bulk_action_asks_for_the_namespace_where_there_are_several(client, shop):
+    [run] = await shop.invoices(1)
+    async with FlowFabric(shop.ff.url, namespace="elsewhere") as other:
+        await other.submit("anything")
+    assert "In which namespace?" in await read(client, "/ui/replay?state=failed")
+    assert (await client.post("/ui/replay?state=failed", data={"reason": "x"})).status_code == 400
+    assert (await run.view()).generation == 0
+
+
+async def test_a_wrong_answer_and_a_late_one_say_why_they_do_not_count(client, shop):
+    run = await shop.question("refund")
+    address = addresses(await read(client, "/ui/inbox"), "action")[-1]
+    assert "$.cents" in (await client.post(address, data={"pressed": "Decline", "answer.cents": "many"})).text
+    assert await run.state() == "suspended"
+    await run.cancel("withdrawn")
+    assert "is closed" in (await client.post(address, data={"pressed": "Approve"})).text
+
+
+# Streams
+
+
+def follow(service, client, page):
+    [stream] = addresses(page, "data-live")
+    return Follower(service, stream, {"Cookie": f"flowfabric_session={client.cookies['flowfabric_session']}"})
+
+
+@pytest.mark.parametrize(
+    "act",
+    [lambda task: task.step("next", str), lambda task: task.note(page=2), lambda task: task.progress(5)],
+    ids=["step", "note", "progress"],
+)
+async def test_the_stream_of_an_execution_tells_of_what_has_no_event(client, shop, service, act):
+    go_on, done = asyncio.Event(), asyncio.Event()
+
+    @shop.ff.handler(lane="slow")
+    async def slow(task):
+        await go_on.wait()
+        await act(task)
+        done.set()
+        await asyncio.Event().wait()
+
+    async with shop.ff.worker(lanes=("slow",), drain_timeout_s=0.01):
+        page = await read(client, address_of(await reach(await shop.ff.submit(slow), "active")))
+        go_on.set()
+        await done.wait()
+        async with follow(service, client, page) as reader:
+            assert "changed" in [(await reader.next()).name for _ in range(2)]
+
+
+@pytest.mark.parametrize(("token", "messages"), [("read", ["changed"]), ("stranger", [])])
+async def test_a_stream_tells_of_changes_since_the_page_in_its_namespace_only(
+    client, shop, service, token, messages
+):
+    await sign_in(client, token)
+    page = await read(client, "/ui/executions")
+    await shop.ff.submit("anything")
+    async with follow(service, client, page) as reader:
+        first = [await reader.next() for _ in range(2)]
+    assert [told.name for told in first if told.name] == messages
