@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from flowfabric import FlowFabric, Retry, SyncTask, Task, errors, sync
-from flowfabric.contracts import SummaryMode
+from flowfabric.contracts import ListStepsArgs, ReadNotesArgs, SummaryMode
 from flowfabric.server import ServerOptions, Service
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.server.live import Follower
@@ -126,6 +126,20 @@ async def test_the_live_route_tells_of_a_step_while_its_handler_goes_on(ff, sim)
         assert (await follower.until("step")).content["name"] == "write/read"
         seen.set()
         assert [told.content["name"] for told in await follower.rest() if told.name == "step"] == ["check"]
+
+
+async def test_steps_are_listed_from_an_instant_on_and_notes_inside_them_take_no_place(ff, sim):
+    @ff.handler
+    async def report(task: Task):
+        for page in (1, 2):
+            await task.sleep(60)
+            await task.step("write", task.note, page=page)
+
+    run = await ff.submit(report)
+    since = (await run.wait()).completed_at
+    page = await ff.engine.execute(ListStepsArgs(execution_id=run.execution_id, since=since))
+    assert [(step.name, step.ordinal) for step in page.steps] == [("write", 1)]
+    assert (await ff.engine.execute(ReadNotesArgs(execution_id=run.execution_id))).document == b'{"page":2}'
 
 
 def test_a_plain_handler_writes_notes_and_a_rolling_summary():

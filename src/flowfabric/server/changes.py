@@ -6,7 +6,7 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.server.live import Message
+from flowfabric.sse import Message
 
 if TYPE_CHECKING:
     from flowfabric.server.service import Changes
