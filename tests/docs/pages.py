@@ -27,9 +27,9 @@ class Block(NamedTuple):
         return named and named[1]
 
     @property
-    def commands(self) -> list[str]:
-        """What somebody types of a console block, without what is printed."""
-        return re.findall(r"^\$ (.*)$", self.code.replace("\\\n", " "), re.MULTILINE)
+    def commands(self) -> list[tuple[str, str]]:
+        """Each command of a console block, with the output shown below it."""
+        return re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", self.code.replace("\\\n", " "), re.MULTILINE)
 
 
 def blocks(page: Path, *languages: str) -> list[Block]:

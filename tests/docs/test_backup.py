@@ -12,7 +12,7 @@ from flowfabric import FlowFabric, errors
 from tests.postgres import Server, binaries
 from tests.project.tree import ROOT
 
-PAGE = (ROOT / "docs" / "operate" / "backup.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "backup.md").read_text(encoding="utf-8")
 
 
 def commands(section: str) -> list[str]:

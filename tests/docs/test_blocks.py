@@ -3,12 +3,14 @@
 import ast
 import asyncio
 import importlib
+import json
 import os
 import re
 import shlex
 import subprocess
 import sys
 import textwrap
+import tomllib
 from contextlib import AsyncExitStack
 from itertools import takewhile
 from pathlib import Path
@@ -17,11 +19,11 @@ from types import ModuleType
 import pytest
 
 from flowfabric.cli.parser import parse_arguments
+from flowfabric.flow_documents import read_flow
 from tests.docs.pages import PAGES, blocks, name_of
 from tests.project.tree import ROOT
 
 AN_ID = "5f0c3a52-6f0e-4c5b-9d57-0a35c4c3a7c5"
-FRAGMENTS = {"README.md", "concepts.md", "handlers.md", "server.md", "transactions.md"}
 
 
 @pytest.fixture
@@ -76,18 +78,20 @@ def run_pytest():
 def calls_of_the_command(page):
     """The arguments of each ``flowfabric`` in the console blocks of a page."""
     for block in blocks(page, "console"):
-        for command in block.commands:
+        for command, _ in block.commands:
             if found := re.search(r"(?:^(?:\w+=\S+ )*|\$\(|\| )flowfabric (.*)", command):
-                line = re.sub(r"\$id\b|\bID\b", f"{{fp:7}}:{AN_ID}", found[1]).replace("$flow", AN_ID)
+                line = (
+                    re.sub(r"\$id\b|\bID\b", f"{{fp:7}}:{AN_ID}", found[1])
+                    .replace("$flow", AN_ID)
+                    .replace(" 2>", " >")
+                )
                 words = shlex.shlex(line, posix=True, punctuation_chars=True)
                 words.whitespace_split = True
                 yield list(takewhile(lambda word: word[:1] not in tuple("|&;<>)"), words))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "page", [page for page in PAGES if blocks(page, "python") and page.name not in FRAGMENTS], ids=name_of
-)
+@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "python")], ids=name_of)
 async def test_the_python_of_a_page_runs(page, run_page):
     await run_page(page)
 
@@ -96,6 +100,14 @@ async def test_the_python_of_a_page_runs(page, run_page):
 def test_the_command_line_takes_the_commands_of_a_page(page):
     for words in calls_of_the_command(page):
         assert parse_arguments(words).verb == words[0]
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "json", "toml")], ids=name_of)
+def test_the_documents_of_a_page_can_be_read(page):
+    for block in blocks(page, "json", "toml"):
+        document = {"json": json, "toml": tomllib}[block.language].loads(block.code)
+        if "members" in document:
+            assert read_flow(block.code.encode(), "reader").members.keys() == document["members"].keys()
 
 
 @pytest.mark.parametrize(

@@ -20,9 +20,10 @@ from flowfabric.settings import EVERYTHING, OTHERS, read_file, read_values
 from tests.project.tree import ROOT
 
 OPERATE = ROOT / "docs" / "operate"
-FILES = sorted(path for path in OPERATE.iterdir() if path.name != "flowfabric-ops.json")
+FILES = [path for path in sorted(OPERATE.iterdir()) if path.is_file() and path.suffix != ".json"]
+FILES += sorted((ROOT / "docs").glob("*.md"))
 UNITS = sorted(OPERATE.glob("*.service"))
-PROBE = re.compile(r"9090(/\w+)")
+PROBE = re.compile(r"9090(/\w+z)\b")
 
 
 def told() -> set[str]:

@@ -18,11 +18,9 @@ from flowfabric.settings import EVERYTHING, OTHERS, REPLACED
 from flowfabric.testing.conformance.callers import command_types
 from flowfabric.testing.conformance.expectations import table_text
 from flowfabric.testing.scenarios import TEST_FOLDERS
+from tests.docs.pages import FENCE, PAGES, name_of
 from tests.project.tree import ROOT
 
-README = (ROOT / "README.md").read_text(encoding="utf-8")
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
-FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 
 
@@ -33,10 +31,6 @@ def rows(page: str) -> list[list[str]]:
     return [
         row for row, after in zip(cells, [*cells[1:], []], strict=True) if not {*row, *after[:1]} & {"---"}
     ]
-
-
-def snippets(text: str, language: str) -> list[str]:
-    return [code for found, code in FENCE.findall(text) if found == language]
 
 
 # Generated pages
@@ -169,13 +163,31 @@ def test_every_variable_of_other_engines_is_read_or_has_an_answer() -> None:
 # What the pages show
 
 
-@pytest.mark.parametrize("code", snippets(README, "python"), ids=lambda code: code.split("\n")[0])
-def test_every_snippet_of_the_readme_compiles(code: str) -> None:
-    compile(code, "README.md", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+def prose(page: Path) -> str:
+    return FENCE.sub("", page.read_text(encoding="utf-8"))
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
+def leads_somewhere(page: Path, link: str) -> bool:
+    path, _, anchor = link.partition("#")
+    target = page.parent / path if path else page
+    if not (anchor and target.exists()):
+        return target.exists()
+    headings = re.findall(r"^#+ (.*)$", prose(target).lower(), re.MULTILINE)
+    return anchor in [re.sub(r"[^\w -]", "", heading).replace(" ", "-") for heading in headings]
+
+
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_every_link_leads_somewhere(page: Path) -> None:
-    links = [link.partition("#")[0] for link in LINK.findall(FENCE.sub("", page.read_text(encoding="utf-8")))]
-    relative = [link for link in links if link and "://" not in link and not link.startswith("mailto:")]
-    assert [link for link in relative if not (page.parent / link).exists()] == []
+    links = [link for link in LINK.findall(prose(page)) if ":" not in link]
+    assert [link for link in links if not leads_somewhere(page, link)] == []
+
+
+def test_the_index_leads_to_every_page() -> None:
+    pages = {page.relative_to(ROOT / "docs").as_posix() for page in (ROOT / "docs").rglob("*.md")}
+    assert pages - set(LINK.findall(prose(ROOT / "docs" / "index.md"))) == {"index.md"}
+
+
+def test_every_method_that_the_prose_names_is_in_the_reference() -> None:
+    known = set(re.findall(r"^(?:#### \w+\.|- `)(\w+)", prose(build.REFERENCE / "api.md"), re.MULTILINE))
+    named = {name for page in PAGES for name in re.findall(r"`(?:ff|task|run)\.(\w+)", prose(page))}
+    assert named - known == set()

@@ -1,0 +1,51 @@
+# PostgreSQL, a server and a worker on one machine; see docs/operations.md.
+name: flowfabric
+
+services:
+  store:
+    image: postgres:18
+    # It publishes no port. Set POSTGRES_PASSWORD before the first start if others share its network.
+    environment:
+      POSTGRES_USER: flowfabric
+      POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:-flowfabric}
+    volumes:
+      - store:/var/lib/postgresql
+    healthcheck:
+      # Over TCP, because the temporary server that initializes the database answers on the socket.
+      test: [CMD, pg_isready, --host=127.0.0.1, --username=flowfabric]
+      interval: 2s
+      retries: 30
+    restart: unless-stopped
+
+  server:
+    build:
+      context: ../..
+      dockerfile: docs/operate/Containerfile
+      target: server
+    environment:
+      <<: &settings
+        FF_URL: postgresql://flowfabric:${POSTGRES_PASSWORD:-flowfabric}@store/flowfabric
+        FF_PUBLIC_URL: http://127.0.0.1:9090
+      FF_API_TOKEN: ${FF_API_TOKEN:?set it to a secret, such as the output of openssl rand -hex 32}
+    ports:
+      - 127.0.0.1:9090:9090
+    depends_on: &store
+      store:
+        condition: service_healthy
+    stop_grace_period: 40s
+    restart: unless-stopped
+
+  worker:
+    build:
+      context: ../..
+      dockerfile: docs/operate/Containerfile
+      target: worker
+    environment: *settings
+    volumes:
+      - ./app.py:/app/app.py:ro
+    depends_on: *store
+    stop_grace_period: 60s
+    restart: unless-stopped
+
+volumes:
+  store:
