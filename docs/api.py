@@ -10,7 +10,14 @@ from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
 
-MODULES = ["flowfabric", "flowfabric.testing"]
+MODULES = [
+    "flowfabric",
+    "flowfabric.testing",
+    "flowfabric.integrations.fastapi",
+    "flowfabric.integrations.sqlalchemy",
+    "flowfabric.integrations.django",
+    "flowfabric.integrations.pydantic_ai",
+]
 """Every name in the ``__all__`` of these has an entry."""
 
 RETURNED = [

@@ -427,6 +427,11 @@ def inside_step(run: HandlerRun, name: str, ordinal: int, *scopes: CancelScope) 
         _current.reset(token)
 
 
+def leave_branch() -> None:
+    """Keep the asyncio tasks that this one begins from becoming branches of the handler."""
+    _current.set(None)
+
+
 def step_path(name: str, ordinal: int) -> str:
     """What leads the names of everything that is journalled in a step."""
     return f"{name}[{ordinal}] > "

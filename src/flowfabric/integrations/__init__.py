@@ -1,0 +1,1 @@
+"""Integrations with other frameworks. Each module needs the extra of its name."""

@@ -1,0 +1,215 @@
+"""The backend of Django's Tasks framework. Each task is a handler named by its import path.
+
+Workers run only tasks that their own code has declared: no name from the store is ever imported.
+"""
+
+from __future__ import annotations
+
+import atexit
+import threading
+import traceback
+from dataclasses import replace
+from datetime import datetime
+from typing import Any, Final, TypedDict
+
+import django
+import msgspec
+from django.core.exceptions import ImproperlyConfigured
+from django.db import close_old_connections, connections, transaction
+from django.utils import timezone
+from django.utils.module_loading import autodiscover_modules, import_string
+
+from flowfabric import errors
+from flowfabric.contracts.history import ListAttemptsArgs
+from flowfabric.contracts.limits import PAGE_ROWS_MAX
+from flowfabric.contracts.reads import ReadExecutionContextArgs, ReadExecutionInfoArgs
+from flowfabric.contracts.states import PublicState
+from flowfabric.minting import new_execution_id
+from flowfabric.run import ENDED, decoded_result
+from flowfabric.submissions import SubmitOptions
+from flowfabric.sync import FlowFabric
+from flowfabric.task import SyncTask
+
+if django.VERSION >= (6, 0):
+    from django.tasks import base, exceptions, signals
+    from django.tasks.backends.base import BaseTaskBackend
+    from django.utils.json import normalize_json
+else:
+    from django_tasks import base, exceptions, signals
+    from django_tasks.backends.base import BaseTaskBackend
+    from django_tasks.utils import normalize_json
+
+
+class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """``OPTIONS`` of the backend in ``settings.TASKS``."""
+
+    url: str | None = None
+    app: str | None = None
+    database: str | None = None
+    retries: int | None = None
+
+
+class Call(TypedDict):
+    """The input of a task's execution."""
+
+    args: list[Any]
+    kwargs: dict[str, Any]
+
+
+# Django makes a backend object for each thread. These are shared, so that a process opens a store once.
+_apps: Final[dict[tuple[str, Options], FlowFabric]] = {}
+_started: Final[set[FlowFabric]] = set()
+_tasks: Final[dict[str, base.Task]] = {}
+_lock: Final = threading.RLock()
+
+
+class FlowFabricBackend(BaseTaskBackend):
+    """Runs Django's tasks as executions; ``docs/integrations.md`` lists its ``OPTIONS``.
+
+    Attributes:
+        ff: the ``flowfabric.sync.FlowFabric`` that has the tasks as handlers.
+    """
+
+    supports_async_task = supports_defer = supports_get_result = supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        try:
+            self._options = options = msgspec.convert(self.options, Options)
+        except msgspec.ValidationError as error:
+            raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: {error}") from None
+        app = import_string(options.app) if options.app else FlowFabric(options.url)
+        if not isinstance(app, FlowFabric) or (options.app and options.url):
+            raise ImproperlyConfigured(
+                f"TASKS[{alias!r}]['OPTIONS']: give either a url or the path of a flowfabric.sync.FlowFabric"
+            )
+        self.ff = _apps.setdefault((alias, options), app)
+
+    def started(self) -> FlowFabric:
+        """The app with its store open. It is opened at the first use, and so after a web server's fork."""
+        with _lock:
+            if self.ff not in _started:
+                self.ff.start(scanners=False)
+                _started.add(self.ff)
+                atexit.register(self.ff.stop)
+        return self.ff
+
+    def validate_task(self, task: base.Task) -> None:
+        """Check a task and register its handler. Django calls this where the task is declared."""
+        super().validate_task(task)
+        with _lock:
+            _tasks.setdefault(task.module_path, task)
+            if task.module_path not in self.ff.handlers:
+                retries = self._options.retries
+                self.ff.handler(name=task.module_path, lane=task.queue_name, retries=retries)(self._run)
+
+    def enqueue(self, task: base.Task, args: Any, kwargs: dict[str, Any]) -> base.TaskResult:
+        """Submit a task. Inside ``transaction.atomic`` it is submitted only if that commits."""
+        self.validate_task(task)
+        now = timezone.now()
+        result = base.TaskResult(
+            task=task,
+            id=new_execution_id(),
+            status=base.TaskResultStatus.READY,
+            enqueued_at=now,
+            started_at=None,
+            last_attempted_at=None,
+            finished_at=None,
+            args=args,
+            kwargs=kwargs,
+            backend=self.alias,
+            errors=[],
+            worker_ids=[],
+        )
+        call = Call(args=result.args, kwargs=result.kwargs)
+        options = SubmitOptions(
+            execution_id=result.id,
+            lane=task.queue_name,
+            priority=int(task.priority) - base.TASK_MIN_PRIORITY,
+            delay=task.run_after and max(0, task.run_after.timestamp() - now.timestamp()),
+        )
+        ff, database = self.started(), self._options.database
+        if database is None:
+            transaction.on_commit(lambda: ff.submit(task.module_path, call, **options))
+        else:
+            with transaction.atomic(using=database):
+                ff.within(connections[database].connection).submit(task.module_path, call, **options)
+        transaction.on_commit(lambda: signals.task_enqueued.send(type(self), task_result=result), database)
+        return result
+
+    def get_result(self, result_id: str) -> base.TaskResult:
+        """Read a task's state, errors and return value, for as long as its execution is retained."""
+        ff = self.started()
+        try:
+            view = ff.run(result_id).view()
+            info = ff.engine.execute(ReadExecutionInfoArgs(execution_id=result_id))
+            payload = ff.engine.execute(ReadExecutionContextArgs(execution_id=result_id)).input_payload
+            attempts = ff.engine.execute(
+                ListAttemptsArgs(execution_id=result_id, limit=PAGE_ROWS_MAX, with_tracebacks=True)
+            ).attempts
+        except (errors.ExecutionNotFound, errors.InvalidInput):
+            raise exceptions.TaskResultDoesNotExist(result_id) from None
+        if view.execution_kind not in _tasks:
+            autodiscover_modules("tasks")
+        if info is None or view.execution_kind not in _tasks:
+            raise exceptions.TaskResultDoesNotExist(result_id)
+
+        statuses = dict.fromkeys(ENDED, "FAILED") | {
+            PublicState.COMPLETED: "SUCCESSFUL",
+            PublicState.ACTIVE: "RUNNING",
+        }
+        result = base.TaskResult(
+            task=_tasks[view.execution_kind].using(backend=self.alias, queue_name=info.lane_id),
+            id=result_id,
+            status=base.TaskResultStatus[statuses.get(view.public_state, "READY")],
+            enqueued_at=_datetime(info.created_at),
+            started_at=_datetime(attempts[0].started_at if attempts else None),
+            last_attempted_at=_datetime(attempts[-1].started_at if attempts else None),
+            finished_at=_datetime(view.completed_at),
+            **msgspec.json.decode(payload, type=Call),
+            backend=self.alias,
+            errors=[
+                _error(one.failure_reason, one.failure_traceback) for one in attempts if one.failure_traceback
+            ],
+            worker_ids=[one.worker_instance_id for one in attempts],
+        )
+        return _with_value(result, decoded_result(view, Any))
+
+    def _run(self, task: SyncTask, call: Call) -> Any:
+        """The handler of every task. Database connections are treated as around a request."""
+        result = self.get_result(task.execution_id)
+        context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
+
+        def finished(status: str, value: Any = None) -> None:
+            ended = replace(result, status=base.TaskResultStatus[status], finished_at=timezone.now())
+            signals.task_finished.send_robust(type(self), task_result=_with_value(ended, value))
+
+        close_old_connections()
+        try:
+            signals.task_started.send(type(self), task_result=result)
+            value = normalize_json(result.task.call(*context, *call["args"], **call["kwargs"]))
+        except Exception as error:
+            result.errors.append(_error(traceback.format_exception_only(error)[0], traceback.format_exc()))
+            finished("FAILED")
+            raise
+        else:
+            finished("SUCCESSFUL", value)
+            return value
+        finally:
+            close_old_connections()
+
+
+def _with_value(result: base.TaskResult, value: Any) -> base.TaskResult:
+    object.__setattr__(result, "_return_value", value)  # Django offers backends no other way
+    return result
+
+
+def _error(reason: str, trace: str) -> base.TaskError:
+    """A reason starts with the exception's class, as the last line of a traceback does."""
+    name = reason.split(maxsplit=1)[0].removesuffix(":")
+    return base.TaskError(exception_class_path=name if "." in name else f"builtins.{name}", traceback=trace)
+
+
+def _datetime(instant_ms: int | None) -> datetime | None:
+    """With a zone or without, as ``USE_TZ`` says."""
+    return None if instant_ms is None else datetime.fromtimestamp(instant_ms / 1_000, timezone.now().tzinfo)

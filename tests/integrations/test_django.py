@@ -1,0 +1,155 @@
+"""Django's Tasks API on our backend, with the store in Django's database and apart from it."""
+
+import threading
+from contextlib import suppress
+from datetime import timedelta
+from importlib import import_module
+
+import django
+import pytest
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError, call_command
+from django.db import connection, transaction
+from django.utils import timezone
+
+from flowfabric import sync
+from flowfabric.integrations.django import FlowFabricBackend, backend
+from flowfabric.minting import new_execution_id
+from tests.postgres import PORT, server
+
+tasks = import_module("django.tasks" if django.VERSION >= (6, 0) else "django_tasks")
+ff = sync.FlowFabric("memory://")
+
+
+def divide(a, *, by):
+    return a / by
+
+
+async def second_try(context):
+    if context.attempt == 1:
+        raise ImproperlyConfigured
+    return context.task_result.id
+
+
+@pytest.fixture(scope="module", autouse=True)
+def project():
+    path = "flowfabric.integrations.django.FlowFabricBackend"
+    joined = {"url": server().url(schema="django", durability="D1"), "database": "default"}
+    address = {"NAME": "postgres", "USER": "postgres", "HOST": str(server().folder), "PORT": PORT}
+    if not settings.configured:
+        settings.configure(
+            INSTALLED_APPS=["flowfabric.integrations.django"],
+            DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **address}},
+            LOGGING_CONFIG=None,
+            TASKS={
+                "default": {
+                    "BACKEND": path,
+                    "QUEUES": [],
+                    "OPTIONS": {"app": f"{__name__}.ff", "retries": 1},
+                },
+                "joined": {"BACKEND": path, "OPTIONS": joined},
+            },
+        )
+        django.setup()
+    yield
+    connection.close()
+    while backend._started:
+        backend._started.pop().stop()
+
+
+def finish(*results, **options):
+    """Run a worker until these tasks have ended."""
+    with ff:
+        worker = ff.worker(**options)
+        thread = threading.Thread(target=ff._portal.call, args=[worker.run])
+        thread.start()
+        try:
+            for result in results:
+                ff.run(result.id).wait()
+                result.refresh()
+        finally:
+            worker.stop()
+            thread.join()
+
+
+@pytest.mark.parametrize("alias", ["default", "joined"])
+def test_only_tasks_of_committed_blocks_exist(alias):
+    task = tasks.task(divide, backend=alias)
+    with transaction.atomic():
+        with suppress(LookupError), transaction.atomic():
+            undone = task.enqueue(1, by=1)
+            raise LookupError
+        kept = task.enqueue(2, by=1)
+        with pytest.raises(backend.exceptions.TaskResultDoesNotExist):
+            kept.refresh()
+    found = task.get_result(kept.id)
+    assert (found.status, found.args, found.kwargs) == ("READY", [2], {"by": 1})
+    with pytest.raises(backend.exceptions.TaskResultDoesNotExist):
+        undone.refresh()
+
+
+def test_in_djangos_database_a_task_needs_nothing_to_run_after_the_commit():
+    task = tasks.task(divide, backend="joined")
+    with suppress(ZeroDivisionError), transaction.atomic():
+        transaction.on_commit(lambda: 1 / 0)  # later hooks are lost, as in a crash
+        result = task.enqueue(1, by=1)
+    assert task.get_result(result.id).status == "READY"
+
+
+def test_a_task_sends_its_signals_and_keeps_its_value():
+    heard = []
+
+    def listen(task_result, **_):
+        heard.append((task_result.id, task_result.status))
+
+    for name in ("task_enqueued", "task_started", "task_finished"):
+        getattr(backend.signals, name).connect(listen)
+    finish(result := tasks.task(divide).enqueue(6, by=3))
+    assert result.return_value == 2
+    assert result.started_at <= result.finished_at <= timezone.now()
+    assert [status for one, status in heard if one == result.id] == ["READY", "RUNNING", "SUCCESSFUL"]
+
+
+@pytest.mark.realtime
+@pytest.mark.slow
+def test_each_failed_attempt_leaves_its_error():
+    failed, retried = (
+        tasks.task(divide).enqueue(1, by=0),
+        tasks.task(second_try, takes_context=True).enqueue(),
+    )
+    finish(failed, retried)
+    assert (failed.status, failed.attempts) == ("FAILED", 2)
+    assert [error.exception_class for error in failed.errors] == [ZeroDivisionError] * 2
+    assert "return a / by" in failed.errors[0].traceback
+    assert retried.return_value == retried.id
+    assert [error.exception_class for error in retried.errors] == [ImproperlyConfigured]
+
+
+def test_queue_priority_and_run_after_reach_the_execution():
+    task = tasks.task(divide).using(
+        queue_name="mail", priority=-5, run_after=timezone.now() + timedelta(hours=1)
+    )
+    result = task.enqueue(1, by=1)
+    info = ff.engine.execute(backend.ReadExecutionInfoArgs(execution_id=result.id))
+    assert (info.lane_id, info.priority, info.public_state) == ("mail", 95, "delayed")
+
+
+def test_what_is_no_task_has_no_result():
+    other = tasks.default_task_backend.started().submit("math.floor", {"args": [1], "kwargs": {}})
+    for result_id in ("seven", new_execution_id(), other.execution_id):
+        with pytest.raises(backend.exceptions.TaskResultDoesNotExist):
+            tasks.default_task_backend.get_result(result_id)
+
+
+@pytest.mark.parametrize(
+    "options", [{"retrys": 1}, {"app": "math.pi"}, {"app": f"{__name__}.ff", "url": "x"}]
+)
+def test_wrong_options_are_refused(options):
+    with pytest.raises(ImproperlyConfigured, match=r"TASKS\['other'\]"):
+        FlowFabricBackend("other", {"OPTIONS": options})
+
+
+def test_the_worker_refuses_an_unknown_backend():
+    with pytest.raises(CommandError, match="--backend"):
+        call_command("flowfabric_worker", backend="other")
