@@ -1,61 +1,51 @@
-"""A newsletter made by a flow: ``python demo.py``."""
+"""Runs a flow that another program builds: ``plan.py town harbour archive | flowfabric flow submit -``."""
 
 import asyncio
+import json
+import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
-from flowfabric import FlowFabric, Task, quorum
+from flowfabric import FlowFabric, Task
 
-PATIENCE_S = 10.0
-SLOW_S = 60.0
-
-
-def make_app(url: str) -> FlowFabric:
-    """The handlers of the flow's members."""
-    ff = FlowFabric(url)
-
-    @ff.handler
-    async def read(source: str) -> str:
-        if source == "archive":
-            await asyncio.sleep(SLOW_S)
-        return f"news of {source}"
-
-    @ff.handler
-    async def weather() -> str:
-        return "sunny"
-
-    @ff.handler
-    async def digest(task: Task) -> list[str]:
-        return sorted((await task.inputs(str)).values())
-
-    @ff.handler
-    async def send(task: Task, reader: str) -> str:
-        parts = await task.inputs()
-        return f"Dear {reader}: {', '.join(parts['digest'])}; the weather is {parts['weather']}."
-
-    return ff
+ff = FlowFabric()
 
 
-async def main(url: str) -> bool:
-    """Make the newsletter; returns whether everything went as it should."""
-    async with make_app(url) as ff:
-        worker = asyncio.create_task(ff.run_worker())
-        flow = ff.flow("newsletter")
-        sources = [flow.add("read", name) for name in ("town", "harbour", "archive")]
-        digest = flow.add("digest", after=quorum(2, sources))
-        flow.add("send", "Ada", after=[digest, flow.add("weather")])
-        run = await ff.submit_flow(flow, idempotency_key="newsletter of today")
-        letter = (await run.result(timeout=PATIENCE_S))["send"]
-        print(letter)
-        states = [str(member.public_state) async for member in run.members()]
-        print("members:", ", ".join(states))
-        worker.cancel()
-        await asyncio.gather(worker, return_exceptions=True)
-    expected = "Dear Ada: news of harbour, news of town; the weather is sunny."
-    return letter == expected and states.count("cancelled") == 1
+@ff.handler
+async def read(task: Task, source: str) -> str:
+    if source == "archive":
+        await task.sleep(3_600)  # two sources are enough, so this one is cancelled
+    return f"news of the {source}"
+
+
+@ff.handler
+async def weather() -> str:
+    return "sunny"
+
+
+@ff.handler
+async def digest(task: Task) -> list[str]:
+    return sorted((await task.inputs(str)).values())
+
+
+@ff.handler
+async def send(task: Task, reader: str) -> None:
+    parts = await task.inputs()
+    await task.step("mail", print, f"Dear {reader}: {', '.join(parts['digest'])}; it is {parts['weather']}.")
+
+
+def plan_and_submit(*sources: str) -> str:
+    plan = subprocess.check_output([sys.executable, Path(__file__).with_name("plan.py"), *sources])
+    submit = [sys.executable, "-m", "flowfabric", "flow", "submit", "-", "--json"]
+    return json.loads(subprocess.check_output(submit, input=plan))["flow_id"]
+
+
+async def main() -> None:
+    async with ff, ff.worker():
+        run = ff.flow_run(await asyncio.to_thread(plan_and_submit, "town", "harbour", "archive"))
+        await run.wait()
+        print("Members:", *sorted([member.public_state async for member in run.members()]))
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as folder:
-        sys.exit(not asyncio.run(main(f"sqlite:///{Path(folder) / 'newsletter.db'}")))
+    asyncio.run(main())

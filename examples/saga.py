@@ -1,0 +1,40 @@
+"""A trip whose last booking fails, so the earlier ones are cancelled in reverse order."""
+
+import asyncio
+import logging
+
+from flowfabric import Fatal, FlowFabric, RunFailed, Task
+
+ff = FlowFabric()
+
+
+async def book(what: str, city: str) -> str:
+    if what == "flight":
+        raise Fatal(f"no seats to {city}")
+    print("Booked the", what)
+    return f"{what} in {city}"
+
+
+async def cancel(booking: str) -> None:
+    print("Cancelled the", booking)
+
+
+@ff.handler(retries=3)
+async def book_trip(task: Task, city: str) -> None:
+    for what in ("hotel", "car", "flight"):
+        booking = await task.step(f"book {what}", book, what, city)
+        await task.on_rollback(f"cancel {what}", cancel, booking)
+
+
+async def main() -> None:
+    async with ff, ff.worker():
+        run = await ff.submit(book_trip, "Lisbon")
+        try:
+            await run.result()
+        except RunFailed:
+            print("No trip:", (await run.view()).failure_reason)
+
+
+if __name__ == "__main__":
+    logging.disable(logging.ERROR)  # the failure is intended
+    asyncio.run(main())
