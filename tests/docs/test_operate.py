@@ -2,12 +2,14 @@
 
 import json
 import re
+import runpy
 import shlex
 import tomllib
 from configparser import ConfigParser
 from pathlib import Path
 
 import pytest
+import yaml
 
 from docs import build
 from docs.dashboard import PANELS
@@ -17,6 +19,7 @@ from flowfabric.observability.metrics import Metrics
 from flowfabric.observability.readings import GAUGES
 from flowfabric.server.routes import ROUTES
 from flowfabric.settings import EVERYTHING, OTHERS, read_file, read_values
+from flowfabric.worker import WorkerOptions
 from tests.project.tree import ROOT
 
 OPERATE = ROOT / "docs" / "operate"
@@ -135,6 +138,17 @@ def test_the_images_start_commands_that_exist_with_extras_that_exist() -> None:
     [extras] = re.findall(r"/src\[([a-z,]+)\]", text)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     assert set(extras.split(",")) <= project["optional-dependencies"].keys()
+
+
+def test_compose_builds_images_that_exist_and_lets_them_drain() -> None:
+    services = yaml.safe_load((OPERATE / "compose.yaml").read_text(encoding="utf-8"))["services"]
+    shutdown_s = read_values(EVERYTHING, {}, {}, {})["shutdown_timeout_ms"] / 1_000
+    for name, drain_s in (("server", 2 * shutdown_s), ("worker", WorkerOptions().drain_timeout_s)):
+        image = services[name]["build"]
+        assert f" AS {image['target']}\n" in (OPERATE / image["context"] / image["dockerfile"]).read_text()
+        assert int(services[name]["stop_grace_period"].removesuffix("s")) > drain_s
+    [mounted] = services["worker"]["volumes"]
+    assert "greet" in runpy.run_path(OPERATE / mounted.partition(":")[0])["ff"].handlers
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
