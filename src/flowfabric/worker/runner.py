@@ -145,7 +145,7 @@ class Runner:
             await self._report(report, lease)
         if lease.has_compensations and (lease.must_stop or lease.stopped is not None):
             stopped = BeginRollbackArgs(execution_id=lease.claim.execution_id, fence=lease.claim.fence)
-            with suppress(errors.FlowFabricError):  # a rollback then begins when the lease has run out
+            with suppress(errors.FlowFabricError):  # none waits, or it begins when the lease has run out
                 await self._engine.execute(stopped, namespace=self._namespace)
         return report
 

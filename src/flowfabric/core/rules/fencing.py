@@ -75,7 +75,7 @@ def check_lease(work: Work, execution: Execution, fence: LeaseFence | None) -> t
         raise not_active(execution)
     if lease.state is LeaseState.REVOKED:
         raise errors.LeaseRevoked(execution_id=execution.execution_id)
-    if fence is not None and not is_current(fence, lease, attempt):
+    if fence is not None and not _is_current(fence, lease, attempt):
         raise errors.StaleLease(execution_id=execution.execution_id, current_epoch=lease.epoch)
     return lease, attempt
 
@@ -105,7 +105,7 @@ def has_lapsed(work: Work, execution: Execution) -> bool:
     return lease.state is not LeaseState.HELD or lease.expires_at <= work.now
 
 
-def is_current(fence: LeaseFence, lease: Lease, attempt: Attempt) -> bool:
+def _is_current(fence: LeaseFence, lease: Lease, attempt: Attempt) -> bool:
     """Whether a fence is that of this lease and attempt."""
     return (
         fence.lease_id == lease.lease_id

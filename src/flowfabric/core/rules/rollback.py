@@ -26,7 +26,7 @@ from flowfabric.contracts.rollback import (
 from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase, TerminalOutcome
 from flowfabric.core.records import Execution, Rollback
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.fencing import has_lapsed, is_current, is_stopping
+from flowfabric.core.rules.fencing import check_lease, has_lapsed, is_stopping
 from flowfabric.core.rules.transitions import (
     cancel_children,
     close_waitpoints,
@@ -100,10 +100,11 @@ def begin_rollback(work: Work, args: BeginRollbackArgs) -> BeginRollbackResult:
 
     Raises:
         ExecutionNotFound: there is no such execution.
+        ExecutionNotActive, LeaseRevoked, StaleLease: see ``check_lease``.
     """
     execution = work.execution(args.execution_id)
-    lease, attempt = execution.lease, execution.attempt
-    if not (lease and attempt and is_stopping(execution) and is_current(args.fence, lease, attempt)):
+    check_lease(work, execution, args.fence)
+    if not is_stopping(execution):
         return RollbackNotPending()
     _make_claimable(work, work.edit(execution), is_lost=has_lapsed(work, execution))
     return RollbackBegun()

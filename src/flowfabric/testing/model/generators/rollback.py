@@ -16,7 +16,7 @@ from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.commands import ClaimCandidateArgs
 from flowfabric.core.rules.fencing import is_stopping
 from flowfabric.core.state import Situation
-from flowfabric.testing.model.draw import Draw, generator
+from flowfabric.testing.model.draw import TTL_MS, Draw, generator
 
 
 @generator(RecordStepArgs)
@@ -66,6 +66,7 @@ def replay_execution_that_was_rolled_back(draw: Draw) -> Any:
                 execution_id=one.execution_id,
                 lane_id=one.lane_id,
                 worker_capabilities=frozenset(one.capabilities),
+                lease_ttl_ms=TTL_MS,
                 **draw.worker(),
                 **draw.minted(),
             )
