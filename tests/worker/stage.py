@@ -64,3 +64,14 @@ async def work_once(app: FlowFabric, handler: Any, value: Any = None, **options:
     """Submit one execution and let a worker run it to its end."""
     async with working(app):
         return await ended(await app.submit(handler, value, **options))
+
+
+async def run_once(ff: FlowFabric, handler: Any, value: Any = None, **options: Any) -> RunView:
+    """Submit one execution in a simulation, and wait for its end."""
+    return await (await ff.submit(handler, value, **options)).wait()
+
+
+async def settled(sim: Any, run: Run[Any]) -> PublicState:
+    """The state of an execution once all has run that can."""
+    await sim.settle()
+    return await run.state()

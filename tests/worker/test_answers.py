@@ -16,7 +16,7 @@ from flowfabric.minting import new_signal_id
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task import Task
 from flowfabric.testing import ManualClock
-from tests.worker.stage import until, until_state, working
+from tests.worker.stage import settled, until, working
 
 
 async def answer(app: FlowFabric, execution_id: str, waitpoint: PublishedWaitpoint, payload: bytes) -> None:
@@ -65,11 +65,11 @@ async def test_an_answer_in_time_counts_however_late_the_handler_waits_for_it(in
         assert await run.result(timeout=60) == ("yes" if in_time else "nobody")
 
 
-async def test_a_mailed_link_still_works_after_the_work_has_failed_and_is_replayed(app: FlowFabric) -> None:
+async def test_a_mailed_link_still_works_after_the_work_has_failed_and_is_replayed(ff, sim) -> None:
     mailed: list[PublishedWaitpoint] = []
     archive_is_broken = True
 
-    @app.handler
+    @ff.handler
     async def review(task: Task) -> Any:
         question = await task.create_waitpoint("review")
         await task.step("mail", mailed.append, question)
@@ -77,13 +77,12 @@ async def test_a_mailed_link_still_works_after_the_work_has_failed_and_is_replay
             raise ConnectionError("no archive")
         return (await task.wait_for_signal("review", waitpoint=question)).payload
 
-    async with working(app):
-        run = await app.submit(review)
-        await until_state(run, PublicState.FAILED)
-        archive_is_broken = False
-        await app.engine.execute(ReplayExecutionArgs(execution_id=run.execution_id, keep_journal=True))
-        await answer(app, run.execution_id, mailed[0], b'"yes"')
-        assert await run.result(timeout=60) == "yes"
+    run = await ff.submit(review)
+    assert await settled(sim, run) is PublicState.FAILED
+    archive_is_broken = False
+    await ff.engine.execute(ReplayExecutionArgs(execution_id=run.execution_id, keep_journal=True))
+    await answer(ff, run.execution_id, mailed[0], b'"yes"')
+    assert await run.result() == "yes"
     assert len(mailed) == 1
 
 
@@ -100,27 +99,24 @@ class Verdict(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("others", [0, 1], ids=["alone", "in a branch"])
-async def test_a_wrong_answer_is_refused_or_put_aside_and_the_right_one_counts(
-    app: FlowFabric, others: int
-) -> None:
-    @app.handler
+async def test_a_wrong_answer_is_refused_or_put_aside_and_the_right_one_counts(ff, sim, others: int) -> None:
+    @ff.handler
     async def agent(task: Task) -> bool:
         approval = task.wait_for_signal("approval", payload_type=Verdict)
         answers = await asyncio.gather(approval, asyncio.sleep(0)) if others else [await approval]
         return answers[0].payload.approved
 
-    async with working(app):
-        run = await app.submit(agent)
-        await until_state(run, PublicState.SUSPENDED)
-        with pytest.raises(errors.InvalidInput, match=r"\$: 'approved' is missing"):
-            await run.signal("approval", {"aproved": True})
-        await run.signal("approval", {"approved": False, "by": "bob"})  # which only the handler finds out
+    run = await ff.submit(agent)
+    assert await settled(sim, run) is PublicState.SUSPENDED
+    with pytest.raises(errors.InvalidInput, match=r"\$: 'approved' is missing"):
+        await run.signal("approval", {"aproved": True})
+    await run.signal("approval", {"approved": False, "by": "bob"})  # which only the handler finds out
 
-        async def is_put_aside() -> bool:
-            history = await app.engine.execute(ListEventsArgs(execution_id=run.execution_id))
-            return "signal_put_aside" in [getattr(event, "name", "") for event in history.events]
+    async def is_put_aside() -> bool:
+        history = await ff.engine.execute(ListEventsArgs(execution_id=run.execution_id))
+        return "signal_put_aside" in [getattr(event, "name", "") for event in history.events]
 
-        await until(is_put_aside)
-        await run.signal("approval", {"approved": True})
-        assert await run.result(timeout=60) is True
-        assert (await run.view()).total_attempt_count == 1
+    await until(is_put_aside)
+    await run.signal("approval", {"approved": True})
+    assert await run.result() is True
+    assert (await run.view()).total_attempt_count == 1

@@ -12,7 +12,7 @@ import pytest
 from flowfabric import FixedBackoff, FlowFabric, Retry
 from flowfabric.contracts.states import PublicState
 from flowfabric.task import SyncTask, Task
-from tests.worker.stage import work_once
+from tests.worker.stage import run_once, work_once
 
 AT_ONCE = FixedBackoff(delay_ms=0)
 ARTICLES = ["lamp", "chair", "table", "desk"]
@@ -85,10 +85,10 @@ async def test_each_branch_finds_its_own_results_whatever_was_faster(
     assert shop.asked == dict.fromkeys(ARTICLES, 1)
 
 
-async def test_a_branch_inside_a_step_belongs_to_that_step(app: FlowFabric) -> None:
+async def test_a_branch_inside_a_step_belongs_to_that_step(ff, sim) -> None:
     shop = Shop(0)
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def price_twice(task: Task) -> list[list[str]]:
         async def price_all() -> list[str]:
             return await asyncio.gather(*(shop.price(task, article) for article in ARTICLES[:2]))
@@ -98,7 +98,7 @@ async def test_a_branch_inside_a_step_belongs_to_that_step(app: FlowFabric) -> N
             raise Retry("again")
         return list(prices)
 
-    view = await work_once(app, price_twice)
+    view = await run_once(ff, price_twice)
     assert (
         view.result
         == b'[["price of the lamp","price of the chair"],["price of the lamp","price of the chair"]]'
@@ -106,11 +106,11 @@ async def test_a_branch_inside_a_step_belongs_to_that_step(app: FlowFabric) -> N
     assert shop.asked == {"lamp": 2, "chair": 2}
 
 
-async def test_threads_without_an_order_may_use_each_name_once(app: FlowFabric) -> None:
+async def test_threads_without_an_order_may_use_each_name_once(ff, sim) -> None:
     def price(task: SyncTask, name: str) -> str:
         return task.step(name, lambda: name)
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     def in_threads(task: SyncTask, names: list[str]) -> list[str]:
         with ThreadPoolExecutor(2) as pool:
             found = list(pool.map(lambda name: price(task, name), names))
@@ -118,16 +118,16 @@ async def test_threads_without_an_order_may_use_each_name_once(app: FlowFabric) 
             raise Retry("again")
         return found
 
-    assert (await work_once(app, in_threads, ["a", "b", "c"])).result == b'["a","b","c"]'
-    view = await work_once(app, in_threads, ["a", "b", "a"])
+    assert (await run_once(ff, in_threads, ["a", "b", "c"])).result == b'["a","b","c"]'
+    view = await run_once(ff, in_threads, ["a", "b", "a"])
     assert (view.failure_category, view.total_attempt_count) == ("journal_mismatch", 1)
     assert "Give each use a name of its own" in view.failure_reason
 
 
-async def test_reports_of_usage_in_threads_count_once_in_any_order(app: FlowFabric) -> None:
-    await app.create_budget("team")
+async def test_reports_of_usage_in_threads_count_once_in_any_order(ff, sim) -> None:
+    await ff.create_budget("team")
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     def spend(task: SyncTask) -> None:
         amounts = [1, 10, 100, 10]
         with ThreadPoolExecutor(2) as pool:
@@ -136,8 +136,8 @@ async def test_reports_of_usage_in_threads_count_once_in_any_order(app: FlowFabr
         if task.attempt == 0:
             raise Retry("again")
 
-    await work_once(app, spend)
-    assert (await app.budget("team").status()).usage == {"tokens": 121}
+    await run_once(ff, spend)
+    assert (await ff.budget("team").status()).usage == {"tokens": 121}
 
 
 @pytest.mark.parametrize("error", [SystemExit(2), KeyboardInterrupt()], ids=repr)

@@ -14,7 +14,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.errors import JournalMismatch, StoreReplaced
 from flowfabric.task import SyncTask, Task
 from flowfabric.worker.failures import category_of, describe
-from tests.worker.stage import ended, store_of, until, work_once, working
+from tests.worker.stage import ended, run_once, store_of, until, work_once, working
 
 AT_ONCE = FixedBackoff(delay_ms=0)
 
@@ -76,12 +76,12 @@ async def test_whatever_a_handler_raises_fails_its_attempt_and_not_the_worker(
         assert len(view.failure_reason) <= 4_096
 
 
-async def test_endless_recursion_is_a_failure(app: FlowFabric) -> None:
-    @app.handler
+async def test_endless_recursion_is_a_failure(ff, sim) -> None:
+    @ff.handler
     async def recursing() -> int:
         return deep()
 
-    view = await work_once(app, recursing)
+    view = await run_once(ff, recursing)
     assert (view.failure_category, "RecursionError" in view.failure_reason) == ("handler_error", True)
 
 
@@ -100,42 +100,42 @@ def test_a_chain_of_causes_that_bites_its_tail_is_described() -> None:
 
 
 @pytest.mark.parametrize("error", [Fatal(), Undecodable(), JournalMismatch()], ids=lambda e: type(e).__name__)
-async def test_a_final_failure_uses_no_retry(app: FlowFabric, error: Exception) -> None:
-    @app.handler(retries=5, backoff=AT_ONCE)
+async def test_a_final_failure_uses_no_retry(ff, sim, error: Exception) -> None:
+    @ff.handler(retries=5, backoff=AT_ONCE)
     async def failing() -> None:
         raise error
 
-    view = await work_once(app, failing)
+    view = await run_once(ff, failing)
     assert (view.public_state, view.total_attempt_count) == (PublicState.FAILED, 1)
 
 
-async def test_n_retries_are_n_plus_one_attempts(app: FlowFabric) -> None:
+async def test_n_retries_are_n_plus_one_attempts(ff, sim) -> None:
     attempts: list[int] = []
 
-    @app.handler(retries=2, backoff=AT_ONCE)
+    @ff.handler(retries=2, backoff=AT_ONCE)
     async def failing(task: Task) -> None:
         attempts.append(task.attempt)
         raise ValueError("again")
 
-    view = await work_once(app, failing)
+    view = await run_once(ff, failing)
     assert attempts == [0, 1, 2]
     assert view.total_attempt_count == 3
 
 
-async def test_without_a_policy_the_first_failure_is_the_last(app: FlowFabric) -> None:
-    @app.handler
+async def test_without_a_policy_the_first_failure_is_the_last(ff, sim) -> None:
+    @ff.handler
     async def failing() -> None:
         raise ValueError("once")
 
-    assert (await work_once(app, failing)).total_attempt_count == 1
+    assert (await run_once(ff, failing)).total_attempt_count == 1
 
 
-async def test_a_category_that_is_not_listed_is_not_retried(app: FlowFabric) -> None:
-    @app.handler(retries=3, backoff=AT_ONCE, retry_on=(name for name in ["rate_limit"]))
+async def test_a_category_that_is_not_listed_is_not_retried(ff, sim) -> None:
+    @ff.handler(retries=3, backoff=AT_ONCE, retry_on=(name for name in ["rate_limit"]))
     async def failing(task: Task) -> None:
         raise Retry("slow down", category="rate_limit" if task.attempt < 2 else "other")
 
-    view = await work_once(app, failing)
+    view = await run_once(ff, failing)
     assert (view.total_attempt_count, view.failure_category) == (3, "other")
 
 
@@ -169,53 +169,52 @@ RESULTS: list[tuple[Any, str]] = [
 
 @pytest.mark.parametrize(("result", "words"), RESULTS, ids=["object", "inner", "surrogate", "bytes", "text"])
 async def test_a_result_that_cannot_be_stored_is_a_final_failure_that_says_why(
-    app: FlowFabric, result: Any, words: str
+    ff, sim, result: Any, words: str
 ) -> None:
-    @app.handler(retries=5, backoff=AT_ONCE)
+    @ff.handler(retries=5, backoff=AT_ONCE)
     async def returning() -> Any:
         return result
 
-    view = await work_once(app, returning)
+    view = await run_once(ff, returning)
     assert (view.public_state, view.total_attempt_count) == (PublicState.FAILED, 1)
     assert words in view.failure_reason
 
 
 async def test_a_result_of_another_type_than_its_handler_says_is_kept_and_told(
-    app: FlowFabric, caplog: pytest.LogCaptureFixture
+    ff, sim, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @app.handler
+    @ff.handler
     async def returning() -> int:
         return "five"  # type: ignore[return-value]
 
-    view = await work_once(app, returning)
+    view = await run_once(ff, returning)
     assert (view.public_state, view.result) == (PublicState.COMPLETED, b'"five"')
     assert "gets another one: not a valid int: Expected `int`, got `str`" in caplog.text
 
 
-async def test_a_result_that_contains_itself_is_a_final_failure(app: FlowFabric) -> None:
-    @app.handler
+async def test_a_result_that_contains_itself_is_a_final_failure(ff, sim) -> None:
+    @ff.handler
     async def returning() -> Any:
         endless: list[Any] = []
         endless.append(endless)
         return endless
 
-    assert "recursion" in (await work_once(app, returning)).failure_reason
+    assert "recursion" in (await run_once(ff, returning)).failure_reason
 
 
-async def test_a_result_of_exactly_the_limit_is_stored(app: FlowFabric) -> None:
-    @app.handler
+async def test_a_result_of_exactly_the_limit_is_stored(ff, sim) -> None:
+    @ff.handler
     async def returning() -> bytes:
         return b"x" * 1024 * 1024
 
-    async with working(app):
-        run = await app.submit(returning)
-        assert len(await run.result(timeout=60)) == 1024 * 1024
+    run = await ff.submit(returning)
+    assert len(await run.result()) == 1024 * 1024
 
 
 async def test_a_handler_that_swallows_the_interrupt_completes_nothing(
-    app: FlowFabric, caplog: pytest.LogCaptureFixture
+    ff, sim, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @app.handler
+    @ff.handler
     async def swallowing(task: Task) -> str:
         try:
             await task.wait_for_signal("go")
@@ -223,37 +222,35 @@ async def test_a_handler_that_swallows_the_interrupt_completes_nothing(
             return "wrong"
         return "right"
 
-    async with working(app):
-        run = await app.submit(swallowing)
-        await until(lambda: "its result is not used" in caplog.text)
-        assert await run.state() is PublicState.SUSPENDED
-        await run.signal("go")
-        assert await run.result(timeout=60) == "right"
+    run = await ff.submit(swallowing)
+    await until(lambda: "its result is not used" in caplog.text)
+    assert await run.state() is PublicState.SUSPENDED
+    await run.signal("go")
+    assert await run.result() == "right"
 
 
-async def test_an_interrupt_inside_a_task_group_suspends_the_execution(app: FlowFabric) -> None:
-    @app.handler
+async def test_an_interrupt_inside_a_task_group_suspends_the_execution(ff, sim) -> None:
+    @ff.handler
     async def grouping(task: Task) -> str:
         async with asyncio.TaskGroup() as group:
             waiting = group.create_task(task.wait_for_signal("go"))
             group.create_task(asyncio.sleep(0))
         return waiting.result().name
 
-    async with working(app):
-        run = await app.submit(grouping)
-        await until(lambda: suspended(run))
-        await run.signal("go")
-        assert await run.result(timeout=60) == "go"
+    run = await ff.submit(grouping)
+    await until(lambda: suspended(run))
+    await run.signal("go")
+    assert await run.result() == "go"
 
 
 async def suspended(run: Any) -> bool:
     return await run.state() is PublicState.SUSPENDED
 
 
-async def test_a_handler_that_goes_on_after_it_suspended_can_do_nothing(app: FlowFabric) -> None:
+async def test_a_handler_that_goes_on_after_it_suspended_can_do_nothing(ff, sim) -> None:
     refused: list[str] = []
 
-    @app.handler
+    @ff.handler
     async def going_on(task: Task) -> None:
         try:
             await task.wait_for_signal("go")
@@ -265,20 +262,19 @@ async def test_a_handler_that_goes_on_after_it_suspended_can_do_nothing(app: Flo
                     refused.append(type(error).__name__)
             raise
 
-    async with working(app):
-        run = await app.submit(going_on)
-        await until(lambda: len(refused) == 4)
-        view: RunView = await run.view()
+    run = await ff.submit(going_on)
+    await until(lambda: len(refused) == 4)
+    view: RunView = await run.view()
     assert set(refused) == {"LeaseLostInterrupt"}
     assert view.progress_pct is None
 
 
-async def test_a_sync_handler_runs_in_a_thread_and_its_calls_are_answered(app: FlowFabric) -> None:
+async def test_a_sync_handler_runs_in_a_thread_and_its_calls_are_answered(ff, sim) -> None:
     import threading
 
     names: list[str] = []
 
-    @app.handler
+    @ff.handler
     def plain(task: SyncTask, number: int) -> int:
         names.append(threading.current_thread().name)
         here = task.step("where", lambda: threading.current_thread().name)
@@ -287,9 +283,8 @@ async def test_a_sync_handler_runs_in_a_thread_and_its_calls_are_answered(app: F
         task.emit("frame", {"number": number})
         return task.step("double", awaited_double, number)
 
-    async with working(app):
-        run = await app.submit(plain, 21)
-        assert await run.result(timeout=60) == 42
+    run = await ff.submit(plain, 21)
+    assert await run.result() == 42
     assert names == [f"flowfabric-handler {run.execution_id}"] * 2
     assert (await run.view()).progress_pct == 50
 
@@ -299,37 +294,33 @@ async def awaited_double(number: int) -> int:
     return 2 * number
 
 
-async def test_a_sync_handler_suspends_and_runs_again(app: FlowFabric) -> None:
+async def test_a_sync_handler_suspends_and_runs_again(ff, sim) -> None:
     runs: list[bool] = []
 
-    @app.handler
+    @ff.handler
     def plain(task: SyncTask) -> Any:
         runs.append(task.resumed)
         task.step("before", runs.append, False)
         return task.wait_for_signal("go").payload
 
-    async with working(app):
-        run = await app.submit(plain)
-        await until(lambda: suspended(run))
-        await run.signal("go", {"by": "ada"})
-        assert await run.result(timeout=60) == {"by": "ada"}
+    run = await ff.submit(plain)
+    await until(lambda: suspended(run))
+    await run.signal("go", {"by": "ada"})
+    assert await run.result() == {"by": "ada"}
     assert runs == [False, False, True]
 
 
-async def test_the_worker_outlives_a_failing_handler(
-    app: FlowFabric, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_the_worker_outlives_a_failing_handler(ff, sim, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "flowfabric.worker")
 
-    @app.handler
+    @ff.handler
     async def half(number: int) -> int:
         if number % 2:
             raise SystemExit(number)
         return number
 
-    async with working(app):
-        runs = await app.submit_many(half, range(20))
-        views = [await ended(run) for run in runs]
+    runs = await ff.submit_many(half, range(20))
+    views = [await run.wait() for run in runs]
     assert [view.public_state for view in views] == [PublicState.COMPLETED, PublicState.FAILED] * 10
 
 
@@ -343,14 +334,14 @@ def test_the_default_backoff_of_a_handler_is_spread() -> None:
 
 
 async def test_only_a_failure_without_a_retry_is_logged_as_an_error(
-    app: FlowFabric, caplog: pytest.LogCaptureFixture
+    ff, sim, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def failing() -> None:
         raise ValueError("no such customer")
 
     with caplog.at_level(logging.INFO, "flowfabric.worker"):
-        view = await work_once(app, failing)
+        view = await run_once(ff, failing)
     told = [record for record in caplog.records if record.exc_info and view.execution_id in record.message]
     assert [record.levelno for record in told] == [logging.INFO, logging.ERROR]
 

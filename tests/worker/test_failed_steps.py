@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from flowfabric import FixedBackoff, FlowFabric, Retry
+from flowfabric import FixedBackoff, Retry
 from flowfabric.contracts.executions import ReplayExecutionArgs
 from flowfabric.errors import BudgetExceeded
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.failures import error_of, failure_of
-from tests.worker.stage import ended, work_once, working
+from tests.worker.stage import run_once
 
 AT_ONCE = FixedBackoff(delay_ms=0)
 
@@ -66,26 +66,26 @@ async def in_a_group(task: Task, bank: Bank) -> str:
 
 
 @pytest.mark.parametrize("pay", [one_after_another, in_a_branch, in_a_group])
-async def test_a_caught_failure_happens_once(app: FlowFabric, pay: Any) -> None:
+async def test_a_caught_failure_happens_once(ff, sim, pay: Any) -> None:
     bank = Bank()
 
-    @app.handler(retries=2, backoff=AT_ONCE)
+    @ff.handler(retries=2, backoff=AT_ONCE)
     async def paying(task: Task) -> str:
         card = await pay(task, bank)
         if task.attempt < 2:
             raise Retry("again")
         return str(card)
 
-    assert (await work_once(app, paying)).result == b'"good 51"'
+    assert (await run_once(ff, paying)).result == b'"good 51"'
     assert set(bank.asked.values()) == {1}
 
 
-async def test_a_caught_failure_is_on_record_before_the_next_step_takes_effect(app: FlowFabric) -> None:
+async def test_a_caught_failure_is_on_record_before_the_next_step_takes_effect(ff, sim) -> None:
     """The second run begins where the first one was when its worker died in the second step."""
     bank = Bank()
     seen: list[str] = []
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def paying(task: Task) -> str:
         async def charge_or_die() -> str:
             seen.append("in the second step")
@@ -98,16 +98,16 @@ async def test_a_caught_failure_is_on_record_before_the_next_step_takes_effect(a
         except CardDeclined:
             return await task.step("second", charge_or_die)
 
-    assert (await work_once(app, paying)).result == b'"good"'
+    assert (await run_once(ff, paying)).result == b'"good"'
     assert (bank.asked, seen) == ({"bad": 1}, ["in the second step"] * 2)
 
 
 @pytest.mark.parametrize("how", ["at once", "after another step"])
-async def test_a_failure_that_ends_the_attempt_is_tried_again(app: FlowFabric, how: str) -> None:
+async def test_a_failure_that_ends_the_attempt_is_tried_again(ff, sim, how: str) -> None:
     bank = Bank()
     told: list[int] = []
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def paying(task: Task) -> str:
         try:
             return await task.step("charge", bank.charge, "bad")
@@ -116,14 +116,14 @@ async def test_a_failure_that_ends_the_attempt_is_tried_again(app: FlowFabric, h
                 await task.step("tell", told.append, task.attempt)
             raise
 
-    assert (await work_once(app, paying)).result == b'"bad"'
+    assert (await run_once(ff, paying)).result == b'"bad"'
     assert bank.asked == {"bad": 2}
 
 
-async def test_a_replay_that_keeps_the_journal_begins_only_what_has_ended_the_work(app: FlowFabric) -> None:
+async def test_a_replay_that_keeps_the_journal_begins_only_what_has_ended_the_work(ff, sim) -> None:
     bank = Bank()
 
-    @app.handler
+    @ff.handler
     async def paying(task: Task) -> list[str]:
         try:
             await task.step("first", bank.charge, "bad")
@@ -133,22 +133,21 @@ async def test_a_replay_that_keeps_the_journal_begins_only_what_has_ended_the_wo
         bank.asked["last"] += 1
         return [kept, await task.step("third", bank.charge, "bad")]
 
-    async with working(app):
-        run = await app.submit(paying)
-        assert "bad was declined" in (await ended(run)).failure_reason
-        await app.engine.execute(ReplayExecutionArgs(execution_id=run.execution_id, keep_journal=True))
-        assert await run.result(timeout=60) == ["good", "bad"]
+    run = await ff.submit(paying)
+    assert "bad was declined" in (await run.wait()).failure_reason
+    await ff.engine.execute(ReplayExecutionArgs(execution_id=run.execution_id, keep_journal=True))
+    assert await run.result() == ["good", "bad"]
     assert bank.asked["good"] == 1
 
 
-async def test_a_step_that_ran_out_of_time_does_so_in_later_runs(app: FlowFabric) -> None:
+async def test_a_step_that_ran_out_of_time_does_so_in_later_runs(ff, sim) -> None:
     begun: list[int] = []
 
     async def never(attempt: int) -> None:
         begun.append(attempt)
         await asyncio.Event().wait()
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def patient(task: Task) -> str:
         try:
             async with asyncio.timeout(0.02):
@@ -159,14 +158,14 @@ async def test_a_step_that_ran_out_of_time_does_so_in_later_runs(app: FlowFabric
             raise Retry("again")
         return answer
 
-    assert (await work_once(app, patient)).result == b'"a guess"'
+    assert (await run_once(ff, patient)).result == b'"a guess"'
     assert begun == [0]
 
 
-async def test_a_plain_handler_takes_the_same_way_again(app: FlowFabric) -> None:
+async def test_a_plain_handler_takes_the_same_way_again(ff, sim) -> None:
     bank = Bank()
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     def paying(task: SyncTask) -> str:
         try:
             card = task.step("charge", bank.charge_slowly, "bad")
@@ -176,12 +175,12 @@ async def test_a_plain_handler_takes_the_same_way_again(app: FlowFabric) -> None
             raise Retry("again")
         return card
 
-    assert (await work_once(app, paying)).result == b'"good"'
+    assert (await run_once(ff, paying)).result == b'"good"'
     assert bank.asked == {"bad": 1, "good": 1}
 
 
 async def test_a_failure_without_a_name_runs_again_and_is_told_of(
-    app: FlowFabric, caplog: pytest.LogCaptureFixture
+    ff, sim, caplog: pytest.LogCaptureFixture
 ) -> None:
     runs: list[int] = []
 
@@ -192,7 +191,7 @@ async def test_a_failure_without_a_name_runs_again_and_is_told_of(
         runs.append(attempt)
         raise Local
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def catching(task: Task) -> str:
         try:
             await task.step("fail", failing, task.attempt)
@@ -203,7 +202,7 @@ async def test_a_failure_without_a_name_runs_again_and_is_told_of(
         return "done"
 
     caplog.set_level(logging.WARNING, "flowfabric.worker")
-    assert (await work_once(app, catching)).result == b'"done"'
+    assert (await run_once(ff, catching)).result == b'"done"'
     assert runs == [0, 1]
     assert "the failure of step 'fail' is not remembered" in caplog.text
 

@@ -10,33 +10,20 @@ from flowfabric import FlowFabric, Run, Task
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.states import PublicState
 from flowfabric.interrupts import HeldBackInterrupt
-from tests.worker.stage import until, until_state, working
+from tests.worker.stage import settled
 
 
-def beside(app: FlowFabric) -> FlowFabric:
-    """Another program over the same store."""
-
-    class Beside(FlowFabric):
-        engine = app.engine
-
-    return Beside("memory://")
-
-
-async def explained(app: FlowFabric, run: Run[Any], words: str) -> Explanation:
-    """Wait until the explanation has these words."""
-
-    async def told() -> Explanation | None:
-        found = await app.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
-        return found if found is not None and words in found.sentence else None
-
-    found = await until(told)
-    assert isinstance(found, Explanation)
+async def explained(sim, run: Run[Any], words: str) -> Explanation:
+    """The explanation, which has these words once all has run that can."""
+    await sim.settle()
+    found = await sim.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
+    assert words in found.sentence
     return found
 
 
-def release(app: FlowFabric, **fields: type) -> FlowFabric:
-    """A release of the program, over the same store, whose plan has these fields."""
-    version = beside(app)
+def release(**fields: type) -> FlowFabric:
+    """A release of the program whose plan has these fields."""
+    version = FlowFabric()
     plan = make_dataclass("Plan", fields.items())
 
     def think() -> Any:
@@ -53,40 +40,37 @@ def release(app: FlowFabric, **fields: type) -> FlowFabric:
     return version
 
 
-async def test_a_result_that_its_reader_does_not_expect_fails_nothing(app: FlowFabric) -> None:
-    @app.handler
+async def test_a_result_that_its_reader_does_not_expect_fails_nothing(ff, sim) -> None:
+    @ff.handler
     async def give() -> str:
         return "five"
 
-    @app.handler
+    @ff.handler
     async def take(task: Task) -> None:
         await task.inputs(int)
 
-    flow = app.flow("hand over")
+    flow = ff.flow("hand over")
     flow.add(take, after=flow.add(give))
-    async with working(app):
-        run = await app.submit_flow(flow)
-        await explained(
-            app, run.member("take"), "what 'give' hands down does not fit its type: not a valid int"
-        )
+    run = await ff.submit_flow(flow)
+    await explained(sim, run.member("take"), "what 'give' hands down does not fit its type: not a valid int")
 
 
-async def test_a_deployment_that_breaks_a_recorded_type_can_be_taken_back(app: FlowFabric) -> None:
-    run = await app.submit("agent")
-    async with working(release(app, text=str)):
-        await until_state(run, PublicState.SUSPENDED)
-    async with working(release(app, text=str, cost=int)):
-        await run.signal("go")
-        told = await explained(app, run, "what step 'think' has recorded does not fit its type")
-        view = await run.view()
-        assert (view.public_state, view.total_attempt_count) == (PublicState.WAITING, 1)
-        assert "missing required field `cost`" in told.sentence
-    async with working(release(app, text=str)):
-        assert await run.result(timeout=60) == "plan ''"
+async def test_a_deployment_that_breaks_a_recorded_type_can_be_taken_back(ff, sim) -> None:
+    run = await ff.submit("agent")
+    await sim.deploy(release(text=str))
+    assert await settled(sim, run) is PublicState.SUSPENDED
+    await sim.deploy(release(text=str, cost=int))
+    await run.signal("go")
+    told = await explained(sim, run, "what step 'think' has recorded does not fit its type")
+    view = await run.view()
+    assert (view.public_state, view.total_attempt_count) == (PublicState.WAITING, 1)
+    assert "missing required field `cost`" in told.sentence
+    await sim.deploy(release(text=str))
+    assert await run.result() == "plan ''"
 
 
-async def test_an_input_that_does_not_fit_uses_no_retry_and_fails_nothing(app: FlowFabric) -> None:
-    old, new = beside(app), beside(app)
+async def test_an_input_that_does_not_fit_uses_no_retry_and_fails_nothing(ff, sim) -> None:
+    old, new = FlowFabric(), FlowFabric()
 
     @old.handler(name="double")
     async def double_number(number: int) -> int:
@@ -96,18 +80,18 @@ async def test_an_input_that_does_not_fit_uses_no_retry_and_fails_nothing(app: F
     async def double_anything(value: int | str) -> int:
         return 2 * int(value)
 
-    run = await app.submit("double", "21")
-    async with working(old):
-        told = await explained(app, run, "the input does not fit the handler's type: not a valid int")
-        assert told.details["times"] == 1
-        view = await run.view()
-        assert (view.public_state, view.total_attempt_count) == (PublicState.WAITING, 1)
-    async with working(new):
-        assert await run.result(timeout=60) == 42
+    run = await ff.submit("double", "21")
+    await sim.deploy(old)
+    told = await explained(sim, run, "the input does not fit the handler's type: not a valid int")
+    assert told.details["times"] == 1
+    view = await run.view()
+    assert (view.public_state, view.total_attempt_count) == (PublicState.WAITING, 1)
+    await sim.deploy(new)
+    assert await run.result() == 42
 
 
-async def test_a_step_whose_place_holds_a_wait_waits_for_the_code_that_waited(app: FlowFabric) -> None:
-    old, new = beside(app), beside(app)
+async def test_a_step_whose_place_holds_a_wait_waits_for_the_code_that_waited(ff, sim) -> None:
+    old, new = FlowFabric(), FlowFabric()
 
     @old.handler(name="place")
     async def waiting(task: Task) -> str:
@@ -117,21 +101,19 @@ async def test_a_step_whose_place_holds_a_wait_waits_for_the_code_that_waited(ap
     async def stepping(task: Task) -> int:
         return await task.step("place", int)
 
-    run = await app.submit("place")
-    async with working(old):
-        await until_state(run, PublicState.SUSPENDED)
+    run = await ff.submit("place")
+    await sim.deploy(old)
+    assert await settled(sim, run) is PublicState.SUSPENDED
+    await sim.deploy(new)
     await run.signal("place")
-    async with working(new):
-        await explained(app, run, "'place' is a step, and the journal has a wait there")
-    async with working(old):
-        assert await run.result(timeout=60) == "place"
+    await explained(sim, run, "'place' is a step, and the journal has a wait there")
+    await sim.deploy(old)
+    assert await run.result() == "place"
 
 
 @pytest.mark.parametrize("others", [0, 1], ids=["alone", "in a branch"])
-async def test_an_answer_that_another_release_has_asked_for_waits_for_it(
-    app: FlowFabric, others: int
-) -> None:
-    old, new = beside(app), beside(app)
+async def test_an_answer_that_another_release_has_asked_for_waits_for_it(ff, sim, others: int) -> None:
+    old, new = FlowFabric(), FlowFabric()
 
     @old.handler(name="pay")
     async def in_cents(task: Task) -> Any:
@@ -144,25 +126,25 @@ async def test_an_answer_that_another_release_has_asked_for_waits_for_it(
         wait = task.wait_for_signal("paid", payload_type=str)
         await asyncio.gather(wait, asyncio.sleep(0)) if others else await wait
 
-    run = await app.submit("pay")
+    run = await ff.submit("pay")
     await run.signal("paid", 3)
-    async with working(old):
-        await until_state(run, PublicState.SUSPENDED)
+    await sim.deploy(old)
+    assert await settled(sim, run) is PublicState.SUSPENDED
+    await sim.deploy(new)
     await run.signal("packed", 4)
-    async with working(new):
-        await explained(app, run, "the answer to 'paid' does not fit its type any more")
-    async with working(old):
-        assert await run.result(timeout=60) == [3, 4]
+    await explained(sim, run, "the answer to 'paid' does not fit its type any more")
+    await sim.deploy(old)
+    assert await run.result() == [3, 4]
 
 
 @pytest.mark.parametrize("how", ["in a group", "kept by the handler"])
-async def test_a_branch_that_cannot_go_on_holds_the_whole_work_back(app: FlowFabric, how: str) -> None:
+async def test_a_branch_that_cannot_go_on_holds_the_whole_work_back(ff, sim, how: str) -> None:
     async def branch(task: Task) -> None:
         if how == "in a group":
             raise HeldBackInterrupt("the recorded place is another one")
         task._leased.hold_back("the recorded place is another one")
 
-    @app.handler
+    @ff.handler
     async def branching(task: Task) -> str:
         if how == "in a group":
             async with asyncio.TaskGroup() as group:
@@ -170,7 +152,6 @@ async def test_a_branch_that_cannot_go_on_holds_the_whole_work_back(app: FlowFab
         await asyncio.gather(branch(task), return_exceptions=True)
         return "went on"
 
-    run = await app.submit(branching)
-    async with working(app):
-        await explained(app, run, "the recorded place is another one")
+    run = await ff.submit(branching)
+    await explained(sim, run, "the recorded place is another one")
     assert await run.state() is PublicState.WAITING

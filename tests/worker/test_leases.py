@@ -36,6 +36,7 @@ async def record_of(app: FlowFabric, run: Run[Any]) -> Execution:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("app", ["sqlite"], indirect=True)
 async def test_a_handler_may_run_longer_than_its_lease(app: FlowFabric) -> None:
     @app.handler
     async def long(task: Task) -> int:
@@ -270,10 +271,11 @@ async def test_five_hundred_leases_are_renewed_in_a_few_commits() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("app", ["sqlite"], indirect=True)
 async def test_the_heartbeat_survives_an_engine_that_breaks(
     app: FlowFabric, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    broken = 2
+    broken, renewed = 2, asyncio.Event()
     renew = Heartbeat._renew
 
     async def break_twice(self: Heartbeat, leases: Any) -> None:
@@ -282,12 +284,13 @@ async def test_the_heartbeat_survives_an_engine_that_breaks(
             broken -= 1
             raise AssertionError("a bug")
         await renew(self, leases)
+        renewed.set()
 
     monkeypatch.setattr(Heartbeat, "_renew", break_twice)
 
     @app.handler
     async def long() -> int:
-        await asyncio.sleep(1.5 * KEPT_MS / 1_000)
+        await renewed.wait()
         return 1
 
     async with working(app, lease_ttl_ms=KEPT_MS):
@@ -349,14 +352,13 @@ async def test_a_time_limit_needs_no_background_duties() -> None:
 
 
 @pytest.mark.slow
-async def test_time_spent_waiting_does_not_count_against_the_attempt(app: FlowFabric) -> None:
-    @app.handler(timeout=1.0)
+async def test_time_spent_waiting_does_not_count_against_the_attempt(ff, sim) -> None:
+    @ff.handler(timeout=60)
     async def waiting(task: Task) -> str:
-        await task.sleep(1.1)
+        await task.sleep(3_600)
         return "in time"
 
-    async with working(app):
-        assert await (await app.submit(waiting)).result(timeout=60) == "in time"
+    assert await (await ff.submit(waiting)).result() == "in time"
 
 
 async def test_a_lease_that_nobody_renewed_is_not_kept_by_its_old_holder(app: FlowFabric) -> None:

@@ -80,6 +80,11 @@ async def processes(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIter
     await app.stop()
 
 
+def on(store: str) -> pytest.MarkDecorator:
+    """For what a worker's process does with a signal. That stores fence alike is a part of their conformance."""
+    return pytest.mark.parametrize("processes", [store], indirect=True)
+
+
 async def test_another_worker_takes_over_from_a_killed_one_and_runs_only_what_was_not_recorded(
     processes: Processes,
 ) -> None:
@@ -92,6 +97,7 @@ async def test_another_worker_takes_over_from_a_killed_one_and_runs_only_what_wa
     assert processes.lines("steps") == ["first in attempt 0", "second in attempt 0", "second in attempt 1"]
 
 
+@on("sqlite")
 async def test_whatever_a_worker_sends_that_was_stopped_past_its_lease_is_refused_and_changes_nothing(
     processes: Processes,
 ) -> None:
@@ -112,6 +118,7 @@ async def test_whatever_a_worker_sends_that_was_stopped_past_its_lease_is_refuse
     assert await dump(store_of(processes.app)) == before
 
 
+@on("valkey cluster")
 async def test_a_stopped_worker_cannot_touch_what_another_one_is_running_now(processes: Processes) -> None:
     first = await processes.start()
     run = await processes.app.submit("zombie", True)
@@ -128,6 +135,7 @@ async def test_a_stopped_worker_cannot_touch_what_another_one_is_running_now(pro
     assert [frame async for frame in run.stream()] == []
 
 
+@on("valkey")
 async def test_a_worker_that_was_stopped_past_its_lease_goes_on_if_nobody_took_its_work(
     processes: Processes,
 ) -> None:
@@ -141,6 +149,7 @@ async def test_a_worker_that_was_stopped_past_its_lease_goes_on_if_nobody_took_i
     assert processes.lines("slow") == ["begun", "ended"]
 
 
+@on("sqlite")
 async def test_a_terminated_worker_lets_its_handlers_finish_and_claims_nothing_more(
     processes: Processes,
 ) -> None:
@@ -156,6 +165,7 @@ async def test_a_terminated_worker_lets_its_handlers_finish_and_claims_nothing_m
     assert await waiting.result(timeout=60) == "done"
 
 
+@on("valkey")
 async def test_a_second_signal_ends_the_worker_at_once_and_its_work_goes_on_elsewhere(
     processes: Processes,
 ) -> None:

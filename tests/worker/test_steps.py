@@ -18,7 +18,7 @@ from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.suspensions import FreshWaitpoint, ResumeExecutionArgs
 from flowfabric.task import SyncTask, Task
-from tests.worker.stage import ended, until_state, work_once, working
+from tests.worker.stage import run_once, settled, until_state, work_once, working
 
 AT_ONCE = FixedBackoff(delay_ms=0)
 
@@ -70,10 +70,10 @@ class Doomed:
         return f"{name} {self.done[name]}"
 
 
-async def test_recorded_steps_are_not_run_again(app: FlowFabric) -> None:
+async def test_recorded_steps_are_not_run_again(ff, sim) -> None:
     doomed = Doomed()
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def working_twice(task: Task) -> list[str]:
         found = [await task.step("once", doomed.count, "once") for _ in range(3)]
         doomed.count("outside")
@@ -81,15 +81,15 @@ async def test_recorded_steps_are_not_run_again(app: FlowFabric) -> None:
             raise ValueError("first run")
         return found
 
-    view = await work_once(app, working_twice)
+    view = await run_once(ff, working_twice)
     assert doomed.done == {"once": 3, "outside": 2}
     assert view.result == b'["once 1","once 2","once 3"]'
 
 
-async def test_a_step_that_raises_is_not_recorded(app: FlowFabric) -> None:
+async def test_a_step_that_raises_is_not_recorded(ff, sim) -> None:
     doomed = Doomed()
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def trying(task: Task) -> str:
         def unsteady() -> str:
             words = doomed.count("try")
@@ -99,9 +99,9 @@ async def test_a_step_that_raises_is_not_recorded(app: FlowFabric) -> None:
 
         return await task.step("try", unsteady)
 
-    view = await work_once(app, trying)
+    view = await run_once(ff, trying)
     assert view.result == b'"try 2"'
-    assert await journal_of(app, view.execution_id) == [("try", 0)]
+    assert await journal_of(ff, view.execution_id) == [("try", 0)]
 
 
 CALLS: list[tuple[Any, tuple[Any, ...], Any]] = [
@@ -137,11 +137,11 @@ async def test_the_first_run_gets_what_later_runs_will_get(
     assert type(seen[0]) is type(expected)
 
 
-async def test_a_step_that_cannot_be_recorded_says_so(app: FlowFabric) -> None:
+async def test_a_step_that_cannot_be_recorded_says_so(ff, sim) -> None:
     def lying() -> int:
         return "text"  # type: ignore[return-value]
 
-    @app.handler(retries=5, backoff=AT_ONCE)
+    @ff.handler(retries=5, backoff=AT_ONCE)
     async def stepping(task: Task, which: str) -> None:
         await task.step(which, {"object": object, "lie": lying, "large": lambda: b"x" * 2_000_000}[which])
 
@@ -150,30 +150,30 @@ async def test_a_step_that_cannot_be_recorded_says_so(app: FlowFabric) -> None:
         ("lie", "Expected `int`, got `str`"),
         ("large", "the limit is 1048576"),
     ):
-        view = await work_once(app, stepping, which)
+        view = await run_once(ff, stepping, which)
         assert view.total_attempt_count == 1
         assert f"the result of step {which!r} cannot be recorded" in view.failure_reason
         assert words in view.failure_reason
-        assert await journal_of(app, view.execution_id) == []
+        assert await journal_of(ff, view.execution_id) == []
 
 
-async def test_a_step_whose_result_can_never_be_recorded_is_refused_before_it_runs(app: FlowFabric) -> None:
+async def test_a_step_whose_result_can_never_be_recorded_is_refused_before_it_runs(ff, sim) -> None:
     doomed = Doomed()
 
     def connect() -> Doomed:
         doomed.count("connect")
         return doomed
 
-    @app.handler(retries=5, backoff=AT_ONCE)
+    @ff.handler(retries=5, backoff=AT_ONCE)
     async def stepping(task: Task) -> None:
         await task.step("connect", connect)
 
-    view = await work_once(app, stepping)
+    view = await run_once(ff, stepping)
     assert "the result of step 'connect' cannot be Doomed: Doomed cannot be read" in view.failure_reason
     assert (view.total_attempt_count, doomed.done["connect"]) == (1, 0)
 
 
-async def test_a_step_gives_the_class_that_it_returned(app: FlowFabric) -> None:
+async def test_a_step_gives_the_class_that_it_returned(ff, sim) -> None:
     """Of a union, and below the class that the annotation names."""
 
     def answer(which: str) -> Page | Cover:
@@ -182,7 +182,7 @@ async def test_a_step_gives_the_class_that_it_returned(app: FlowFabric) -> None:
     def cover() -> Cover:
         return PrintedCover("x", 500)
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def stepping(task: Task) -> list[str]:
         found = [await task.step("one", answer, "page"), await task.step("two", answer, "cover")]
         found.append(await task.step("three", cover))
@@ -190,11 +190,11 @@ async def test_a_step_gives_the_class_that_it_returned(app: FlowFabric) -> None:
             raise ValueError("first run")
         return list(map(repr, found))
 
-    found = msgspec.json.decode((await work_once(app, stepping)).result or b"")
+    found = msgspec.json.decode((await run_once(ff, stepping)).result or b"")
     assert found == list(map(repr, [Page(3, ["a"]), Cover("x"), PrintedCover("x", 500)]))
 
 
-async def test_a_step_that_can_never_be_recorded_has_no_effect(app: FlowFabric) -> None:
+async def test_a_step_that_can_never_be_recorded_has_no_effect(ff, sim) -> None:
     effects: list[str] = []
 
     def connect() -> Printer:
@@ -210,22 +210,22 @@ async def test_a_step_that_can_never_be_recorded_has_no_effect(app: FlowFabric) 
         "line\nbreak": (note, "name: no control characters"),
     }
 
-    @app.handler
+    @ff.handler
     async def stepping(task: Task, name: str) -> None:
         await task.step(name, cases[name][0])
 
-    @app.handler
+    @ff.handler
     def stepping_plainly(task: SyncTask, name: str) -> None:
         task.step(name, cases[name][0])
 
     for handler in (stepping, stepping_plainly):
         for name, (_, words) in cases.items():
-            assert words in (await work_once(app, handler, name)).failure_reason
+            assert words in (await run_once(ff, handler, name)).failure_reason
     assert effects == []
 
 
-async def test_concurrent_steps_are_numbered_in_the_order_of_their_calls(app: FlowFabric) -> None:
-    @app.handler(retries=1, backoff=AT_ONCE)
+async def test_concurrent_steps_are_numbered_in_the_order_of_their_calls(ff, sim) -> None:
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def gathering(task: Task) -> list[list[int]]:
         async def later(number: int) -> int:
             for _ in range(10 - number):
@@ -239,13 +239,13 @@ async def test_concurrent_steps_are_numbered_in_the_order_of_their_calls(app: Fl
             raise ValueError("first run")
         return [list(gathered), rest]
 
-    assert (await work_once(app, gathering)).result == b"[[0,10,20,30,40],[60,50]]"
+    assert (await run_once(ff, gathering)).result == b"[[0,10,20,30,40],[60,50]]"
 
 
-async def test_steps_inside_a_step_do_not_shift_those_outside(app: FlowFabric) -> None:
+async def test_steps_inside_a_step_do_not_shift_those_outside(ff, sim) -> None:
     doomed = Doomed()
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def nesting(task: Task) -> list[str]:
         async def outer() -> str:
             return await task.step("inner", doomed.count, "inside")
@@ -255,44 +255,42 @@ async def test_steps_inside_a_step_do_not_shift_those_outside(app: FlowFabric) -
             raise ValueError("first run")
         return found
 
-    view = await work_once(app, nesting)
+    view = await run_once(ff, nesting)
     assert view.result == b'["inside 1","outside 1"]'
     recorded = {("outer[0] > inner", 0), ("outer", 0), ("inner", 0)}
-    assert set(await journal_of(app, view.execution_id)) == recorded
+    assert set(await journal_of(ff, view.execution_id)) == recorded
 
 
-async def test_the_idempotency_key_stays_over_attempts_and_changes_with_a_replay(app: FlowFabric) -> None:
+async def test_the_idempotency_key_stays_over_attempts_and_changes_with_a_replay(ff, sim) -> None:
     keys: list[str] = []
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def keeping(task: Task) -> None:
         keys.append(task.idempotency_key)
         if task.attempt == 0:
             raise ValueError("first run")
 
-    async with working(app):
-        run = await app.submit(keeping)
-        await ended(run)
-        await app.engine.execute(ReplayExecutionArgs(execution_id=run.execution_id))
-        await ended(run)
+    run = await ff.submit(keeping)
+    await run.wait()
+    await ff.engine.execute(ReplayExecutionArgs(execution_id=run.execution_id))
+    await run.wait()
     assert keys[0] == keys[1] == f"{run.execution_id}/0"
     assert keys[2] == f"{run.execution_id}/1"
 
 
-async def test_a_replay_begins_with_an_empty_journal_unless_it_is_kept(app: FlowFabric) -> None:
+async def test_a_replay_begins_with_an_empty_journal_unless_it_is_kept(ff, sim) -> None:
     doomed = Doomed()
 
-    @app.handler
+    @ff.handler
     async def stepping(task: Task) -> str:
         return await task.step("once", doomed.count, "once")
 
-    async with working(app):
-        run = await app.submit(stepping)
-        assert await run.result(timeout=60) == "once 1"
-        await app.engine.execute(ReplayExecutionArgs(execution_id=run.execution_id))
-        assert await run.result(timeout=60) == "once 2"
-        await app.engine.execute(ReplayExecutionArgs(execution_id=run.execution_id, keep_journal=True))
-        assert await run.result(timeout=60) == "once 2"
+    run = await ff.submit(stepping)
+    assert await run.result() == "once 1"
+    await ff.engine.execute(ReplayExecutionArgs(execution_id=run.execution_id))
+    assert await run.result() == "once 2"
+    await ff.engine.execute(ReplayExecutionArgs(execution_id=run.execution_id, keep_journal=True))
+    assert await run.result() == "once 2"
 
 
 # Sleeping and waiting
@@ -317,25 +315,24 @@ async def test_a_sleep_holds_no_worker_and_happens_once(app: FlowFabric) -> None
     assert (await run.view()).total_attempt_count == 1
 
 
-async def test_a_signal_is_received_once_and_found_again_by_a_retry(app: FlowFabric) -> None:
-    @app.handler(retries=1, backoff=AT_ONCE)
+async def test_a_signal_is_received_once_and_found_again_by_a_retry(ff, sim) -> None:
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def waiting(task: Task) -> list[Any]:
         first = await task.wait_for_signal("go", payload_type=Page)
         if task.attempt == 0:
             raise ValueError("first run")
         return [first.payload, first.source_identity]
 
-    async with working(app):
-        run = await app.submit(waiting)
-        await until_state(run, PublicState.SUSPENDED)
-        await run.signal("go", Page(1, []), source_identity="ada")
-        assert await run.result(timeout=60) == [{"number": 1, "words": []}, "ada"]
+    run = await ff.submit(waiting)
+    assert await settled(sim, run) is PublicState.SUSPENDED
+    await run.signal("go", Page(1, []), source_identity="ada")
+    assert await run.result() == [{"number": 1, "words": []}, "ada"]
 
 
-async def test_a_wait_that_times_out_raises_in_every_run(app: FlowFabric) -> None:
+async def test_a_wait_that_times_out_raises_in_every_run(ff, sim) -> None:
     runs: list[str] = []
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def waiting(task: Task) -> str:
         try:
             await task.wait_for_signal("go", timeout=0.03)
@@ -345,12 +342,12 @@ async def test_a_wait_that_times_out_raises_in_every_run(app: FlowFabric) -> Non
             raise ValueError("first run")
         return "late"
 
-    assert (await work_once(app, waiting)).result == b'"late"'
+    assert (await run_once(ff, waiting)).result == b'"late"'
     assert runs == ["no signal 'go' came before the wait ended"] * 2
 
 
-async def test_an_operator_who_resumes_ends_the_wait_without_a_signal(app: FlowFabric) -> None:
-    @app.handler
+async def test_an_operator_who_resumes_ends_the_wait_without_a_signal(ff, sim) -> None:
+    @ff.handler
     async def waiting(task: Task) -> str:
         try:
             await task.wait_for_signal("go")
@@ -358,21 +355,21 @@ async def test_an_operator_who_resumes_ends_the_wait_without_a_signal(app: FlowF
             return "resumed"
         return "signalled"
 
-    async with working(app):
-        run = await app.submit(waiting)
-        await until_state(run, PublicState.SUSPENDED)
-        await app.engine.execute(ResumeExecutionArgs(execution_id=run.execution_id))
-        assert await run.result(timeout=60) == "resumed"
+    run = await ff.submit(waiting)
+    assert await settled(sim, run) is PublicState.SUSPENDED
+    await ff.engine.execute(ResumeExecutionArgs(execution_id=run.execution_id))
+    assert await run.result() == "resumed"
 
 
 async def test_a_signal_that_comes_early_to_a_published_waitpoint_ends_the_wait_at_once(
-    app: FlowFabric,
+    ff,
+    sim,
 ) -> None:
     runs: list[bool] = []
     published = asyncio.Event()
     signalled = asyncio.Event()
 
-    @app.handler
+    @ff.handler
     async def waiting(task: Task) -> list[Any]:
         runs.append(task.resumed)
         waitpoint = await task.create_waitpoint("approval")
@@ -385,13 +382,12 @@ async def test_a_signal_that_comes_early_to_a_published_waitpoint_ends_the_wait_
         )
         return [first.payload, second.payload]
 
-    async with working(app):
-        run = await app.submit(waiting)
-        await published.wait()
-        await deliver(app, run.execution_id, "approval", 1)
-        await deliver(app, run.execution_id, "other", 2)
-        signalled.set()
-        assert await run.result(timeout=60) == [1, 2]
+    run = await ff.submit(waiting)
+    await published.wait()
+    await deliver(ff, run.execution_id, "approval", 1)
+    await deliver(ff, run.execution_id, "other", 2)
+    signalled.set()
+    assert await run.result() == [1, 2]
     assert runs == [False]
 
 
@@ -423,10 +419,10 @@ async def deliver(app: FlowFabric, execution_id: Any, name: str, value: int) -> 
     )
 
 
-async def test_a_resumed_run_and_a_retry_get_the_same_waitpoint(app: FlowFabric) -> None:
+async def test_a_resumed_run_and_a_retry_get_the_same_waitpoint(ff, sim) -> None:
     seen: list[PublishedWaitpoint] = []
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def publishing(task: Task) -> None:
         waitpoint = await task.create_waitpoint("approval")
         seen.append(waitpoint)
@@ -436,16 +432,16 @@ async def test_a_resumed_run_and_a_retry_get_the_same_waitpoint(app: FlowFabric)
         await task.sleep(0.01)
         raise ValueError("not resumed")
 
-    async with working(app):
-        run = await app.submit(publishing)
-        await until_state(run, PublicState.SUSPENDED)
-        assert seen[0] == seen[1]
-        await run.signal("approval")
-        await ended(run)
+    run = await ff.submit(publishing)
+    await sim.advance(1)
+    assert await sim.waits(run) == ["approval"]
+    assert seen[0] == seen[1]
+    await run.signal("approval")
+    await run.wait()
 
     seen.clear()
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def retrying(task: Task) -> None:
         waitpoint = await task.create_waitpoint("approval")
         seen.append(waitpoint)
@@ -453,11 +449,10 @@ async def test_a_resumed_run_and_a_retry_get_the_same_waitpoint(app: FlowFabric)
             raise ValueError("first run")
         await task.wait_for_signal("approval", waitpoint=waitpoint)
 
-    async with working(app):
-        run = await app.submit(retrying)
-        await until_state(run, PublicState.SUSPENDED)
-        await run.signal("approval")
-        assert (await ended(run)).public_state is PublicState.COMPLETED
+    run = await ff.submit(retrying)
+    assert await settled(sim, run) is PublicState.SUSPENDED
+    await run.signal("approval")
+    assert (await run.wait()).public_state is PublicState.COMPLETED
     assert seen[0] == seen[1] == seen[2]
 
 
@@ -465,10 +460,10 @@ async def test_a_published_waitpoint_does_not_show_its_token() -> None:
     assert "secret" not in repr(PublishedWaitpoint(waitpoint_id="w", waitpoint_key="k", token="secret"))
 
 
-async def test_the_full_form_of_suspend_returns_all_signals_in_their_order(app: FlowFabric) -> None:
+async def test_the_full_form_of_suspend_returns_all_signals_in_their_order(ff, sim) -> None:
     from flowfabric.minting import new_waitpoint_id
 
-    @app.handler
+    @ff.handler
     async def waiting(task: Task) -> list[str]:
         waitpoints = tuple(
             FreshWaitpoint(waitpoint_id=new_waitpoint_id(), waitpoint_key=key) for key in ("legal", "money")
@@ -485,20 +480,19 @@ async def test_the_full_form_of_suspend_returns_all_signals_in_their_order(app: 
         )
         return [signal.signal_name for signal in await task.suspend(both, waitpoints, name="both")]
 
-    async with working(app):
-        run = await app.submit(waiting)
-        await until_state(run, PublicState.SUSPENDED)
-        await run.signal("money")
-        assert await run.state() is PublicState.SUSPENDED
-        await run.signal("legal")
-        assert await run.result(timeout=60) == ["money", "legal"]
-    assert ("both", 0) in await journal_of(app, run.execution_id)
+    run = await ff.submit(waiting)
+    assert await settled(sim, run) is PublicState.SUSPENDED
+    await run.signal("money")
+    assert await run.state() is PublicState.SUSPENDED
+    await run.signal("legal")
+    assert await run.result() == ["money", "legal"]
+    assert ("both", 0) in await journal_of(ff, run.execution_id)
 
 
-async def test_frames_and_progress_are_seen_while_the_handler_runs(app: FlowFabric) -> None:
+async def test_frames_and_progress_are_seen_while_the_handler_runs(ff, sim) -> None:
     going_on = asyncio.Event()
 
-    @app.handler
+    @ff.handler
     async def telling(task: Task) -> None:
         await task.emit("text", "häppy")
         await task.emit("json", {"n": 1}, correlation_id="c")
@@ -507,14 +501,13 @@ async def test_frames_and_progress_are_seen_while_the_handler_runs(app: FlowFabr
         await task.progress(75)
         await going_on.wait()
 
-    async with working(app):
-        run = await app.submit(telling)
-        frames = []
-        async for frame in run.stream():
-            frames.append((frame.fields["frame_type"], frame.payload, frame.fields["encoding"]))
-            if len(frames) == 3:
-                await until_progress(run, 75)
-                going_on.set()
+    run = await ff.submit(telling)
+    frames = []
+    async for frame in run.stream():
+        frames.append((frame.fields["frame_type"], frame.payload, frame.fields["encoding"]))
+        if len(frames) == 3:
+            await until_progress(run, 75)
+            going_on.set()
     assert frames == [
         ("text", "häppy".encode(), "utf8"),
         ("json", b'{"n":1}', "json"),

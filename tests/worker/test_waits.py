@@ -3,7 +3,6 @@
 import asyncio
 import random
 import threading
-import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -18,7 +17,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.suspensions import FreshWaitpoint, ListPendingWaitpointsArgs
 from flowfabric.minting import new_waitpoint_id
 from flowfabric.task import SyncTask, Task, waits
-from tests.worker.stage import ended, until, until_state, work_once, working
+from tests.worker.stage import ended, run_once, settled, until, until_state, working
 
 AT_ONCE = FixedBackoff(delay_ms=0)
 
@@ -58,7 +57,7 @@ async def until_asked_for(app: FlowFabric, run: Any, *names: str) -> None:
     await until(is_asked_for)
 
 
-async def test_a_step_beside_a_wait_is_recorded_before_the_handler_leaves(app: FlowFabric) -> None:
+async def test_a_step_beside_a_wait_is_recorded_before_the_handler_leaves(ff, sim) -> None:
     rendered: list[str] = []
     may_end = asyncio.Event()
 
@@ -67,25 +66,24 @@ async def test_a_step_beside_a_wait_is_recorded_before_the_handler_leaves(app: F
         rendered.append(page)
         return page
 
-    @app.handler
+    @ff.handler
     async def publish(task: Task) -> list[Any]:
         page, go, _ = await asyncio.gather(
             task.step("render", render, "title"), task.wait_for_signal("go"), task.sleep(0.01)
         )
         return [page, go.payload]
 
-    async with working(app):
-        run = await app.submit(publish)
-        await until(lambda: asked_for(app, run))
-        assert await run.state() is PublicState.ACTIVE
-        may_end.set()
-        await until_state(run, PublicState.SUSPENDED)
-        await run.signal("go", 1)
-        assert await run.result(timeout=60) == ["title", 1]
+    run = await ff.submit(publish)
+    await until(lambda: asked_for(ff, run))
+    assert await run.state() is PublicState.ACTIVE
+    may_end.set()
+    assert await settled(sim, run) is PublicState.SUSPENDED
+    await run.signal("go", 1)
+    assert await run.result() == ["title", 1]
     assert rendered == ["title"]
 
 
-async def test_a_signal_stops_a_long_step_at_once(app: FlowFabric) -> None:
+async def test_a_signal_stops_a_long_step_at_once(ff, sim) -> None:
     begun = asyncio.Event()
 
     async def think() -> str:
@@ -93,7 +91,7 @@ async def test_a_signal_stops_a_long_step_at_once(app: FlowFabric) -> None:
         await asyncio.Event().wait()
         return "never"
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def agent(task: Task) -> str:
         thought = asyncio.create_task(task.step("think", think))
         stop = asyncio.create_task(task.wait_for_signal("stop"))
@@ -104,15 +102,14 @@ async def test_a_signal_stops_a_long_step_at_once(app: FlowFabric) -> None:
             raise Retry("again")
         return answer
 
-    async with working(app):
-        run = await app.submit(agent)
-        await begun.wait()
-        await run.signal("stop", "ana")
-        assert await run.result(timeout=60) == "stopped by ana"
+    run = await ff.submit(agent)
+    await begun.wait()
+    await run.signal("stop", "ana")
+    assert await run.result() == "stopped by ana"
 
 
-async def test_a_wait_that_was_given_up_takes_no_signal_from_the_next_one(app: FlowFabric) -> None:
-    @app.handler
+async def test_a_wait_that_was_given_up_takes_no_signal_from_the_next_one(ff, sim) -> None:
+    @ff.handler
     async def twice(task: Task) -> Any:
         first = asyncio.create_task(task.wait_for_signal("go"))
         await asyncio.wait(
@@ -122,11 +119,11 @@ async def test_a_wait_that_was_given_up_takes_no_signal_from_the_next_one(app: F
         await task.step("between", int)
         return (await task.wait_for_signal("go")).payload
 
-    async with working(app):
-        run = await app.submit(twice)
-        await until(lambda: recorded(app, run, "between"))
-        await run.signal("go", "for the second")
-        assert await run.result(timeout=60) == "for the second"
+    run = await ff.submit(twice)
+    await sim.advance(1)
+    assert await recorded(ff, run, "between")
+    await run.signal("go", "for the second")
+    assert await run.result() == "for the second"
 
 
 async def recorded(app: FlowFabric, run: Any, name: str) -> bool:
@@ -134,10 +131,10 @@ async def recorded(app: FlowFabric, run: Any, name: str) -> bool:
     return name in [entry.name for entry in page.entries]
 
 
-async def test_a_wait_beside_others_keeps_its_first_deadline(app: FlowFabric) -> None:
-    begun = time.monotonic()
+async def test_a_wait_beside_others_keeps_its_first_deadline(ff, sim) -> None:
+    begun = sim.now
 
-    @app.handler
+    @ff.handler
     async def patient(task: Task) -> list[str]:
         async def ask(name: str, timeout: float | None) -> str:
             try:
@@ -145,21 +142,21 @@ async def test_a_wait_beside_others_keeps_its_first_deadline(app: FlowFabric) ->
             except SignalTimeout:
                 return "late"
 
-        return list(await asyncio.gather(ask("a", 0.3), ask("b", None), ask("c", None)))
+        return list(await asyncio.gather(ask("a", 300), ask("b", None), ask("c", None)))
 
-    async with working(app):
-        run = await app.submit(patient)
-        for name in ("b", "c"):
-            await until_state(run, PublicState.SUSPENDED)
-            await run.signal(name, name)
-        assert await run.result(timeout=60) == ["late", "b", "c"]
-    assert time.monotonic() - begun < 5
+    run = await ff.submit(patient)
+    for name in ("b", "c"):
+        assert await settled(sim, run) is PublicState.SUSPENDED
+        await sim.advance(100)
+        await run.signal(name, name)
+    assert await run.result() == ["late", "b", "c"]
+    assert (sim.now - begun).total_seconds() == 300
 
 
-async def test_the_handler_does_not_go_on_with_what_ends_its_branches(app: FlowFabric) -> None:
+async def test_the_handler_does_not_go_on_with_what_ends_its_branches(ff, sim) -> None:
     seen: list[Any] = []
 
-    @app.handler
+    @ff.handler
     async def collecting(task: Task) -> Any:
         found = await asyncio.gather(
             task.wait_for_signal("a"), task.wait_for_signal("b"), return_exceptions=True
@@ -167,12 +164,11 @@ async def test_the_handler_does_not_go_on_with_what_ends_its_branches(app: FlowF
         seen.append(found)
         return len(found)
 
-    async with working(app):
-        run = await app.submit(collecting)
-        for name in ("b", "a"):
-            await until_state(run, PublicState.SUSPENDED)
-            await run.signal(name)
-        assert await run.result(timeout=60) == 2
+    run = await ff.submit(collecting)
+    for name in ("b", "a"):
+        assert await settled(sim, run) is PublicState.SUSPENDED
+        await run.signal(name)
+    assert await run.result() == 2
     assert [one.name for one in seen[0]] == ["a", "b"]
 
 
@@ -197,7 +193,7 @@ async def test_a_wait_inside_of_a_step_lets_the_handler_leave(app: FlowFabric) -
     assert runs == {"a": 3, "b": 2, "prepare a": 1, "prepare b": 1}
 
 
-async def test_a_failed_attempt_leaves_no_step_behind_that_the_next_one_repeats(app: FlowFabric) -> None:
+async def test_a_failed_attempt_leaves_no_step_behind_that_the_next_one_repeats(ff, sim) -> None:
     charged: list[int] = []
     may_end = asyncio.Event()
 
@@ -211,17 +207,17 @@ async def test_a_failed_attempt_leaves_no_step_behind_that_the_next_one_repeats(
         if attempt == 0:
             raise Retry("again")
 
-    @app.handler(retries=1, backoff=AT_ONCE)
+    @ff.handler(retries=1, backoff=AT_ONCE)
     async def pay(task: Task) -> Any:
         paid, _ = await asyncio.gather(task.step("charge", charge, task.attempt), fail(task.attempt))
         return paid
 
-    assert (await work_once(app, pay)).result == b"0"
+    assert (await run_once(ff, pay)).result == b"0"
     assert charged == [0]
 
 
-async def test_what_runs_in_the_background_does_not_keep_a_waiting_handler(app: FlowFabric) -> None:
-    @app.handler
+async def test_what_runs_in_the_background_does_not_keep_a_waiting_handler(ff, sim) -> None:
+    @ff.handler
     async def ticking(task: Task) -> str:
         async def tick() -> None:
             while True:
@@ -233,15 +229,14 @@ async def test_what_runs_in_the_background_does_not_keep_a_waiting_handler(app: 
         finally:
             ticker.cancel()
 
-    async with working(app):
-        run = await app.submit(ticking)
-        await until_state(run, PublicState.SUSPENDED)
-        await run.signal("go")
-        assert await run.result(timeout=60) == "go"
+    run = await ff.submit(ticking)
+    assert await settled(sim, run) is PublicState.SUSPENDED
+    await run.signal("go")
+    assert await run.result() == "go"
 
 
 async def test_a_branch_outside_of_steps_gets_time_and_later_more_of_it(
-    app: FlowFabric, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    ff, sim, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(waits, "PATIENCE_S", 0.05)
     monkeypatch.setattr(waits, "AWAY", 1)
@@ -250,7 +245,7 @@ async def test_a_branch_outside_of_steps_gets_time_and_later_more_of_it(
         await asyncio.sleep(0.12)
         return "called"
 
-    @app.handler
+    @ff.handler
     async def calling(task: Task) -> str:
         done, _ = await asyncio.wait(
             [asyncio.create_task(call()), asyncio.create_task(task.wait_for_signal("stop"))],
@@ -258,12 +253,12 @@ async def test_a_branch_outside_of_steps_gets_time_and_later_more_of_it(
         )
         return str(done.pop().result())
 
-    assert (await work_once(app, calling)).result == b'"called"'
+    assert (await run_once(ff, calling)).result == b'"called"'
     assert "put it into a step" in caplog.text
 
 
-async def test_a_suspension_with_an_outcome_of_its_own_is_waited_for_alone(app: FlowFabric) -> None:
-    @app.handler
+async def test_a_suspension_with_an_outcome_of_its_own_is_waited_for_alone(ff, sim) -> None:
+    @ff.handler
     async def strict(task: Task) -> None:
         waitpoint = FreshWaitpoint(waitpoint_id=new_waitpoint_id(), waitpoint_key="never")
         await asyncio.gather(
@@ -276,14 +271,14 @@ async def test_a_suspension_with_an_outcome_of_its_own_is_waited_for_alone(app: 
             task.wait_for_signal("other"),
         )
 
-    view = await work_once(app, strict)
+    view = await run_once(ff, strict)
     assert view.failure_reason == "suspension_timeout:fail"
 
 
-async def test_threads_of_a_plain_handler_wait_at_the_same_time(app: FlowFabric) -> None:
+async def test_threads_of_a_plain_handler_wait_at_the_same_time(ff, sim) -> None:
     steps: list[str] = []
 
-    @app.handler
+    @ff.handler
     def sign(task: SyncTask) -> list[Any]:
         def ask(name: str) -> Any:
             task.step(f"mail {name}", steps.append, name)
@@ -292,12 +287,11 @@ async def test_threads_of_a_plain_handler_wait_at_the_same_time(app: FlowFabric)
         with ThreadPoolExecutor(2) as pool:
             return list(pool.map(ask, ["legal", "finance"]))
 
-    async with working(app):
-        run = await app.submit(sign)
-        for name, *others in (["finance", "legal"], ["legal"]):
-            await until_asked_for(app, run, name, *others)
-            await run.signal(name, name)
-        assert await run.result(timeout=60) == ["legal", "finance"]
+    run = await ff.submit(sign)
+    for name, *others in (["finance", "legal"], ["legal"]):
+        await until_asked_for(ff, run, name, *others)
+        await run.signal(name, name)
+    assert await run.result() == ["legal", "finance"]
     assert sorted(steps) == ["finance", "legal"]
     assert threading.active_count() < 30
 

@@ -278,6 +278,7 @@ async def test_what_was_claimed_while_the_worker_stopped_goes_back_unstarted(app
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("app", ["sqlite"], indirect=True)
 async def test_a_handler_that_will_not_end_does_not_hold_up_the_worker(
     app: FlowFabric, caplog: pytest.LogCaptureFixture
 ) -> None:
