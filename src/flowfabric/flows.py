@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar, Unpac
 import msgspec
 
 from flowfabric.arguments import refusal, require, seconds
+from flowfabric.branching.branches import waiting_for_others
 from flowfabric.contracts.flows import (
     AllOfEdges,
     AnyOfEdges,
@@ -50,7 +51,6 @@ from flowfabric.handlers import require_handler
 from flowfabric.minting import deterministic_execution_id, new_execution_id, new_flow_id, new_uuid4
 from flowfabric.run import SAFETY_POLL_MS, Run
 from flowfabric.submissions import Submissions, SubmitOptions, require_options
-from flowfabric.task.branches import waiting_for_others
 
 if TYPE_CHECKING:
     from flowfabric.engine.interface import AnyEngine, Clock

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
 import msgspec
 
 from flowfabric import errors
+from flowfabric.branching.branches import waiting_for_others
 from flowfabric.codec import JSON, Undecodable, decode_value
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.events import FROM_START
@@ -23,7 +24,6 @@ from flowfabric.contracts.streams import FRAMES_REMOVED, StreamFrame, TailFrames
 from flowfabric.contracts.wire import to_wire
 from flowfabric.engine.topics import execution_topic
 from flowfabric.sse import END, Message, encoded, heartbeat
-from flowfabric.task.branches import waiting_for_others
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable

@@ -7,7 +7,7 @@ import inspect
 import typing
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Mapping
 from datetime import timedelta
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any, ClassVar, Generic, ParamSpec, TypeVar
 from uuid import UUID
 
 import msgspec
@@ -29,13 +29,18 @@ from flowfabric.contracts.policy import (
 from flowfabric.contracts.schedules import ScheduleTiming
 from flowfabric.dependencies import dependencies_of, type_hints, written_function
 from flowfabric.errors import InvalidInput
-from flowfabric.task import SyncTask, Task
-from flowfabric.task.signals import declared_schemas
+from flowfabric.signal_schemas import declared_schemas
 
 __all__ = ["RETRIES_DEFAULT", "Handler", "P", "R", "handler_policy", "milliseconds", "require_handler"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+
+class TaskParameter:
+    """The base of ``Task`` and ``SyncTask``, by which a handler's first parameter is recognised."""
+
+    _is_async: ClassVar[bool]
 
 
 class Handler(Generic[P, R]):
@@ -72,9 +77,7 @@ class Handler(Generic[P, R]):
         self.process = process
         self.dependencies = dependencies_of(function)
         self.is_async = _is_async(function)
-        self.takes_task, parameter, hints = _signature(
-            function, Task if self.is_async else SyncTask, self.dependencies
-        )
+        self.takes_task, parameter, hints = _signature(function, self.dependencies, is_async=self.is_async)
         if process and self.takes_task:
             raise TypeError(
                 f"{kind!r} cannot hold a task in another process; leave process=True out here, and "
@@ -164,12 +167,12 @@ def _is_async(function: Callable[..., Any]) -> bool:
 
 
 def _signature(
-    function: Callable[..., Any], task_type: type[Any], dependencies: Container[str]
+    function: Callable[..., Any], dependencies: Container[str], *, is_async: bool
 ) -> tuple[bool, inspect.Parameter | None, dict[str, Any]]:
     """Whether the first parameter is the task, the parameter for the input, and all types."""
     hints = _type_hints(function, dependencies)
     parameters = [p for p in inspect.signature(function).parameters.values() if p.name not in dependencies]
-    takes_task = bool(parameters) and _is_task(parameters[0], hints, task_type)
+    takes_task = bool(parameters) and _is_task(parameters[0], hints, is_async=is_async)
     rest = parameters[1:] if takes_task else parameters
     taken = [p for p in rest if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
     required = [
@@ -183,12 +186,14 @@ def _signature(
     return takes_task, taken[0] if taken else None, hints
 
 
-def _is_task(parameter: inspect.Parameter, hints: dict[str, Any], task_type: type[Any]) -> bool:
+def _is_task(parameter: inspect.Parameter, hints: dict[str, Any], *, is_async: bool) -> bool:
     hint = hints.get(parameter.name)
-    if hint in (Task, SyncTask) and hint is not task_type:
-        kind = "an async" if task_type is Task else "a plain"
-        raise TypeError(f"{kind} handler holds a {task_type.__name__}, not a {hint.__name__}")
-    return hint is task_type or (hint is None and parameter.name == "task")
+    if not (isinstance(hint, type) and issubclass(hint, TaskParameter)):
+        return hint is None and parameter.name == "task"
+    if hint._is_async is not is_async:  # noqa: SLF001 - it is hidden from handlers, not from this module
+        wanted = "an async handler holds a Task" if is_async else "a plain handler holds a SyncTask"
+        raise TypeError(f"{wanted}, not a {hint.__name__}")
+    return True
 
 
 def _type_hints(function: Callable[..., Any], dependencies: Container[str]) -> dict[str, Any]:

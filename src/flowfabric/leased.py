@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 from flowfabric import errors
 from flowfabric.contracts.leases import RenewLeaseArgs
+from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.interrupts import HeldBackInterrupt, LeaseLostInterrupt
 from flowfabric.outages import execute_patiently
 
@@ -139,6 +140,10 @@ class LeasedEngine:
     def is_ending(self) -> bool:
         """Whether the lease is gone, or the handler was stopped."""
         return self.gone or self.lease.is_stopped
+
+    async def now(self) -> int:
+        """The store's clock, in milliseconds."""
+        return (await self.execute(ServerTimeArgs())).now_ms
 
     async def confirm(self) -> None:
         """Before anything new begins: ask whether a lease still counts that has run out.

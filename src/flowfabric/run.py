@@ -10,6 +10,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.arguments import amounts, require, seconds
+from flowfabric.branching.branches import waiting_for_others
 from flowfabric.codec import decode_value, encode_value
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
@@ -27,7 +28,6 @@ from flowfabric.errors import RunCancelled, RunExpired, RunFailed, RunSkipped
 from flowfabric.following import Updates
 from flowfabric.links import make_link
 from flowfabric.minting import new_signal_id
-from flowfabric.task.branches import waiting_for_others
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from flowfabric.contracts.keyring import WaitpointToken
     from flowfabric.contracts.suspensions import PendingWaitpointInfo
     from flowfabric.engine.interface import AnyEngine
-    from flowfabric.task.children import Group
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -396,30 +395,6 @@ class Run(Generic[T]):
         """True if the execution has ended without an attempt of this index."""
         view = await self.view()
         return view.public_state in ENDED and index >= view.total_attempt_count
-
-
-class ChildRun(Run[T]):
-    """A child as its parent's handler holds it: waiting for it leaves the worker, and outlives crashes."""
-
-    group: Group
-
-    async def result(self, timeout: timedelta | float | None = None) -> T:
-        """See ``Run.result``. The timeout counts from the first time that the handler got here."""
-        if not self.group.is_attended:
-            return await super().result(timeout)
-        result: T = await self.group.result(seconds(timeout, "timeout"))
-        return result
-
-    async def wait(self) -> RunView:
-        """See ``Run.wait``."""
-        return await (self.group.wait() if self.group.is_attended else super().wait())
-
-    async def cancel(self, reason: str = "cancelled by its parent", *, rollback: bool = True) -> None:
-        """Cancel the child. One that has ended stays as it is."""
-        if self.group.is_attended and rollback:
-            await self.group.cancel(reason)
-        else:
-            await super().cancel(reason, rollback=rollback)
 
 
 def decoded_result(view: RunView, result_type: Any) -> Any:

@@ -16,11 +16,10 @@ from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.handlers import Handler, require_handler
 from flowfabric.minting import new_execution_id
-from flowfabric.run import ChildRun, Run
+from flowfabric.run import Run
 
 if TYPE_CHECKING:
     from flowfabric.engine.interface import AnyEngine, Clock
-    from flowfabric.task.children import Group
 
 
 EARLY: Final = ("routing_requirements", "signal_schemas", "timeout_policy", "budget_ids", "quota_policy_id")
@@ -178,12 +177,11 @@ class Submissions:
         duplicate: bool = False,
     ) -> Run[Any]:
         """The run of an execution of this handler."""
-        known = self._known(handler)
         return Run(
             engine,
             execution_id,
             self.namespace,
-            result_type=Any if known is None else known.result_type,
+            result_type=self.result_type(handler),
             duplicate=duplicate,
         )
 
@@ -195,15 +193,10 @@ class Submissions:
             if (value := options.get(name)) is not None:
                 raise refusal(name, value, "absent: a child is known by its place in its parent's handler")
 
-    def child_run(
-        self, engine: AnyEngine, handler: Handler[..., Any] | str, execution_id: str, group: Group
-    ) -> Run[Any]:
-        """The run of a child, for the handler that has submitted it."""
+    def result_type(self, handler: Handler[..., Any] | str) -> Any:
+        """The type of a handler's results; Any for a kind that this app does not know."""
         known = self._known(handler)
-        result_type = Any if known is None else known.result_type
-        run: ChildRun[Any] = ChildRun(lambda: engine, execution_id, self.namespace, result_type=result_type)
-        run.group = group
-        return run
+        return Any if known is None else known.result_type
 
     def _known(self, handler: Handler[..., Any] | str) -> Handler[..., Any] | None:
         require_handler(handler)

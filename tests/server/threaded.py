@@ -7,12 +7,12 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from flowfabric.blocking.portal import Portal
 from flowfabric.engine.engine import Engine
 from flowfabric.opening import seed_signing_key
 from flowfabric.server.serving import Server, make_server
 from flowfabric.server.settings import read_settings
 from flowfabric.stores.memory import MemoryStore
-from flowfabric.sync.portal import Portal
 from tests.ports import free_port
 
 PATIENCE_S = 20

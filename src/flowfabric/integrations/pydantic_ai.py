@@ -32,11 +32,11 @@ from pydantic_ai.durable_exec import (
 )
 from pydantic_ai.messages import AgentStreamEvent, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 
+from flowfabric.branching.branches import leave_branch
 from flowfabric.codec import encode_value
 from flowfabric.interrupts import Interrupt
 from flowfabric.outcomes import Fatal
 from flowfabric.task import Task
-from flowfabric.task.branches import leave_branch
 
 __all__ = ["FlowFabricDurability", "emit_tokens", "run_agent"]
 

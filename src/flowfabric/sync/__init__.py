@@ -11,10 +11,10 @@ with FlowFabric("sqlite:///work.db") as ff:
 The engine runs on an event loop in a thread of its own. Any number of threads may use one app.
 """
 
+from flowfabric.blocking.portal import Each
+from flowfabric.blocking.runs import Budget, FlowRun, Quota, Run, Runs
 from flowfabric.sync.app import FlowFabric
 from flowfabric.sync.engine import Engine, Feed
-from flowfabric.sync.portal import Each
-from flowfabric.sync.runs import Budget, FlowRun, Quota, Run, Runs
 from flowfabric.sync.schedules import Schedule
 
 __all__ = ["Budget", "Each", "Engine", "Feed", "FlowFabric", "FlowRun", "Quota", "Run", "Runs", "Schedule"]

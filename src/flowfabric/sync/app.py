@@ -8,11 +8,11 @@ from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
 from flowfabric.app import FlowFabric as AsyncFlowFabric
+from flowfabric.blocking.portal import Each, Portal
+from flowfabric.blocking.runs import Budget, FlowRun, Quota, Run, Runs
 from flowfabric.errors import UnusableConnection
 from flowfabric.registering import Registering
 from flowfabric.sync.engine import Engine, Feed
-from flowfabric.sync.portal import Each, Portal
-from flowfabric.sync.runs import Budget, FlowRun, Quota, Run, Runs
 from flowfabric.sync.schedules import Schedule
 from flowfabric.timing import Cron, Every
 from flowfabric.transactions import SyncTransaction

@@ -9,12 +9,12 @@ from flowfabric.contracts.events import FeedEvent
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from flowfabric.blocking.portal import Portal
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.events import AnyEvent, Family
     from flowfabric.engine.feeds import Feed as AsyncFeed
     from flowfabric.engine.feeds import FeedOptions
     from flowfabric.engine.interface import AnyEngine
-    from flowfabric.sync.portal import Portal
 
 E = TypeVar("E", bound=FeedEvent, covariant=True)
 R = TypeVar("R")

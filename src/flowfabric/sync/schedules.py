@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from flowfabric.sync.runs import Run
+from flowfabric.blocking.runs import Run
 
 if TYPE_CHECKING:
     from datetime import datetime
 
+    from flowfabric.blocking.portal import Portal
     from flowfabric.schedules import Schedule as AsyncSchedule
     from flowfabric.schedules import ScheduleView
-    from flowfabric.sync.portal import Portal
     from flowfabric.timing import Cron, Every
 
 

@@ -12,12 +12,14 @@ import logging
 import math
 from collections.abc import Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
 from flowfabric.approvals import Answer, Approval, ApprovalRequest, Decision
 from flowfabric.arguments import milliseconds, names
+from flowfabric.branching.branches import current_members, inside_step
 from flowfabric.codec import Undecodable, decode_value, require_type
 from flowfabric.contracts.branches import BranchWait
 from flowfabric.contracts.conditions import ByName, Single
@@ -26,13 +28,13 @@ from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, Req
 from flowfabric.contracts.suspensions import FreshWaitpoint, SuspensionReasonCode
 from flowfabric.links import PUBLIC_URL, make_link
 from flowfabric.settings import variable
-from flowfabric.task.branches import current_members, inside_step
+from flowfabric.signal_schemas import payload_schema
 from flowfabric.task.ordering import wake_in_order
+from flowfabric.task.retries import run_step
 from flowfabric.task.signals import (
     PLACES_OF_ONE_WAIT,
     SignalTimeout,
     is_of_another_release,
-    payload_schema,
     unreadable_signal,
 )
 from flowfabric.task.waits import Wait
@@ -42,8 +44,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.sync_task import SyncTask
-    from flowfabric.task.task import Task
+    from flowfabric.task.places import Claimed
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -56,7 +57,7 @@ class ApprovalWait:
 
     def __init__(
         self,
-        task: Task,
+        task: Claimed,
         name: str,
         *,
         question: str = "",
@@ -109,20 +110,21 @@ class ApprovalWait:
         while not isinstance(due := await self._advance(), Decision):
             for request in due:
                 with self._notifying():
-                    await self._task.step(_step_name(request), notify, request)
+                    place = self._task._next_place(_step_name(request))
+                    await run_step(self._task, place, partial(notify, request))
         return due
 
-    def blocking_decision(self, task: SyncTask) -> Decision:
+    def blocking_decision(self, step: Callable[..., Any], wait: Callable[..., Any]) -> Decision:
         """The same in a plain handler, in whose thread a plain ``notify`` runs."""
 
         def notify(request: ApprovalRequest) -> Awaitable[None] | None:
             assert self._notify is not None
             return _discard(sending) if inspect.isawaitable(sending := self._notify(request)) else None
 
-        while not isinstance(due := task._wait_without_work(self._advance()), Decision):
+        while not isinstance(due := wait(self._advance()), Decision):
             for request in due:
                 with self._notifying():
-                    task.step(_step_name(request), notify, request)
+                    step(_step_name(request), notify, request)
         return due
 
     @contextmanager

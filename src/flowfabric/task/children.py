@@ -9,12 +9,14 @@ from __future__ import annotations
 import asyncio
 import itertools
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
 from flowfabric import errors
-from flowfabric.arguments import refusal
+from flowfabric.arguments import refusal, seconds
+from flowfabric.branching.branches import current_branch, current_caller, current_lineage
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.children import (
     CancelChildrenArgs,
@@ -25,21 +27,23 @@ from flowfabric.contracts.children import (
 )
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
-from flowfabric.task.branches import current_branch, current_caller, current_lineage
+from flowfabric.run import Run
 from flowfabric.task.failures import Place, beside
 from flowfabric.task.ordering import wake_in_order
+from flowfabric.task.retries import run_step
+from flowfabric.task.steps import NO_OPTIONS
 from flowfabric.task.waits import Wait
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Coroutine, Iterable, Iterator, Sequence
     from datetime import timedelta
 
-    from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.runs import RunView
     from flowfabric.handlers import Handler
-    from flowfabric.run import Run
-    from flowfabric.submissions import Submissions, SubmitOptions
-    from flowfabric.task.task import Task
+    from flowfabric.submissions import SubmitOptions
+    from flowfabric.task.places import Claimed
+
+T = TypeVar("T")
 
 RESULT: Final = " result"
 """What follows the place of a child in the name of the entry that has its result."""
@@ -50,21 +54,21 @@ FORK_POLL_MS: Final = 60_000
 
 
 def call_child(
-    task: Task, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions
+    task: Claimed, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions
 ) -> Coroutine[Any, Any, Any]:
     """See ``Task.call``."""
     return Group(task, handler, [value], options, is_single=True).call()
 
 
 def submit_child(
-    task: Task, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions, *, detach: bool
+    task: Claimed, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions, *, detach: bool
 ) -> Coroutine[Any, Any, Run[Any]]:
     """See ``Task.submit``."""
     return Group(task, handler, [value], options, is_single=True).start(detach=detach)
 
 
 def map_children(
-    task: Task,
+    task: Claimed,
     handler: Handler[..., Any] | str,
     items: Iterable[Any],
     *,
@@ -82,7 +86,7 @@ def map_children(
     )
 
 
-async def cancel_children_of(task: Task, lost: Collection[str]) -> bool:
+async def cancel_children_of(task: Claimed, lost: Collection[str]) -> bool:
     """Cancel the children that these branches have submitted in any run. Returns whether there were any."""
     children = task._children
     if children.sending:
@@ -97,35 +101,6 @@ async def cancel_children_of(task: Task, lost: Collection[str]) -> bool:
     return bool(entries)
 
 
-class Children:
-    """What one run of a handler knows of its children.
-
-    Attributes:
-        submissions: makes their commands and runs; None if the handler is called without a worker.
-        sending: submissions on their way. They outlive a branch that is cancelled, so that no child is
-            submitted that nobody knows of.
-    """
-
-    def __init__(self, journal: Iterable[JournalEntry], submissions: Submissions | None) -> None:
-        self.submissions = submissions
-        self.sending: set[asyncio.Task[Any]] = set()
-        self._unread = iter(journal)
-        self._in_branches: dict[str, ChildGroupEntry] = {}
-
-    def add(self, entry: ChildGroupEntry | None) -> None:
-        """Keep a group in mind that is cancelled with its branch."""
-        if entry is not None and entry.lineage:
-            self._in_branches[entry.first_child_id] = entry
-
-    def take_groups_of(self, branches: Collection[str]) -> list[ChildGroupEntry]:
-        """The groups of these branches, each of them once."""
-        for recorded in self._unread:
-            self.add(ChildGroupEntry.read(recorded.value))
-        labels = set(branches)
-        found = [key for key, entry in self._in_branches.items() if labels.intersection(entry.lineage)]
-        return [self._in_branches.pop(key) for key in found]
-
-
 class Group:
     """The children of one ``call``, ``submit`` or ``map``. Making it takes its place in the journal."""
 
@@ -134,7 +109,7 @@ class Group:
 
     def __init__(
         self,
-        task: Task,
+        task: Claimed,
         handler: Handler[..., Any] | str,
         inputs: Sequence[Any],
         options: SubmitOptions,
@@ -212,7 +187,7 @@ class Group:
                     CancelChildrenArgs(**task._leased_work, group=entry.group, reason=reason, for_good=True)
                 )
 
-        await task.with_options().step(f"cancel child {entry.group}", send)
+        await run_step(task._with(NO_OPTIONS), task._next_place(f"cancel child {entry.group}"), partial(send))
 
     @property
     def is_attended(self) -> bool:
@@ -238,7 +213,9 @@ class Group:
         offset = await self._submit_from()
         if offset is None:
             return
-        creations = await self._submissions.creations(task, self._handler, self._inputs, self._options)
+        creations = await self._submissions.creations(
+            task._leased, self._handler, self._inputs, self._options
+        )
         while offset is not None:
             piece = creations[offset : offset + CHILDREN_PER_COMMIT]
             sizes = itertools.accumulate(len(creation.input_payload) for creation in piece)
@@ -319,12 +296,12 @@ class Group:
                 continue
             await task._go_on()
             deadline = None if timeout is None else await task._deadline(*timeout)
-            if deadline is not None and deadline <= await task.now():
+            if deadline is not None and deadline <= await task._leased.now():
                 raise TimeoutError(f"the child {entry.first_child_id} has not ended in time")
             if entry.parent_id == task.execution_id:
                 await task._waits.until_over(Wait(wake_at=deadline, group=entry.group))
             else:
-                await task._waits.until_over(Wait(wake_at=await task.now() + FORK_POLL_MS))
+                await task._waits.until_over(Wait(wake_at=await task._leased.now() + FORK_POLL_MS))
         await wake_in_order(max((view.completed_at or 0 for view in views), default=0))
         return views
 
@@ -345,4 +322,33 @@ class Group:
             )
 
     def _run(self, execution_id: str) -> Run[Any]:
-        return self._submissions.child_run(self._task._leased._engine, self._handler, execution_id, self)
+        leased, result_type = self._task._leased, self._submissions.result_type(self._handler)
+        run: ChildRun[Any] = ChildRun(
+            lambda: leased._engine, execution_id, leased.namespace, result_type=result_type
+        )
+        run.group = self
+        return run
+
+
+class ChildRun(Run[T]):
+    """A child as its parent's handler holds it: waiting for it leaves the worker, and outlives crashes."""
+
+    group: Group
+
+    async def result(self, timeout: timedelta | float | None = None) -> T:
+        """See ``Run.result``. The timeout counts from the first time that the handler got here."""
+        if not self.group.is_attended:
+            return await super().result(timeout)
+        result: T = await self.group.result(seconds(timeout, "timeout"))
+        return result
+
+    async def wait(self) -> RunView:
+        """See ``Run.wait``."""
+        return await (self.group.wait() if self.group.is_attended else super().wait())
+
+    async def cancel(self, reason: str = "cancelled by its parent", *, rollback: bool = True) -> None:
+        """Cancel the child. One that has ended stays as it is."""
+        if self.group.is_attended and rollback:
+            await self.group.cancel(reason)
+        else:
+            await super().cancel(reason, rollback=rollback)

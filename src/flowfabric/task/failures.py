@@ -20,10 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from flowfabric.codec import Unencodable, encode_value
-from flowfabric.contracts.limits import TEXT_CHARS_MAX
-from flowfabric.interrupts import Interrupt
-from flowfabric.task.branches import (
+from flowfabric.branching.branches import (
     Branch,
     current_branch,
     current_scopes,
@@ -31,6 +28,9 @@ from flowfabric.task.branches import (
     next_moment,
     step_path,
 )
+from flowfabric.codec import Unencodable, encode_value
+from flowfabric.contracts.limits import TEXT_CHARS_MAX
+from flowfabric.interrupts import Interrupt
 from flowfabric.task.steps import step_value
 
 if TYPE_CHECKING:

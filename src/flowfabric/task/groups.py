@@ -19,16 +19,17 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import arguments
+from flowfabric.branching.branches import Member, begin_member, current_members, journal_name
+from flowfabric.branching.handler_run import Join
 from flowfabric.contracts.journal import JournalKind
+from flowfabric.handlers import Handler
 from flowfabric.interrupts import Interrupt
-from flowfabric.task.branches import Member, begin_member, current_members, journal_name
 from flowfabric.task.children import cancel_children_of, map_children
 from flowfabric.task.failures import beside
-from flowfabric.task.handler_run import Join
 from flowfabric.task.ordering import WakeOrder
 
 if TYPE_CHECKING:
-    from flowfabric.task.task import Task
+    from flowfabric.task.places import Claimed
 
 Start = Callable[[], Awaitable[Any]]
 """Begins what a member does."""
@@ -39,7 +40,7 @@ CHILDREN_CANCELLED: Final = " children cancelled"
 """The same, for the note that the children of its losers are cancelled."""
 
 
-async def gather(task: Task, branches: Sequence[Awaitable[Any]], *, return_exceptions: bool) -> list[Any]:
+async def gather(task: Claimed, branches: Sequence[Awaitable[Any]], *, return_exceptions: bool) -> list[Any]:
     """See ``Task.gather``."""
     try:
         return await Group(task, "gather", _starts(branches)).all(return_exceptions=return_exceptions)
@@ -47,7 +48,7 @@ async def gather(task: Task, branches: Sequence[Awaitable[Any]], *, return_excep
         _discard(branches)
 
 
-async def quorum(task: Task, name: str, k: int, branches: Sequence[Awaitable[Any]]) -> list[Any]:
+async def quorum(task: Claimed, name: str, k: int, branches: Sequence[Awaitable[Any]]) -> list[Any]:
     """See ``Task.quorum``; a race is a quorum of one."""
     try:
         if not branches:
@@ -60,7 +61,7 @@ async def quorum(task: Task, name: str, k: int, branches: Sequence[Awaitable[Any
 
 
 async def map_items(
-    task: Task,
+    task: Claimed,
     step: Callable[..., Awaitable[Any]],
     function: Any,
     items: Iterable[Any],
@@ -88,8 +89,8 @@ async def map_items(
 
 
 def is_handler(given: object) -> bool:
-    """Whether something is a handler, whose class is in a layer above this one, or the kind of one."""
-    return isinstance(given, str) or hasattr(given, "takes_task")
+    """Whether something is a handler, or the kind of one."""
+    return isinstance(given, (Handler, str))
 
 
 def in_order(given: Iterable[Any], name: str) -> list[Any]:
@@ -103,7 +104,7 @@ class Group:
     """One call of ``gather``, ``race``, ``quorum`` or ``map``."""
 
     def __init__(
-        self, task: Task, name: str, starts: Sequence[Start], concurrency: int | None = None
+        self, task: Claimed, name: str, starts: Sequence[Start], concurrency: int | None = None
     ) -> None:
         self._task = task
         self._place = task._next_place(name)

@@ -16,16 +16,16 @@ import time
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
+from flowfabric.branching.branches import current_branch, current_members, reach_present
+from flowfabric.branching.handler_run import give_way
 from flowfabric.contracts.journal import JournalKind
-from flowfabric.task.branches import current_branch, current_members, reach_present
-from flowfabric.task.handler_run import give_way
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from flowfabric.branching.branches import Member
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.branches import Member
-    from flowfabric.task.task import Task
+    from flowfabric.task.places import Claimed
 
 CATCH_UP_S: Final = 1.0
 """How long the code outside of steps may take to bring a member to its next place, before others go first."""
@@ -47,7 +47,7 @@ async def wake_in_order(instant: int, sequence: float = math.inf) -> None:
             member.is_behind = True
 
 
-async def receive_in_order(task: Task, wait: JournalEntry) -> None:
+async def receive_in_order(task: Claimed, wait: JournalEntry) -> None:
     """The same for a wait for signals, which are given back if its branch loses meanwhile."""
     moments = [(signal.accepted_at, signal.sequence) for signal in wait.signals]
     try:
@@ -59,7 +59,7 @@ async def receive_in_order(task: Task, wait: JournalEntry) -> None:
         raise
 
 
-def _was_acted_on(task: Task, wait: JournalEntry) -> bool:
+def _was_acted_on(task: Claimed, wait: JournalEntry) -> bool:
     """Whether an earlier run of this branch has gone on from a wait to a step."""
     branch = current_branch()
     assert branch is not None
@@ -74,7 +74,7 @@ def _was_acted_on(task: Task, wait: JournalEntry) -> bool:
 class WakeOrder:
     """The waits that are over in one race, and in the races within it."""
 
-    def __init__(self, task: Task) -> None:
+    def __init__(self, task: Claimed) -> None:
         self._task = task
         self._members: list[Member] = []
         self._queue: list[tuple[tuple[float, float], asyncio.Future[None]]] = []

@@ -3,17 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import hashlib
 import threading
+import uuid
 from contextlib import contextmanager
-from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Final, Self
 
 import msgspec
+from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.branching.branches import (
+    current_branch,
+    current_caller,
+    current_tries,
+    is_inside_step,
+    journal_name,
+    reach_present,
+    recording,
+)
+from flowfabric.branching.handler_run import HandlerRun, NoSlot
 from flowfabric.codec import Undecodable, require_type
 from flowfabric.contracts.check import check
+from flowfabric.contracts.executions import DelayExecutionArgs
 from flowfabric.contracts.journal import (
     JournalEntry,
     JournalKind,
@@ -22,25 +36,22 @@ from flowfabric.contracts.journal import (
 )
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX, NAME_CHARS_MAX
 from flowfabric.contracts.schedules import SCHEDULED_AT_TAG
-from flowfabric.interrupts import LeaseLostInterrupt
-from flowfabric.leased import Window
-from flowfabric.task.branches import (
-    current_branch,
-    current_caller,
-    current_tries,
-    journal_name,
-    reach_present,
-    recording,
+from flowfabric.contracts.suspensions import (
+    FreshWaitpoint,
+    SuspendAlreadySatisfied,
+    SuspendExecutionArgs,
+    UsePendingWaitpoint,
 )
-from flowfabric.task.children import Children
-from flowfabric.task.failures import FailedStep, FailedSteps, OnCaught, Place
-from flowfabric.task.handler_run import HandlerRun, NoSlot
-from flowfabric.task.notes import TaskNotes
-from flowfabric.task.retries import NO_OPTIONS
-from flowfabric.task.rollback import Compensations, park
-from flowfabric.task.steps import step_bytes, step_value
+from flowfabric.core.merge_patch import EMPTY_DOCUMENT
+from flowfabric.handlers import TaskParameter
+from flowfabric.interrupts import ExecutionSuspendedInterrupt, LeaseLostInterrupt
+from flowfabric.leased import Window
+from flowfabric.task.child_groups import Children
+from flowfabric.task.compensations import Compensations, park
+from flowfabric.task.failures import FailedStep, FailedSteps, OnCaught, Place, beside
+from flowfabric.task.steps import NO_OPTIONS, StepOptions, step_bytes, step_value
 from flowfabric.task.versions import JournalGuard
-from flowfabric.task.waits import Waits
+from flowfabric.task.waits import Wait, Waits
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -48,9 +59,25 @@ if TYPE_CHECKING:
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.leased import LeasedEngine
     from flowfabric.submissions import Submissions
+    from flowfabric.task.processes import ProcessPool
 
 
-class Claimed:
+_WAITPOINTS: Final = uuid.UUID("6b5f6f6d-5a0e-4f0e-9a53-0a35c4c3a7c5")
+
+TIMEOUT: Final = " timeout"
+"""What follows the place of a wait in the name of the entry that says when its time is over."""
+
+
+class TaskNotes:
+    """The handler's copy of the notes. Nobody else writes them while it holds the lease."""
+
+    def __init__(self, document: bytes | None) -> None:
+        self.document = document or EMPTY_DOCUMENT
+        self.writing = asyncio.Lock()
+        """Keeps the copy and the store in one order when branches write."""
+
+
+class Claimed(TaskParameter):
     """The execution that a handler runs, and its journal.
 
     Attributes:
@@ -72,6 +99,7 @@ class Claimed:
         submissions: Submissions | None = None,
         *,
         is_versioned: bool = False,
+        processes: ProcessPool | None = None,
     ) -> None:
         self.execution_id = claim.execution_id
         self.attempt = claim.attempt_index
@@ -81,6 +109,7 @@ class Claimed:
         self.lane = claim.lane_id
         self.version = claim.version
         self._leased = leased
+        self._processes = processes
         self._options = NO_OPTIONS
         self._claimed_at = claim.lease_expires_at - claim.lease_ttl_ms
         if claim.rollback is not None:  # a sleep that was not over then is where the handler has stopped
@@ -130,6 +159,12 @@ class Claimed:
     def fence(self) -> tuple[str, int, str]:
         """Lease id, lease epoch and attempt id, for downstream stores that can compare them."""
         return self._fence.lease_id, self._fence.lease_epoch, self._fence.attempt_id
+
+    def _with(self, options: StepOptions) -> Self:
+        """The same run with other options. So all state of a run is in objects that copies share."""
+        task = copy.copy(self)
+        task._options = options
+        return task
 
     def _next_place(self, name: str, *, alike: str = "") -> tuple[str, int]:
         """The journal's name and ordinal for the next use of a name in the branch that calls.
@@ -246,3 +281,57 @@ class Claimed:
             return step_value(entry, returns)
         except Undecodable as error:
             self._leased.hold_back(f"what step {entry.name!r} has recorded does not fit its type: {error}")
+
+    async def _go_on(self) -> None:
+        """Go on to something that has an effect, in the branch that calls."""
+        await self._go_on_after(self.failed_steps.caught())
+        if self._pausing and not is_inside_step():
+            await self._give_back(0)
+
+    async def _sleep_until(self, wake_at: int, now: int | None = None) -> None:
+        """Wait for an instant that is on record. The store is not asked about one before the claim."""
+        if wake_at <= (now or self._claimed_at):
+            return
+        await self._go_on()
+        if self._run.has_branches:
+            await self._waits.until_over(Wait(wake_at=wake_at))
+        elif wake_at > (now or await self._leased.now()):
+            await self._give_back(wake_at)
+
+    def _lasting(
+        self, place: Place, waitpoint: FreshWaitpoint | UsePendingWaitpoint
+    ) -> FreshWaitpoint | UsePendingWaitpoint:
+        """A waitpoint that the next run finds again, if this one has to wait for another branch only."""
+        if isinstance(waitpoint, UsePendingWaitpoint):
+            return waitpoint
+        seed = f"{self.idempotency_key}/{place}/{waitpoint.waitpoint_key}"
+        return replace(waitpoint, waitpoint_id=str(uuid.uuid5(_WAITPOINTS, seed)))
+
+    async def _deadline(self, place: Place, timeout: timedelta | float | None) -> int | None:
+        """When a wait has no more time, counted from the first time that this place was reached."""
+        if timeout is None:
+            return None
+        own_place = beside(place, TIMEOUT, 0)
+        entry = self._journal.get(own_place)
+        if entry is None:
+            entry = await self._record_sleep(own_place, await self._leased.now() + in_milliseconds(timeout))
+        return entry.wake_at
+
+    async def _give_back(self, delay_until: int) -> None:
+        """Give the lease up and leave the handler; the same attempt goes on at that instant."""
+        await self._leave_with(
+            DelayExecutionArgs(**self._leased_work, delay_until=delay_until, source="lease_holder")
+        )
+
+    async def _leave_with(self, command: SuspendExecutionArgs | DelayExecutionArgs) -> None:
+        """Give the lease up and leave the handler. Return only if signals came before that."""
+        if self._run.has_branches:
+            await self._waits.until_over(Wait(command=command))
+        elif not isinstance(await self._leased.execute(command), SuspendAlreadySatisfied):
+            self._leased.gone = True
+            raise ExecutionSuspendedInterrupt
+
+
+def in_milliseconds(duration: timedelta | float) -> int:
+    """A duration in milliseconds; numbers are seconds."""
+    return round((duration.total_seconds() if isinstance(duration, timedelta) else duration) * 1_000)

@@ -27,9 +27,9 @@ from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from flowfabric.branching.threads import run_in_thread
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.journal import ProcessUsage
-from flowfabric.task.threads import run_in_thread
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Self
 from flowfabric import errors
 from flowfabric.arguments import amounts as checked_amounts
 from flowfabric.arguments import refusal, require
+from flowfabric.branching.branches import current_branch, current_caller
 from flowfabric.contracts.branches import HeadroomWait
 from flowfabric.contracts.budgets import OnHardLimit
 from flowfabric.contracts.check import check
@@ -16,18 +17,16 @@ from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.spending import OverLimit, ReserveUsageArgs, SettleUsageArgs
 from flowfabric.minting import new_uuid4
-from flowfabric.task.branches import current_branch, current_caller
 from flowfabric.task.waits import Wait
 
 if TYPE_CHECKING:
-    from flowfabric.task.sync_task import SyncTask
-    from flowfabric.task.task import Task
+    from flowfabric.task.places import Claimed
 
 
 class Reservation:
     """Amounts that are held while a paid call runs; see ``Task.reserve``."""
 
-    def __init__(self, task: Task, budget: str | None, amounts: dict[str, int]) -> None:
+    def __init__(self, task: Claimed, budget: str | None, amounts: dict[str, int]) -> None:
         if not checked_amounts(amounts, "amounts"):
             raise refusal("amounts", amounts, "at least one, as in reserve(tokens=4_000)")
         if budget is not None:
@@ -130,28 +129,6 @@ class Reservation:
             for budget_id in accounts
         ]
         await asyncio.shield(asyncio.gather(*map(task._leased.execute_unfenced, commands)))
-
-
-class SyncReservation:
-    """A ``Reservation`` for handlers that are plain functions: ``with`` in place of ``async with``."""
-
-    def __init__(self, task: SyncTask, reservation: Reservation) -> None:
-        self._task = task
-        self._reservation = reservation
-
-    def settle(self, **amounts: int) -> None:
-        """See ``Reservation.settle``."""
-        self._reservation.settle(**amounts)
-
-    def __enter__(self) -> Self:
-        self._task._go_on()
-        self._task._wait_without_work(self._reservation._reserve())
-        self._reservation._at_work.enter_context(self._task._run.in_step(current_caller()))
-        return self
-
-    def __exit__(self, raised: type[BaseException] | None, *_: object) -> None:
-        with self._reservation._at_work:
-            self._task._wait(self._reservation._leave(has_raised=raised is not None))
 
 
 def exceeded(limit: OverLimit, *, is_own: bool) -> errors.BudgetExceeded:

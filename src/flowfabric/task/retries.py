@@ -1,4 +1,4 @@
-"""Retries and timeouts of single steps.
+"""Running a step, with its retries and timeouts.
 
 The rules this module keeps:
 
@@ -16,7 +16,6 @@ import math
 import random
 import time
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -24,23 +23,30 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric import arguments, errors
+from flowfabric.branching.branches import Try, current_tries, inside_step
+from flowfabric.branching.threads import run_branch_in_thread
 from flowfabric.codec import Undecodable, Unencodable
-from flowfabric.contracts.journal import FailedTry, ReadJournalArgs, RecordSleepArgs
+from flowfabric.contracts.journal import (
+    CompensationState,
+    FailedTry,
+    JournalKind,
+    ReadJournalArgs,
+    RecordSleepArgs,
+)
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
-from flowfabric.contracts.policy import Backoff, ExponentialBackoff, FixedBackoff
+from flowfabric.contracts.policy import Backoff, FixedBackoff
 from flowfabric.core.journal_pointer import TRY
 from flowfabric.core.policies import retry_delay_ms
 from flowfabric.outcomes import Fatal, Retry
-from flowfabric.task.branches import Try, current_tries, inside_step
 from flowfabric.task.failures import Place, beside, leaves, summary
-from flowfabric.task.threads import run_branch_in_thread
+from flowfabric.task.steps import DEFAULT_BACKOFF, StepOptions, return_type
 
 if TYPE_CHECKING:
     import functools
     from collections.abc import Iterator
     from datetime import timedelta
 
-    from flowfabric.task.task import Task
+    from flowfabric.task.places import Claimed
 
 PROCESS: Final = " process"
 """What follows a step's place in the names of the entries that say what each try has used of a process."""
@@ -50,25 +56,25 @@ HINT_MS_MAX: Final = 30 * 24 * 3_600_000
 
 NEVER_RETRIED: Final = (Fatal, errors.BudgetExceeded, errors.JournalMismatch, Undecodable, Unencodable)
 
-DEFAULT_BACKOFF: Final = ExponentialBackoff()
 
-
-@dataclass(frozen=True, kw_only=True)
-class StepOptions:
-    """How a task runs its steps; see ``Task.with_options``."""
-
-    retries: int = 0
-    backoff: Backoff = DEFAULT_BACKOFF
-    timeout_ms: int | None = None
-    process: bool = False
-
-    @property
-    def in_callers_thread(self) -> bool:
-        """Whether a plain function is simply called."""
-        return self.timeout_ms is None and not self.process
-
-
-NO_OPTIONS: Final = StepOptions()
+async def run_step(
+    task: Claimed, place: Place, call: functools.partial[Any], *, is_compensation: bool = False
+) -> Any:
+    """Return what a step has recorded; if nothing, try it and record its result first."""
+    returns = Any if is_compensation else return_type(call.func)
+    entry = task._entry(*place, JournalKind.STEP)
+    if entry is None:
+        task._require_recordable(*place, returns)
+        if cancelled_within_s := task.failed_steps.raise_recorded(place, call.func):
+            await asyncio.sleep(cancelled_within_s)
+        await task._go_on()
+        await task._leased.confirm()
+        with task._running_step(place):
+            tries = Tries(task, place)
+            value = await tries.until_success(call)
+            value, state = (None, CompensationState.DONE) if is_compensation else (value, None)
+            entry = await task._record_step(*place, value, returns, took_ms=tries.took_ms, compensation=state)
+    return task._step_value(entry, returns)
 
 
 def step_options(
@@ -112,11 +118,11 @@ async def call_once(call: functools.partial[Any], options: StepOptions) -> Any:
         ) from error
 
 
-async def call_in_process(task: Task, place: Place, call: functools.partial[Any]) -> Any:
+async def call_in_process(task: Claimed, place: Place, call: functools.partial[Any]) -> Any:
     """Make one try in a process of the worker's pool, and record what it has used."""
-    if task._run.processes is None:
+    if task._processes is None:
         raise RuntimeError("process=True needs a task that a worker has made")
-    answer = await task._run.processes.call(call, task._options.timeout_ms)
+    answer = await task._processes.call(call, task._options.timeout_ms)
     places = (beside(place, PROCESS, index) for index in itertools.count())
     name, ordinal = next(one for one in places if one not in task._journal)
     usage = RecordSleepArgs(**task._leased_work, name=name, ordinal=ordinal, wake_at=0, process=answer.usage)
@@ -133,7 +139,7 @@ class Tries:
         next_at: when the next try is due; None if nothing has to be waited for.
     """
 
-    def __init__(self, task: Task, place: Place) -> None:
+    def __init__(self, task: Claimed, place: Place) -> None:
         self.next_at: int | None = None
         self._task = task
         self._place = place
@@ -190,7 +196,7 @@ class Tries:
         is_last = self._failed >= options.retries or any(
             isinstance(one, NEVER_RETRIED) for one in leaves(error)
         )
-        now = await task.now()
+        now = await task._leased.now()
         hint_ms = None if is_last else _hint_ms(error, now)
         wait_ms = hint_ms or 0
         if hint_ms is None and not is_last:

@@ -12,28 +12,25 @@ import dataclasses
 import functools
 import inspect
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import arguments
-from flowfabric.contracts.journal import CompensationState, JournalKind
-from flowfabric.task.branches import (
-    CancelScope,
-    Member,
+from flowfabric.branching.branches import (
     begin_member,
     current_branch,
-    current_scopes,
     is_inside_step,
     recording,
 )
-from flowfabric.task.failures import Place, beside, summary
-from flowfabric.task.handler_run import Join
-from flowfabric.task.threads import run_branch_in_thread
+from flowfabric.branching.threads import run_branch_in_thread
+from flowfabric.contracts.journal import CompensationState, JournalKind
+from flowfabric.task.compensations import Compensation
+from flowfabric.task.failures import beside, summary
+from flowfabric.task.retries import run_step
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
-    from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.task import Task
+    from flowfabric.task.places import Claimed
 
 
 RETRIES: Final = 10
@@ -47,50 +44,7 @@ GRACE_S: Final = 1.0
 LOOK_S: Final = 0.005
 
 
-class Compensation(NamedTuple):
-    """One call of ``on_rollback``."""
-
-    name: str
-    number: int
-    task: Task
-    call: functools.partial[Any]
-
-
-class Compensations:
-    """The compensations that one run of a handler knows of.
-
-    Attributes:
-        on_record: the places of all that any run has registered.
-        found: those that this run has come by.
-        replay: what the handler runs in during a rollback; None in any other run.
-        undoing: what the compensations run in.
-    """
-
-    def __init__(self, journal: Iterable[JournalEntry], *, is_rollback: bool) -> None:
-        self.on_record = {
-            (entry.name, entry.ordinal)
-            for entry in journal
-            if entry.compensation is CompensationState.REGISTERED
-        }
-        self.found: dict[Place, Compensation] = {}
-        self.replay = Member("rollback", 0) if is_rollback else None
-        self.undoing = CancelScope() if is_rollback else None
-
-    def replaying(self) -> Member | None:
-        """The replay that the calling code is a part of, in which nothing new may begin."""
-        return None if self.replay is None or self.undoing in current_scopes() else self.replay
-
-
-async def park(replay: Member) -> None:
-    """Wait at a new place until the other branches have got as far as they can, and be cancelled then."""
-    task = asyncio.current_task()
-    if task is not None and not replay.is_stopped:
-        replay.tasks.add(task)
-        await Join()
-    raise asyncio.CancelledError
-
-
-async def on_rollback(task: Task, name: str, call: functools.partial[Any]) -> None:
+async def on_rollback(task: Claimed, name: str, call: functools.partial[Any]) -> None:
     """See ``Task.on_rollback``. A branch that is being stopped may still register what it has just done."""
     if is_inside_step():
         raise arguments.refusal(
@@ -110,10 +64,10 @@ async def on_rollback(task: Task, name: str, call: functools.partial[Any]) -> No
             compensations.on_record.add(place)
             number = len(compensations.on_record)
             entry = await task._record_step(*place, number, int, compensation=CompensationState.REGISTERED)
-    compensations.found[place] = Compensation(name, task._step_value(entry, int), task, call)
+    compensations.found[place] = Compensation(name, task._step_value(entry, int), task._options, call)
 
 
-async def roll_back(task: Task, handler: Callable[[], Any], *, is_async: bool) -> None:
+async def roll_back(task: Claimed, handler: Callable[[], Any], *, is_async: bool) -> None:
     """Find the compensations of a handler, and run those that have not run.
 
     Raises:
@@ -126,13 +80,14 @@ async def roll_back(task: Task, handler: Callable[[], Any], *, is_async: bool) -
     task._leased.require()
     branch.scopes += (compensations.undoing,)
     failed: list[tuple[str, Exception]] = []
-    for place, (name, _, owner, call) in sorted(compensations.found.items(), key=lambda one: -one[1].number):
-        undoer = owner.with_options()
-        undoer._options = dataclasses.replace(owner._options, retries=owner._options.retries or RETRIES)
-        needs_thread = not is_async and undoer._options.in_callers_thread
+    for place, (name, _, options, call) in sorted(
+        compensations.found.items(), key=lambda one: -one[1].number
+    ):
+        undoer = task._with(dataclasses.replace(options, retries=options.retries or RETRIES))
+        needs_thread = not is_async and options.in_callers_thread
         step = functools.partial(_call, call, in_thread=True) if needs_thread else call
         try:
-            await undoer._step(*beside(place, DONE, 0), step, is_compensation=True)
+            await run_step(undoer, beside(place, DONE, 0), step, is_compensation=True)
         except Exception as error:  # noqa: BLE001 - the others still run
             failed.append((name, error))
     failed += [
@@ -145,7 +100,7 @@ async def roll_back(task: Task, handler: Callable[[], Any], *, is_async: bool) -
         raise ExceptionGroup(f"the rollback could not run {names}", [error for _, error in failed])
 
 
-async def _replay(task: Task, handler: Callable[[], Any]) -> str:
+async def _replay(task: Claimed, handler: Callable[[], Any]) -> str:
     """Run the handler as far as its journal goes, and cancel it there. Returns how it has ended, in words."""
     compensations, run = task._compensations, task._run
     replay = compensations.replay
@@ -176,7 +131,7 @@ async def _replay(task: Task, handler: Callable[[], Any]) -> str:
     return ending
 
 
-async def _is_at_work(task: Task) -> bool:
+async def _is_at_work(task: Claimed) -> bool:
     """Whether any part of the replayed handler still does something; it is given a moment then."""
     await task._run.settle()
     if at_work := task._run.branches_at_work():

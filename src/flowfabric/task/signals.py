@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric.arguments import names
-from flowfabric.codec import Undecodable, decode_value, require_type
-from flowfabric.contracts.limits import PAYLOAD_SCHEMA_CHARS_MAX, TEXT_CHARS_MAX
+from flowfabric.codec import Undecodable, decode_value
+from flowfabric.contracts.limits import TEXT_CHARS_MAX
 from flowfabric.contracts.suspensions import (
     Choice,
     FreshWaitpoint,
@@ -18,8 +18,9 @@ from flowfabric.contracts.suspensions import (
     UsePendingWaitpoint,
 )
 from flowfabric.core.payload_schemas import payload_misfit
-from flowfabric.json_form import schema_of, write_json
+from flowfabric.json_form import write_json
 from flowfabric.minting import new_waitpoint_id
+from flowfabric.signal_schemas import payload_schema
 
 if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
@@ -67,26 +68,6 @@ def binding_for(
         return fresh, key
     published = UsePendingWaitpoint(waitpoint_id=waitpoint.waitpoint_id, payload_schema=schema, prompt=prompt)
     return published, waitpoint.waitpoint_key
-
-
-def payload_schema(payload_type: Any) -> str:
-    """What senders are told of the type that a wait asks for; empty if they cannot be told."""
-    schema = schema_of(payload_type)
-    return schema if len(schema) <= PAYLOAD_SCHEMA_CHARS_MAX else ""
-
-
-def declared_schemas(signals: Mapping[str, Any] | Iterable[str] | None) -> dict[str, str] | None:
-    """The schemas of the signals that a handler declares; a name alone takes any payload.
-
-    Raises:
-        Unencodable: no payload can ever have one of the types.
-    """
-    if signals is None:
-        return None
-    types = signals if isinstance(signals, Mapping) else dict.fromkeys(names(signals, "signals"), Any)
-    for name, payload_type in types.items():
-        require_type(payload_type, f"the payload of {name!r}")
-    return {name: payload_schema(payload_type) for name, payload_type in types.items()}
 
 
 def prompt_for(name: str, question: str, choices: Mapping[str, Any] | Iterable[str] | None) -> Prompt:

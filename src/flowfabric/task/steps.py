@@ -1,4 +1,4 @@
-"""What a step returns, on its way to the journal and back."""
+"""The options of a step, and its result on the way to the journal and back."""
 
 from __future__ import annotations
 
@@ -7,18 +7,41 @@ import inspect
 import sys
 import typing
 from collections.abc import Awaitable, Coroutine
+from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from flowfabric.codec import Undecodable, Unencodable, decode_value, encode_value, require_size
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
+from flowfabric.contracts.policy import Backoff, ExponentialBackoff
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from flowfabric.contracts.journal import JournalEntry
+
+
+DEFAULT_BACKOFF: Final = ExponentialBackoff()
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepOptions:
+    """How a task runs its steps; see ``Task.with_options``."""
+
+    retries: int = 0
+    backoff: Backoff = DEFAULT_BACKOFF
+    timeout_ms: int | None = None
+    process: bool = False
+
+    @property
+    def in_callers_thread(self) -> bool:
+        """Whether a plain function is simply called."""
+        return self.timeout_ms is None and not self.process
+
+
+NO_OPTIONS: Final = StepOptions()
 
 
 def step_bytes(name: str, value: Any, returns: Any) -> bytes:

@@ -9,8 +9,11 @@ import inspect
 import threading
 from collections.abc import Coroutine
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypeVar, Unpack, overload
 
+from flowfabric.blocking.children import blocking_run
+from flowfabric.branching.branches import continued, current_caller, current_scopes
+from flowfabric.branching.threads import run_branch_in_thread
 from flowfabric.contracts.budgets import UsageAlreadyApplied, UsageApplied, UsageSoftBreach
 from flowfabric.contracts.conditions import ResumeCondition
 from flowfabric.contracts.journal import JournalKind
@@ -19,23 +22,21 @@ from flowfabric.contracts.streams import StreamMode
 from flowfabric.engine.ownership import running_loop
 from flowfabric.interrupts import freeze_thread
 from flowfabric.task.approvals import ApprovalWait
-from flowfabric.task.branches import continued, current_scopes
 from flowfabric.task.groups import in_order, is_handler, map_items
 from flowfabric.task.places import Claimed
-from flowfabric.task.reservations import SyncReservation
+from flowfabric.task.reservations import Reservation
 from flowfabric.task.retries import Tries
 from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal
 from flowfabric.task.steps import return_type
-from flowfabric.task.threads import run_branch_in_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from datetime import timedelta
 
     from flowfabric.approvals import Decision
+    from flowfabric.blocking.runs import Run
     from flowfabric.handlers import Handler
     from flowfabric.submissions import SubmitOptions
-    from flowfabric.sync.runs import Run
     from flowfabric.task.task import Task
 
 P = ParamSpec("P")
@@ -49,6 +50,8 @@ class SyncTask(Claimed):
 
     The handler runs in a thread of its own; each call waits for the event loop's answer.
     """
+
+    _is_async = False
 
     def __init__(self, task: Task, loop: asyncio.AbstractEventLoop) -> None:
         vars(self).update(vars(task))
@@ -105,7 +108,7 @@ class SyncTask(Claimed):
         self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
         """See ``Task.on_rollback``. A plain function will run in a thread."""
-        self._go_on()
+        self._record_caught()
         self._wait(self._task.on_rollback(name, function, *args, **kwargs))
 
     def gather(self, *branches: Callable[[], Any], return_exceptions: bool = False) -> list[Any]:
@@ -145,24 +148,24 @@ class SyncTask(Claimed):
 
     def wait_for_signal(self, name: str, **options: Any) -> ReceivedSignal:
         """See ``Task.wait_for_signal``."""
-        self._go_on()
+        self._record_caught()
         return self._wait_without_work(self._task.wait_for_signal(name, **options))
 
     def wait_for_approval(self, name: str = "approval", **options: Any) -> Decision:
         """See ``Task.wait_for_approval``."""
-        self._go_on()
-        return ApprovalWait(self._task, name, **options).blocking_decision(self)
+        self._record_caught()
+        return ApprovalWait(self._task, name, **options).blocking_decision(self.step, self._wait_without_work)
 
     def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
         """See ``Task.sleep``."""
-        self._go_on()
+        self._record_caught()
         self._wait_without_work(self._task.sleep(duration, name))
 
     def suspend(
         self, condition: ResumeCondition, waitpoints: Any, **options: Any
     ) -> tuple[ResumeSignal, ...]:
         """See ``Task.suspend``."""
-        self._go_on()
+        self._record_caught()
         return self._wait_without_work(self._task.suspend(condition, waitpoints, **options))
 
     def create_waitpoint(self, key: str, **options: Any) -> PublishedWaitpoint:
@@ -200,7 +203,7 @@ class SyncTask(Claimed):
         self, budget: str | None = None, /, *others: str, **amounts: int
     ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
         """See ``Task.report_usage``."""
-        self._go_on()
+        self._record_caught()
         return self._wait(self._task.report_usage(budget, *others, **amounts))
 
     @overload
@@ -242,8 +245,6 @@ class SyncTask(Claimed):
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
         """See ``Task.submit``."""
-        from flowfabric.sync.children import blocking_run  # noqa: PLC0415 - that package imports this one
-
         submitting = self._task.submit(handler, input, detach=detach, **options)
         return self._wait(blocking_run(submitting, self._wait_without_work))
 
@@ -259,14 +260,14 @@ class SyncTask(Claimed):
         """See ``Task.now``."""
         return self._wait(self._task.now())
 
-    def _go_on(self) -> None:
+    def _record_caught(self) -> None:
         """Record what this thread has caught, before it goes on to a place. Only it knows its branch."""
         if caught := self.failed_steps.caught():
             self._wait(self._go_on_after(caught))
 
     def _begin_step(self) -> None:
         """See ``Task._go_on``. Most steps need not ask the event loop for it."""
-        self._go_on()
+        self._record_caught()
         may_be_over = self._leased.gone or self._leased.lease.must_stop or self._run.is_over
         if (
             may_be_over
@@ -278,7 +279,7 @@ class SyncTask(Claimed):
             self._wait_without_work(self._task._go_on())
 
     def _join(self, group: Coroutine[Any, Any, T]) -> T:
-        self._go_on()
+        self._record_caught()
         return self._wait_without_work(group)
 
     def _wait_without_work(self, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -320,6 +321,28 @@ class SyncTask(Claimed):
                 self._run.waiting[idle_thread] += 1
                 stack.callback(self._run.waiting.subtract, [idle_thread])
             return await coroutine
+
+
+class SyncReservation:
+    """A ``Reservation`` for handlers that are plain functions: ``with`` in place of ``async with``."""
+
+    def __init__(self, task: SyncTask, reservation: Reservation) -> None:
+        self._task = task
+        self._reservation = reservation
+
+    def settle(self, **amounts: int) -> None:
+        """See ``Reservation.settle``."""
+        self._reservation.settle(**amounts)
+
+    def __enter__(self) -> Self:
+        self._task._record_caught()
+        self._task._wait_without_work(self._reservation._reserve())
+        self._reservation._at_work.enter_context(self._task._run.in_step(current_caller()))
+        return self
+
+    def __exit__(self, raised: type[BaseException] | None, *_: object) -> None:
+        with self._reservation._at_work:
+            self._task._wait(self._reservation._leave(has_raised=raised is not None))
 
 
 def _in_threads(branches: Iterable[Callable[[], T]]) -> list[Coroutine[Any, Any, T]]:

@@ -6,68 +6,54 @@ runs again only if it died before it was recorded; code outside steps runs again
 
 from __future__ import annotations
 
-import asyncio
-import copy
 import functools
 import logging
-import uuid
 from collections.abc import Awaitable, Coroutine
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypeVar, Unpack, overload
-
-from msgspec.structs import replace
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from flowfabric import errors
 from flowfabric.approvals import Approval, ApprovalRequest, Decision
 from flowfabric.codec import Undecodable, decode_value, encode_value, require_type
 from flowfabric.contracts.branches import BranchWait
 from flowfabric.contracts.budgets import (
-    OnHardLimit,
-    ReportUsageArgs,
-    ReportUsageResult,
     UsageAlreadyApplied,
     UsageApplied,
-    UsageHardBreach,
     UsageSoftBreach,
 )
 from flowfabric.contracts.conditions import ByName, ResumeCondition, Single
-from flowfabric.contracts.executions import DelayExecutionArgs, UpdateProgressArgs
+from flowfabric.contracts.executions import UpdateProgressArgs
 from flowfabric.contracts.flows import ReadParentResultsArgs
-from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.journal import (
-    CompensationState,
     JournalEntry,
     JournalKind,
     ReadJournalArgs,
 )
 from flowfabric.contracts.limits import U32_MAX
 from flowfabric.contracts.policy import Backoff, TimeoutBehavior
-from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.signals import ObserveSignalsArgs, ResumeSignal
-from flowfabric.contracts.spending import OverLimit, RecordCostArgs
 from flowfabric.contracts.streams import AppendFrameArgs, DurableMode, StreamMode
 from flowfabric.contracts.suspensions import (
     CreatePendingWaitpointArgs,
     FreshWaitpoint,
     ResumePolicy,
-    SuspendAlreadySatisfied,
     SuspendExecutionArgs,
     SuspensionReasonCode,
     UnreadableSignal,
     UsePendingWaitpoint,
 )
 from flowfabric.core.journal_pointer import journal_pointer
-from flowfabric.interrupts import ExecutionSuspendedInterrupt
 from flowfabric.links import make_link
 from flowfabric.minting import new_suspension_id, new_waitpoint_id
-from flowfabric.task import children, groups, rollback
+from flowfabric.signal_schemas import payload_schema
+from flowfabric.task import children, groups, rollback, usage
 from flowfabric.task.approvals import ApprovalWait
-from flowfabric.task.branches import current_branch, is_inside_step
-from flowfabric.task.failures import Place, beside
+from flowfabric.task.failures import Place
+from flowfabric.task.notes import write_notes
 from flowfabric.task.ordering import receive_in_order, wake_in_order
-from flowfabric.task.places import Claimed
-from flowfabric.task.reservations import Reservation, current_step, exceeded
-from flowfabric.task.retries import Tries, step_options
+from flowfabric.task.places import Claimed, in_milliseconds
+from flowfabric.task.reservations import Reservation
+from flowfabric.task.retries import run_step, step_options
 from flowfabric.task.signals import (
     PLACES_OF_ONE_WAIT,
     PublishedWaitpoint,
@@ -75,12 +61,10 @@ from flowfabric.task.signals import (
     answer_schema,
     binding_for,
     is_of_another_release,
-    payload_schema,
     prompt_for,
     received,
     unreadable_signal,
 )
-from flowfabric.task.steps import return_type
 from flowfabric.task.waits import Wait
 
 if TYPE_CHECKING:
@@ -90,11 +74,6 @@ if TYPE_CHECKING:
     from flowfabric.run import Run
     from flowfabric.submissions import SubmitOptions
 
-_WAITPOINTS: Final = uuid.UUID("6b5f6f6d-5a0e-4f0e-9a53-0a35c4c3a7c5")
-
-TIMEOUT: Final = " timeout"
-"""What follows the place of a wait in the name of the entry that says when its time is over."""
-
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -103,6 +82,8 @@ log = logging.getLogger("flowfabric.worker")
 
 class Task(Claimed):
     """One run of a handler; see ``Claimed`` for what it says about its execution."""
+
+    _is_async = True
 
     @overload
     def step(
@@ -139,27 +120,11 @@ class Task(Claimed):
             Exception: whatever the function raises. If the handler goes on after it, later runs raise
                 it again without calling the function.
         """
-        return self._step(*self._next_place(name), functools.partial(function, *args, **kwargs))
+        return self._step(self._next_place(name), functools.partial(function, *args, **kwargs))
 
-    async def _step(
-        self, name: str, ordinal: int, call: functools.partial[Any], *, is_compensation: bool = False
-    ) -> Any:
-        returns = Any if is_compensation else return_type(call.func)
-        entry = self._entry(name, ordinal, JournalKind.STEP)
-        if entry is None:
-            self._require_recordable(name, ordinal, returns)
-            if cancelled_within_s := self.failed_steps.raise_recorded((name, ordinal), call.func):
-                await asyncio.sleep(cancelled_within_s)
-            await self._go_on()
-            await self._leased.confirm()
-            with self._running_step((name, ordinal)):
-                tries = Tries(self, (name, ordinal))
-                value = await tries.until_success(call)
-                value, state = (None, CompensationState.DONE) if is_compensation else (value, None)
-                entry = await self._record_step(
-                    name, ordinal, value, returns, took_ms=tries.took_ms, compensation=state
-                )
-        return self._step_value(entry, returns)
+    async def _step(self, place: Place, call: functools.partial[Any]) -> Any:
+        """A coroutine of this module, by which an asyncio task that runs it is known to be the handler's."""
+        return await run_step(self, place, call)
 
     def with_options(
         self,
@@ -181,9 +146,7 @@ class Task(Claimed):
             process: run the function in a process of the worker's pool, which is killed at the timeout. The
                 function must be importable, its arguments and its result picklable.
         """
-        task = copy.copy(self)
-        task._options = step_options(retries, backoff, timeout, process=process)
-        return task
+        return self._with(step_options(retries, backoff, timeout, process=process))
 
     async def on_rollback(
         self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
@@ -384,27 +347,17 @@ class Task(Claimed):
             duration: seconds or a timedelta, counted from the first time this place is reached.
             name: the journal's name for this sleep.
         """
-        place = self._next_place(name, alike=f"{_milliseconds(duration)} ms")
+        place = self._next_place(name, alike=f"{in_milliseconds(duration)} ms")
         entry = self._entry(*place, JournalKind.SLEEP)
         now = None
         if entry is None:
             await self._go_on()
             now = await self.now()
-            entry = await self._record_sleep(place, now + _milliseconds(duration))
+            entry = await self._record_sleep(place, now + in_milliseconds(duration))
         elif (entry.wake_at or 0) > self._claimed_at and not self._used_once:
             self._guard.arrive(place)  # no step of this branch can be on record behind a sleep that lasts
         await self._sleep_until(entry.wake_at or 0, now)
         await wake_in_order(entry.wake_at or 0)
-
-    async def _sleep_until(self, wake_at: int, now: int | None = None) -> None:
-        """Wait for an instant that is on record. The store is not asked about one before the claim."""
-        if wake_at <= (now or self._claimed_at):
-            return
-        await self._go_on()
-        if self._run.has_branches:
-            await self._waits.until_over(Wait(wake_at=wake_at))
-        elif wake_at > (now or await self.now()):
-            await self._give_back(wake_at)
 
     async def suspend(
         self,
@@ -476,7 +429,7 @@ class Task(Claimed):
                 attempt_index=self.attempt,
                 waitpoint_id=new_waitpoint_id(),
                 waitpoint_key=key,
-                expires_in_ms=_milliseconds(expires_in),
+                expires_in_ms=in_milliseconds(expires_in),
                 payload_schema=payload_schema(payload_type),
                 journal_name=name,
                 journal_ordinal=ordinal,
@@ -566,7 +519,7 @@ class Task(Claimed):
             InvalidInput: all notes together would have more than 64 KiB of JSON; nothing was changed.
             Unencodable: a value has no JSON form.
         """
-        await self._notes.write(self, notes)
+        await write_notes(self, notes)
 
     async def progress(self, percent: int | None = None, message: str | None = None) -> None:
         """Say how far the work is. What is None keeps its value."""
@@ -625,85 +578,7 @@ class Task(Claimed):
             BudgetNotFound: there is no such budget.
         """
         budgets = others if budget is None else (budget, *others)
-        place = self._next_place(f"usage {' '.join(budgets)}", alike=str(sorted(amounts.items())))
-        if is_inside_step():
-            await self._go_on()
-            return await self._report_spent(budgets, amounts, place, is_again=True)
-        counted: UsageApplied | UsageSoftBreach | UsageAlreadyApplied = await self.with_options()._step(
-            *place, functools.partial(self._report_spent, budgets, amounts, place, is_again=False)
-        )
-        await self._go_on()
-        return counted
-
-    async def _report_spent(
-        self, budgets: tuple[str, ...], amounts: dict[str, int], place: tuple[str, int], *, is_again: bool
-    ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
-        """Count it in all budgets, then obey them. ``is_again`` says that each run of the place counts."""
-        is_named, budgets = bool(budgets), budgets or self._budget_ids
-        told = [
-            await self._count_spent(budget, amounts, place, is_again=is_again, is_named=is_named)
-            for budget in budgets
-        ]
-        own = await self._leased.execute(
-            RecordCostArgs(
-                execution_id=self.execution_id,
-                fence=self._fence,
-                amounts=amounts,
-                dedup_key=self._usage_key(place, self._fence.lease_epoch if is_again else None),
-                step=current_step(),
-            )
-        )
-        if isinstance(own, OverLimit):
-            raise exceeded(own, is_own=True)
-        pausing: UsageHardBreach | None = None
-        for budget, answer in zip(budgets, told, strict=True):
-            if not isinstance(answer, UsageHardBreach):
-                continue
-            budget_id = budget_id_of(self._leased.namespace, budget)
-            if answer.on_hard_limit is not OnHardLimit.PAUSE or budget_id not in self._budget_ids:
-                raise errors.BudgetExceeded(
-                    name=budget,
-                    dimension=answer.dimension,
-                    current_usage=answer.current_usage,
-                    hard_limit=answer.hard_limit,
-                )
-            pausing = pausing or answer
-        if pausing is not None:
-            return await self._pause_behind_step(pausing)
-        counted = [answer for answer in told if not isinstance(answer, UsageHardBreach)] or [UsageApplied()]
-        return next((answer for answer in counted if isinstance(answer, UsageSoftBreach)), counted[0])
-
-    async def _count_spent(
-        self, budget: str, amounts: dict[str, int], place: tuple[str, int], *, is_again: bool, is_named: bool
-    ) -> ReportUsageResult:
-        report = ReportUsageArgs(
-            budget_id=budget_id_of(self._leased.namespace, budget),
-            execution_id=self.execution_id,
-            fence=self._fence,
-            dimensions=tuple(amounts),
-            deltas=tuple(amounts.values()),
-            dedup_key=self._usage_key(place, self._fence.lease_epoch if is_again else None),
-            already_spent=True,
-            known_dimensions_only=not is_named,
-        )
-        try:
-            return await self._leased.execute(report)
-        except errors.IdempotencyConflict:
-            if is_again:
-                raise
-            # An earlier run has spent another amount here, so this is not the same money.
-            return await self._count_spent(budget, amounts, place, is_again=True, is_named=is_named)
-
-    async def _pause_behind_step(self, breach: UsageHardBreach) -> UsageSoftBreach:
-        """Put the execution aside, but let a step end that is paid for: it would spend it again."""
-        branch = current_branch()
-        step = branch.path if branch is not None and branch.is_in_step else ""
-        if not step or step in self._pausing:
-            await self._give_back(0)
-        self._pausing.add(step)
-        return UsageSoftBreach(
-            dimension=breach.dimension, current_usage=breach.current_usage, soft_limit=breach.hard_limit
-        )
+        return await usage.report_usage(self, budgets, amounts)
 
     @overload
     def call(
@@ -802,13 +677,7 @@ class Task(Claimed):
 
     async def now(self) -> int:
         """The store's clock, in milliseconds."""
-        return (await self._leased.execute(ServerTimeArgs())).now_ms
-
-    async def _go_on(self) -> None:
-        """Go on to something that has an effect, in the branch that calls."""
-        await self._go_on_after(self.failed_steps.caught())
-        if self._pausing and not is_inside_step():
-            await self._give_back(0)
+        return await self._leased.now()
 
     async def _suspend(
         self,
@@ -844,7 +713,7 @@ class Task(Claimed):
                 resume_condition=condition,
                 resume_policy=resume_policy or ResumePolicy(),
                 reason_code=reason,
-                timeout_at=None if timeout is None else await self.now() + _milliseconds(timeout),
+                timeout_at=None if timeout is None else await self.now() + in_milliseconds(timeout),
                 timeout_behavior=timeout_behavior,
                 continuation_metadata_pointer=journal_pointer(JournalKind.WAIT, ordinal, name),
                 instead_of=instead_of,
@@ -853,46 +722,9 @@ class Task(Claimed):
         page = await self._leased.execute(ReadJournalArgs(execution_id=self.execution_id))
         return next(entry for entry in page.entries if (entry.name, entry.ordinal) == place)
 
-    def _lasting(
-        self, place: Place, waitpoint: FreshWaitpoint | UsePendingWaitpoint
-    ) -> FreshWaitpoint | UsePendingWaitpoint:
-        """A waitpoint that the next run finds again, if this one has to wait for another branch only."""
-        if isinstance(waitpoint, UsePendingWaitpoint):
-            return waitpoint
-        seed = f"{self.idempotency_key}/{place}/{waitpoint.waitpoint_key}"
-        return replace(waitpoint, waitpoint_id=str(uuid.uuid5(_WAITPOINTS, seed)))
-
-    async def _deadline(self, place: Place, timeout: timedelta | float | None) -> int | None:
-        """When a wait has no more time, counted from the first time that this place was reached."""
-        if timeout is None:
-            return None
-        own_place = beside(place, TIMEOUT, 0)
-        entry = self._journal.get(own_place)
-        if entry is None:
-            entry = await self._record_sleep(own_place, await self.now() + _milliseconds(timeout))
-        return entry.wake_at
-
-    async def _give_back(self, delay_until: int) -> None:
-        """Give the lease up and leave the handler; the same attempt goes on at that instant."""
-        await self._leave_with(
-            DelayExecutionArgs(**self._leased_work, delay_until=delay_until, source="lease_holder")
-        )
-
-    async def _leave_with(self, command: SuspendExecutionArgs | DelayExecutionArgs) -> None:
-        """Give the lease up and leave the handler. Return only if signals came before that."""
-        if self._run.has_branches:
-            await self._waits.until_over(Wait(command=command))
-        elif not isinstance(await self._leased.execute(command), SuspendAlreadySatisfied):
-            self._leased.gone = True
-            raise ExecutionSuspendedInterrupt
-
 
 def _frame_payload(payload: Any) -> tuple[bytes, str]:
     if isinstance(payload, str):
         return payload.encode(), "utf8"
     data, encoding = encode_value(payload)
     return data, encoding
-
-
-def _milliseconds(duration: timedelta | float) -> int:
-    return round((duration.total_seconds() if isinstance(duration, timedelta) else duration) * 1_000)

@@ -14,17 +14,17 @@ from collections import defaultdict, deque
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
+from flowfabric.branching.branches import current_branch
 from flowfabric.contracts.journal import JournalKind
-from flowfabric.task.branches import current_branch
 from flowfabric.task.failures import BEGUN_ANEW, FAILED, NOT_REMEMBERED
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from flowfabric.branching.handler_run import HandlerRun
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.leased import LeasedEngine
     from flowfabric.task.failures import Place
-    from flowfabric.task.handler_run import HandlerRun
 
 log = logging.getLogger("flowfabric.worker")
 

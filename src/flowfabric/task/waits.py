@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgspec.structs import replace
 
+from flowfabric.branching.branches import current_members
+from flowfabric.branching.handler_run import give_way
 from flowfabric.contracts.branches import (
     BranchesAnswered,
     BranchWait,
@@ -28,7 +30,6 @@ from flowfabric.contracts.branches import (
 from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.executions import DelayExecutionArgs
 from flowfabric.contracts.limits import BRANCH_WAITS_MAX
-from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.suspensions import (
     FreshWaitpoint,
     SuspendAlreadySatisfied,
@@ -38,16 +39,14 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.engine.topics import execution_topic
 from flowfabric.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.minting import new_suspension_id
-from flowfabric.task.branches import current_members
-from flowfabric.task.handler_run import give_way
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+    from flowfabric.branching.handler_run import HandlerRun
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.leased import LeasedEngine
     from flowfabric.task.failures import Place
-    from flowfabric.task.handler_run import HandlerRun
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -201,7 +200,7 @@ class Waits:
         Raises:
             Interrupt: the lease was given up, or is lost.
         """
-        now = (await self._leased.execute(ServerTimeArgs())).now_ms
+        now = await self._leased.now()
         waits = list(self._waits)
         slept = [wait for wait in waits if wait.wake_at is not None and wait.wake_at <= now]
         if slept:

@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, overload
 
 from flowfabric import errors, sync
+from flowfabric.blocking.portal import Each
 from flowfabric.contracts.journal import RecordStepArgs
-from flowfabric.sync.portal import Each
 from flowfabric.testing.simulation import Simulation, Stuck
 
 if TYPE_CHECKING:

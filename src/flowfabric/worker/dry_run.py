@@ -10,6 +10,8 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
+from flowfabric.branching.branches import current_branch
+from flowfabric.branching.handler_run import HandlerRun, Join
 from flowfabric.codec import Undecodable, decode_value
 from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
@@ -22,8 +24,6 @@ from flowfabric.contracts.leases import ReadNextClaimArgs, RenewLeaseArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.errors import StaleLease
 from flowfabric.outages import Outage
-from flowfabric.task.branches import current_branch
-from flowfabric.task.handler_run import HandlerRun, Join
 from flowfabric.worker.heartbeat import HeldLease
 from flowfabric.worker.runner import Runner
 from flowfabric.worker.slots import Slots

@@ -15,7 +15,7 @@ from flowfabric.dependencies import Dependency, Provider
 from flowfabric.interrupts import ExecutionSuspendedInterrupt
 
 if TYPE_CHECKING:
-    from flowfabric.task.threads import HandlerThread
+    from flowfabric.branching.threads import HandlerThread
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.branching.branches import branching, own_branch
+from flowfabric.branching.threads import HandlerThread, run_in_thread
 from flowfabric.codec import Undecodable, Unencodable, decode_value, encode_value, require_size
 from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
@@ -28,7 +30,6 @@ from flowfabric.contracts.executions import (
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import JournalEntry, ReadJournalArgs
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
-from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.contracts.states import AttemptType
 from flowfabric.interrupts import Interrupt
@@ -37,11 +38,9 @@ from flowfabric.observability.logs import bind
 from flowfabric.outages import execute_patiently
 from flowfabric.submissions import Submissions
 from flowfabric.task import SyncTask, Task
-from flowfabric.task.branches import branching, own_branch
 from flowfabric.task.processes import ProcessPool
 from flowfabric.task.retries import call_in_process, timed_retry, wait_ms_of
 from flowfabric.task.rollback import roll_back
-from flowfabric.task.threads import HandlerThread, run_in_thread
 from flowfabric.worker.failures import (
     category_of,
     describe,
@@ -217,21 +216,28 @@ class Runner:
         handler = self._handlers[claim.execution_kind]
         stop_s = claim.lease_ttl_ms / 1_000  # a rollback must not overtake a step that still runs
         with branching(slot) as run:
-            task = Task(leased, claim, journal, run, self._submissions, is_versioned=bool(handler.version))
+            if not (handler.takes_task or handler.process or claim.rollback):
+                return await _invoke(handler.bound(arguments, provided), claim, is_async=handler.is_async)
+            task = Task(
+                leased,
+                claim,
+                journal,
+                run,
+                self._submissions,
+                is_versioned=bool(handler.version),
+                processes=self.processes,
+            )
             if handler.takes_task:
                 own = task if handler.is_async else SyncTask(task, asyncio.get_running_loop())
                 arguments.insert(0, own)
-            call, run.processes = handler.bound(arguments, provided), self.processes
+            call = handler.bound(arguments, provided)
             try:
                 if claim.rollback is not None:
                     return await roll_back(task, call, is_async=handler.is_async)
                 if handler.process:
                     value = await call_in_process(task, (handler.kind, 0), call)
-                elif not handler.is_async:
-                    thread = f"flowfabric-handler {claim.execution_id}"
-                    value = await run_in_thread(own_branch, call, name=thread)
-                elif inspect.isawaitable(value := call()):
-                    value = await value
+                else:
+                    value = await _invoke(call, claim, is_async=handler.is_async)
             except Interrupt:
                 if leased.lease.has_compensations and leased.lease.must_stop:
                     await run.end(stop_s=stop_s)
@@ -261,6 +267,13 @@ class Runner:
                 log.error("%s has failed, and no retry is left", execution_id, exc_info=lease.error)
             elif lease.error is not None:
                 log.info("%s has failed and is tried again", execution_id, exc_info=lease.error)
+
+
+async def _invoke(call: Callable[[], Any], claim: ClaimedWork, *, is_async: bool) -> Any:
+    if not is_async:
+        return await run_in_thread(own_branch, call, name=f"flowfabric-handler {claim.execution_id}")
+    value = call()
+    return await value if inspect.isawaitable(value) else value
 
 
 def _log_fields(claim: ClaimedWork) -> dict[str, str | int]:
@@ -347,14 +360,14 @@ async def _with_hint(
     """The failure with the time that a ``Retry(after=...)`` names for the next attempt."""
     if retry := timed_retry(error):
         with suppress(Interrupt, errors.FlowFabricError):  # reporting it meets the same, and deals with it
-            now_ms = (await leased.execute(ServerTimeArgs())).now_ms
+            now_ms = await leased.now()
             return replace(failure, retry_after_ms=wait_ms_of(retry, now_ms))
     return failure
 
 
 async def _given_back_for_a_while(claim: ClaimedWork, leased: LeasedEngine) -> DelayExecutionArgs:
     log.warning("%s cannot run alone here: others take too long to end", claim.execution_id)
-    now_ms = (await leased.execute(ServerTimeArgs())).now_ms
+    now_ms = await leased.now()
     return replace(_given_back(claim), delay_until=now_ms + GIVEN_BACK_MS)
 
 

@@ -16,7 +16,8 @@ from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.commands import ClaimCandidateArgs
 from flowfabric.core.rules.fencing import is_stopping
 from flowfabric.core.state import Situation
-from flowfabric.testing.model.draw import TTL_MS, Draw, generator
+from flowfabric.testing.bed import TTL_MS
+from flowfabric.testing.model.draw import Draw, generator
 
 
 @generator(RecordStepArgs)

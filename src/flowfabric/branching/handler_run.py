@@ -17,8 +17,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterator
 
-    from flowfabric.task.branches import Branch
-    from flowfabric.task.processes import ProcessPool
 
 STILL_TURNS: Final = 4
 """After so many turns of the event loop in which no branch has moved, none will by itself. What a branch
@@ -50,6 +48,14 @@ class WorkerSlot(Protocol):
         """Wait for it, to go on."""
 
 
+class Participant(Protocol):
+    """What a run has to know of a ``Branch``."""
+
+    caller: object
+    is_in_step: bool
+    is_member: bool
+
+
 class NoSlot:
     """Stands in for the slot of a handler that is called without a worker."""
 
@@ -78,7 +84,6 @@ class HandlerRun:
     Attributes:
         task: the asyncio task that runs the handler, or waits for its thread.
         caller: who makes the handler's own calls: that task, or the number of the thread.
-        processes: the pool of its worker.
         has_branches: whether anybody else has taken part.
         waiting: all who wait for ``task`` at the moment, as callers.
         awaiting_others: all who wait for other executions.
@@ -95,22 +100,21 @@ class HandlerRun:
         self.task: asyncio.Task[Any] = task
         self.caller: object = task
         self._loop = task.get_loop()
-        self.processes: ProcessPool | None = None
         self.has_branches = False
         self.waiting: Counter[object] = Counter()
         self.awaiting_others: Counter[object] = Counter()
-        self.threads: set[Branch] = set()
+        self.threads: set[Participant] = set()
         self.moves = 0
         self.changed = asyncio.Event()
         self.is_over = False
         self.has_left = False
         self._slot = slot
         self._lending: asyncio.Task[None] | None = None
-        self._branches: dict[asyncio.Task[Any], Branch] = {}
+        self._branches: dict[asyncio.Task[Any], Participant] = {}
         self._steps: Counter[object] = Counter()
         """How many steps, one in the other, each caller is in."""
 
-    def add(self, task: asyncio.Task[Any], branch: Branch) -> None:
+    def add(self, task: asyncio.Task[Any], branch: Participant) -> None:
         """A branch has begun to run."""
         self._branches[task] = branch
 

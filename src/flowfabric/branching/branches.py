@@ -21,17 +21,16 @@ import threading
 from collections.abc import Coroutine
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
 
+from flowfabric.branching.handler_run import HandlerRun
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.interrupts import ExecutionSuspendedInterrupt
-from flowfabric.task.handler_run import HandlerRun
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
+    from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 
-    from flowfabric.task.handler_run import WorkerSlot
-    from flowfabric.task.ordering import WakeOrder
+    from flowfabric.branching.handler_run import WorkerSlot
 
 T = TypeVar("T")
 
@@ -82,6 +81,16 @@ class CancelScope:
             asyncio.get_running_loop().call_soon(self.stop)
 
 
+class Order(Protocol):
+    """Ends the waits of the members of a race one by one."""
+
+    def add(self, members: Iterable[Member]) -> None:
+        """Have the waits of these members end in this order."""
+
+    async def turn(self, moment: tuple[float, float]) -> None:
+        """Wait until all that happened before a moment has been dealt with."""
+
+
 class Member(CancelScope):
     """One of the branches that were handed to ``gather``, ``race``, ``quorum`` or ``map``.
 
@@ -97,7 +106,7 @@ class Member(CancelScope):
         super().__init__()
         self.group = group
         self.label = f"{group}/{index}"
-        self.order: WakeOrder | None = None
+        self.order: Order | None = None
         self.is_behind = True
         self.unused_signals: list[int] = []
 

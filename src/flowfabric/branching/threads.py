@@ -12,8 +12,8 @@ import threading
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from flowfabric.task.branches import current_branch
-from flowfabric.task.handler_run import Join
+from flowfabric.branching.branches import current_branch
+from flowfabric.branching.handler_run import Join
 
 if TYPE_CHECKING:
     from collections.abc import Callable

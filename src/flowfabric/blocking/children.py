@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from flowfabric.blocking.portal import Portal
+from flowfabric.blocking.runs import Run
 from flowfabric.engine.ownership import OwnerLoop
-from flowfabric.sync.portal import Portal
-from flowfabric.sync.runs import Run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
+from flowfabric.blocking.portal import Each
 from flowfabric.contracts.flows import FlowCancellationPolicy
 from flowfabric.following import Update
-from flowfabric.sync.portal import Each
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from datetime import timedelta
 
+    from flowfabric.blocking.portal import Portal
     from flowfabric.budgeting import Amounts
     from flowfabric.budgeting import Budget as AsyncBudget
     from flowfabric.budgeting import Quota as AsyncQuota
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
     from flowfabric.following import Updates as AsyncUpdates
     from flowfabric.run import Run as AsyncRun
     from flowfabric.runs import Runs as AsyncRuns
-    from flowfabric.sync.portal import Portal
 
 T = TypeVar("T")
 R = TypeVar("R")

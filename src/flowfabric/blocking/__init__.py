@@ -1,0 +1,1 @@
+"""Blocking twins of runs, for ``flowfabric.sync`` and for plain handlers."""
