@@ -91,6 +91,23 @@ async def test_more_overlapping_runs_than_one_commit_takes_are_all_submitted_at_
     assert await ff.runs().count() == 210
 
 
+async def test_the_run_that_cancels_another_waits_for_its_rollback(ff, sim):
+    acts = []
+
+    @ff.handler(schedule=Every(HOUR, overlap="cancel"))
+    async def book(task: Task) -> None:
+        async def undo():
+            await task.sleep(1.5 * HOUR)
+            acts.append("undone")
+
+        await task.step("book", acts.append, (task.scheduled_at - START) / HOUR)
+        await task.on_rollback("undo", undo)
+        await task.sleep(9 * HOUR)
+
+    await sim.advance(3.75 * HOUR)
+    assert acts == [1, "undone", 3]
+
+
 async def test_jitter_moves_the_beginning_and_not_the_time_and_misses_nothing(ff, sim, begun):
     await ff.create_schedule("s", Every(HOUR, jitter=HOUR / 2, catch_up="none"), "sweep")
     await sim.advance(4.5 * HOUR)

@@ -20,6 +20,7 @@ from flowfabric.contracts.ids import parse_uuid
 from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs
 from flowfabric.contracts.limits import U64_MAX
 from flowfabric.contracts.notes import ReadNotesArgs
+from flowfabric.contracts.packed import unpack
 from flowfabric.contracts.reads import GetExecutionResultArgs
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.schema import Form
@@ -286,6 +287,17 @@ class Call:
     def content_type(self) -> str:
         """The form of the body, without its parameters."""
         return self.request.headers.get("content-type", "").partition(";")[0].strip().lower()
+
+    async def document(self, kind: type[T]) -> T:
+        """What a body in plain JSON describes.
+
+        Raises:
+            Refused, InvalidInput: it is no JSON, or describes something else.
+        """
+        if self.content_type() != JSON:
+            raise refused(415, f"send Content-Type: {JSON}")
+        found: T = unpack(await self.body(), kind, JSON)
+        return found
 
     async def command(self, kind: type[T], **fields: Any) -> T:
         """The command that the body describes; ``fields`` come from the path or from us.

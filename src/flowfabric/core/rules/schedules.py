@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.schedules import (
     BackfillQueued,
     BackfillScheduleArgs,
@@ -301,8 +302,11 @@ def _editable(work: Work, args: NamesSchedule, existing: Schedule | None) -> Sch
 
 def _template(args: NamesSchedule, submission: CreateExecutionArgs, delay_ms: int = 0) -> ScheduleTemplate:
     """The template, without what differs between two requests for the same schedule."""
+    # The signals that a handler declares change with its code; each run gets them at its first claim.
+    policy = replace(submission.policy or ExecutionPolicy(), signal_schemas=None)
     submission = replace(
         submission,
+        policy=None if policy == ExecutionPolicy() else policy,
         execution_id=schedule_identity(args.namespace, args.name),
         namespace=args.namespace,
         creator_identity=submission.creator_identity or "schedule",

@@ -21,7 +21,6 @@ from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplic
 from flowfabric.contracts.flows import FlowExists
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE, DurationMs, Tags
 from flowfabric.contracts.packed import JSON as JSON_FORM
-from flowfabric.contracts.packed import unpack
 from flowfabric.contracts.policy import policy_from_builtins
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.schema import Form
@@ -30,7 +29,6 @@ from flowfabric.engine.topics import ended_topic
 from flowfabric.flow_documents import FlowDocument, build_flow
 from flowfabric.run import ENDED, SAFETY_POLL_MS
 from flowfabric.server.access import Role
-from flowfabric.server.calls import refused
 from flowfabric.server.problems import problem_of
 from flowfabric.server.routes.executions import execution_id_of
 from flowfabric.server.routes.table import DATA_BODY_BYTES, route, whole_number
@@ -133,7 +131,7 @@ class GraphDocument(FlowDocument, forbid_unknown_fields=True, kw_only=True):
 )
 async def submit_run(call: Call) -> Response:
     """Submit a run, and wait for its end if asked to."""
-    document = await _document(call, RunDocument)
+    document = await call.document(RunDocument)
     [command] = await _commands(call, [document])
     _ready_to_wait(call)  # whoever cannot wait is told so before anything is submitted
     outcome = await call.execute(command)
@@ -159,7 +157,7 @@ async def read_run(call: Call) -> Response:
 )
 async def submit_runs(call: Call) -> Response:
     """Submit many runs; each has its own outcome or problem, in the same order."""
-    asked = (await _document(call, ManyRuns)).runs
+    asked = (await call.document(ManyRuns)).runs
     if len(asked) > RUNS_MAX:
         raise errors.InvalidInput(field="runs", rule=f"at most {RUNS_MAX} runs")
     commands = await _commands(call, asked)
@@ -179,7 +177,7 @@ async def submit_runs(call: Call) -> Response:
 )
 async def submit_graph(call: Call) -> Response:
     """Submit a flow as a whole: members by name, and what each comes after."""
-    document = await _document(call, GraphDocument)
+    document = await call.document(GraphDocument)
     key = _key_of(call, document.idempotency_key)
     try:
         flow = build_flow(document, call.principal.name)
@@ -194,12 +192,6 @@ async def submit_graph(call: Call) -> Response:
     duplicate = isinstance(outcome, FlowExists)
     answer = GraphAnswer(outcome.flow_id, ids, duplicate=duplicate)
     return _told(answer, 200 if duplicate else 201)
-
-
-async def _document(call: Call, kind: type[Any]) -> Any:
-    if call.content_type() != JSON_FORM:
-        raise refused(415, f"send Content-Type: {JSON_FORM}")
-    return unpack(await call.body(), kind, JSON_FORM)
 
 
 def _no_document(error: Exception) -> errors.FlowFabricError:

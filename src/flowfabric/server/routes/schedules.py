@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from starlette.responses import Response
@@ -11,7 +11,7 @@ from flowfabric import errors
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE, Name, Tags, Text, TimestampMs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
-from flowfabric.contracts.packed import JSON, pack, unpack
+from flowfabric.contracts.packed import JSON, pack
 from flowfabric.contracts.schedules import (
     BackfillQueued,
     BackfillScheduleArgs,
@@ -31,14 +31,12 @@ from flowfabric.contracts.schedules import (
 )
 from flowfabric.contracts.schema import Form
 from flowfabric.server.access import Role
-from flowfabric.server.calls import refused
 from flowfabric.server.routes.table import EXECUTION_BODY_BYTES, route, text, whole_number
 from flowfabric.submissions import Submissions, SubmitOptions
 
 if TYPE_CHECKING:
     from flowfabric.server.calls import Call
 
-T = TypeVar("T")
 
 SCHEDULE: Final = "/v1/schedules/{name}"
 
@@ -113,7 +111,7 @@ async def list_schedules(call: Call) -> Response:
 )
 async def create_schedule(call: Call) -> Response:
     """Create a schedule; the same again changes nothing."""
-    asked, namespace = await _document(call, ScheduleDocument), call.namespace or DEFAULT_NAMESPACE
+    asked, namespace = await call.document(ScheduleDocument), call.namespace or DEFAULT_NAMESPACE
     options = SubmitOptions(
         lane=asked.lane,
         priority=asked.priority,
@@ -202,7 +200,7 @@ async def trigger_schedule(call: Call) -> Response:
 )
 async def backfill_schedule(call: Call) -> Response:
     """Run past times of a schedule that have not run, one after another."""
-    span = await _document(call, BackfillDocument)
+    span = await call.document(BackfillDocument)
     command = BackfillScheduleArgs(**_named(call), start=span.start, end=span.end, reason=span.reason)
     return _answer(await call.execute(command))
 
@@ -217,7 +215,7 @@ async def backfill_schedule(call: Call) -> Response:
 )
 async def change_schedule(call: Call) -> Response:
     """Give a schedule other times from now on."""
-    change = await _document(call, ScheduleChange)
+    change = await call.document(ScheduleChange)
     command = ChangeScheduleArgs(**_named(call), timing=change.timing(), reason=change.reason)
     return _answer(await call.execute(command))
 
@@ -227,14 +225,7 @@ def _named(call: Call) -> dict[str, str]:
 
 
 async def _reason(call: Call) -> str:
-    return (await _document(call, ScheduleReason)).reason
-
-
-async def _document(call: Call, kind: type[T]) -> T:
-    if call.content_type() != JSON:
-        raise refused(415, f"send Content-Type: {JSON}")
-    document: T = unpack(await call.body(), kind, JSON)
-    return document
+    return (await call.document(ScheduleReason)).reason
 
 
 def _answer(value: Any, status: int = 200) -> Response:

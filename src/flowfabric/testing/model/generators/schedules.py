@@ -26,11 +26,11 @@ from flowfabric.testing.model.draw import Draw, generator
 
 
 @generator(CreateScheduleArgs)
-def create_schedule(draw: Draw, name: str = "") -> CreateScheduleArgs:
+def create_schedule(draw: Draw) -> CreateScheduleArgs:
     """Under one of a few names."""
     return CreateScheduleArgs(
         namespace=NAMESPACE,
-        name=name or draw.pick(("digest", "sweep / all")),
+        name=draw.pick(("digest", "sweep / all")),
         timing=_timing(draw),
         submission=draw.creation(),
     )
@@ -39,7 +39,12 @@ def create_schedule(draw: Draw, name: str = "") -> CreateScheduleArgs:
 @generator(CreateScheduleArgs, provokes=errors.ScheduleConflict)
 def create_schedule_again(draw: Draw) -> CreateScheduleArgs:
     """With another definition."""
-    return create_schedule(draw, _schedule(draw).name)
+    return CreateScheduleArgs(
+        namespace=NAMESPACE,
+        name=_schedule(draw).name,
+        timing=_timing(draw),
+        submission=draw.creation(priority=77),
+    )
 
 
 @generator(DeclareScheduleArgs)
