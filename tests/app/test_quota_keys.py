@@ -84,6 +84,16 @@ async def test_a_full_key_delays_no_other_and_is_explained(ff, seen, sim):
     assert (await last.state(), await quota.busiest_keys()) == ("completed", ())
 
 
+async def test_a_backlog_of_one_key_that_no_single_claim_gets_through_delays_no_other(ff, seen, sim):
+    await ff.create_quota("q", max_requests=1)
+    await ff.pause_lane("default")
+    await ff.submit_many("load", ["a"] * 1_700, priority=1)
+    await ff.submit("load", "b")
+    await ff.resume_lane("default")
+    await sim.settle()
+    assert set(seen) == {"a", "b"}
+
+
 async def test_what_returns_from_a_wait_needs_a_place_and_no_room_in_the_window(ff, sim):
     @ff.handler(quota="q", quota_key=lambda _: 7)
     async def nap(task: Task) -> float:

@@ -32,11 +32,13 @@ from flowfabric.core.commands import (
     ClaimCandidateArgs,
     HoldBackArgs,
 )
+from flowfabric.core.indexes import SEPARATOR
 from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.admission import NO_HEADROOM, claim_admitted, decide_admitted, hold_back
 from flowfabric.engine.claims import Candidate, Row
 from flowfabric.engine.operations import operation
 from flowfabric.engine.reach import kind_in
+from flowfabric.engine.topics import EVENTS, claimable_topic
 from flowfabric.minting import new_attempt_id, new_lease_id
 
 if TYPE_CHECKING:
@@ -104,6 +106,10 @@ async def claim_batch(engine: Engine, args: ClaimBatchArgs, envelope: Envelope) 
             behind |= _positions(page)
         else:
             plan.passed = behind
+            if any(isinstance(one, NO_HEADROOM) for one in refusals):
+                # Behind what was just held back, other work may have room. Remote workers watch the events.
+                lanes = {claimable_topic(one.scope.partition(SEPARATOR)[0], one.lane_id) for one in page}
+                engine.notifier.publish({EVENTS, *lanes})
     except errors.FlowFabricError as error:
         faults.insert(0, error)
     finally:
