@@ -270,6 +270,24 @@ async def test_a_step_that_ends_just_as_another_branch_fails_is_undone(ff, agenc
     assert str(agency) == "+a -a"
 
 
+@pytest.mark.parametrize("source", ["step", "group", "child"])
+async def test_what_is_registered_while_the_last_failure_is_handled_is_found_again(ff, agency, source):
+    child = ff.handler(sold_out)
+
+    @ff.handler
+    async def handler(task: Task):
+        try:
+            work = task.call(child) if source == "child" else task.step("last", sold_out)
+            await (task.gather(work) if source == "group" else work)
+        except (LookupError, RunFailed):
+            await agency.book(task, "a")
+            raise
+
+    async with simulate(ff):
+        await (await ff.submit(handler)).wait()
+    assert str(agency) == "+a -a"
+
+
 async def test_a_child_rolls_back_when_its_parent_is_cancelled(ff, agency, waiting):
     @ff.handler
     async def parent(task: Task):

@@ -157,7 +157,7 @@ class Group:
                     results.append(self._result_of(view))
                 except errors.RunEnded as error:
                     if not return_exceptions:
-                        await self._task._go_on()
+                        await self._stop_if_cancelled(view)
                         raise
                     results.append(error)
         return results
@@ -275,8 +275,13 @@ class Group:
         try:
             return self._result_of(view)
         except errors.RunEnded:
-            await task._go_on()  # a parent that is cancelled itself stops here instead
+            await self._stop_if_cancelled(view)
             raise
+
+    async def _stop_if_cancelled(self, ended: RunView) -> None:
+        """A parent that is cancelled stops here. A rollback meets a child's own failure again, as it was."""
+        if ended.cancellation_reason or not self._task._compensations.replaying():
+            await self._task._go_on()
 
     async def _until_decided(self, timeout: tuple[Place, timedelta | float] | None) -> list[RunView]:
         """All children once they have ended, or only the one whose failure has decided the group.

@@ -14,6 +14,7 @@ import asyncio
 import logging
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
@@ -22,6 +23,7 @@ import msgspec
 
 from flowfabric.branching.branches import (
     Branch,
+    CancelScope,
     current_branch,
     current_scopes,
     journal_name,
@@ -84,8 +86,8 @@ class FailedSteps:
         """Whether failures that ended an attempt are raised again, too: a rollback takes the same way."""
         self._pending: list[FailedStep] = []
         """Nobody knows yet whether the handler goes on after these."""
-        self._recorded: list[tuple[BaseException, Place]] = []
-        """What is on record, and the place of the note that an attempt has ended with it."""
+        self._recorded: dict[int, list[Place]] = defaultdict(list)
+        """Where to note that an attempt has ended with an exception, by its id: ``_origins`` keeps it."""
         self._origins: list[tuple[BaseException, str]] = []
         """Which step has raised what, the innermost first."""
 
@@ -126,6 +128,14 @@ class FailedSteps:
             if branch is None or one.branch is None or branch.comes_after(one.branch, one.moment)
         ]
 
+    def take_within(self, scope: CancelScope) -> list[FailedStep]:
+        """The failures of a part of the handler that has ended, which nobody else need look at any more."""
+        pending, self._pending = self._pending, []
+        taken: list[FailedStep] = []
+        for one in pending:
+            (taken if one.branch and scope in one.branch.scopes else self._pending).append(one)
+        return taken
+
     async def record(self, caught: list[FailedStep]) -> None:
         """Put failures on record."""
         for place, error, _, _, after_ms, on_caught in caught:
@@ -144,7 +154,7 @@ class FailedSteps:
                 failure = msgspec.structs.replace(failure, inner=self._notes_for(error))
                 count = self.ended_attempts(place)
                 await self._record(*beside(place, FAILED, count), failure, StepFailure)
-                self._recorded.append((error, beside(place, BEGUN_ANEW, count)))
+                self._recorded[id(error)].append(beside(place, BEGUN_ANEW, count))
                 if on_caught is not None:
                     await on_caught()
             # Not earlier: whoever comes here meanwhile must not go on before it is on record.
@@ -168,7 +178,7 @@ class FailedSteps:
             return 1.0 + 2 * failure.cancelled_after_ms / 1_000
         module = str(getattr(function, "__module__", ""))
         error = error_of(failure, module)
-        self._recorded += [(error, note) for note in (*failure.inner, beside(place, BEGUN_ANEW, count))]
+        self._recorded[id(error)] += [*failure.inner, beside(place, BEGUN_ANEW, count)]
         self._origins.append((error, place[0]))
         raise error
 
@@ -188,8 +198,7 @@ class FailedSteps:
 
     def _notes_for(self, error: BaseException) -> tuple[Place, ...]:
         """The places of the notes that have everything begin anew which is on record with this exception."""
-        raised = {id(leaf) for leaf in leaves(error)}
-        return tuple(note for known, note in self._recorded if id(known) in raised)
+        return tuple(note for leaf in leaves(error) for note in self._recorded.get(id(leaf), ()))
 
     def step_of(self, error: BaseException) -> str | None:
         """The name of the step that an exception, its cause, or a member of its group has come from."""

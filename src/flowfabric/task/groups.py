@@ -230,7 +230,7 @@ class Group:
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - it is the member's outcome
                 task._leased.require()  # a handler that leaves cancels its waits, which have not failed
                 if len(self._failures) < self._tolerated and not self._members[index].is_stopped:
-                    await task.failed_steps.record(task.failed_steps.caught())
+                    await task.failed_steps.record(task.failed_steps.take_within(self._members[index]))
                 if not self._is_decided:
                     self._failures[index] = error
             else:
