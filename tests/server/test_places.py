@@ -13,8 +13,8 @@ import pytest
 from flowfabric.engine.engine import Engine
 from flowfabric.server import Role, ServerOptions, Service, entry_for
 from flowfabric.server.access import Principal
-from flowfabric.server.calls import Refused
 from flowfabric.server.places import Party, Pool
+from flowfabric.server.problems import Refused
 from tests.server.live import Follower
 
 NOISY, QUIET, SECOND, FREE = "token-n", "token-q", "token-s", "token-f"

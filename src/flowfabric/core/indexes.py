@@ -157,6 +157,9 @@ DUE_SCHEDULE: Final = "due_schedule"
 DUE_WORKER: Final = "due_worker"
 DUE_WORKER_DEATH: Final = "due_worker_death"
 
+OUTBOX: Final = frozenset({DUE_MESSAGE, DUE_MEMBER_CANCEL, DUE_GIVEN_BACK, DUE_HEADROOM})
+"""What is due in these is dispatched by whoever commits it; their duties only see to what is left."""
+
 PRIMARY: Final = frozenset({ELIGIBLE, DELAYED, BLOCKED, ACTIVE, SUSPENDED, TERMINAL})
 """Every execution has exactly one row in one of these; a lapsed lease adds one in ``eligible``."""
 

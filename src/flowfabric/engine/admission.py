@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from flowfabric.core.commands import ClaimCandidateArgs, ClaimCandidateResult
     from flowfabric.core.records import Key, Record
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 log = logging.getLogger("flowfabric.engine")
 
@@ -43,7 +43,7 @@ NO_HEADROOM: Final = (
 
 
 async def claim_admitted(
-    engine: Engine, commands: Sequence[ClaimCandidateArgs], envelope: Envelope
+    engine: Context, commands: Sequence[ClaimCandidateArgs], envelope: Envelope
 ) -> list[ClaimCandidateResult | Exception]:
     """Claim candidates, asking for the admissions that they need. Holds back what is refused.
 
@@ -63,7 +63,7 @@ async def claim_admitted(
     return answers
 
 
-async def hold_back(engine: Engine, commands: Sequence[HoldBackArgs], envelope: Envelope) -> set[str]:
+async def hold_back(engine: Context, commands: Sequence[HoldBackArgs], envelope: Envelope) -> set[str]:
     """Hold back that of the work for which there is no headroom. Returns what is blocked now."""
     answers = await engine.execute_many(commands, namespace=envelope.namespace)
     subjects = {
@@ -78,7 +78,7 @@ async def hold_back(engine: Engine, commands: Sequence[HoldBackArgs], envelope: 
     return set(subjects)
 
 
-async def _look_again(engine: Engine, held: dict[str, Key], envelope: Envelope) -> None:
+async def _look_again(engine: Context, held: dict[str, Key], envelope: Envelope) -> None:
     """Let go what was held back while headroom returned.
 
     A commit rests on a record in another place of the store with a gap: headroom may have returned
@@ -101,7 +101,7 @@ async def _look_again(engine: Engine, held: dict[str, Key], envelope: Envelope) 
         await engine.execute_many(letting_go, namespace=envelope.namespace)
 
 
-def _lies_apart(engine: Engine, subject: Key, execution_id: str) -> bool:
+def _lies_apart(engine: Context, subject: Key, execution_id: str) -> bool:
     place_of = engine.store.place_of
     return place_of(subject) != place_of(key_for(Execution, execution_id))
 
@@ -114,7 +114,7 @@ def _has_returned(record: Record | None) -> bool:
 
 
 async def _ask_and_claim(
-    engine: Engine,
+    engine: Context,
     commands: Sequence[ClaimCandidateArgs],
     answers: list[ClaimCandidateResult | Exception],
     unasked: list[int],
@@ -138,7 +138,7 @@ def _question(refusal: object) -> CheckAdmissionArgs:
     )
 
 
-async def decide_admitted(engine: Engine, command: Command[R], envelope: Envelope) -> R:
+async def decide_admitted(engine: Context, command: Command[R], envelope: Envelope) -> R:
     """Carry out one command that claims, or reserves, an execution by its name.
 
     Raises:
@@ -157,7 +157,7 @@ async def decide_admitted(engine: Engine, command: Command[R], envelope: Envelop
 
 @operation(IssueClaimGrantArgs)
 async def issue_claim_grant(
-    engine: Engine, args: IssueClaimGrantArgs, envelope: Envelope
+    engine: Context, args: IssueClaimGrantArgs, envelope: Envelope
 ) -> IssueClaimGrantOutcome:
     """Keep an execution for a worker if there is headroom for it; hold it back if there is none.
 

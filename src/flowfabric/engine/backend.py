@@ -12,7 +12,7 @@ from flowfabric.engine.operations import OPERATIONS, operation
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 ABILITIES: Final = {
     "budget_admin": "create_budget",
@@ -26,7 +26,7 @@ ABILITIES: Final = {
 
 
 @operation(PingArgs)
-async def ping(engine: Engine, args: PingArgs, envelope: Envelope) -> Pong:
+async def ping(engine: Context, args: PingArgs, envelope: Envelope) -> Pong:
     """Read a record, so that a store that cannot be read is noticed.
 
     Raises:
@@ -37,7 +37,7 @@ async def ping(engine: Engine, args: PingArgs, envelope: Envelope) -> Pong:
 
 
 @operation(CapabilitiesArgs)
-async def capabilities(engine: Engine, args: CapabilitiesArgs, envelope: Envelope) -> BackendCapabilities:
+async def capabilities(engine: Context, args: CapabilitiesArgs, envelope: Envelope) -> BackendCapabilities:
     """The store, its durability, and every operation there is."""
     durability = engine.durability
     assert durability is not None, "a command only gets here in a running engine"

@@ -13,19 +13,19 @@ from flowfabric.core.indexes import CREATED
 from flowfabric.engine.listing import Row, load_executions, scopes_in
 
 if TYPE_CHECKING:
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 PAGE: Final = 200
 
 
-async def is_indexed(engine: Engine, namespace: str) -> bool:
+async def is_indexed(engine: Context, namespace: str) -> bool:
     """Whether every execution of the namespace is in all indexes."""
     rows = await engine.store.read_index(CREATED, namespace, limit=1)
     oldest = await load_executions(engine, [rows[0][1]], namespace) if rows else []
     return len(oldest) == len(rows) and all(execution.indexed for execution in oldest)
 
 
-async def backfill_indexes(engine: Engine) -> int:
+async def backfill_indexes(engine: Context) -> int:
     """Index every execution that is not indexed yet. Returns how many there were."""
     count = 0
     for namespace in await scopes_in(engine, CREATED, None):

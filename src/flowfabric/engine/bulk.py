@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.filters import ExecutionFilter
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 ROUND: Final = 256
 REFUSALS_KEPT: Final = 100
@@ -51,7 +51,7 @@ PASSES_OVER_OPEN_WORK: Final = 2
 
 
 @operation(PreviewBulkArgs)
-async def preview_bulk(engine: Engine, args: PreviewBulkArgs, envelope: Envelope) -> BulkPreview:
+async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelope) -> BulkPreview:
     """Count what a bulk action would act on."""
     wanted = args.filter.at(await engine.store.now())
     found, cursor = await _select(
@@ -67,7 +67,7 @@ async def preview_bulk(engine: Engine, args: PreviewBulkArgs, envelope: Envelope
 
 
 @operation(StartBulkArgs)
-async def start_bulk(engine: Engine, args: StartBulkArgs, envelope: Envelope) -> BulkView:
+async def start_bulk(engine: Context, args: StartBulkArgs, envelope: Envelope) -> BulkView:
     """Record a bulk action and begin it, so that a small one is done when it is answered."""
     [answer] = await engine.decide([(args, envelope)])
     if isinstance(answer, Exception):
@@ -78,7 +78,7 @@ async def start_bulk(engine: Engine, args: StartBulkArgs, envelope: Envelope) ->
 
 
 @operation(AdvanceBulkArgs)
-async def advance_bulk(engine: Engine, args: AdvanceBulkArgs, envelope: Envelope) -> BulkView | None:
+async def advance_bulk(engine: Context, args: AdvanceBulkArgs, envelope: Envelope) -> BulkView | None:
     """Do rounds of a bulk action until it is over, has to wait, or somebody else is at it."""
     rounds = args.rounds
     while True:
@@ -91,7 +91,7 @@ async def advance_bulk(engine: Engine, args: AdvanceBulkArgs, envelope: Envelope
 
 
 @operation(ListBulksArgs)
-async def list_bulks(engine: Engine, args: ListBulksArgs, envelope: Envelope) -> ListBulksPage:
+async def list_bulks(engine: Context, args: ListBulksArgs, envelope: Envelope) -> ListBulksPage:
     """A page of bulk actions, the newest first."""
     bulks, cursor = await newest_records(
         engine, indexes.BULKS, Bulk, envelope.namespace, args.cursor, limit=args.limit
@@ -99,7 +99,7 @@ async def list_bulks(engine: Engine, args: ListBulksArgs, envelope: Envelope) ->
     return ListBulksPage(bulks=tuple(map(view_of, bulks)), next_cursor=cursor)
 
 
-async def _do_round(engine: Engine, bulk: Bulk) -> bool:
+async def _do_round(engine: Context, bulk: Bulk) -> bool:
     """Do a round, or finish the one that was begun. Returns whether another can follow at once."""
     request, progress, revision = bulk.request, bulk.progress, bulk.revision
     envelope = engine.envelope(f"bulk-{request.bulk_id}", bulk.namespace, bulk.started_by)
@@ -134,7 +134,7 @@ async def _do_round(engine: Engine, bulk: Bulk) -> bool:
     return len(progress.in_flight) < (request.at_once or ROUND)
 
 
-async def _choose_batch(engine: Engine, bulk: Bulk) -> BulkProgress:
+async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
     request, progress = bulk.request, bulk.progress
     in_flight = tuple(
         execution.execution_id
@@ -153,7 +153,7 @@ async def _choose_batch(engine: Engine, bulk: Bulk) -> BulkProgress:
 
 
 async def _select(
-    engine: Engine,
+    engine: Context,
     namespace: str | None,
     act: BulkAct,
     wanted: ExecutionFilter,

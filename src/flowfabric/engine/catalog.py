@@ -23,7 +23,6 @@ from flowfabric.engine import (
     search,
     spending,
     streams,
-    tallies,
     workers,
 )
 
@@ -50,6 +49,5 @@ __all__ = [
     "search",
     "spending",
     "streams",
-    "tallies",
     "workers",
 ]

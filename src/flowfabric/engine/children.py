@@ -14,11 +14,11 @@ from flowfabric.engine.operations import operation
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 
 @operation(ListChildrenArgs)
-async def list_children(engine: Engine, args: ListChildrenArgs, envelope: Envelope) -> ChildrenPage:
+async def list_children(engine: Context, args: ListChildrenArgs, envelope: Envelope) -> ChildrenPage:
     """A page of an execution's children, those of its earlier replays included.
 
     Raises:
@@ -56,7 +56,7 @@ async def list_children(engine: Engine, args: ListChildrenArgs, envelope: Envelo
     )
 
 
-async def has_open_descendants(engine: Engine, execution_id: str) -> bool:
+async def has_open_descendants(engine: Context, execution_id: str) -> bool:
     """Whether any execution below this one has not ended."""
     parents = [execution_id]
     while parents:

@@ -43,7 +43,7 @@ from flowfabric.minting import new_attempt_id, new_lease_id
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 log = logging.getLogger("flowfabric.engine")
 
@@ -72,7 +72,7 @@ LOST: Final = (
 
 
 @operation(ClaimBatchArgs)
-async def claim_batch(engine: Engine, args: ClaimBatchArgs, envelope: Envelope) -> ClaimBatchResult:
+async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope) -> ClaimBatchResult:
     """Claim up to ``limit`` executions for one worker, the most urgent first and all lanes in turn.
 
     A fault is raised only if nothing was claimed, which would otherwise wait for its lease to lapse. A
@@ -123,7 +123,11 @@ async def claim_batch(engine: Engine, args: ClaimBatchArgs, envelope: Envelope) 
 
 
 async def _claim_page(
-    engine: Engine, page: list[Candidate], args: ClaimBatchArgs, envelope: Envelope, claims: list[ClaimedWork]
+    engine: Context,
+    page: list[Candidate],
+    args: ClaimBatchArgs,
+    envelope: Envelope,
+    claims: list[ClaimedWork],
 ) -> list[Exception]:
     """Add to ``claims`` until the limit is reached or all of the page was tried. Returns the refusals."""
     refusals: list[Exception] = []
@@ -189,7 +193,7 @@ def _positions(page: list[Candidate]) -> dict[str, Row]:
 
 @operation(ClaimForWorkerArgs)
 async def claim_for_worker(
-    engine: Engine, args: ClaimForWorkerArgs, envelope: Envelope
+    engine: Context, args: ClaimForWorkerArgs, envelope: Envelope
 ) -> ClaimForWorkerOutcome:
     """Reserve the most urgent execution of a lane that this worker can run."""
     plan = engine.planner.plan(envelope.namespace, (args.lane_id,), frozenset(args.worker_capabilities))
@@ -217,7 +221,7 @@ async def claim_for_worker(
     return NoWork()
 
 
-async def _grant_of(engine: Engine, execution_id: ExecutionId) -> ClaimGrant:
+async def _grant_of(engine: Context, execution_id: ExecutionId) -> ClaimGrant:
     loaded = await engine.store.load([key_for(Execution, execution_id)])
     execution = loaded.rows[0][2]
     assert isinstance(execution, Execution)
@@ -231,7 +235,7 @@ async def _grant_of(engine: Engine, execution_id: ExecutionId) -> ClaimGrant:
 
 @operation(IssueGrantAndClaimArgs)
 async def mint_claim_ids(
-    engine: Engine, args: IssueGrantAndClaimArgs, envelope: Envelope
+    engine: Context, args: IssueGrantAndClaimArgs, envelope: Envelope
 ) -> IssueGrantAndClaimResult:
     """Claim with the ids that the caller gave, and fresh ones for those it did not.
 

@@ -21,20 +21,32 @@ from flowfabric.contracts.counts import (
     VersionCount,
     VersionCounts,
 )
-from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.filters import ExecutionFilter, parse_since
 from flowfabric.contracts.reads import ListLanesArgs
 from flowfabric.contracts.states import PublicState
+from flowfabric.contracts.tallies import ReadTalliesArgs, TallyPoint, TallySeries
 from flowfabric.core import filters, indexes
+from flowfabric.core.indexes import TALLIES
+from flowfabric.core.records import Tally, spread_identity
 from flowfabric.core.state import public_state
 from flowfabric.engine.cursors import format_cursor
-from flowfabric.engine.listing import INDEXES_OF_STATE, PLACES_PER_CALL, Row, list_lanes, load_executions
+from flowfabric.engine.listing import (
+    INDEXES_OF_STATE,
+    PLACES_PER_CALL,
+    Row,
+    list_lanes,
+    load_executions,
+    newest_records,
+)
 from flowfabric.engine.operations import operation
 from flowfabric.engine.search import FAILED_STATES, Plan, Search, row_of
+from flowfabric.engine.tallies import HOUR_MS, MINUTE_MS
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
+TALLIES_READ_MAX: Final = 5_000
 COUNT_MAX: Final = 10_000
 LOADED_MAX: Final = 1_000
 LANES_MAX: Final = 100
@@ -45,7 +57,7 @@ EXAMPLES: Final = 4
 
 
 @operation(CountExecutionsArgs)
-async def count_executions(engine: Engine, args: CountExecutionsArgs, envelope: Envelope) -> ExecutionCount:
+async def count_executions(engine: Context, args: CountExecutionsArgs, envelope: Envelope) -> ExecutionCount:
     """Count a stretch of what fits a filter."""
     wanted = args.filter.at(await engine.store.now())
     search = await Search.begin(engine, envelope.namespace)
@@ -59,7 +71,7 @@ async def count_executions(engine: Engine, args: CountExecutionsArgs, envelope: 
 
 
 @operation(CountStatesArgs)
-async def count_states(engine: Engine, args: CountStatesArgs, envelope: Envelope) -> StateCounts:
+async def count_states(engine: Context, args: CountStatesArgs, envelope: Envelope) -> StateCounts:
     """Count what fits a filter by state, and in each lane."""
     wanted = args.filter.at(await engine.store.now())
     search = await Search.begin(engine, envelope.namespace)
@@ -123,7 +135,7 @@ async def _oldest_waiting_since(search: Search, lane: str) -> int | None:
 
 
 @operation(CountVersionsArgs)
-async def count_versions(engine: Engine, args: CountVersionsArgs, envelope: Envelope) -> VersionCounts:
+async def count_versions(engine: Context, args: CountVersionsArgs, envelope: Envelope) -> VersionCounts:
     """Count open work that has begun by kind and version."""
     search = await Search.begin(engine, envelope.namespace)
     pages = [await search.page(ExecutionFilter(state=state), None, LOADED_MAX) for state in INDEXES_OF_STATE]
@@ -140,7 +152,7 @@ async def count_versions(engine: Engine, args: CountVersionsArgs, envelope: Enve
 
 @operation(ListFailureReasonsArgs)
 async def list_failure_reasons(
-    engine: Engine, args: ListFailureReasonsArgs, envelope: Envelope
+    engine: Context, args: ListFailureReasonsArgs, envelope: Envelope
 ) -> tuple[FailureReason, ...]:
     """Failures grouped by their reason, the most frequent first."""
     wanted = ExecutionFilter(since=args.since, kind=args.kind).at(await engine.store.now())
@@ -198,3 +210,36 @@ async def _failures_by_reason(search: Search, wanted: ExecutionFilter) -> list[t
             )
         groups += [(rows, found.next_cursor is None) for rows in by_reason.values()]
     return groups
+
+
+@operation(ReadTalliesArgs)
+async def read_tallies(engine: Context, args: ReadTalliesArgs, envelope: Envelope) -> TallySeries:
+    """Add up what all processes have saved, and what this one has not saved yet."""
+    now, interval_ms = await engine.store.now(), args.minutes * MINUTE_MS
+    since = parse_since(args.since, now) // interval_ms * interval_ms
+    stored, more = await newest_records(
+        engine,
+        TALLIES,
+        Tally,
+        envelope.namespace,
+        None,
+        limit=TALLIES_READ_MAX,
+        since=since - since % HOUR_MS,
+    )
+    if more and stored:
+        since = stored[-1].hour_at + HOUR_MS
+    hours = {tally.identity: (tally.namespace, tally.hour_at, tally.rows) for tally in stored}
+    for (namespace, hour_at), hour in engine.tallies.hours.items():
+        if envelope.namespace in (None, namespace):
+            hours[spread_identity(hour.tally_id)] = namespace, hour_at, hour.rows()
+    sums: dict[tuple[int, str, str], list[int]] = {}
+    for namespace, hour_at, rows in hours.values():
+        for row in rows:
+            if (at := hour_at + row.minute * MINUTE_MS) >= since:
+                group = (namespace, row.lane_id) if args.by else ("", "")
+                sums.setdefault((at - at % interval_ms, *group), [0, 0])[row.has_failed] += row.count
+    points = tuple(
+        TallyPoint(at=at, namespace=namespace, lane_id=lane, completed=completed, failed=failed)
+        for (at, namespace, lane), (completed, failed) in sorted(sums.items())
+    )
+    return TallySeries(points=points, since=since, until=now)

@@ -25,7 +25,7 @@ from flowfabric.engine import catalog as _catalog  # noqa: F401 - importing it r
 from flowfabric.engine.batch import Batcher
 from flowfabric.engine.cache import RecordCache
 from flowfabric.engine.claims import ClaimPlanner
-from flowfabric.engine.endings import Endings
+from flowfabric.engine.completions import CompletionWaiters
 from flowfabric.engine.feeds import Subscribing
 from flowfabric.engine.notifier import Notifier
 from flowfabric.engine.operations import operation_for
@@ -111,8 +111,8 @@ class Engine(Subscribing, Owned):
         for layer in layers:
             self._door = layer(self._door)
         self.notifier = Notifier()
-        self.tallies = Tallies(self)
-        self.endings = Endings(store, self.notifier)
+        self.tallies = Tallies(lambda saving: self._batcher.submit(saving, self._unbounded_envelope("")))
+        self.completions = CompletionWaiters(store, self.notifier)
         self.cache = RecordCache()
         self.planner = ClaimPlanner(store, self.cache)
         self.durability: Durability | None = None
@@ -149,12 +149,13 @@ class Engine(Subscribing, Owned):
         # process would be given the answers of another, leases among them.
         self._request_prefix = secrets.token_hex(8)
         self.notifier.open()
-        self.endings.open()
+        self.completions.open()
         self._watches = [
             asyncio.create_task(
-                watch_store(self.store, self.notifier, self.endings, self.replaced), name="flowfabric watch"
+                watch_store(self.store, self.notifier, self.completions, self.replaced),
+                name="flowfabric watch",
             ),
-            asyncio.create_task(self.endings.watch(), name="flowfabric endings"),
+            asyncio.create_task(self.completions.watch(), name="flowfabric completions"),
             asyncio.create_task(watch_durability(self.attest), name="flowfabric durability"),
             asyncio.create_task(self.tallies.save_regularly(), name="flowfabric tallies"),
         ]

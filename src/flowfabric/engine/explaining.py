@@ -38,7 +38,7 @@ from flowfabric.engine.reach import Reach
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 WORKERS_MAX: Final = 200
 """How many workers of a lane are looked at."""
@@ -54,7 +54,7 @@ SCOPES_MAX: Final = 64
 
 @operation(ExplainExecutionArgs)
 async def explain_execution(
-    engine: Engine, args: ExplainExecutionArgs, envelope: Envelope
+    engine: Context, args: ExplainExecutionArgs, envelope: Envelope
 ) -> Explanation | None:
     """The one reason why an execution stands where it stands."""
     found = await load_executions(engine, [args.execution_id], envelope.namespace)
@@ -90,7 +90,7 @@ async def explain_execution(
     )
 
 
-async def _records_beside(engine: Engine, execution: Execution) -> list[Record | None]:
+async def _records_beside(engine: Context, execution: Execution) -> list[Record | None]:
     """The flow, the join, the open suspension and the mailbox of an execution, and its lane."""
     return await load_records(
         engine.store,
@@ -104,18 +104,18 @@ async def _records_beside(engine: Engine, execution: Execution) -> list[Record |
     )
 
 
-async def _awaited_groups(engine: Engine, execution: Execution) -> tuple[ChildGroup, ...]:
+async def _awaited_groups(engine: Context, execution: Execution) -> tuple[ChildGroup, ...]:
     keys = [key_for(ChildGroup, f"{execution.execution_id}/{group}") for group in execution.awaited_groups]
     found = await load_records(engine.store, keys) if keys else []
     return tuple(group for group in found if isinstance(group, ChildGroup))
 
 
-async def _open_waitpoints(engine: Engine, execution: Execution) -> tuple[Waitpoint, ...]:
+async def _open_waitpoints(engine: Context, execution: Execution) -> tuple[Waitpoint, ...]:
     keys = [key_for(Waitpoint, f"{execution.execution_id}/{one}") for one in execution.open_waitpoint_ids]
     return tuple(one for one in await load_records(engine.store, keys) if isinstance(one, Waitpoint))
 
 
-async def _quota_of_key(engine: Engine, execution: Execution) -> QuotaPolicyLimits | None:
+async def _quota_of_key(engine: Context, execution: Execution) -> QuotaPolicyLimits | None:
     quota_id = execution.quota_id if execution.quota_key else None
     if quota_id is None or all(blocker.waits_for != quota_id for blocker in execution.blockers):
         return None
@@ -124,7 +124,7 @@ async def _quota_of_key(engine: Engine, execution: Execution) -> QuotaPolicyLimi
     )
 
 
-async def _next_try(engine: Engine, execution: Execution, suspension: Record | None) -> JournalRecord | None:
+async def _next_try(engine: Context, execution: Execution, suspension: Record | None) -> JournalRecord | None:
     """The failed try whose wait is the one that wakes the execution."""
     instants = [blocker.until_ms for blocker in execution.blockers]
     if isinstance(suspension, Suspension):
@@ -140,7 +140,7 @@ async def _next_try(engine: Engine, execution: Execution, suspension: Record | N
     return None
 
 
-async def _cause(engine: Engine, execution: Execution) -> Execution | None:
+async def _cause(engine: Context, execution: Execution) -> Execution | None:
     """What a skipped execution has been skipped for: the nearest upstream that was not skipped itself."""
     upstream: Execution | None = execution
     for _ in range(CHAIN_MAX):
@@ -153,7 +153,7 @@ async def _cause(engine: Engine, execution: Execution) -> Execution | None:
     return None if upstream is execution else upstream
 
 
-async def _incoming_edges(engine: Engine, execution: Execution) -> tuple[Edge, ...]:
+async def _incoming_edges(engine: Context, execution: Execution) -> tuple[Edge, ...]:
     if execution.flow_id is None:
         return ()
     [node] = await load_records(engine.store, [key_for(FlowNode, execution.execution_id)])
@@ -166,7 +166,7 @@ async def _incoming_edges(engine: Engine, execution: Execution) -> tuple[Edge, .
     return tuple(edge for edge in edges if isinstance(edge, Edge))
 
 
-async def live_workers(engine: Engine, execution: Execution, now: int) -> tuple[WorkerRegistration, ...]:
+async def live_workers(engine: Context, execution: Execution, now: int) -> tuple[WorkerRegistration, ...]:
     """Workers that are alive and claim from the execution's lane."""
     if execution.phase not in (LifecyclePhase.RUNNABLE, LifecyclePhase.ACTIVE):
         return ()
@@ -179,7 +179,7 @@ async def live_workers(engine: Engine, execution: Execution, now: int) -> tuple[
 
 
 async def _ahead(
-    engine: Engine, execution: Execution, workers: tuple[WorkerRegistration, ...]
+    engine: Context, execution: Execution, workers: tuple[WorkerRegistration, ...]
 ) -> tuple[int, bool]:
     """How many executions of the lane its workers claim before this one, and whether that is all of them."""
     own = next(

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypedDict, TypeVar, Unpack
 
 import msgspec
 from msgspec.structs import replace
@@ -40,6 +40,7 @@ from flowfabric.contracts.limits import TAIL_BLOCK_MS_MAX
 from flowfabric.contracts.signals import SignalEffect
 from flowfabric.core.events import SPARED
 from flowfabric.engine.cursors import format_event_cursor, parse_event_cursor
+from flowfabric.engine.layers import Door
 from flowfabric.engine.listing import load_executions
 from flowfabric.engine.operations import operation
 from flowfabric.engine.topics import EVENTS, execution_topic, feed_topic
@@ -49,8 +50,8 @@ if TYPE_CHECKING:
 
     from flowfabric.core.events import StoredEvent
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
-    from flowfabric.engine.interface import AnyEngine
+    from flowfabric.engine.context import Context
+    from flowfabric.engine.notifier import Notifier
 
 E = TypeVar("E", bound=FeedEvent, covariant=True)
 
@@ -75,6 +76,12 @@ class FeedOptions(TypedDict, total=False):
     """Only of executions that had this tag when it happened, such as ``("team.name", "media")``."""
 
 
+class EventSource(Door, Protocol):
+    """What a feed needs of an engine, be it over a store or over a server."""
+
+    notifier: Notifier
+
+
 class Feed(Generic[E]):
     """Events as they happen, to be iterated with ``async for``.
 
@@ -86,7 +93,7 @@ class Feed(Generic[E]):
         InvalidEventCursor: the cursor is damaged, or of another store.
     """
 
-    def __init__(self, engine: AnyEngine, asked: TailEventsArgs, namespace: str | None) -> None:
+    def __init__(self, engine: EventSource, asked: TailEventsArgs, namespace: str | None) -> None:
         self._engine = engine
         self._asked = asked
         self._namespace = namespace
@@ -129,7 +136,10 @@ class Subscribing:
     """What an engine offers to subscribers, whether it is over a store or over a server."""
 
     def subscribe(
-        self: AnyEngine, *families: Family | str, namespace: str | None = None, **options: Unpack[FeedOptions]
+        self: EventSource,
+        *families: Family | str,
+        namespace: str | None = None,
+        **options: Unpack[FeedOptions],
     ) -> Feed[AnyEvent]:
         """The events of some families, or of all: ``async for event in engine.subscribe("lease")``.
 
@@ -145,25 +155,25 @@ class Subscribing:
         return Feed(self, TailEventsArgs(families=chosen, **options), namespace)
 
     def subscribe_completion(
-        self: AnyEngine, *, namespace: str | None = None, **options: Unpack[FeedOptions]
+        self: EventSource, *, namespace: str | None = None, **options: Unpack[FeedOptions]
     ) -> Feed[CompletionEvent]:
         """How executions end; see ``subscribe``."""
         return Feed(self, TailEventsArgs(families=frozenset({Family.COMPLETION}), **options), namespace)
 
     def subscribe_lease_history(
-        self: AnyEngine, *, namespace: str | None = None, **options: Unpack[FeedOptions]
+        self: EventSource, *, namespace: str | None = None, **options: Unpack[FeedOptions]
     ) -> Feed[LeaseEvent]:
         """What becomes of leases; see ``subscribe``."""
         return Feed(self, TailEventsArgs(families=frozenset({Family.LEASE}), **options), namespace)
 
     def subscribe_signal_delivery(
-        self: AnyEngine, *, namespace: str | None = None, **options: Unpack[FeedOptions]
+        self: EventSource, *, namespace: str | None = None, **options: Unpack[FeedOptions]
     ) -> Feed[SignalEvent]:
         """Which signals are received, and what they do; see ``subscribe``."""
         return Feed(self, TailEventsArgs(families=frozenset({Family.SIGNAL}), **options), namespace)
 
     def subscribe_instance_tags(
-        self: AnyEngine, *, namespace: str | None = None, **options: Unpack[FeedOptions]
+        self: EventSource, *, namespace: str | None = None, **options: Unpack[FeedOptions]
     ) -> Feed[TagEvent]:
         """Which executions get tags, and lose them; see ``subscribe``."""
         return Feed(self, TailEventsArgs(families=frozenset({Family.TAG}), **options), namespace)
@@ -173,7 +183,7 @@ class Subscribing:
 
 
 @operation(TailEventsArgs)
-async def tail_events(engine: Engine, args: TailEventsArgs, envelope: Envelope) -> EventsPage:
+async def tail_events(engine: Context, args: TailEventsArgs, envelope: Envelope) -> EventsPage:
     """What follows a cursor; waits for it if there is nothing yet.
 
     Raises:
@@ -204,7 +214,7 @@ def _topics(args: TailEventsArgs, namespace: str | None) -> list[str]:
     return [feed_topic(family, namespace) for family in args.families]
 
 
-async def _place_of(engine: Engine, cursor: str, envelope: Envelope, *, spared: bool) -> int:
+async def _place_of(engine: Context, cursor: str, envelope: Envelope, *, spared: bool) -> int:
     """The place in the log that a cursor stands for; what is ``spared`` begins before the log."""
     if cursor == FROM_NOW:
         return await engine.store.last_event()
@@ -219,7 +229,7 @@ async def _place_of(engine: Engine, cursor: str, envelope: Envelope, *, spared: 
 
 
 async def _look(
-    engine: Engine, args: TailEventsArgs, namespace: str | None, place: int
+    engine: Context, args: TailEventsArgs, namespace: str | None, place: int
 ) -> tuple[list[StoredEvent], int]:
     """The next page, and the place behind all that was looked at."""
     store = engine.store
@@ -248,7 +258,7 @@ def _is_meant(stored: StoredEvent, args: TailEventsArgs) -> bool:
 
 
 @operation(ListEventsArgs)
-async def list_events(engine: Engine, args: ListEventsArgs, envelope: Envelope) -> EventHistory:
+async def list_events(engine: Context, args: ListEventsArgs, envelope: Envelope) -> EventHistory:
     """What is kept of the history of one execution.
 
     Raises:

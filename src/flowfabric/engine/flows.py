@@ -47,7 +47,7 @@ from flowfabric.stores.base import split_tag
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 MEMBERS_PER_BATCH: Final = 256
 FLOWS_LOOKED_AT_MAX: Final = 5_000
@@ -65,7 +65,7 @@ STATUS_OF_STATE: Final = {
 
 
 @operation(CancelFlowArgs)
-async def cancel_flow(engine: Engine, args: CancelFlowArgs, envelope: Envelope) -> CancelFlowResult:
+async def cancel_flow(engine: Context, args: CancelFlowArgs, envelope: Envelope) -> CancelFlowResult:
     """Cancel a flow; with ``wait``, try every member before answering.
 
     Raises:
@@ -95,7 +95,7 @@ async def cancel_flow(engine: Engine, args: CancelFlowArgs, envelope: Envelope) 
     return FlowCancelled(cancellation_policy=policy, member_execution_ids=members)
 
 
-async def _cancel_members(engine: Engine, flow_id: str, count: int) -> tuple[str, ...]:
+async def _cancel_members(engine: Context, flow_id: str, count: int) -> tuple[str, ...]:
     """Cancel all members that are still to be cancelled. Returns those that could not be."""
     failed: list[str] = []
     places = [f"{flow_identity(flow_id)}/{position}" for position in range(count)]
@@ -111,7 +111,7 @@ async def _cancel_members(engine: Engine, flow_id: str, count: int) -> tuple[str
 
 
 @operation(ReplayFlowArgs)
-async def replay_flow(engine: Engine, args: ReplayFlowArgs, envelope: Envelope) -> FlowReplayed:
+async def replay_flow(engine: Context, args: ReplayFlowArgs, envelope: Envelope) -> FlowReplayed:
     """Replay what has failed, expired or was skipped, layer by layer. Repeating it finishes what is left.
 
     Raises:
@@ -153,7 +153,7 @@ async def replay_flow(engine: Engine, args: ReplayFlowArgs, envelope: Envelope) 
 
 
 @operation(ReadFlowGraphArgs)
-async def read_flow_graph(engine: Engine, args: ReadFlowGraphArgs, envelope: Envelope) -> FlowGraph | None:
+async def read_flow_graph(engine: Context, args: ReadFlowGraphArgs, envelope: Envelope) -> FlowGraph | None:
     """All members and edges of a flow; None if there is no such flow."""
     members: list[FlowMemberInfo] = []
     edges: list[GraphEdge] = []
@@ -175,7 +175,7 @@ async def read_flow_graph(engine: Engine, args: ReadFlowGraphArgs, envelope: Env
 
 @operation(ListRecentFlowsArgs)
 async def list_recent_flows(
-    engine: Engine, args: ListRecentFlowsArgs, envelope: Envelope
+    engine: Context, args: ListRecentFlowsArgs, envelope: Envelope
 ) -> ListRecentFlowsPage:
     """A page of flows, the newest first."""
     flows, cursor = await newest_records(
@@ -186,7 +186,7 @@ async def list_recent_flows(
 
 
 @operation(ListFlowsArgs)
-async def list_flows(engine: Engine, args: ListFlowsArgs, envelope: Envelope) -> ListFlowsPage:
+async def list_flows(engine: Context, args: ListFlowsArgs, envelope: Envelope) -> ListFlowsPage:
     """A page of flows, of one partition or of all."""
     if args.partition is None:
         return await _list_everywhere(engine, args, envelope)
@@ -198,7 +198,7 @@ async def list_flows(engine: Engine, args: ListFlowsArgs, envelope: Envelope) ->
     return ListFlowsPage(flows=tuple(await _summaries(engine, shown)), next_cursor=last)
 
 
-async def _list_everywhere(engine: Engine, args: ListFlowsArgs, envelope: Envelope) -> ListFlowsPage:
+async def _list_everywhere(engine: Context, args: ListFlowsArgs, envelope: Envelope) -> ListFlowsPage:
     """Walk over the keys of flows, which no index has of all partitions together."""
     found: list[FlowSummary] = []
     after = None if args.cursor is None else key_for(Flow, flow_identity(args.cursor))
@@ -216,7 +216,7 @@ async def _list_everywhere(engine: Engine, args: ListFlowsArgs, envelope: Envelo
 
 
 async def _summaries(
-    engine: Engine, identities: list[str], namespace: str | None = None
+    engine: Context, identities: list[str], namespace: str | None = None
 ) -> list[FlowSummary]:
     flows = await load_records(engine.store, [key_for(Flow, identity) for identity in identities])
     progresses = await load_records(

@@ -20,7 +20,7 @@ from flowfabric.stores.base import split_tag
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 ENTRIES_PER_COMMIT: Final = 256
 NAMES_SHOWN: Final = 50
@@ -28,7 +28,7 @@ _BELOW_A_PLACE: Final = re.compile(r"\[\d+\][ /].*")
 
 
 @operation(ForkExecutionArgs)
-async def fork_execution(engine: Engine, args: ForkExecutionArgs, envelope: Envelope) -> ExecutionForked:
+async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Envelope) -> ExecutionForked:
     """Submit a copy of an execution that goes on from a step.
 
     Raises:
@@ -70,7 +70,7 @@ async def fork_execution(engine: Engine, args: ForkExecutionArgs, envelope: Enve
     return ExecutionForked(execution_id=fork_id)
 
 
-async def _journal_in_order(engine: Engine, execution: Execution) -> list[JournalRecord]:
+async def _journal_in_order(engine: Context, execution: Execution) -> list[JournalRecord]:
     """The entries in the order of their commits. Each is written once, so its version tells it."""
     scope, after = scope_of(execution.execution_id, str(execution.journal_generation)), None
     found: list[tuple[int, JournalRecord]] = []

@@ -52,8 +52,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.base import Command
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.context import Aside
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context, OutboxContext
 
 PAGE: Final = 100
 STEPS_MAX: Final = 10
@@ -67,7 +66,7 @@ ACTOR: Final = "headroom"
 
 
 async def look_after_waiting(
-    engine: Aside, args: LookAfterWaitingArgs, _envelope: Envelope
+    engine: OutboxContext, args: LookAfterWaitingArgs, _envelope: Envelope
 ) -> HeadroomSettled:
     """Let those go that wait, page by page, as long as there is room for them."""
     look = _look_after_budget if kind_of(args.subject) == Budget.KIND else _look_after_quota
@@ -97,7 +96,7 @@ class Page(msgspec.Struct, frozen=True):
 NOTHING_TO_DO: Final = Page(failed=False, last=True)
 
 
-async def _look_after_budget(engine: Aside, identity: str) -> bool:
+async def _look_after_budget(engine: OutboxContext, identity: str) -> bool:
     """Cancel a page, or let a page go. Returns whether to look again at once."""
     [budget] = await load_records(engine.store, [key_for(Budget, identity)])
     if not isinstance(budget, Budget) or (budget.cancelling_at is None and budget.waking_at is None):
@@ -114,7 +113,7 @@ async def _look_after_budget(engine: Aside, identity: str) -> bool:
     return not (cancelled.failed or woken.failed)
 
 
-async def _cancel_page(engine: Aside, budget: Budget) -> Page:
+async def _cancel_page(engine: OutboxContext, budget: Budget) -> Page:
     """Cancel a page of what the breached budget is attached to."""
     if budget.cancelling_at is None:
         return NOTHING_TO_DO
@@ -123,7 +122,7 @@ async def _cancel_page(engine: Aside, budget: Budget) -> Page:
     return Page(failed=_any_failed(await _run(engine, commands)), last=len(rows) < PAGE)
 
 
-async def _wake_page(engine: Aside, budget: Budget) -> Page:
+async def _wake_page(engine: OutboxContext, budget: Budget) -> Page:
     """Let a page of those go that wait for the budget. While it is closed there is nobody to let go."""
     if budget.waking_at is None or budget.closed_at is not None:
         return NOTHING_TO_DO
@@ -138,7 +137,7 @@ async def _wake_page(engine: Aside, budget: Budget) -> Page:
     return Page(failed=_any_failed(await _let_go(engine, rows, budget.budget_id)), last=len(rows) < PAGE)
 
 
-async def _look_after_quota(engine: Aside, identity: str) -> bool:
+async def _look_after_quota(engine: OutboxContext, identity: str) -> bool:
     """Let go as many as there is room for. Returns whether to look again at once."""
     [left] = await _run(engine, [ReadRoomArgs(quota_identity=identity, page=PAGE)])
     if isinstance(left, Exception):
@@ -158,7 +157,7 @@ async def _look_after_quota(engine: Aside, identity: str) -> bool:
     return isinstance(settled, HeadroomSettled) and settled.action != "done"
 
 
-async def _let_some_go(engine: Aside, scope: str, room: int) -> tuple[int, bool]:
+async def _let_some_go(engine: OutboxContext, scope: str, room: int) -> tuple[int, bool]:
     """Let go as many as there is room for, the most urgent first.
 
     One that cannot be let go takes no room from those behind it.
@@ -182,7 +181,7 @@ async def _let_some_go(engine: Aside, scope: str, room: int) -> tuple[int, bool]
     return let_go, True
 
 
-async def _let_go(engine: Aside, rows: Sequence[tuple[int, str]], waits_for: str) -> list[Any]:
+async def _let_go(engine: OutboxContext, rows: Sequence[tuple[int, str]], waits_for: str) -> list[Any]:
     return await _run(engine, [LetGoArgs(execution_id=member, waits_for=waits_for) for _, member in rows])
 
 
@@ -190,7 +189,7 @@ def _any_failed(answers: Sequence[Any]) -> bool:
     return any(isinstance(answer, Exception) for answer in answers)
 
 
-async def _run(engine: Aside, commands: Sequence[Command[Any]]) -> list[Any]:
+async def _run(engine: OutboxContext, commands: Sequence[Command[Any]]) -> list[Any]:
     return await engine.execute_unbounded(commands, actor=ACTOR)
 
 
@@ -198,7 +197,7 @@ async def _run(engine: Aside, commands: Sequence[Command[Any]]) -> list[Any]:
 
 
 @operation(PruneLedgersArgs)
-async def prune_ledgers(engine: Engine, args: PruneLedgersArgs, _envelope: Envelope) -> LedgersForgotten:
+async def prune_ledgers(engine: Context, args: PruneLedgersArgs, _envelope: Envelope) -> LedgersForgotten:
     """Remove the ledgers of periods that are over, page by page; then join those of what is gone."""
     for _ in range(LEDGER_PAGES_MAX):
         forgotten = await _prune_page(engine, args.budget_identity)
@@ -208,7 +207,7 @@ async def prune_ledgers(engine: Engine, args: PruneLedgersArgs, _envelope: Envel
     return LedgersForgotten(action="more")
 
 
-async def _prune_page(engine: Engine, identity: str) -> LedgersForgotten:
+async def _prune_page(engine: Context, identity: str) -> LedgersForgotten:
     """Remove a page of the ledgers of the oldest period that is over."""
     [budget] = await load_records(engine.store, [key_for(Budget, identity)])
     if not isinstance(budget, Budget) or budget.oldest_period >= budget.period:
@@ -224,7 +223,7 @@ async def _prune_page(engine: Engine, identity: str) -> LedgersForgotten:
     return await _forget(engine, forgetting)
 
 
-async def _join_forgotten(engine: Engine, identity: str) -> None:
+async def _join_forgotten(engine: Context, identity: str) -> None:
     """Join the ledgers of the current period whose executions are gone, if it is time for that."""
     loaded = await engine.store.load([key_for(Budget, identity)])
     budget = loaded.rows[0][2]
@@ -237,7 +236,7 @@ async def _join_forgotten(engine: Engine, identity: str) -> None:
     await _forget(engine, replace(forgetting, last=True))
 
 
-async def _of_forgotten(engine: Engine, keys: list[str]) -> tuple[str, ...]:
+async def _of_forgotten(engine: Context, keys: list[str]) -> tuple[str, ...]:
     """Which of some ledgers belong to executions that are gone."""
     found = [one for one in await load_records(engine.store, keys) if isinstance(one, BudgetLedger)]
     ledgers = {one.spender: one.identity for one in found if one.spender not in (ADMIN, FORGOTTEN)}
@@ -249,7 +248,7 @@ async def _of_forgotten(engine: Engine, keys: list[str]) -> tuple[str, ...]:
     )
 
 
-async def _forget(engine: Engine, forgetting: ForgetLedgersArgs) -> LedgersForgotten:
+async def _forget(engine: Context, forgetting: ForgetLedgersArgs) -> LedgersForgotten:
     [answer] = await _run(engine, [forgetting])
     if isinstance(answer, Exception):
         raise answer
@@ -259,7 +258,7 @@ async def _forget(engine: Engine, forgetting: ForgetLedgersArgs) -> LedgersForgo
 
 @operation(ReconcileBudgetCountersArgs)
 async def reconcile_budget_counters(
-    engine: Engine, args: ReconcileBudgetCountersArgs, envelope: Envelope
+    engine: Context, args: ReconcileBudgetCountersArgs, envelope: Envelope
 ) -> BudgetReconciled:
     """Add the ledgers of the current period up, and correct the usage if it differs.
 
@@ -288,7 +287,7 @@ async def reconcile_budget_counters(
     return BudgetReconciled(action="busy", usage=total)
 
 
-async def _sum_of_ledgers(engine: Engine, budget: Budget) -> dict[str, int]:
+async def _sum_of_ledgers(engine: Context, budget: Budget) -> dict[str, int]:
     total: dict[str, int] = {}
     async for keys in _pages(engine, f"{key_for(BudgetLedger, budget.identity)}/{budget.period}/"):
         for ledger in await load_records(engine.store, keys):
@@ -300,7 +299,7 @@ async def _sum_of_ledgers(engine: Engine, budget: Budget) -> dict[str, int]:
 
 @operation(ReconcileQuotaCountersArgs)
 async def reconcile_quota_counters(
-    engine: Engine, args: ReconcileQuotaCountersArgs, envelope: Envelope
+    engine: Context, args: ReconcileQuotaCountersArgs, envelope: Envelope
 ) -> QuotaReconciled:
     """Count the admissions, and correct the counter if it differs.
 
@@ -325,7 +324,7 @@ async def reconcile_quota_counters(
     return QuotaReconciled(action="busy", active=active)
 
 
-async def _pages(engine: Engine, prefix: str) -> AsyncIterator[list[str]]:
+async def _pages(engine: Context, prefix: str) -> AsyncIterator[list[str]]:
     after: str | None = None
     while keys := await engine.store.list_keys(prefix, after=after, limit=PAGE):
         yield keys

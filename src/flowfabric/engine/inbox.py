@@ -18,13 +18,13 @@ if TYPE_CHECKING:
 
     from flowfabric.core.records import Key, Question, Record
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 PREVIEW_BYTES: Final = 512
 
 
 @operation(ListQuestionsArgs)
-async def list_questions(engine: Engine, args: ListQuestionsArgs, envelope: Envelope) -> QuestionsPage:
+async def list_questions(engine: Context, args: ListQuestionsArgs, envelope: Envelope) -> QuestionsPage:
     """A page of open questions, with their answers and the beginning of their executions' inputs."""
     after, now = parse_cursor(args.cursor), await engine.store.now()
 
@@ -57,14 +57,14 @@ async def list_questions(engine: Engine, args: ListQuestionsArgs, envelope: Enve
     )
 
 
-async def _scopes(engine: Engine, namespace: str | None, person: str | None) -> list[tuple[str, str]]:
+async def _scopes(engine: Context, namespace: str | None, person: str | None) -> list[tuple[str, str]]:
     namespaces = await scopes_in(engine, QUESTIONS, None) if namespace is None else [namespace]
     if person is None:
         return [(QUESTIONS, one) for one in namespaces]
     return [(ASKED, scope_of(one, asked)) for one in namespaces for asked in (person, ANYBODY)]
 
 
-async def _load(engine: Engine, keys: Iterable[Key]) -> dict[Key, Record | None]:
+async def _load(engine: Context, keys: Iterable[Key]) -> dict[Key, Record | None]:
     records: dict[Key, Record | None] = dict.fromkeys(keys)
     if records:
         records.update((key, record) for key, _, record in (await engine.store.load(list(records))).rows)

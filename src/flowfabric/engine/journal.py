@@ -26,13 +26,13 @@ if TYPE_CHECKING:
 
     from flowfabric.core.records import Record
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 PAGE_ENTRIES: Final = 256
 
 
 @operation(ReadJournalArgs)
-async def read_journal(engine: Engine, args: ReadJournalArgs, envelope: Envelope) -> JournalPage:
+async def read_journal(engine: Context, args: ReadJournalArgs, envelope: Envelope) -> JournalPage:
     """All entries of the current generation, in the order in which they were recorded.
 
     Raises:
@@ -60,7 +60,7 @@ async def read_journal(engine: Engine, args: ReadJournalArgs, envelope: Envelope
 
 
 @operation(ListStepsArgs)
-async def list_steps(engine: Engine, args: ListStepsArgs, envelope: Envelope) -> StepsPage:
+async def list_steps(engine: Context, args: ListStepsArgs, envelope: Envelope) -> StepsPage:
     """A page of entries, read from the index alone.
 
     Raises:
@@ -81,7 +81,7 @@ async def list_steps(engine: Engine, args: ListStepsArgs, envelope: Envelope) ->
     )
 
 
-async def _entries(engine: Engine, rows: Sequence[tuple[int, str]]) -> list[JournalEntry]:
+async def _entries(engine: Context, rows: Sequence[tuple[int, str]]) -> list[JournalEntry]:
     """The entries that some rows of the index lead to. Those that were written here need not be loaded."""
     records = {
         key_for(JournalRecord, identity): _remembered(engine, recorded_at, identity)
@@ -93,7 +93,7 @@ async def _entries(engine: Engine, rows: Sequence[tuple[int, str]]) -> list[Jour
     return [journal_entry(record) for record in records.values() if isinstance(record, JournalRecord)]
 
 
-def _remembered(engine: Engine, recorded_at: int, identity: str) -> Record | None:
+def _remembered(engine: Context, recorded_at: int, identity: str) -> Record | None:
     """An entry as it was written here; None if that is not known.
 
     An entry is written once, and the index says when, so what is remembered is what is stored.

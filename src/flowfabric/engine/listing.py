@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     from flowfabric.core.records import AnyRecord, Key, Record
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
     from flowfabric.stores.base import Ledger
 
 Row = tuple[int, str]
@@ -83,7 +83,7 @@ BLOCKERS_OF_STATE: Final = {
 
 
 @operation(ServerTimeArgs)
-async def server_time(engine: Engine, args: ServerTimeArgs, envelope: Envelope) -> ServerTime:
+async def server_time(engine: Context, args: ServerTimeArgs, envelope: Envelope) -> ServerTime:
     """The store's clock."""
     return ServerTime(now_ms=await engine.store.now())
 
@@ -97,7 +97,7 @@ async def load_records(store: Ledger, keys: list[str]) -> list[Record | None]:
     return [found[key] for key in keys]
 
 
-async def load_executions(engine: Engine, ids: list[str], namespace: str | None) -> list[Execution]:
+async def load_executions(engine: Context, ids: list[str], namespace: str | None) -> list[Execution]:
     """The executions with these ids that exist in the namespace, in order."""
     records = await load_records(engine.store, [key_for(Execution, execution_id) for execution_id in ids])
     return [
@@ -109,7 +109,9 @@ async def load_executions(engine: Engine, ids: list[str], namespace: str | None)
 
 
 @operation(ListExecutionsArgs)
-async def list_executions(engine: Engine, args: ListExecutionsArgs, envelope: Envelope) -> ListExecutionsPage:
+async def list_executions(
+    engine: Context, args: ListExecutionsArgs, envelope: Envelope
+) -> ListExecutionsPage:
     """Execution ids: of one partition in the order of their text, of all in the store's order of keys.
 
     The latter leaves the partition aside, so ids that sort by time come in the order of their making.
@@ -143,7 +145,7 @@ def may_hold(index: str, scope: str, state: PublicState, closed: frozenset[Group
 
 
 @operation(ListSuspendedArgs)
-async def list_suspended(engine: Engine, args: ListSuspendedArgs, envelope: Envelope) -> ListSuspendedPage:
+async def list_suspended(engine: Context, args: ListSuspendedArgs, envelope: Envelope) -> ListSuspendedPage:
     """Suspended executions, those with the earliest deadline first.
 
     The cursor is an execution, so a page continues behind the deadline that its suspension has by
@@ -171,7 +173,7 @@ async def list_suspended(engine: Engine, args: ListSuspendedArgs, envelope: Enve
     )
 
 
-async def _suspended_row(engine: Engine, cursor: str, namespace: str | None) -> Row:
+async def _suspended_row(engine: Context, cursor: str, namespace: str | None) -> Row:
     """Where a cursor's execution stands, or stood, in the order of deadlines."""
     for execution in await load_executions(engine, [cursor], namespace):
         for suspension in await load_records(engine.store, _keys_of_suspensions(execution)):
@@ -191,7 +193,7 @@ def _keys_of_suspensions(execution: Execution) -> list[Key]:
     return [key_for(Suspension, f"{execution.execution_id}/{found}") for found in ids if found]
 
 
-async def _suspension_reasons(engine: Engine, ids: list[str]) -> dict[str, str]:
+async def _suspension_reasons(engine: Context, ids: list[str]) -> dict[str, str]:
     executions = await load_executions(engine, ids, None)
     open_ones = [f"{found.execution_id}/{found.suspension_id}" for found in executions if found.suspension_id]
     suspensions = await load_records(engine.store, [key_for(Suspension, identity) for identity in open_ones])
@@ -199,7 +201,7 @@ async def _suspension_reasons(engine: Engine, ids: list[str]) -> dict[str, str]:
 
 
 @operation(ListLanesArgs)
-async def list_lanes(engine: Engine, args: ListLanesArgs, envelope: Envelope) -> ListLanesPage:
+async def list_lanes(engine: Context, args: ListLanesArgs, envelope: Envelope) -> ListLanesPage:
     """Every lane that has executions, ended ones included, or that an operator has set."""
     found: set[Group] = set()
     for namespace in await _namespaces(engine, envelope.namespace):
@@ -216,7 +218,7 @@ async def list_lanes(engine: Engine, args: ListLanesArgs, envelope: Envelope) ->
     )
 
 
-async def _namespaces(engine: Engine, namespace: str | None) -> list[str]:
+async def _namespaces(engine: Context, namespace: str | None) -> list[str]:
     """The namespace that the caller is bound to, or all that have lanes."""
     if namespace is not None:
         return [namespace]
@@ -224,7 +226,9 @@ async def _namespaces(engine: Engine, namespace: str | None) -> list[str]:
     return sorted(set_by_operators | set(await scopes_in(engine, indexes.CREATED, None)))
 
 
-async def _lanes_in(engine: Engine, index: str, namespace: str, cursor: str | None, limit: int) -> set[Group]:
+async def _lanes_in(
+    engine: Context, index: str, namespace: str, cursor: str | None, limit: int
+) -> set[Group]:
     """More than ``limit`` lanes of an index behind a name, if there are so many.
 
     The scopes of one lane are skipped, however many it has.
@@ -247,14 +251,14 @@ def _group_of(scope: str) -> Group:
     return namespace, lane_id
 
 
-async def _load_lanes(engine: Engine, groups: Iterable[Group]) -> dict[Group, Lane]:
+async def _load_lanes(engine: Context, groups: Iterable[Group]) -> dict[Group, Lane]:
     """What operators have said about some lanes."""
     keys = [key_for(Lane, lane_identity(*group)) for group in groups]
     records = await load_records(engine.store, keys) if keys else []
     return {(lane.namespace, lane.lane_id): lane for lane in records if isinstance(lane, Lane)}
 
 
-async def lanes_set(engine: Engine, namespace: str | None, lane_id: str | None = None) -> dict[Group, Lane]:
+async def lanes_set(engine: Context, namespace: str | None, lane_id: str | None = None) -> dict[Group, Lane]:
     """What operators have said about any lane, of one namespace or of all."""
     scopes = await scopes_in(engine, indexes.LANES, namespace, lane_id)
     return await _load_lanes(engine, [_group_of(scope) for scope in scopes])
@@ -266,7 +270,7 @@ def closed_lanes(lanes: dict[Group, Lane]) -> frozenset[Group]:
 
 
 @operation(ScanEligibleArgs)
-async def scan_eligible(engine: Engine, args: ScanEligibleArgs, envelope: Envelope) -> EligibleExecutions:
+async def scan_eligible(engine: Context, args: ScanEligibleArgs, envelope: Envelope) -> EligibleExecutions:
     """What waits for a worker, in claiming order; nothing in a lane that is paused or disabled.
 
     Lapsed leases that wait for a reclaim are left out.
@@ -288,7 +292,7 @@ async def scan_eligible(engine: Engine, args: ScanEligibleArgs, envelope: Envelo
 
 @operation(ListExpiredLeasesArgs)
 async def list_expired_leases(
-    engine: Engine, args: ListExpiredLeasesArgs, envelope: Envelope
+    engine: Context, args: ListExpiredLeasesArgs, envelope: Envelope
 ) -> ListExpiredLeasesPage:
     """Leases that have lapsed, marked or not, the oldest first."""
     now = await engine.store.now()
@@ -374,7 +378,7 @@ async def walk_page(
 
 
 def merged(
-    engine: Engine, scopes: list[Scope], *, descending: bool = False, upto: int | None = None
+    engine: Context, scopes: list[Scope], *, descending: bool = False, upto: int | None = None
 ) -> Callable[[Row | None, int], Awaitable[list[Row]]]:
     """How to read several scopes as if they were one."""
 
@@ -391,7 +395,7 @@ def merged(
 
 
 async def newest_records(
-    engine: Engine,
+    engine: Context,
     index: str,
     record_type: type[AnyRecord],
     namespace: str | None,
@@ -410,7 +414,7 @@ async def newest_records(
 
 
 async def scopes_in(
-    engine: Engine, index: str, namespace: str | None, lane_id: str | None = None
+    engine: Context, index: str, namespace: str | None, lane_id: str | None = None
 ) -> list[str]:
     """Every scope of an index, of one namespace or of all, of one lane or of all."""
     prefix = "" if namespace is None else namespace + SEPARATOR + (lane_id or "")

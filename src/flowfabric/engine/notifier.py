@@ -8,9 +8,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, Self
 
 from flowfabric.core.events import Family
-from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR
+from flowfabric.core.indexes import ELIGIBLE, LANES, OUTBOX, SEPARATOR
 from flowfabric.core.records import Execution, Flow, FlowProgress, JournalRecord, key_for
-from flowfabric.engine.outbox import is_dispatched
 from flowfabric.engine.ownership import running_loop
 from flowfabric.engine.topics import (
     DUE,
@@ -73,7 +72,7 @@ def _due_of(commit: Commit) -> Iterator[str]:
         if (
             index.startswith("due_")
             and sort < commit.now + NEAR_MS
-            and not is_dispatched(index, sort, commit.now)
+            and (index not in OUTBOX or sort > commit.now)
         ):
             yield due_topic(index)
 

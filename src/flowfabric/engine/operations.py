@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 C = TypeVar("C")
 R = TypeVar("R")
 
-CarryOut: TypeAlias = "Callable[[Engine, Any, Envelope], Awaitable[Any]]"
+CarryOut: TypeAlias = "Callable[[Context, Any, Envelope], Awaitable[Any]]"
 
 
 class Operation:
@@ -44,8 +44,8 @@ def operation_for(command: Command[Any]) -> CarryOut | None:
 def operation(
     command_type: type[C], *, applies: Callable[[C], bool] | None = None
 ) -> Callable[
-    [Callable[[Engine, C, Envelope], Awaitable[R]]],
-    Callable[[Engine, C, Envelope], Awaitable[R]],
+    [Callable[[Context, C, Envelope], Awaitable[R]]],
+    Callable[[Context, C, Envelope], Awaitable[R]],
 ]:
     """Register the decorated coroutine function as the way to carry out ``command_type``.
 
@@ -53,8 +53,8 @@ def operation(
     """
 
     def register(
-        carry_out: Callable[[Engine, C, Envelope], Awaitable[R]],
-    ) -> Callable[[Engine, C, Envelope], Awaitable[R]]:
+        carry_out: Callable[[Context, C, Envelope], Awaitable[R]],
+    ) -> Callable[[Context, C, Envelope], Awaitable[R]]:
         assert command_type not in OPERATIONS, f"{command_type.__name__} already has an operation"
         OPERATIONS[command_type] = Operation(carry_out, applies)  # type: ignore[index]
         return carry_out

@@ -20,7 +20,7 @@ from flowfabric.core.commands import (
     GiveAdmissionBackArgs,
     LookAfterWaitingArgs,
 )
-from flowfabric.core.indexes import DUE_GIVEN_BACK, DUE_HEADROOM, DUE_MEMBER_CANCEL, DUE_MESSAGE
+from flowfabric.core.indexes import DUE_GIVEN_BACK, DUE_HEADROOM, DUE_MEMBER_CANCEL, DUE_MESSAGE, OUTBOX
 from flowfabric.core.records import Message
 from flowfabric.core.rules.transitions import CHANGED
 from flowfabric.core.work import Envelope
@@ -109,17 +109,12 @@ def local_deliveries(works: Iterable[Work], now: int) -> list[DeliverMessageArgs
     ]
 
 
-def is_dispatched(index: str, sort: int, now: int) -> bool:
-    """Whether a row stands for something that is seen to at once."""
-    return index in DELIVERIES and sort <= now
-
-
 def entries_of(commit: Commit) -> list[Entry]:
     """What a commit has added to these indexes and is due at once."""
     return [
         Entry(index, member)
         for index, _, sort, member in commit.rows_added
-        if is_dispatched(index, sort, commit.now)
+        if index in OUTBOX and sort <= commit.now
     ]
 
 

@@ -24,7 +24,7 @@ from flowfabric.engine.operations import operation
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 AHEAD_MAX: Final = 4
 """For how many earlier executions one admission asks. With more room they run side by side anyway."""
@@ -33,7 +33,7 @@ WAITING_MAX: Final = 10_000
 
 @operation(CheckAdmissionArgs, applies=lambda args: bool(args.quota_key))
 async def admit_in_order(
-    engine: Engine, args: CheckAdmissionArgs, envelope: Envelope
+    engine: Context, args: CheckAdmissionArgs, envelope: Envelope
 ) -> CheckAdmissionResult:
     """Ask for the admission of an execution after asking for those before it in the queue of its key.
 
@@ -60,7 +60,7 @@ async def admit_in_order(
     return answer
 
 
-async def _ahead(engine: Engine, args: CheckAdmissionArgs, envelope: Envelope) -> list[Execution]:
+async def _ahead(engine: Context, args: CheckAdmissionArgs, envelope: Envelope) -> list[Execution]:
     found = await load_executions(engine, [args.execution_id], envelope.namespace)
     row = quota_queue_row(found[0]) if found and is_eligible(found[0]) else None
     if row is None:
@@ -72,7 +72,7 @@ async def _ahead(engine: Engine, args: CheckAdmissionArgs, envelope: Envelope) -
 
 
 @operation(ListQuotaKeysArgs)
-async def list_quota_keys(engine: Engine, args: ListQuotaKeysArgs, envelope: Envelope) -> QuotaKeys:
+async def list_quota_keys(engine: Context, args: ListQuotaKeysArgs, envelope: Envelope) -> QuotaKeys:
     """The busiest keys of a quota policy; none if there is no such policy."""
     store, keys = engine.store, []
     rows = await store.read_index(QUOTA_KEYS, args.quota_policy_id, limit=args.limit, descending=True)

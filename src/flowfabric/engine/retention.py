@@ -48,7 +48,7 @@ from flowfabric.engine.outbox import forget_given_back, give_back
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 log = logging.getLogger("flowfabric.retention")
 
@@ -64,7 +64,7 @@ PAGE: Final = 20
 
 
 @operation(TrimExecutionArgs)
-async def trim_execution(engine: Engine, args: TrimExecutionArgs, envelope: Envelope) -> RetentionSettled:
+async def trim_execution(engine: Context, args: TrimExecutionArgs, envelope: Envelope) -> RetentionSettled:
     """Remove an execution whose retention is over, with all its records and frames."""
     asked = RemoveExecutionArgs(
         execution_id=args.execution_id,
@@ -79,7 +79,7 @@ async def trim_execution(engine: Engine, args: TrimExecutionArgs, envelope: Enve
 
 
 @operation(TrimFlowArgs)
-async def trim_flow(engine: Engine, args: TrimFlowArgs, envelope: Envelope) -> RetentionSettled:
+async def trim_flow(engine: Context, args: TrimFlowArgs, envelope: Envelope) -> RetentionSettled:
     """Remove a flow whose retention is over, with its members, edges and joins."""
     identity = args.flow_identity
     asked = RemoveFlowArgs(
@@ -106,7 +106,7 @@ async def trim_flow(engine: Engine, args: TrimFlowArgs, envelope: Envelope) -> R
 
 
 async def _remove_all(
-    engine: Engine,
+    engine: Context,
     asked: RemoveExecutionArgs | RemoveFlowArgs,
     identity: str,
     last: tuple[type[Any], ...],
@@ -126,7 +126,7 @@ async def _remove_all(
             return answer
 
 
-async def _pay(engine: Engine, debts: list[Key]) -> None:
+async def _pay(engine: Context, debts: list[Key]) -> None:
     """Tell the quota policies first which admissions are not needed any more; nobody else would.
 
     Raises:
@@ -151,7 +151,7 @@ def _one_step(keys: list[Key]) -> tuple[Key, ...]:
     return tuple(chosen)
 
 
-async def _step(engine: Engine, command: Command[RetentionSettled], envelope: Envelope) -> RetentionSettled:
+async def _step(engine: Context, command: Command[RetentionSettled], envelope: Envelope) -> RetentionSettled:
     [answer] = await engine.decide([(command, envelope)])
     if isinstance(answer, Exception):
         raise answer
@@ -162,12 +162,12 @@ async def _step(engine: Engine, command: Command[RetentionSettled], envelope: En
 # Members
 
 
-async def _loaded_flow(engine: Engine, identity: str) -> Flow | None:
+async def _loaded_flow(engine: Context, identity: str) -> Flow | None:
     [flow] = await load_records(engine.store, [key_for(Flow, identity)])
     return flow if isinstance(flow, Flow) else None
 
 
-async def _members_kept_until(engine: Engine, flow: Flow, asked: RemoveFlowArgs) -> int:
+async def _members_kept_until(engine: Context, flow: Flow, asked: RemoveFlowArgs) -> int:
     """Until when any member has to be kept; 0 while the flow itself has not ended or is not old."""
     [progress] = await load_records(engine.store, [key_for(FlowProgress, flow.identity)])
     now = await engine.store.now()
@@ -182,7 +182,7 @@ async def _members_kept_until(engine: Engine, flow: Flow, asked: RemoveFlowArgs)
     return latest
 
 
-async def _members(engine: Engine, flow: Flow, start: int) -> list[str]:
+async def _members(engine: Context, flow: Flow, start: int) -> list[str]:
     """The executions of one page of members."""
     places = range(start, min(start + PAGE, flow.node_count))
     keys = [key_for(FlowMember, f"{flow.identity}/{place}") for place in places]
@@ -193,7 +193,7 @@ async def _members(engine: Engine, flow: Flow, start: int) -> list[str]:
 # The log
 
 
-async def trim_log(engine: Engine, retention_ms: int) -> int:
+async def trim_log(engine: Context, retention_ms: int) -> int:
     """Remove the events that are older than the retention. Returns how many there were."""
     store, count = engine.store, 0
     horizon = await store.now() - retention_ms
@@ -209,7 +209,7 @@ async def trim_log(engine: Engine, retention_ms: int) -> int:
             return count + await trim_operator_log(engine, retention_ms)
 
 
-async def trim_operator_log(engine: Engine, retention_ms: int) -> int:
+async def trim_operator_log(engine: Context, retention_ms: int) -> int:
     """Remove entries of the operator log once they have outlived its own, longer retention.
 
     An entry tells how far the log was trimmed. It is committed first, so that whoever follows the
@@ -235,7 +235,7 @@ async def trim_operator_log(engine: Engine, retention_ms: int) -> int:
 
 
 @operation(TrimRetentionArgs)
-async def trim_retention(engine: Engine, args: TrimRetentionArgs, envelope: Envelope) -> RetentionTrimmed:
+async def trim_retention(engine: Context, args: TrimRetentionArgs, envelope: Envelope) -> RetentionTrimmed:
     """One pass over all that is due, the oldest first.
 
     Raises:
@@ -260,7 +260,7 @@ async def trim_retention(engine: Engine, args: TrimRetentionArgs, envelope: Enve
     )
 
 
-async def _trim_due(engine: Engine, scope: str, args: TrimRetentionArgs, counts: Counter[str]) -> None:
+async def _trim_due(engine: Context, scope: str, args: TrimRetentionArgs, counts: Counter[str]) -> None:
     """Trim what one scope of the index says is due, until the limit of the pass is reached."""
     upto = await engine.store.now() - (0 if scope == OWN_SCOPE else args.retention_ms)
     after: tuple[int, str] | None = None

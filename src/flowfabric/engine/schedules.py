@@ -14,11 +14,11 @@ from flowfabric.engine.operations import operation
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 
 @operation(ListSchedulesArgs)
-async def list_schedules(engine: Engine, args: ListSchedulesArgs, envelope: Envelope) -> SchedulesPage:
+async def list_schedules(engine: Context, args: ListSchedulesArgs, envelope: Envelope) -> SchedulesPage:
     """A page of the schedules that the caller may see."""
     scope = envelope.namespace or args.namespace or EVERYWHERE
     if args.namespace not in (None, scope):

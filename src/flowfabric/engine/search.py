@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.filters import ExecutionFilter
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
     Read = Callable[[Row | None, int], Awaitable[list[Row]]]
 
@@ -69,7 +69,7 @@ class Found(NamedTuple):
 
 @operation(ListExecutionSummariesArgs)
 async def list_execution_summaries(
-    engine: Engine, args: ListExecutionSummariesArgs, envelope: Envelope
+    engine: Context, args: ListExecutionSummariesArgs, envelope: Envelope
 ) -> ListExecutionsResult:
     """Executions with what a list shows."""
     wanted = args.filter.at(await engine.store.now())
@@ -88,7 +88,7 @@ class Search:
     """The searches of one request, which share what they learn of lanes and scopes."""
 
     def __init__(
-        self, engine: Engine, namespace: str | None, namespaces: list[str], lanes: dict[Group, Lane]
+        self, engine: Context, namespace: str | None, namespaces: list[str], lanes: dict[Group, Lane]
     ) -> None:
         self.engine = engine
         self.namespaces = namespaces
@@ -98,7 +98,7 @@ class Search:
         self._is_indexed: bool | None = None
 
     @classmethod
-    async def begin(cls, engine: Engine, namespace: str | None) -> Search:
+    async def begin(cls, engine: Context, namespace: str | None) -> Search:
         """Prepare searches in one namespace, or in all."""
         seen = await listing.scopes_in(engine, indexes.CREATED, None) if namespace is None else [namespace]
         return cls(engine, namespace, seen, await listing.lanes_set(engine, namespace))
@@ -301,7 +301,7 @@ def _is_second_row(row: Row, execution: Execution, read_from: set[str], since: i
 
 
 async def summarize(
-    engine: Engine, executions: list[Execution], *, with_input: bool
+    engine: Context, executions: list[Execution], *, with_input: bool
 ) -> tuple[ExecutionSummary, ...]:
     """What a list shows of some executions."""
     previews: dict[str, str] = {}

@@ -29,14 +29,14 @@ from flowfabric.engine.operations import operation
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 PAGE: Final = 500
 WAITING_COUNTED: Final = 1_000
 
 
 @operation(ListBudgetsArgs)
-async def list_budgets(engine: Engine, args: ListBudgetsArgs, envelope: Envelope) -> BudgetsPage:
+async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelope) -> BudgetsPage:
     """A page of budgets with their usage. Within a page they are ordered by name.
 
     Raises:
@@ -77,7 +77,7 @@ async def list_budgets(engine: Engine, args: ListBudgetsArgs, envelope: Envelope
     return BudgetsPage(budgets=tuple(summaries), next_after=next_after)
 
 
-async def _count_waiting(engine: Engine, budget: Budget) -> int:
+async def _count_waiting(engine: Context, budget: Budget) -> int:
     scopes = [(WANTED, scope_of(budget.budget_id, dimension)) for dimension in budget.largest_wanted]
     if budget.closed_at is not None:
         scopes.append((WAITING, budget.budget_id))
@@ -86,7 +86,7 @@ async def _count_waiting(engine: Engine, budget: Budget) -> int:
 
 
 @operation(ListTopSpendersArgs)
-async def list_top_spenders(engine: Engine, args: ListTopSpendersArgs, envelope: Envelope) -> TopSpenders:
+async def list_top_spenders(engine: Context, args: ListTopSpendersArgs, envelope: Envelope) -> TopSpenders:
     """Who has spent most of a budget in its current period.
 
     Raises:

@@ -45,7 +45,7 @@ from flowfabric.engine.topics import execution_topic
 if TYPE_CHECKING:
     from flowfabric.contracts.cursors import StreamCursor
     from flowfabric.core.work import Envelope, Frame
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 AFTER_ALL: Position = (POSITION_MAX, POSITION_MAX)
 
@@ -63,7 +63,7 @@ class StreamState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @operation(ReadFramesArgs)
-async def read_frames(engine: Engine, args: ReadFramesArgs, envelope: Envelope) -> ReadFramesResult:
+async def read_frames(engine: Context, args: ReadFramesArgs, envelope: Envelope) -> ReadFramesResult:
     """The frames between two positions, both included.
 
     Raises:
@@ -76,7 +76,7 @@ async def read_frames(engine: Engine, args: ReadFramesArgs, envelope: Envelope) 
 
 
 @operation(TailFramesArgs)
-async def tail_frames(engine: Engine, args: TailFramesArgs, envelope: Envelope) -> ReadFramesResult:
+async def tail_frames(engine: Context, args: TailFramesArgs, envelope: Envelope) -> ReadFramesResult:
     """The frames after a position; waits for one, or for the end of the stream, if there is none.
 
     Nothing is held while waiting: the commit that appends a frame or ends the attempt wakes the
@@ -100,7 +100,7 @@ async def tail_frames(engine: Engine, args: TailFramesArgs, envelope: Envelope) 
 
 
 async def _load_state(
-    engine: Engine, args: ReadFramesArgs | TailFramesArgs, envelope: Envelope
+    engine: Context, args: ReadFramesArgs | TailFramesArgs, envelope: Envelope
 ) -> StreamState:
     """Look at the execution, its attempt and its stream, all from one snapshot."""
     execution_key = key_for(Execution, args.execution_id)
@@ -155,7 +155,7 @@ def _visible_parts(stream: StreamMeta, visibility: StreamVisibility, now: int) -
 
 
 async def _read_page(
-    engine: Engine, state: StreamState, first: Position, last: Position, limit: int
+    engine: Context, state: StreamState, first: Position, last: Position, limit: int
 ) -> StreamFrames:
     """Up to ``limit`` frames of all parts in the order of their ids."""
     last = min(last, state.newest)
@@ -175,7 +175,7 @@ async def _read_page(
     return StreamFrames(frames=tuple(shown), closed_at=state.closed_at, closed_reason=state.closed_reason)
 
 
-async def _gap_before(engine: Engine, frame: Frame, first: Position) -> StreamFrame | None:
+async def _gap_before(engine: Context, frame: Frame, first: Position) -> StreamFrame | None:
     """What readers get in the place of removed frames, if this frame is the oldest that is kept.
 
     It is looked up behind the page: what is removed while that is read must be told as well.

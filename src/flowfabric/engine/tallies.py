@@ -12,21 +12,16 @@ from collections import Counter
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.contracts.filters import parse_since
 from flowfabric.contracts.states import TerminalOutcome
-from flowfabric.contracts.tallies import ReadTalliesArgs, TallyPoint, TallySeries
 from flowfabric.core.commands import SaveTallyArgs
 from flowfabric.core.events import Family
 from flowfabric.core.filters import FAILURES
-from flowfabric.core.indexes import TALLIES
-from flowfabric.core.records import Execution, Tally, TallyRow, spread_identity
-from flowfabric.engine.listing import newest_records
-from flowfabric.engine.operations import operation
+from flowfabric.core.records import Execution, TallyRow
 from flowfabric.minting import new_uuid4
 
 if TYPE_CHECKING:
-    from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from collections.abc import Awaitable, Callable
+
     from flowfabric.stores.base import Commit
 
 log = logging.getLogger("flowfabric.engine")
@@ -36,7 +31,6 @@ HOUR_MS: Final = 60 * MINUTE_MS
 SAVE_EVERY_S: Final = 10
 LAST_SAVE_S: Final = 2
 """How long an engine that stops waits for its last counts to be saved."""
-RECORDS_READ_MAX: Final = 5_000
 
 
 class _Hour:
@@ -54,8 +48,8 @@ class _Hour:
 class Tallies:
     """The counts of one engine."""
 
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+    def __init__(self, submit: Callable[[SaveTallyArgs], Awaitable[object]]) -> None:
+        self._submit = submit
         self.hours: dict[tuple[str, int], _Hour] = {}
 
     def count(self, commit: Commit) -> None:
@@ -92,43 +86,10 @@ class Tallies:
                 saving = SaveTallyArgs(
                     tally_id=hour.tally_id, namespace=namespace, hour_at=hour_at, rows=hour.rows()
                 )
-                [answer] = await self._engine.decide([(saving, self._engine.envelope(None, namespace, ""))])
+                answer = await self._submit(saving)
                 if isinstance(answer, Exception):
                     log.warning("the tallies were not saved, trying again later: %s", answer)
                     return
                 hour.saved = total
             elif hour_at < latest:
                 self.hours.pop((namespace, hour_at), None)
-
-
-@operation(ReadTalliesArgs)
-async def read_tallies(engine: Engine, args: ReadTalliesArgs, envelope: Envelope) -> TallySeries:
-    """Add up what all processes have saved, and what this one has not saved yet."""
-    now, interval_ms = await engine.store.now(), args.minutes * MINUTE_MS
-    since = parse_since(args.since, now) // interval_ms * interval_ms
-    stored, more = await newest_records(
-        engine,
-        TALLIES,
-        Tally,
-        envelope.namespace,
-        None,
-        limit=RECORDS_READ_MAX,
-        since=since - since % HOUR_MS,
-    )
-    if more and stored:
-        since = stored[-1].hour_at + HOUR_MS
-    hours = {tally.identity: (tally.namespace, tally.hour_at, tally.rows) for tally in stored}
-    for (namespace, hour_at), hour in engine.tallies.hours.items():
-        if envelope.namespace in (None, namespace):
-            hours[spread_identity(hour.tally_id)] = namespace, hour_at, hour.rows()
-    sums: dict[tuple[int, str, str], list[int]] = {}
-    for namespace, hour_at, rows in hours.values():
-        for row in rows:
-            if (at := hour_at + row.minute * MINUTE_MS) >= since:
-                group = (namespace, row.lane_id) if args.by else ("", "")
-                sums.setdefault((at - at % interval_ms, *group), [0, 0])[row.has_failed] += row.count
-    points = tuple(
-        TallyPoint(at=at, namespace=namespace, lane_id=lane, completed=completed, failed=failed)
-        for (at, namespace, lane), (completed, failed) in sorted(sums.items())
-    )
-    return TallySeries(points=points, since=since, until=now)

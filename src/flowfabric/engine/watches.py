@@ -11,7 +11,7 @@ from flowfabric import errors
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from flowfabric.engine.endings import Endings
+    from flowfabric.engine.completions import CompletionWaiters
     from flowfabric.engine.notifier import Notifier
     from flowfabric.stores.base import Store
 
@@ -23,7 +23,9 @@ WATCH_MS: Final = 1_000
 log = logging.getLogger("flowfabric.engine")
 
 
-async def watch_store(store: Store, notifier: Notifier, endings: Endings, replaced: asyncio.Event) -> None:
+async def watch_store(
+    store: Store, notifier: Notifier, completions: CompletionWaiters, replaced: asyncio.Event
+) -> None:
     """Wake those who wait in this process whenever another process has changed the store.
 
     ``replaced`` is set once another store has its place; whoever waits is woken then to hear of it.
@@ -31,7 +33,7 @@ async def watch_store(store: Store, notifier: Notifier, endings: Endings, replac
     while True:
         try:
             if await store.wait_for_change(WATCH_MS):
-                notifier.publish_foreign_change(sparing=endings.take_over())
+                notifier.publish_foreign_change(sparing=completions.take_over())
         except errors.StoreReplaced:
             replaced.set()
             notifier.publish_foreign_change()

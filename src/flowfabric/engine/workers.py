@@ -40,7 +40,7 @@ from flowfabric.engine.operations import operation
 if TYPE_CHECKING:
     from flowfabric.contracts.ids import LaneId
     from flowfabric.core.work import Envelope
-    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.context import Context
 
 PAGE: Final = 100
 HELD_BACK_MAX: Final = 1_000
@@ -51,7 +51,7 @@ PAGES_MAX: Final = 100
 
 @operation(RegisterWorkerArgs)
 async def register_worker(
-    engine: Engine, args: RegisterWorkerArgs, envelope: Envelope
+    engine: Context, args: RegisterWorkerArgs, envelope: Envelope
 ) -> RegisterWorkerResult:
     """Put a worker on record. If it is new, and so may be its code, it tries what others have held back.
 
@@ -68,7 +68,7 @@ async def register_worker(
     return outcome
 
 
-async def _retry_held_back(engine: Engine, worker: RegisterWorkerArgs, lane_id: LaneId) -> None:
+async def _retry_held_back(engine: Context, worker: RegisterWorkerArgs, lane_id: LaneId) -> None:
     """Let a lane's work go that other releases have held back. What is beyond a page waits for its time."""
     scope = scope_of(worker.namespace, lane_id, BlockerKind.ROUTE)
     rows = await engine.store.read_index(indexes.BLOCKED, scope, limit=HELD_BACK_MAX)
@@ -85,7 +85,7 @@ async def _retry_held_back(engine: Engine, worker: RegisterWorkerArgs, lane_id: 
 
 @operation(MarkWorkerDeadArgs)
 async def mark_worker_dead(
-    engine: Engine, args: MarkWorkerDeadArgs, envelope: Envelope
+    engine: Context, args: MarkWorkerDeadArgs, envelope: Envelope
 ) -> MarkWorkerDeadResult:
     """Take a worker off the record and revoke its leases.
 
@@ -107,13 +107,13 @@ async def mark_worker_dead(
 
 @operation(SettleWorkerDeathArgs)
 async def settle_worker_death(
-    engine: Engine, args: SettleWorkerDeathArgs, envelope: Envelope
+    engine: Context, args: SettleWorkerDeathArgs, envelope: Envelope
 ) -> WorkerDeathSettled:
     """Revoke the leases of a worker that is dead."""
     return WorkerDeathSettled(revoked_leases=await _settle(engine, args.death_id))
 
 
-async def _settle(engine: Engine, death_id: str) -> int:
+async def _settle(engine: Context, death_id: str) -> int:
     """Revoke the leases of a dead worker. Its death is forgotten once none is left to look at."""
     [death] = await load_records(engine.store, [key_for(WorkerDeath, death_id)])
     if not isinstance(death, WorkerDeath):
@@ -150,7 +150,7 @@ def _is_revoked(answer: Any) -> bool:
 
 
 @operation(ListWorkersArgs)
-async def list_workers(engine: Engine, args: ListWorkersArgs, envelope: Envelope) -> ListWorkersPage:
+async def list_workers(engine: Context, args: ListWorkersArgs, envelope: Envelope) -> ListWorkersPage:
     """The workers on record, those that registered first come first."""
     scopes = await _scopes(engine, args, envelope.namespace)
     read = merged(engine, scopes)
@@ -176,7 +176,7 @@ async def list_workers(engine: Engine, args: ListWorkersArgs, envelope: Envelope
     )
 
 
-async def _scopes(engine: Engine, args: ListWorkersArgs, bound: str | None) -> list[tuple[str, str]]:
+async def _scopes(engine: Context, args: ListWorkersArgs, bound: str | None) -> list[tuple[str, str]]:
     """Where the workers stand that are asked for, and that the caller may see."""
     if bound is not None and args.namespace not in (None, bound):
         return []
@@ -189,7 +189,7 @@ async def _scopes(engine: Engine, args: ListWorkersArgs, bound: str | None) -> l
     return [(indexes.WORKERS, scope) for scope in await scopes_in(engine, indexes.WORKERS, None)]
 
 
-async def _held_leases(engine: Engine, worker: WorkerRegistration) -> int:
+async def _held_leases(engine: Context, worker: WorkerRegistration) -> int:
     scope = scope_of(worker.namespace, worker.worker_instance_id)
     return await engine.store.count_index(indexes.WORKER_LEASES, scope)
 

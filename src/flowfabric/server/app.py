@@ -21,8 +21,8 @@ from starlette.routing import Route as StarletteRoute
 
 from flowfabric import errors
 from flowfabric.server.access import ANYONE, NOBODY, Principal, Tokens, role_missing
-from flowfabric.server.calls import PLACE, Call, Refused
-from flowfabric.server.problems import UNEXPECTED, Problem, plain_problem, problem_of
+from flowfabric.server.calls import PLACE, Call
+from flowfabric.server.problems import UNEXPECTED, Problem, Refused, plain_problem, problem_of
 from flowfabric.server.routes import ROUTES
 from flowfabric.server.service import Service
 from flowfabric.server.ui import WebPage

@@ -30,7 +30,7 @@ from flowfabric.core.registry import result_type_of
 from flowfabric.server.access import Role
 from flowfabric.server.masking import may_hold_tokens, without_tokens
 from flowfabric.server.permissions import as_principal
-from flowfabric.server.problems import Problem, plain_problem
+from flowfabric.server.problems import Problem, Refused, refused
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -65,19 +65,6 @@ PLACE: Final = "flowfabric.place"
 """Where the door leaves the place of a request, in its scope."""
 NO_STORE: Final = {"Cache-Control": "no-store"}
 _REQUEST_ID: Final = re.compile(r"[!-~]{0,256}")
-
-
-class Refused(Exception):
-    """A request that ends here, with the answer it gets."""
-
-    def __init__(self, problem: Problem) -> None:
-        super().__init__(problem.body["error"])
-        self.problem = problem
-
-
-def refused(status: int, error: str, **more: Any) -> Refused:
-    """A refusal that stands for no error of the engine."""
-    return Refused(plain_problem(status, error, **more))
 
 
 def unreadable(what: str, route: Route) -> Refused:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from flowfabric.server.calls import refused
+from flowfabric.server.problems import refused
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

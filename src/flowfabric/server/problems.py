@@ -176,3 +176,16 @@ def _headline(error: errors.FlowFabricError) -> str:
     if isinstance(error, errors.InvalidInput) and error.rule:
         return f"{error.code}: {error.field}: {error.rule}" if error.field else f"{error.code}: {error.rule}"
     return error.code
+
+
+class Refused(Exception):
+    """A request that ends here, with the answer it gets."""
+
+    def __init__(self, problem: Problem) -> None:
+        super().__init__(problem.body["error"])
+        self.problem = problem
+
+
+def refused(status: int, error: str, **more: Any) -> Refused:
+    """A refusal that stands for no error of the engine."""
+    return Refused(plain_problem(status, error, **more))

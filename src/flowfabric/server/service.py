@@ -11,8 +11,8 @@ import msgspec
 
 from flowfabric.engine.topics import EVENTS
 from flowfabric.server.access import TokenEntry
-from flowfabric.server.calls import refused
 from flowfabric.server.places import Party, Place, Pool
+from flowfabric.server.problems import refused
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator

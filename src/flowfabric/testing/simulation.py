@@ -446,7 +446,10 @@ class Simulation:
 
     async def _jump_for_waiters(self) -> None:
         """Jump to the next instant, unless that cannot help any of those who wait."""
-        waiters, upcoming = self._activity.waiters, self._timers.upcoming if self._timers.can_move_work else {}
+        waiters, upcoming = (
+            self._activity.waiters,
+            self._timers.upcoming if self._timers.can_move_work else {},
+        )
         waited = {waiter.topic: self._waited[waiter.topic] for waiter in waiters}
         # Who reads a stream sees some endings only after a wait that has brought nothing.
         readers = [one for one in waiters if one.topic.startswith(execution_topic(""))]

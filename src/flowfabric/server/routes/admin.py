@@ -15,7 +15,8 @@ from flowfabric.contracts.keyring import RotateWaitpointHmacSecretAllArgs
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.schema import Form
 from flowfabric.server.access import Role
-from flowfabric.server.calls import JSON, refused
+from flowfabric.server.calls import JSON
+from flowfabric.server.problems import refused
 from flowfabric.server.routes.table import route
 from flowfabric.version import installed_version
 

@@ -17,8 +17,9 @@ from flowfabric.contracts.schema import Form
 from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.minting import new_signal_id
 from flowfabric.server.access import Role
-from flowfabric.server.calls import read_as, refused
+from flowfabric.server.calls import read_as
 from flowfabric.server.permissions import as_principal
+from flowfabric.server.problems import refused
 from flowfabric.server.routes.executions import execution_id_of
 from flowfabric.server.routes.links import Received, received
 from flowfabric.server.routes.table import SIGNAL_BODY_BYTES, route, text, whole_number

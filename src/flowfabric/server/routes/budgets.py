@@ -17,7 +17,8 @@ from flowfabric.contracts.budgets import (
 )
 from flowfabric.contracts.quotas import CreateQuotaPolicyArgs, CreateQuotaPolicyResult, QuotaPolicyCreated
 from flowfabric.server.access import Role
-from flowfabric.server.calls import read_as, refused
+from flowfabric.server.calls import read_as
+from flowfabric.server.problems import refused
 from flowfabric.server.routes.table import route
 
 if TYPE_CHECKING:

@@ -27,11 +27,10 @@ from flowfabric.contracts.streams import TailFramesArgs
 from flowfabric.engine.layers import operation_name
 from flowfabric.engine.topics import EVENTS
 from flowfabric.server.access import Role, role_missing
-from flowfabric.server.calls import Refused, refused
 from flowfabric.server.changes import ChangeSource
 from flowfabric.server.live import EVENT_STREAM
 from flowfabric.server.permissions import as_principal, roles_for
-from flowfabric.server.problems import UNEXPECTED, problem_of
+from flowfabric.server.problems import UNEXPECTED, Refused, problem_of, refused
 from flowfabric.server.routes.live import followed
 from flowfabric.server.routes.table import DATA_BODY_BYTES, route, text, whole_number
 

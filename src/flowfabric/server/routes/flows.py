@@ -22,7 +22,7 @@ from flowfabric.contracts.flows import (
     StageDependencyEdgeArgs,
 )
 from flowfabric.server.access import Role
-from flowfabric.server.calls import refused
+from flowfabric.server.problems import refused
 from flowfabric.server.routes.table import route, text
 
 if TYPE_CHECKING:

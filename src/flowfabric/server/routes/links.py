@@ -30,8 +30,9 @@ from flowfabric.contracts.suspensions import (
 )
 from flowfabric.core.tokens import personal_token
 from flowfabric.minting import new_signal_id
-from flowfabric.server.calls import NO_STORE, refused
+from flowfabric.server.calls import NO_STORE
 from flowfabric.server.forms import FormField, form_fields, form_payload
+from flowfabric.server.problems import refused
 from flowfabric.server.routes.table import PageText, route
 
 if TYPE_CHECKING:

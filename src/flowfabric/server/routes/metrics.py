@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from starlette.responses import Response
 
-from flowfabric.server.calls import refused
+from flowfabric.server.problems import refused
 from flowfabric.server.routes.table import PlainText, route
 
 if TYPE_CHECKING:

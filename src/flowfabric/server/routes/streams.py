@@ -10,7 +10,8 @@ from flowfabric.contracts.limits import TAIL_BLOCK_MS_MAX, U32_MAX
 from flowfabric.contracts.streams import ReadFramesArgs, StreamFrames, TailFramesArgs
 from flowfabric.contracts.wire import to_wire
 from flowfabric.server.access import Role
-from flowfabric.server.calls import refused, unreadable, whole
+from flowfabric.server.calls import unreadable, whole
+from flowfabric.server.problems import refused
 from flowfabric.server.routes.executions import EXECUTION, execution_id_of
 from flowfabric.server.routes.table import route, text, whole_number
 

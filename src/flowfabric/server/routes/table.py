@@ -14,7 +14,6 @@ from flowfabric.server.access import Role
 if TYPE_CHECKING:
     from starlette.responses import Response
 
-    from flowfabric.server.calls import Call
 
 KIB: Final = 1_024
 BODY_BYTES: Final = 64 * KIB
@@ -22,7 +21,8 @@ SIGNAL_BODY_BYTES: Final = 256 * KIB
 EXECUTION_BODY_BYTES: Final = 1_024 * KIB
 DATA_BODY_BYTES: Final = 4_096 * KIB
 
-Answer: TypeAlias = "Callable[[Call], Awaitable[Response]]"
+Answer: TypeAlias = "Callable[[Any], Awaitable[Response]]"
+"""It is given a ``Call``, which knows its route."""
 
 
 class PlainText:

@@ -61,8 +61,8 @@ from flowfabric.contracts.workers import ListWorkersArgs
 from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
 from flowfabric.server.access import Role
-from flowfabric.server.calls import refused
 from flowfabric.server.permissions import roles_for
+from flowfabric.server.problems import refused
 from flowfabric.server.routes.live import LOG_QUERY, log_asked
 from flowfabric.server.routes.table import PATH_FIELD, Parameter, route, text, whole_number
 

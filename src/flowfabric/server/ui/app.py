@@ -16,7 +16,8 @@ from starlette.routing import Router
 from flowfabric import errors
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.server.access import NOBODY, role_missing
-from flowfabric.server.calls import NO_STORE, PLACE, Refused, refused
+from flowfabric.server.calls import NO_STORE, PLACE
+from flowfabric.server.problems import Refused, refused
 from flowfabric.server.ui.assets import serve_asset
 from flowfabric.server.ui.routing import ROUTES, describe_error, route
 from flowfabric.server.ui.sessions import (

@@ -7,7 +7,8 @@ from typing import Final
 from flowfabric.contracts.budgets import ChangeBudgetLimitsArgs, GetBudgetStatusArgs
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.spending import BudgetsPage, ListBudgetsArgs, ListTopSpendersArgs
-from flowfabric.server.calls import refused, whole
+from flowfabric.server.calls import whole
+from flowfabric.server.problems import refused
 from flowfabric.server.ui.routing import Context, Dialog, action, page
 from flowfabric.server.ui.visit import Said, Visit
 

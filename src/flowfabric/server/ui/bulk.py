@@ -14,7 +14,8 @@ from flowfabric.contracts.bulk import (
 )
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.minting import new_uuid4
-from flowfabric.server.calls import refused, whole
+from flowfabric.server.calls import whole
+from flowfabric.server.problems import refused
 from flowfabric.server.ui.executions import filter_of
 from flowfabric.server.ui.formats import number
 from flowfabric.server.ui.routing import Context, Dialog, action, page

@@ -7,8 +7,8 @@ from typing import Final
 from starlette.responses import Response
 
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, QuestionInfo
-from flowfabric.server.calls import refused
 from flowfabric.server.forms import FormField, form_fields, form_payload
+from flowfabric.server.problems import refused
 from flowfabric.server.ui.routing import Context, page, route
 from flowfabric.server.ui.visit import Said, Visit
 

@@ -13,7 +13,7 @@ from flowfabric.contracts.schedules import ListSchedulesArgs
 from flowfabric.contracts.states import LaneState, PublicState
 from flowfabric.contracts.tallies import ReadTalliesArgs, TallyGrouping
 from flowfabric.contracts.workers import ListWorkersArgs
-from flowfabric.server.calls import refused
+from flowfabric.server.problems import refused
 from flowfabric.server.ui.charts import bars_of
 from flowfabric.server.ui.routing import Context, Dialog, action, page
 from flowfabric.server.ui.visit import LANES_MAX, Said, Visit

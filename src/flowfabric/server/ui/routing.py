@@ -12,9 +12,8 @@ from starlette.responses import Response
 from flowfabric import errors
 from flowfabric.contracts.counts import CappedCount, ListFailureReasonsArgs
 from flowfabric.contracts.questions import ListQuestionsArgs
-from flowfabric.server.calls import Refused
 from flowfabric.server.permissions import roles_for
-from flowfabric.server.problems import problem_of
+from flowfabric.server.problems import Refused, problem_of
 from flowfabric.server.routes.live import followed
 from flowfabric.server.routes.table import BODY_BYTES, Answer, Route
 from flowfabric.server.ui.formats import total

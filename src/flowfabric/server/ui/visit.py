@@ -19,8 +19,9 @@ from flowfabric.core.instants import shown_time
 from flowfabric.engine.layers import operation_name
 from flowfabric.minting import new_uuid4
 from flowfabric.server.access import role_missing
-from flowfabric.server.calls import Call, refused
+from flowfabric.server.calls import Call
 from flowfabric.server.permissions import roles_for
+from flowfabric.server.problems import refused
 from flowfabric.server.ui import formats
 from flowfabric.server.ui.assets import asset_url, compressed
 

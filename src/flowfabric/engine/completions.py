@@ -31,7 +31,7 @@ REST_S: Final = 0.01
 log = logging.getLogger("flowfabric.engine")
 
 
-class Endings:
+class CompletionWaiters:
     """Looks after those who wait, where they are many.
 
     Args:
