@@ -76,10 +76,10 @@ def measure(name: str, url: str, count: int, source: str = "") -> tuple[str, lis
     with contextlib.ExitStack() as stack:
         samples = Path(stack.enter_context(tempfile.NamedTemporaryFile()).name)
         command = [sys.executable if name == "flowfabric" else PEERS_PYTHON, "-m", "bench.systems", name, url]
-        environment = {**os.environ, "BENCH_SAMPLES": str(samples), "PYTHONPATH": source}
+        environment = {**os.environ, "PYTHONPATH": source}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         client, *workers = processes = [
-            stack.enter_context(subprocess.Popen(command, env=environment, cwd=ROOT, **pipes))
+            stack.enter_context(subprocess.Popen([*command, samples], env=environment, cwd=ROOT, **pipes))
             for _ in range(3)
         ]
         for process in processes:

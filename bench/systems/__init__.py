@@ -7,6 +7,7 @@ Nothing here imports FlowFabric but its own module: the peers live in an environ
 
 import os
 import struct
+import sys
 import time
 from functools import cache
 
@@ -29,4 +30,4 @@ def handle(text: str) -> str:
 
 @cache
 def _samples() -> int:
-    return os.open(os.environ["BENCH_SAMPLES"], os.O_WRONLY | os.O_APPEND)
+    return os.open(sys.argv[-1], os.O_WRONLY | os.O_APPEND)

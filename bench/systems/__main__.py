@@ -1,4 +1,4 @@
-"""``python -m bench.systems NAME URL``: one process of a system, driven by lines on its standard input."""
+"""``python -m bench.systems NAME URL SAMPLES``: one process of a system, driven by its standard input."""
 
 import asyncio
 import os
@@ -42,4 +42,4 @@ async def _let_workers_idle() -> None:
 
 
 if __name__ == "__main__":
-    uvloop.run(main(*sys.argv[1:]))
+    uvloop.run(main(*sys.argv[1:3]))

@@ -107,7 +107,9 @@ def test_no_fault_is_swallowed_on_the_way_to_a_client() -> None:
 
 
 OUR_NAMES = {
+    "ELIGIBLE",
     "LEAP",
+    "_OF_OTHERS",
     "_ALL_KEYS",
     "_CLOCK_MS",
     "_select_of('record', 'data', 1)",
@@ -115,11 +117,12 @@ OUR_NAMES = {
     "bound",
     "column",
     "columns",
-    "condition",
     "end",
+    "first",
     "name",
     "names",
     "now",
+    "number",
     "order",
     "order_by",
     "place",
@@ -131,7 +134,6 @@ OUR_NAMES = {
     "self._statements.schema",
     "self.schema",
     "source",
-    "spared",
     "table",
     "values.bind(limit)",
     "wait_ms",
