@@ -24,6 +24,8 @@ from flowfabric.contracts.ids import Namespace as NamespaceName
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.scanners.duties import DUTIES
 from flowfabric.observability.logs import configure_logging
+from flowfabric.sync.app import FlowFabric as BlockingFlowFabric
+from flowfabric.sync.app import async_app_of
 from flowfabric.urls import address_of
 
 if TYPE_CHECKING:
@@ -101,6 +103,8 @@ def load_app(name: str) -> FlowFabric:
             f"there is no module {error.name!r} here. Run this in its folder, or set PYTHONPATH."
         ) from error
     app = getattr(module, attribute, None)
+    if isinstance(app, BlockingFlowFabric):
+        return async_app_of(app)
     if not isinstance(app, FlowFabric):
         raise UsageError(
             f"{attribute!r} in module {module_name!r} is {type(app).__name__}, not a FlowFabric."

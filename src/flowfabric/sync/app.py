@@ -322,3 +322,9 @@ class FlowFabric(Registering):
         finally:
             for number, handler in before.items():
                 signal.signal(number, handler)
+
+
+def async_app_of(ff: FlowFabric) -> AsyncFlowFabric:
+    """The app inside, for a command that runs it. While that is started, handlers can call ``ff``."""
+    ff._portal.open()  # noqa: SLF001 - of this module's own class
+    return ff._app  # noqa: SLF001
