@@ -23,6 +23,9 @@ MODULES = [
 RETURNED = [
     "flowfabric.submissions.SubmitOptions",
     "flowfabric.contracts.runs.RunView",
+    "flowfabric.following.Updates",
+    "flowfabric.schedules.ScheduleView",
+    "flowfabric.task.reservations.Reservation",
     "flowfabric.budgeting.Budget",
     "flowfabric.budgeting.Quota",
     "flowfabric.transactions.Transaction",
@@ -35,8 +38,8 @@ RETURNED = [
 ]
 """What programs get or fill in without importing it."""
 
-SUMMARY_ONLY = {"Bed", "SyncTask"}
-"""The methods of the first are for authors of stores, and those of the second repeat ``Task``."""
+SUMMARY_ONLY = {"Bed", "SyncSimulation", "SyncTask"}
+"""The methods of the first are for authors of stores, and the others repeat their async twins."""
 
 INTRODUCTION = """# Python API
 

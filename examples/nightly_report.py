@@ -21,7 +21,7 @@ async def count_orders(day: date) -> int:
 
 @ff.handler(schedule=Cron("30 2 * * *", tz="Europe/Berlin", catch_up="all", overlap="queue"), retries=3)
 async def nightly_report(task: Task) -> None:
-    due = task.scheduled_at.astimezone(BERLIN)  # not the current time: a late run reports on its own day
+    due = task.scheduled_at  # not the current time: a late run reports on its own day
     orders = await task.step("count", count_orders, due.date() - timedelta(days=1))
     await task.step("send", print, f"{due:%a %H:%M}: {orders} orders yesterday")
 

@@ -189,5 +189,5 @@ def test_the_index_leads_to_every_page() -> None:
 
 def test_every_method_that_the_prose_names_is_in_the_reference() -> None:
     known = set(re.findall(r"^(?:#### \w+\.|- `)(\w+)", prose(build.REFERENCE / "api.md"), re.MULTILINE))
-    named = {name for page in PAGES for name in re.findall(r"`(?:ff|task|run)\.(\w+)", prose(page))}
+    named = {name for page in PAGES for name in re.findall(r"`(?:ff|task|run)\.(?!py`)(\w+)", prose(page))}
     assert named - known == set()
