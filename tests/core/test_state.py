@@ -139,9 +139,11 @@ class TestBlockers:
                 assert eligibility_state(both) is eligibility_state(alone)
                 assert not is_eligible(both)
 
-    def test_every_kind_has_an_eligibility_of_its_own(self):
-        words = {eligibility_state(execution(blockers=(blocker(kind),))) for kind in BlockerKind}
-        assert len(words) == len(BlockerKind)
+    def test_every_kind_has_an_eligibility_of_its_own_but_those_of_children(self):
+        words = {kind: eligibility_state(execution(blockers=(blocker(kind),))) for kind in BlockerKind}
+        assert words.pop(BlockerKind.CHILDREN) is words[BlockerKind.DEPENDENCIES]
+        assert words.pop(BlockerKind.SIBLINGS) is words[BlockerKind.QUOTA]
+        assert len(set(words.values())) == len(words)
 
     def test_reason_and_detail_are_the_blockers(self):
         waiting = blocker(BlockerKind.BUDGET, BlockingReason.WAITING_FOR_BUDGET, detail="tokens")

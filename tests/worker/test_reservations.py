@@ -9,7 +9,7 @@ import pytest
 from flowfabric import FlowFabric, RunFailed, SyncTask, Task, errors
 from flowfabric.audit import audit
 from flowfabric.contracts.explaining import ExplainExecutionArgs
-from flowfabric.contracts.spending import ListBudgetsArgs, ReadCostArgs
+from flowfabric.contracts.spending import ListBudgetsArgs, ListTopSpendersArgs, ReadCostArgs
 from flowfabric.testing import simulate
 
 DAY = timedelta(days=1)
@@ -272,3 +272,25 @@ async def test_an_amount_that_is_no_count_is_refused(sim, tokens):
     with pytest.raises(RunFailed, match="InvalidInput"):
         await (await start(lambda task: pay(task, tokens))).result()
     assert (billed, await counted(budget)) == ([], (0, 0))
+
+
+async def test_spenders_are_ranked_by_the_scarcest_dimension_and_anew_in_each_period(sim):
+    budget = await ff.create_budget("team", hard={"tokens": 1_000, "cents": 10})
+    await start(lambda task: task.report_usage(tokens=90, cents=1))
+    dear = await start(lambda task: task.report_usage(tokens=10, cents=5))
+    await sim.settle()
+    top = await ff.engine.execute(ListTopSpendersArgs(budget_id=budget.budget_id))
+    assert (top.dimension, top.spenders[0].spender) == ("cents", dear.execution_id)
+    await budget.reset()
+    top = await ff.engine.execute(ListTopSpendersArgs(budget_id=budget.budget_id, dimension="cents"))
+    assert top.spenders == ()
+
+
+async def test_pages_have_each_budget_once_also_if_periods_begin_between_them(sim):
+    budgets = [await ff.create_budget(name, hard={"tokens": 1}) for name in "abc"]
+    first = await ff.engine.execute(ListBudgetsArgs(limit=2))
+    await sim.advance(1)
+    for budget in budgets:
+        await budget.reset()
+    rest = await ff.engine.execute(ListBudgetsArgs(after=first.next_after))
+    assert sorted(one.name for one in first.budgets + rest.budgets) == ["a", "b", "c"]

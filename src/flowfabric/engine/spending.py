@@ -14,7 +14,7 @@ from flowfabric.contracts.spending import (
     Spender,
     TopSpenders,
 )
-from flowfabric.core.indexes import SPENDERS, WAITING, WANTED, scope_of
+from flowfabric.core.indexes import DUE_LEDGER, SPENDERS, WAITING, WANTED, scope_of
 from flowfabric.core.records import (
     ADMIN,
     FORGOTTEN,
@@ -45,15 +45,14 @@ async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelop
     namespace = args.namespace or envelope.namespace
     if envelope.namespace not in (None, namespace):
         raise errors.InvalidInput(field="namespace", value=namespace, rule=f"must be {envelope.namespace!r}")
-    after = None if args.after is None else key_for(Budget, budget_identity(args.after))
+    after = "" if args.after is None else budget_identity(args.after)
+    keys = [key_for(Budget, identity) for identity in await _budget_identities(engine) if identity > after]
     found: list[Budget] = []
-    while len(found) <= args.limit:
-        keys = await engine.store.list_keys(key_for(Budget, ""), after=after, limit=PAGE)
-        records = await load_records(engine.store, keys)
+    for start in range(0, len(keys), PAGE):
+        records = await load_records(engine.store, keys[start : start + PAGE])
         found += [one for one in records if isinstance(one, Budget) and namespace in (None, one.namespace)]
-        if len(keys) < PAGE:
+        if len(found) > args.limit:
             break
-        after = keys[-1]
     budgets = sorted(found[: args.limit], key=lambda budget: (budget.namespace, budget.name))
     usages = await load_records(engine.store, [key_for(BudgetUsage, budget.identity) for budget in budgets])
     summaries = [
@@ -75,6 +74,18 @@ async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelop
     ]
     next_after = found[args.limit - 1].budget_id if len(found) > args.limit else None
     return BudgetsPage(budgets=tuple(summaries), next_after=next_after)
+
+
+async def _budget_identities(engine: Context) -> list[str]:
+    """All budgets in order. Each has one row in this index; listing keys may walk over the history."""
+    identities: set[str] = set()
+    after = None
+    while True:
+        rows = await engine.store.read_index(DUE_LEDGER, "", after=after, limit=PAGE)
+        identities.update(member for _, member in rows)
+        if len(rows) < PAGE:
+            return sorted(identities)
+        after = rows[-1]
 
 
 async def _count_waiting(engine: Context, budget: Budget) -> int:
