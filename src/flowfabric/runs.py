@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.run import Run
+
+log = logging.getLogger("flowfabric")
 
 
 class Runs:
@@ -92,7 +95,12 @@ class Runs:
         request = StartBulkArgs(
             bulk_id=new_uuid4(), namespace=self._namespace, act=act, filter=self._filter, **options
         )
-        return (await complete_bulk(self._engine(), request)).done
+        bulk = await complete_bulk(self._engine(), request)
+        if bulk.refused:
+            log.warning(
+                "could not %s %d of %r; the first: %s", act, bulk.refused, self, bulk.refusals[0].message
+            )
+        return bulk.done
 
 
 async def complete_bulk(engine: AnyEngine, request: StartBulkArgs) -> BulkView:

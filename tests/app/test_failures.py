@@ -93,6 +93,16 @@ async def test_runs_are_replayed_by_reason_without_repeating_their_steps(shop):
     assert (shop.ran, await desk.state()) == (["pack", "bill"], "failed")
 
 
+@pytest.mark.parametrize("kind", ["gift", None])
+async def test_a_failed_child_runs_once_more_when_its_parent_is_replayed_with_or_without_it(shop, kind):
+    shop.broken = {"bill"}
+    run = await shop.ended("gift")
+    shop.broken = set()
+    await shop.ff.runs(kind=kind, state="failed").replay(keep_journal=True)
+    await run.result()
+    assert shop.ran == ["bill", "wrap"]
+
+
 @pytest.mark.parametrize(
     "wrong",
     [{"state": "broken"}, {"since": datetime.fromisoformat("2027-01-01")}, {"kind": ""}, {"reason": ""}],

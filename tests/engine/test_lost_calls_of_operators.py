@@ -3,7 +3,11 @@
 import pytest
 
 from flowfabric import errors
+from flowfabric.contracts.bulk import BulkAct, StartBulkArgs
 from flowfabric.contracts.executions import SetExecutionTagsArgs
+from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.forks import ForkExecutionArgs
+from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.policy import ExecutionPolicy, StreamPolicy
@@ -123,7 +127,26 @@ async def forgetting_a_flow(caller):
     await caller.pass_time(DAY_MS)
 
 
+async def a_bulk_replay(caller):
+    await failed(caller, await started(caller), "permanent")
+    await caller.ask(
+        StartBulkArgs(
+            bulk_id=caller.bed.new_id(), namespace=NAMESPACE, act=BulkAct.REPLAY, filter=ExecutionFilter()
+        )
+    )
+
+
+async def a_fork(caller):
+    claim = await started(caller)
+    named = {"execution_id": claim.execution_id, "fence": claim.fence, "attempt_index": 0}
+    for name in ("number", "address"):
+        await caller.ask(RecordStepArgs(**named, name=name, ordinal=0, value=b""))
+    await caller.ask(ForkExecutionArgs(execution_id=claim.execution_id, step="address"))
+
+
 SCENARIOS = [
+    a_bulk_replay,
+    a_fork,
     a_lane_that_is_paused,
     a_lane_that_is_drained_and_disabled,
     a_worker_that_comes_and_goes,

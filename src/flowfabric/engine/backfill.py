@@ -6,14 +6,18 @@ and one that was interrupted needs no record to be found again. Until then searc
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.commands import IndexExecutionArgs
 from flowfabric.core.indexes import CREATED
 from flowfabric.engine.listing import Row, load_executions, scopes_in
+from flowfabric.errors import StoreCorrupt
 
 if TYPE_CHECKING:
     from flowfabric.engine.context import Context
+
+log = logging.getLogger("flowfabric.scanners")
 
 PAGE: Final = 200
 
@@ -21,7 +25,10 @@ PAGE: Final = 200
 async def is_indexed(engine: Context, namespace: str) -> bool:
     """Whether every execution of the namespace is in all indexes."""
     rows = await engine.store.read_index(CREATED, namespace, limit=1)
-    oldest = await load_executions(engine, [rows[0][1]], namespace) if rows else []
+    try:
+        oldest = await load_executions(engine, [member for _, member in rows], namespace)
+    except StoreCorrupt:
+        return False
     return len(oldest) == len(rows) and all(execution.indexed for execution in oldest)
 
 
@@ -36,7 +43,11 @@ async def backfill_indexes(engine: Context) -> int:
                 break
             # The last row may be the oldest of all, which has to wait until the others are done.
             rows = rows[:-1] or rows
-            found = await load_executions(engine, [member for _, member in rows], namespace)
+            try:
+                found = await load_executions(engine, [member for _, member in rows], namespace)
+            except StoreCorrupt as error:  # raising would have the whole walk repeated each second
+                log.warning("searches in %r stay slow until this is repaired: %s", namespace, error)
+                break
             commands = [IndexExecutionArgs(execution_id=one.execution_id) for one in found if not one.indexed]
             for answer in await engine.execute_unbounded(commands) if commands else ():
                 if isinstance(answer, Exception):

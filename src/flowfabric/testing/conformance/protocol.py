@@ -153,6 +153,12 @@ class RecordPromises(StoreSuite):
         assert len(set(seen)) == len(seen)
         assert 0 not in seen
 
+    async def test_a_later_commit_in_a_partition_writes_a_higher_version(self, store: ClockedStore) -> None:
+        """A fork tells by it in which order the entries of a journal were recorded."""
+        await write(store, stream(2))
+        await write(store, stream(1))
+        assert await version_of(store, stream(2).key) < await version_of(store, stream(1).key)
+
     async def test_every_byte_survives(self, store: ClockedStore) -> None:
         await write(store, payload(data=ALL_BYTES), stream())
         assert await loaded(store, payload().key) == payload(data=ALL_BYTES)
