@@ -9,6 +9,7 @@ from flowfabric import contracts as c
 from flowfabric.audit import audit
 from flowfabric.engine import forks
 from flowfabric.testing import simulate
+from tests.simulations import everywhere
 
 
 class Shop:
@@ -228,3 +229,23 @@ async def test_replaying_a_flow_runs_what_failed_and_what_was_skipped_for_it(sho
         (newer, "failed", 1),
         (older, "completed", 0),
     ]
+
+
+@everywhere
+async def test_failures_are_found_forked_and_replayed_on_every_store(ff, sim):
+    shop = Shop()
+    shop.broken = {"bill"}
+
+    @ff.handler
+    async def order(task: Task) -> None:
+        for name in ("reserve", "pack", "bill"):
+            await task.step(name, shop.do, name)
+
+    await (await ff.submit(order, tags={"shop.id": "7"})).wait()
+    shop.broken, shop.ran = set(), []
+    failed = ff.runs(kind="order", state="failed", tags={"shop.id": "7"})
+    [run] = [run async for run in failed]
+    await (await run.fork("pack")).result()
+    assert await failed.replay(keep_journal=True) == 1
+    await run.result()
+    assert shop.ran == ["pack", "bill", "bill"]
