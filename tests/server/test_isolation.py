@@ -39,7 +39,7 @@ from flowfabric.minting import new_execution_id
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.server.routes import ROUTES, Route
 from flowfabric.server.routes.commands import operations
-from flowfabric.server.routes.table import PATH_FIELD
+from flowfabric.server.routing import PATH_FIELD
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
 from tests.contracts.samples import UUID, struct

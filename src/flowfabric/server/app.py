@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-    from flowfabric.server.routes.table import Route
+    from flowfabric.server.routing import Route
 
 log = logging.getLogger("flowfabric.server")
 

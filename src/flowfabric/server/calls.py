@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.engine import Engine
     from flowfabric.server.access import Principal
     from flowfabric.server.places import Place
-    from flowfabric.server.routes.table import Route
+    from flowfabric.server.routing import Route
     from flowfabric.server.service import Service
 
 T = TypeVar("T")

@@ -9,7 +9,7 @@ from flowfabric.contracts.schema import Form, Schema, Schemas
 from flowfabric.core.registry import result_type_of
 from flowfabric.server.live import EVENT_STREAM
 from flowfabric.server.permissions import roles_for
-from flowfabric.server.routes.table import PATH_FIELD, ROUTES, EventText, PageText, PlainText, Route
+from flowfabric.server.routing import PATH_FIELD, ROUTES, EventText, PageText, PlainText, Route
 from flowfabric.version import installed_version
 
 if TYPE_CHECKING:

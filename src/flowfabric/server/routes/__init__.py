@@ -16,7 +16,7 @@ from flowfabric.server.routes import (
     streams,
     views,
 )
-from flowfabric.server.routes.table import ROUTES, Route
+from flowfabric.server.routing import ROUTES, Route
 
 __all__ = [
     "ROUTES",

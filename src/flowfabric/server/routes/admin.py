@@ -17,7 +17,7 @@ from flowfabric.contracts.schema import Form
 from flowfabric.server.access import Role
 from flowfabric.server.calls import JSON
 from flowfabric.server.problems import refused
-from flowfabric.server.routes.table import route
+from flowfabric.server.routing import route
 from flowfabric.version import installed_version
 
 if TYPE_CHECKING:

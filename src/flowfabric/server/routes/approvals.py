@@ -22,7 +22,7 @@ from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import refused
 from flowfabric.server.routes.executions import execution_id_of
 from flowfabric.server.routes.links import Received, received
-from flowfabric.server.routes.table import SIGNAL_BODY_BYTES, route, text, whole_number
+from flowfabric.server.routing import SIGNAL_BODY_BYTES, route, text, whole_number
 
 if TYPE_CHECKING:
     from flowfabric.server.calls import Call

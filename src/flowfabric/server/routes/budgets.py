@@ -19,7 +19,7 @@ from flowfabric.contracts.quotas import CreateQuotaPolicyArgs, CreateQuotaPolicy
 from flowfabric.server.access import Role
 from flowfabric.server.calls import read_as
 from flowfabric.server.problems import refused
-from flowfabric.server.routes.table import route
+from flowfabric.server.routing import route
 
 if TYPE_CHECKING:
     from starlette.responses import Response

@@ -23,8 +23,8 @@ from flowfabric.contracts.ids import DEFAULT_NAMESPACE, Text, TimestampMs
 from flowfabric.contracts.schema import Form
 from flowfabric.minting import new_uuid4
 from flowfabric.server.access import Role
-from flowfabric.server.routes.table import route, text
 from flowfabric.server.routes.views import answered, made, view
+from flowfabric.server.routing import route, text
 
 if TYPE_CHECKING:
     from starlette.responses import Response

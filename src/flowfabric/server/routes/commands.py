@@ -32,7 +32,7 @@ from flowfabric.server.live import EVENT_STREAM
 from flowfabric.server.permissions import as_principal, roles_for
 from flowfabric.server.problems import UNEXPECTED, Refused, problem_of, refused
 from flowfabric.server.routes.live import followed
-from flowfabric.server.routes.table import DATA_BODY_BYTES, route, text, whole_number
+from flowfabric.server.routing import DATA_BODY_BYTES, route, text, whole_number
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterable

@@ -47,7 +47,7 @@ from flowfabric.contracts.wire import reclaim_grant_to_wire
 from flowfabric.server.access import Role
 from flowfabric.server.calls import NO_STORE
 from flowfabric.server.problems import plain_problem, refused
-from flowfabric.server.routes.table import EXECUTION_BODY_BYTES, SIGNAL_BODY_BYTES, route, text, whole_number
+from flowfabric.server.routing import EXECUTION_BODY_BYTES, SIGNAL_BODY_BYTES, route, text, whole_number
 
 if TYPE_CHECKING:
     from flowfabric.server.calls import Call

@@ -23,7 +23,7 @@ from flowfabric.contracts.flows import (
 )
 from flowfabric.server.access import Role
 from flowfabric.server.problems import refused
-from flowfabric.server.routes.table import route, text
+from flowfabric.server.routing import route, text
 
 if TYPE_CHECKING:
     from starlette.responses import Response

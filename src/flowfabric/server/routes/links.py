@@ -33,7 +33,7 @@ from flowfabric.minting import new_signal_id
 from flowfabric.server.calls import NO_STORE
 from flowfabric.server.forms import FormField, form_fields, form_payload
 from flowfabric.server.problems import refused
-from flowfabric.server.routes.table import PageText, route
+from flowfabric.server.routing import PageText, route
 
 if TYPE_CHECKING:
     from flowfabric.server.calls import Call

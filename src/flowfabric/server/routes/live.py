@@ -17,7 +17,7 @@ from flowfabric.server.access import Role
 from flowfabric.server.live import LiveResponse
 from flowfabric.server.routes.executions import execution_id_of
 from flowfabric.server.routes.streams import attempt_index_of
-from flowfabric.server.routes.table import EventText, Parameter, route, text
+from flowfabric.server.routing import EventText, Parameter, route, text
 from flowfabric.server.sources import (
     EventSource,
     ExecutionSource,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from starlette.responses import Response
 
 from flowfabric.server.problems import refused
-from flowfabric.server.routes.table import PlainText, route
+from flowfabric.server.routing import PlainText, route
 
 if TYPE_CHECKING:
     from flowfabric.server.calls import Call

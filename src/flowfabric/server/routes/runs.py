@@ -31,7 +31,7 @@ from flowfabric.run import ENDED, SAFETY_POLL_MS
 from flowfabric.server.access import Role
 from flowfabric.server.problems import problem_of
 from flowfabric.server.routes.executions import execution_id_of
-from flowfabric.server.routes.table import DATA_BODY_BYTES, route, whole_number
+from flowfabric.server.routing import DATA_BODY_BYTES, route, whole_number
 from flowfabric.submissions import Submissions, SubmitOptions
 
 if TYPE_CHECKING:

@@ -31,7 +31,7 @@ from flowfabric.contracts.schedules import (
 )
 from flowfabric.contracts.schema import Form
 from flowfabric.server.access import Role
-from flowfabric.server.routes.table import EXECUTION_BODY_BYTES, route, text, whole_number
+from flowfabric.server.routing import EXECUTION_BODY_BYTES, route, text, whole_number
 from flowfabric.submissions import Submissions, SubmitOptions
 
 if TYPE_CHECKING:

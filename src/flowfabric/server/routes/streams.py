@@ -13,7 +13,7 @@ from flowfabric.server.access import Role
 from flowfabric.server.calls import unreadable, whole
 from flowfabric.server.problems import refused
 from flowfabric.server.routes.executions import EXECUTION, execution_id_of
-from flowfabric.server.routes.table import route, text, whole_number
+from flowfabric.server.routing import route, text, whole_number
 
 if TYPE_CHECKING:
     from starlette.responses import Response

@@ -64,7 +64,7 @@ from flowfabric.server.access import Role
 from flowfabric.server.permissions import roles_for
 from flowfabric.server.problems import refused
 from flowfabric.server.routes.live import LOG_QUERY, log_asked
-from flowfabric.server.routes.table import PATH_FIELD, Parameter, route, text, whole_number
+from flowfabric.server.routing import PATH_FIELD, Parameter, route, text, whole_number
 
 if TYPE_CHECKING:
     from collections.abc import Callable

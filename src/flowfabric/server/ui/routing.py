@@ -15,7 +15,7 @@ from flowfabric.contracts.questions import ListQuestionsArgs
 from flowfabric.server.permissions import roles_for
 from flowfabric.server.problems import Refused, problem_of
 from flowfabric.server.routes.live import followed
-from flowfabric.server.routes.table import BODY_BYTES, Answer, Route
+from flowfabric.server.routing import BODY_BYTES, Answer, Route
 from flowfabric.server.ui.formats import total
 from flowfabric.server.ui.live import PageSource, Probe, position_of
 from flowfabric.server.ui.visit import Said, Visit
