@@ -6,6 +6,7 @@ import pytest
 
 from flowfabric import errors
 from flowfabric.contracts.executions import ChangePriorityArgs
+from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.leases import (
     ClaimBatchArgs,
     ClaimForWorkerArgs,
@@ -14,10 +15,11 @@ from flowfabric.contracts.leases import (
     WorkGranted,
 )
 from flowfabric.contracts.policy import ExecutionPolicy, RoutingRequirements
+from flowfabric.contracts.states import LaneState
 from flowfabric.engine import claiming, claims
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, FaultyStore, RecordingStore
-from flowfabric.testing.bed import INSTANCE, LANE, TTL_MS, WORKER
+from flowfabric.testing.bed import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER
 
 WORKER_FIELDS: dict[str, Any] = {
     "worker_id": WORKER,
@@ -161,3 +163,29 @@ async def test_work_of_another_engine_is_found_although_the_queue_was_just_seen_
     async with Bed(bed.store, clock=bed.clock) as other:
         new = await other.create(execution_id=bed.new_execution_id())
     assert await claim_batch(bed, 1) == [new]
+
+
+async def test_a_claim_is_filled_from_more_queues_than_one_read_looks_at(bed):
+    """A worker that gets less than it has asked for goes to sleep."""
+    for number in range(claims.SCOPES_MAX + 1):
+        await bed.create(execution_kind=f"kind-{number}")
+    assert [len(await claim_batch(bed, 4)) for _ in range(3)] == [4, 4, 4]
+
+
+async def test_the_queues_of_a_paused_lane_hide_no_others(bed):
+    for number in range(claims.SCOPES_MAX):
+        await bed.create(lane_id="a", execution_kind=f"kind-{number}")
+    await bed.execute(SetLaneStateArgs(namespace=NAMESPACE, lane_id="a", state=LaneState.PAUSED))
+    waiting = await bed.create(lane_id="b")
+    found = await bed.execute(ClaimBatchArgs(**WORKER_FIELDS, lanes=("a", "b"), lease_ttl_ms=TTL_MS))
+    assert [work.execution_id for work in found.claims] == [waiting]
+
+
+async def test_a_claim_that_goes_on_behind_an_earlier_one_also_looks_at_the_head(bed, monkeypatch):
+    monkeypatch.setattr(claiming, "PAGES_MAX", 2)
+    monkeypatch.setattr(claiming, "PAGE_ROWS", 2)
+    for _ in range(3):
+        await grant_to_another(bed, await bed.create())
+    assert await claim_batch(bed, 1) == []
+    urgent = await bed.create(priority=5)
+    assert await claim_batch(bed, 1) == [urgent]

@@ -1,5 +1,7 @@
 """Reading the head of a queue, on the stores that processes share."""
 
+import asyncio
+
 import pytest
 
 from flowfabric.core.indexes import eligible_scope
@@ -74,3 +76,10 @@ async def test_reserved_work_is_claimed_last_but_is_never_withheld(bed):
     await take(bed, "another process", 4)
     claimed = [[work.execution_id for work in await claim_work(bed, limit=limit)] for limit in (2, 9)]
     assert claimed == [bed.ids[4:], bed.ids[:4]]
+
+
+@pytest.mark.parametrize("bed", ["sqlite"], indirect=True)
+async def test_reserved_work_is_not_withheld_from_claims_that_share_a_read(bed):
+    await take(bed, "another process", 4)
+    claimed = await asyncio.gather(*(claim_work(bed, limit=2) for _ in range(3)))
+    assert list(map(len, claimed)) == [2, 2, 2]

@@ -82,6 +82,7 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
     offers = frozenset(args.worker_capabilities), frozenset(args.kinds), tuple(args.versions.items())
     plan = planner.plan(envelope.namespace, tuple(args.lanes), *offers)
     behind, plan.passed = plan.passed, {}
+    has_skipped_head = bool(behind)
     claims: list[ClaimedWork] = []
     faults: list[Exception] = []
     offered = losses = 0
@@ -101,9 +102,10 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
             losses = losses + 1 if any(isinstance(one, LOST) for one in refusals) else 0
             if losses:
                 await planner.back_off(losses if has_more and not claims else 1)
-            if not has_more or len(claims) == args.limit:
+            if len(claims) == args.limit or not (has_more or has_skipped_head):
                 break
-            behind |= _positions(page)
+            behind = behind | _positions(page) if has_more else {}
+            has_skipped_head &= has_more
         else:
             plan.passed = behind
             if any(isinstance(one, NO_HEADROOM) for one in refusals):

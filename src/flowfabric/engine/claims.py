@@ -74,6 +74,8 @@ class Snapshot:
         self.lanes: dict[LaneOfNamespace, deque[Candidate]] = {}
         self.cut_at: dict[str, Row] = {}
         """The last row that was read of each queue that may have more."""
+        self.is_partial = False
+        """Whether there are more queues than were read."""
         self.gone: set[str] = set()
         self.used = 0
 
@@ -172,7 +174,7 @@ class ClaimPlanner:
 
     def _answers(self, snapshot: Snapshot, limit: int, asked: int) -> bool:
         """Whether a snapshot gives what a new read would."""
-        if snapshot.number > asked and not snapshot.cut_at:
+        if snapshot.number > asked and not snapshot.cut_at and not snapshot.is_partial:
             return True
         if time.monotonic() >= snapshot.fresh_until:
             return False
@@ -198,7 +200,7 @@ class ClaimPlanner:
         snapshot.used += len(chosen)
         if not lanes:
             self._snapshots.pop(snapshot, None)
-        return chosen, bool(lanes or snapshot.cut_at)
+        return chosen, bool(lanes or snapshot.cut_at or snapshot.is_partial)
 
     def choose_lane(self, plan: Plan, heads: Mapping[LaneOfNamespace, Row]) -> LaneOfNamespace:
         """By turns the lane with the most urgent work, and the one that was served longest ago."""
@@ -225,15 +227,16 @@ class ClaimPlanner:
         try:
             if guesses and 0 < len(plan.scopes) <= GUESSED_SCOPES_MAX:
                 scopes, taken = await asyncio.gather(
-                    self._scopes(plan), self._take(plan.scopes, rows, behind)
+                    self._scopes(plan, snapshot), self._take(plan.scopes, rows, behind)
                 )
             else:
-                scopes, taken = await self._scopes(plan), {}
+                scopes, taken = await self._scopes(plan, snapshot), {}
             plan.scopes = scopes or plan.scopes
             taken |= await self._take([scope for scope in scopes if scope not in taken], rows, behind)
             if reserved := [scope for scope in scopes if taken[scope].contended]:
                 self._contended_until = time.monotonic() + CONTENDED_S
-                if all(len(taken[scope].rows) < needed + len(self.in_flight) for scope in scopes):
+                enough = min(max(needed, plan.wanted) + len(self.in_flight), rows)  # for all who share it
+                if all(len(taken[scope].rows) < enough for scope in scopes):
                     taken |= await self._take(reserved, rows, behind, stealing=True)
         except BaseException:
             del self._snapshots[snapshot]
@@ -272,10 +275,15 @@ class ClaimPlanner:
         found = await (take(takes) if take else take_by_reading(self._store, takes))
         return dict(zip(scopes, found, strict=True))
 
-    async def _scopes(self, plan: Plan) -> list[str]:
-        """The queues with work that a worker serves, without those of lanes that give none."""
+    async def _scopes(self, plan: Plan, snapshot: Snapshot) -> list[str]:
+        """The queues with work that a worker serves. Tells the snapshot if they are not all."""
         start, plan.walk_from = plan.walk_from, None
-        scopes = (start and await self._walk(plan, start)) or await self._walk(plan, plan.reach.start)
+        rest = await self._walk(plan, start) if start else []
+        scopes = rest or await self._walk(plan, plan.reach.start)
+        snapshot.is_partial = bool(rest or (scopes and plan.walk_from))
+        return scopes
+
+    async def _of_open_lanes(self, scopes: list[str]) -> list[str]:
         keys = {scope: key_for(Lane, lane_identity(*_lane_of(scope))) for scope in scopes}
         if closed := self._closed(keys.values()):
             self._cache.learn((await self._store.load(closed)).rows)
@@ -295,7 +303,8 @@ class ClaimPlanner:
                 ELIGIBLE, reach.prefix, after=position, limit=SCOPES_PER_READ
             )
             await self._requirements.learn(page)
-            found += [scope for scope in page if reach.serves(scope, self._requirements.known)]
+            served = [scope for scope in page if reach.serves(scope, self._requirements.known)]
+            found += await self._of_open_lanes(served)
             position = reach.behind(page[-1]) if len(page) == SCOPES_PER_READ else None
             if position is None or len(found) >= SCOPES_MAX:
                 break
