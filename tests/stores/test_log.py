@@ -1,5 +1,6 @@
 """The packed log: it reads like a list of events, also where format 1 has written its beginning."""
 
+import asyncio
 import random
 
 import apsw
@@ -15,9 +16,11 @@ from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.postgres import schema as postgres_schema
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.stores.sqlite import schema as sqlite_schema
+from flowfabric.stores.sqlite.backup import back_up
 from flowfabric.stores.valkey import upgrade
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.keys import Keys
+from flowfabric.stores.valkey.library import library
 from flowfabric.testing.conformance.protocol import event, execution_id, write
 from tests import postgres, valkey
 
@@ -141,3 +144,44 @@ async def test_an_interrupted_conversion_locks_old_programs_out_and_is_finished_
     found = await store.read_events(0)
     await store.close()
     assert [(one.sequence, one.event) for one in found] == list(enumerate(OLD, 1))
+
+
+async def test_a_full_server_is_converted(spare, tmp_path, monkeypatch):
+    monkeypatch.setattr(valkey, "server", lambda: spare)
+    store = await old_valkey(tmp_path)
+    spare.ask("FUNCTION", "LOAD", library().source)
+    spare.configure("maxmemory", "1")
+    assert await opened_and_read(store) == OLD
+
+
+async def test_a_user_who_may_not_read_the_old_state_does_not_destroy_it(spare, tmp_path, monkeypatch):
+    monkeypatch.setattr(valkey, "server", lambda: spare)
+    store = await old_valkey(tmp_path)
+    spare.ask("ACL", "SETUSER", "default", "-hgetall")
+    with pytest.raises(errors.StoreError):
+        await opened_and_read(store)
+    spare.ask("ACL", "SETUSER", "default", "+hgetall")
+    assert await opened_and_read(store) == OLD
+
+
+async def test_several_may_convert_at_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(upgrade, "MOVED_AT_ONCE", 2)
+    stores = [await old_valkey(tmp_path), *(valkey.server().store(tmp_path) for _ in range(2))]
+    assert await asyncio.gather(*map(opened_and_read, stores)) == [OLD] * 3
+
+
+async def test_a_backup_converts_nothing_and_can_be_opened(tmp_path):
+    await old_sqlite(tmp_path)
+    original, copy = tmp_path / "work.db", str(tmp_path / "copy.db")
+    before = original.read_bytes()
+    back_up(str(original), copy, lambda *_: None)
+    assert original.read_bytes() == before
+    assert await opened_and_read(SqliteStore(copy)) == OLD
+
+
+async def opened_and_read(store):
+    await store.open()
+    try:
+        return [one.event for one in await store.read_events(0)]
+    finally:
+        await store.close()

@@ -52,4 +52,4 @@ async def upgrade(client: Client, shards: Shards) -> None:
             await client.invoke(
                 home.slot, "move_events", [home.log, home.topics, stream, *listings], arguments
             )
-    await client.write(home.slot, ("HSET", home.state, "layout", LAYOUT))
+    await client.invoke(home.slot, "set_layout", [home.state], [LAYOUT])

@@ -5,7 +5,9 @@
 -- KEYS  the state, the state of format 1
 local function move_state(keys)
   local fields = server.pcall('HGETALL', keys[2])
-  if #fields > 0 then
+  if fields.err and not string.find(fields.err, 'WRONGTYPE') then  -- which says that it was moved before
+    return fields
+  elseif #fields > 0 then
     server.call('HSET', keys[1], unpack(fields))
   end
   return server.call('SET', keys[2], 'this store needs a newer FlowFabric')
@@ -24,5 +26,13 @@ local function move_events(keys, arguments)
   return server.call('UNLINK', unpack(keys, server.call('XLEN', keys[3]) == 0 and 3 or 4))
 end
 
+-- A function, because a full server refuses a plain write: then no program could open the store to free memory.
+--
+-- KEYS  the state   ARGV  the layout
+local function set_layout(keys, arguments)
+  return server.call('HSET', keys[1], 'layout', arguments[1])
+end
+
+register('set_layout', set_layout, {'allow-oom'})
 register('move_state', move_state, {'allow-oom'})
 register('move_events', move_events, {'allow-oom'})
