@@ -8,6 +8,8 @@ from flowfabric.contracts.schedules import (
 )
 from flowfabric.core.commands import TickScheduleArgs
 from flowfabric.core.records import schedule_identity
+from flowfabric.stores.memory import MemoryStore
+from flowfabric.testing import Bed
 from flowfabric.testing.conformance.schedules import NAMED, PERIOD_MS, scheduling
 
 
@@ -34,3 +36,17 @@ async def test_no_time_runs_again_after_the_clock_was_set_back(beds):
     await bed.advance(4 * PERIOD_MS)
     runs = (await bed.execute(DescribeScheduleArgs(**NAMED))).runs
     assert [(run.scheduled_at - start) / PERIOD_MS for run in runs] == [4, 3, 2, 1]
+
+
+async def test_another_namespace_cannot_prevent_a_run_by_taking_its_id():
+    async with Bed(MemoryStore()) as rehearsal:
+        await rehearsal.execute(scheduling(rehearsal))
+        await rehearsal.advance(PERIOD_MS)
+        [foreseen] = (await rehearsal.execute(DescribeScheduleArgs(**NAMED))).runs
+    async with Bed(MemoryStore(), namespace=None) as bed:
+        await bed.create(execution_id=foreseen.execution_id, namespace="another")
+        await bed.execute(scheduling(bed))
+        await bed.advance(PERIOD_MS)
+        [run] = (await bed.execute(DescribeScheduleArgs(**NAMED))).runs
+        assert run.scheduled_at == foreseen.scheduled_at
+        assert (await bed.execution(run.execution_id)).namespace == NAMED["namespace"]

@@ -149,7 +149,9 @@ def submit_run(work: Work, schedule: Schedule, at: int, salt: str = "") -> Sched
     template = template_of(work, schedule)
     run = ScheduledRun(execution_id=_execution_id(schedule, at, salt), scheduled_at=at)
     tags = {SCHEDULE_TAG: schedule.name, SCHEDULED_AT_TAG: local_time(schedule.timing, at).isoformat()}
-    work.read_new(Execution, run.execution_id)
+    existing = work.read_new(Execution, run.execution_id)
+    if existing is not None and existing.namespace != schedule.namespace:  # anybody can compute the id
+        return submit_run(work, schedule, at, f"{salt}/{work.envelope.random}")
     submission = replace(
         template.submission,
         execution_id=run.execution_id,
