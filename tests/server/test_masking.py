@@ -13,6 +13,7 @@ import pytest
 
 from flowfabric import FlowFabric, Task
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
+from flowfabric.server.masking import may_hold_tokens, without_tokens
 from flowfabric.stores.memory import MemoryStore
 
 DIGEST = f"sha256:{'ab' * 32}"
@@ -34,7 +35,9 @@ async def shown() -> AsyncIterator[tuple[FlowFabric, str, dict[str, str]]]:
     async def careless(task: Task) -> str:
         waitpoint = await task.create_waitpoint("review")
         link = task.waitpoint_link(waitpoint, "review", public_url="https://flows.example")
-        secrets.update(mac=waitpoint.token.partition(":")[2], link=link.partition("#")[2])
+        secrets.update(
+            token=waitpoint.token, mac=waitpoint.token.partition(":")[2], link=link.partition("#")[2]
+        )
         await task.step("link", lambda: [link, DIGEST])
         await task.emit("asked", {"link": link, "token": waitpoint.token})
         await task.progress(1, f"answer at {link}")
@@ -98,3 +101,22 @@ async def test_whoever_may_answer_or_was_handed_the_token_sees_it(shown):
     assert secrets["mac"] in await told(ff, Role.OPERATOR, journal)
     assert secrets["mac"] in await told(ff, Role.SUBMIT, result)
     assert secrets["mac"] not in await told(ff, Role.SUBMIT, journal)
+
+
+async def test_a_token_or_link_is_masked_wherever_a_long_text_was_cut(shown):
+    _, _, secrets = shown
+    kid = secrets["token"].partition(":")[0]
+    for whole, harmless in ((secrets["token"], len(kid) + 32), (f"/w/#{secrets['link']}", 128)):
+        for length in range(harmless + 1, len(whole) + 1):
+            assert may_hold_tokens(whole[:length])
+            assert without_tokens(whole[:length], str, [kid]).endswith("*" * 32)
+
+
+async def test_searching_reasons_does_not_spell_out_a_token(shown):
+    ff, _, secrets = shown
+    run = await ff.submit("unserved")
+    await run.cancel(f"undeliverable: {secrets['token']} at https://flows.example/w/#{secrets['link']}")
+    guesses = {"undeliverable": True, secrets["mac"][:12]: False, secrets["link"][150:162]: False}
+    for guess, is_found in guesses.items():
+        seen = await told(ff, Role.READ, f"/v1/view/executions?reason={guess}")
+        assert (run.execution_id in seen) == is_found

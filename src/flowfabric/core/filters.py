@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.states import AttemptType, LifecyclePhase, TerminalOutcome
 from flowfabric.core.state import is_terminal, public_state
+from flowfabric.core.tokens import LINK_PATTERN, MAC_PATTERN
 from flowfabric.core.vocabulary import Continuation
 
 if TYPE_CHECKING:
@@ -26,6 +27,7 @@ ELLIPSIS: Final = "…"
 _WORD: Final = re.compile(r"""\bb?'[^']*'|(?<!\w)'[^']*'|"[^"]*"|[^\s,;()\[\]{}<>='"]+""")
 _VARIABLE: Final = re.compile(r"""[\d@/\\'"]|\w\.\w""")
 _CUT_TOKEN: Final = re.compile(rb"(?<=[:#])[\w-]{16,}\Z")
+_SECRET: Final = re.compile(f"(?<=:){MAC_PATTERN}|{LINK_PATTERN}")
 _ERROR_CLASS: Final = re.compile(r"(\w+\.)*[A-Z]\w*[a-z]:")
 
 
@@ -43,8 +45,17 @@ def matches(execution: Execution, wanted: ExecutionFilter) -> bool:
         and wanted.required_tags.items() <= execution.tags.items()
         and (wanted.since is None or ended_or_created_at(execution) >= int(wanted.since))
         and (wanted.changed_after is None or execution.last_transition_at > int(wanted.changed_after))
-        and (wanted.reason is None or wanted.reason.casefold() in reason_of(execution).casefold())
+        and (wanted.reason is None or _contains(reason_of(execution), wanted.reason.casefold()))
         and (wanted.reason_id is None or wanted.reason_id == reason_id_of(execution))
+    )
+
+
+def _contains(reason: str, part: str) -> bool:
+    """What may be a token is only found whole, or a reader could spell it out search by search."""
+    if part not in reason.casefold():
+        return False
+    return (
+        part in _SECRET.sub(lambda found: found[0] if found[0].casefold() in part else "*", reason).casefold()
     )
 
 
@@ -109,7 +120,7 @@ def generalize(reason: str) -> str:
 
 
 def beginning_of(data: bytes, size: int) -> str:
-    """The first bytes as text. A token that would be cut is left out: masking only knows whole ones.
+    """The first bytes as text. A token that would be cut is left out.
 
     >>> beginning_of(b"see k1:" + b"a" * 64, 70), beginning_of(b"at 12:30", 7)
     ('see k1:', 'at 12:3')

@@ -27,6 +27,11 @@ from flowfabric.core.records import Waitpoint
 if TYPE_CHECKING:
     from flowfabric.core.records import Keyring, SigningKey
 
+MAC_PATTERN: Final = "[0-9a-f]{32,64}"
+"""Finds the secret of a token in a text that may have been cut. From less than half, nobody guesses it."""
+LINK_PATTERN: Final = "(?<=/w/#)eyJlIjoi[A-Za-z0-9_-]*"
+"""The same for a link, whose secret part begins with ``{"e":"`` in base64."""
+
 PURPOSE: Final = b"flowfabric/waitpoint/1"
 PERSONAL: Final = "person"
 _SHAPE: Final = re.compile(r"([^:]{1,256}):([0-9a-f]{64})")

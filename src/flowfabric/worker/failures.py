@@ -81,7 +81,7 @@ def traceback_of(error: BaseException) -> str:
     data = text.replace("\x00", "").encode(errors="backslashreplace")
     if len(data) > TRACEBACK_BYTES_MAX:
         half = (TRACEBACK_BYTES_MAX - len(_LEFT_OUT)) // 2
-        # Between words, so that no token is cut: a server masks only whole ones.
+        # Between words, so that no token is cut: a server knows one by its beginning.
         data = data[:half].rpartition(b" ")[0] + _LEFT_OUT + data[-half:].partition(b" ")[2]
     return data.decode(errors="ignore")
 
