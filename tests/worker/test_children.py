@@ -57,7 +57,7 @@ async def middle(task: Task, waits: bool) -> None:
         await run.result()
 
 
-@ff.handler(retries=1)
+@ff.handler(retries=1, version=1)
 async def parent(task: Task, body: int):
     return await bodies[body](task)
 
@@ -144,6 +144,7 @@ async def test_errors_stand_in_their_places_if_they_are_asked_for(sim):
 async def test_a_replay_with_the_journal_runs_only_what_has_not_succeeded(sim):
     async def body(task):
         await task.submit(slowly, 9)
+        await task.step("between", int)
         return await task.map(slowly, [1, 2, 3, 4], concurrency=2)
 
     broken.add(2)
@@ -378,3 +379,95 @@ async def test_a_rollback_gets_past_finished_children_and_cancels_open_ones_firs
     await run.cancel()
     assert (await run.wait()).public_state == "cancelled"
     assert done == {2: 1, 3: 1, "completed": 2, "cancelled": 1}
+
+
+@pytest.mark.parametrize("replayed", ["slowly", "parent"])
+async def test_errors_that_a_map_has_returned_stay_once_the_handler_has_gone_on(sim, replayed):
+    async def body(task):
+        for one in await task.map(slowly, [1, 2, 3], return_exceptions=True):
+            if not isinstance(one, RunFailed):
+                await task.step("pay", paid.append, one)
+        await task.sleep(HOUR)
+        await square(1)
+
+    paid = []
+    broken.add(1)
+    run = await start(body)
+    await (sim.advance(3.5 * HOUR) if replayed == "slowly" else run.wait())
+    broken.clear()
+    assert await ff.runs(kind=replayed, state="failed").replay(keep_journal=replayed == "parent") == 1
+    await run.result()
+    assert paid == [4, 9]
+
+
+async def test_errors_that_have_ended_the_handler_at_once_are_replayed(sim):
+    async def body(task):
+        return sum(await task.map(square, [1, 2], return_exceptions=True))
+
+    broken.add(1)
+    run = await start(body)
+    await run.wait()
+    broken.clear()
+    await run.replay(keep_journal=True)
+    assert await run.result() == 5
+
+
+@ff.handler
+async def undoing_slowly(task: Task) -> str:
+    await task.on_rollback("undo", task.sleep, HOUR)
+    await task.sleep(HOUR)
+    return "done"
+
+
+async def test_a_child_that_is_still_rolling_back_is_replayed_afterwards(sim):
+    run = await start(lambda task: task.call(undoing_slowly))
+    await sim.settle()
+    await run.cancel()
+    await run.replay(keep_journal=True)
+    assert await run.result() == "done"
+
+
+async def test_a_cancelled_parent_does_not_go_on_from_the_end_of_its_cancelled_child(sim):
+    async def body(task):
+        await task.on_rollback("first", square, 1)
+        await (await task.submit(slowly, 5)).wait()
+        await task.on_rollback("never reached", square, 2)
+
+    run = await start(body)
+    await sim.settle()
+    await run.cancel()
+    await run.wait()
+    assert done == {1: 1}
+
+
+async def test_the_next_try_of_a_step_gets_the_child_that_the_last_one_has_cancelled(sim):
+    async def stumble(task):
+        await task.sleep(HOUR)
+        if not done[7]:
+            raise ConnectionError
+
+    async def both(task):
+        try:
+            return await task.gather(task.call(slowly, 3), task.step("stumble", stumble, task))
+        except ConnectionError:
+            await task.step("mend", square, 7)
+            raise
+
+    run = await start(lambda task: task.with_options(retries=2).step("both", both, task))
+    assert await run.result() == [9, None]
+    assert (await run.view()).total_attempt_count == 1
+
+
+async def test_a_fork_submits_its_own_child_where_that_of_the_original_was_cancelled(sim):
+    async def body(task):
+        child = await task.submit(slowly, 3)
+        await task.step("between", int)
+        await task.step("check", square, 2)
+        return await child.result()
+
+    broken.add(2)
+    run = await start(body)
+    await run.wait()
+    broken.clear()
+    assert await (await run.fork("check")).result() == 9
+    assert await states(run) == {"cancelled": 1}

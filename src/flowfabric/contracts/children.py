@@ -73,6 +73,8 @@ class SubmitChildrenArgs(Command[SubmitChildrenResult]):
     waits_for_all: bool = False
     """Otherwise the first failure decides the group, and its other children are cancelled."""
     detach: bool = False
+    resumes: bool = False
+    """Let children go on even if this very attempt has cancelled them."""
     result_name: Name | None = None
     """Where the journal is to keep the result of an only child, if it is small."""
     lineage: Annotated[tuple[Text, ...], Meta(max_length=CHILD_DEPTH_MAX)] = ()
@@ -114,6 +116,8 @@ class ChildGroupView(Value):
 
     submit_from: Ordinal | None = None
     """The position of the child that the parent has to send next, because it is missing or may run again."""
+    is_lost: bool = False
+    """Without results: whether it cannot succeed unless the parent sends it again."""
     failure: RunView | None = None
     """The child whose failure has decided the group."""
     ended: tuple[RunView, ...] = ()
@@ -127,6 +131,10 @@ class ReadChildGroupArgs(Command[ChildGroupView]):
     group: Ordinal
     offset: Ordinal = 0
     with_results: bool = True
+    with_open: bool = False
+    """Give a page of the children whether or not they have ended."""
+    resumes: bool = False
+    """As in ``SubmitChildrenArgs``."""
 
 
 class ChildInfo(Value):

@@ -188,6 +188,8 @@ class ParentLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     lease_epoch: int
     """Of the parent, when it asked for the child last. An earlier cancellation does not reach the child."""
     queue_lag_ms: int = 0
+    is_wanted_again: bool = False
+    """Whether it is replayed after its rollback, during which its parent came back to it."""
 
 
 class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -31,6 +31,12 @@ class Children:
         self._unread = iter(journal)
         self._in_branches: dict[str, ChildGroupEntry] = {}
 
+    def sent(self, sending: asyncio.Task[Any]) -> None:
+        """A submission is over. If its branch was cancelled meanwhile, its failure concerns nobody."""
+        self.sending.discard(sending)
+        if not sending.cancelled():
+            sending.exception()
+
     def add(self, entry: ChildGroupEntry | None) -> None:
         """Keep a group in mind that is cancelled with its branch."""
         if entry is not None and entry.lineage:

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.arguments import refusal, seconds
-from flowfabric.branching.branches import current_branch, current_caller, current_lineage
+from flowfabric.branching.branches import current_branch, current_caller, current_lineage, is_inside_step
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.children import (
     CancelChildrenArgs,
@@ -27,6 +28,7 @@ from flowfabric.contracts.children import (
 )
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
+from flowfabric.contracts.states import PublicState
 from flowfabric.run import Run
 from flowfabric.task.failures import Place, beside
 from flowfabric.task.ordering import wake_in_order
@@ -48,6 +50,10 @@ T = TypeVar("T")
 RESULT: Final = " result"
 """What follows the place of a child in the name of the entry that has its result."""
 _NO_RESULT: Final = msgspec.msgpack.encode((b"null", "json"))
+
+ANEW: Final = " anew"
+"""The same, for the group that a fork submits because that of its original has not succeeded."""
+FAILURE_CHARS_MAX: Final = 80_000
 
 FORK_POLL_MS: Final = 60_000
 """How often a fork looks at open children of its original, which wake nobody but their parent."""
@@ -101,6 +107,47 @@ async def cancel_children_of(task: Claimed, lost: Collection[str]) -> bool:
     return bool(entries)
 
 
+class FailedChildren(Exception):
+    """The failures that a handler got as values, in the form in which the journal keeps caught failures.
+
+    Its arguments are the different texts, and a row for each child that refers to them.
+    """
+
+    @classmethod
+    def among(cls, views: Sequence[RunView]) -> FailedChildren:
+        """Those of these children. Texts are cut if there are too many different ones for the journal."""
+        texts: dict[str, int] = {}
+        rows = []
+        for position, view in enumerate(views):
+            if view.public_state is not PublicState.COMPLETED:
+                own = (view.failure_category, view.failure_reason, view.cancellation_reason)
+                numbers = [texts.setdefault(text, len(texts)) for text in own]
+                rows.append(
+                    [position, str(view.public_state), view.total_attempt_count, view.completed_at, *numbers]
+                )
+        room = FAILURE_CHARS_MAX // len(texts) if sum(map(len, texts)) > FAILURE_CHARS_MAX else None
+        return cls([text[:room] for text in texts], rows)
+
+    def restore(self, views: Sequence[RunView]) -> list[RunView]:
+        """The children with the failures that they had then, also if they were replayed since."""
+        (texts, rows), restored = self.args, list(views)
+        for position, state, attempts, completed_at, category, reason, cancellation in rows:
+            restored[position] = replace(
+                views[position],
+                public_state=PublicState(state),
+                total_attempt_count=attempts,
+                completed_at=completed_at,
+                failure_category=texts[category],
+                failure_reason=texts[reason],
+                cancellation_reason=texts[cancellation],
+                result=None,
+            )
+        return restored
+
+    def __str__(self) -> str:
+        return f"{len(self.args[1])} children have not succeeded"
+
+
 class Group:
     """The children of one ``call``, ``submit`` or ``map``. Making it takes its place in the journal."""
 
@@ -127,6 +174,9 @@ class Group:
             f"{'child' if is_single else 'children'} {self._kind}"[:NAME_CHARS_MAX]
         )
         self._result_place = beside(self._place, RESULT, 0) if is_single else None
+        self._entry_place = self._place
+        self._resumes = is_inside_step()
+        """Whether children go on that this attempt has cancelled: each try of a step asks for them again."""
         self._is_new = False
         """Whether it was submitted just now, so that there is nothing to read yet."""
 
@@ -139,6 +189,7 @@ class Group:
 
     async def start(self, *, detach: bool) -> Run[Any]:
         """Submit the only child and return its run."""
+        self._resumes = False
         self._raise_recorded()
         with self._at_work(self._place):
             await self._submit(detach=detach)
@@ -146,13 +197,20 @@ class Group:
 
     async def map(self, concurrency: int | None, *, return_exceptions: bool) -> list[Any]:
         """Submit all children and return their results."""
-        self._raise_recorded()
-        if not self._inputs and self._place not in self._task._journal:
+        recorded = self._task._entry(*self._place, JournalKind.STEP)
+        handed = self._handed_before(self._place)
+        if not self._inputs and recorded is None:
             return []
         results = []
         with self._at_work(self._place):
-            await self._submit(concurrency=concurrency, waits_for_all=return_exceptions)
-            for view in await self._until_decided(None):
+            if handed is None:
+                await self._submit(concurrency=concurrency, waits_for_all=return_exceptions)
+            else:
+                self._find_entry()
+            views = await (
+                self._ends(self._place, handed) if return_exceptions else self._until_decided(None)
+            )
+            for view in views:
                 try:
                     results.append(self._result_of(view))
                 except errors.RunEnded as error:
@@ -174,8 +232,10 @@ class Group:
 
     async def wait(self) -> RunView:
         """How it has ended."""
-        with self._task._run.in_step(current_caller()):
-            return (await self._until_decided(None))[0]
+        place = self._task._next_place(f"end of child {self._entry.group}", alike="awaited")
+        handed = self._handed_before(place)
+        with self._at_work(place):
+            return (await self._ends(place, handed))[0]
 
     async def cancel(self, reason: str) -> None:
         """Cancel it, unless it has ended."""
@@ -205,6 +265,32 @@ class Group:
         self._task._entry(*self._place, JournalKind.STEP)
         self._task.failed_steps.raise_recorded(self._place, None)
 
+    def _handed_before(self, place: Place) -> FailedChildren | None:
+        """The failures that an earlier run has got as values here. What it has caught is raised again."""
+        try:
+            self._task.failed_steps.raise_recorded(place, None)
+        except FailedChildren as handed:
+            return handed
+        return None
+
+    async def _ends(self, place: Place, handed: FailedChildren | None) -> list[RunView]:
+        """How all children have ended. Failures stay once the handler has gone on, like caught ones."""
+        task = self._task
+        views: list[RunView] = []
+        if handed is not None:
+            while len(views) < self._entry.size:
+                views += (await self._read(len(views), with_open=True)).ended
+            if any(view.completed_at is None for view in handed.restore(views)):
+                views = await self._until_decided(None)
+            return handed.restore(views)
+        views = await self._until_decided(None)
+        if any(view.cancellation_reason for view in views) and task._compensations.replaying():
+            await task._go_on()  # they were cancelled with their parent, which had got no further
+        if any(view.public_state is not PublicState.COMPLETED for view in views):
+            with suppress(FailedChildren), task.failed_steps.noted(place):
+                raise FailedChildren.among(views)
+        return views
+
     async def _submit(
         self, *, detach: bool = False, concurrency: int | None = None, waits_for_all: bool = False
     ) -> None:
@@ -221,8 +307,9 @@ class Group:
             sizes = itertools.accumulate(len(creation.input_payload) for creation in piece)
             command = SubmitChildrenArgs(
                 **task._leased_work,
-                name=self._place[0],
-                ordinal=self._place[1],
+                name=self._entry_place[0],
+                ordinal=self._entry_place[1],
+                resumes=self._resumes,
                 size=size,
                 offset=offset,
                 children=tuple(piece[: max(1, sum(total <= PAYLOAD_BYTES_MAX for total in sizes))]),
@@ -235,7 +322,7 @@ class Group:
             await task._go_on()
             sending = asyncio.create_task(self._send(command), name="flowfabric children")
             task._children.sending.add(sending)
-            sending.add_done_callback(task._children.sending.discard)
+            sending.add_done_callback(task._children.sent)
             offset = await asyncio.shield(sending)
         self._is_new = True
 
@@ -245,12 +332,14 @@ class Group:
         self._task._children.add(submitted.entry)
         return submitted.submit_from
 
-    async def _submit_from(self) -> int | None:
-        """The position of the first child that has to be sent; None if earlier runs have done it all."""
+    def _find_entry(self) -> ChildGroupEntry | None:
+        """What the journal has about this group."""
         task = self._task
-        recorded = task._entry(*self._place, JournalKind.STEP)
+        while beside(self._entry_place, ANEW, 0) in task._journal:
+            self._entry_place = beside(self._entry_place, ANEW, 0)
+        recorded = task._journal.get(self._entry_place)
         if recorded is None:
-            return 0
+            return None
         self._entry = entry = task._step_value(recorded, ChildGroupEntry)
         if entry.size != len(self._inputs):
             raise errors.JournalMismatch(
@@ -258,11 +347,25 @@ class Group:
                 "Take the items from the input or from a step.",
                 name=recorded.name,
             )
-        if entry.parent_id != task.execution_id or self._result_place in task._journal:
+        return self._entry
+
+    async def _submit_from(self) -> int | None:
+        """The position of the first child that has to be sent; None if earlier runs have done it all."""
+        task, entry = self._task, self._find_entry()
+        if entry is None:
+            return 0
+        if self._result_place in task._journal:
             return None
-        if entry.size == 1 and entry.attempt_index == task.attempt:
+        is_own = entry.parent_id == task.execution_id
+        if is_own and entry.size == 1 and entry.attempt_index == task.attempt and not self._resumes:
             return None
-        return (await self._read(0, with_results=False)).submit_from
+        group = await self._read(0, with_results=False)
+        if is_own:
+            return group.submit_from
+        if not group.is_lost or task._compensations.replaying():
+            return None
+        self._entry_place = beside(self._entry_place, ANEW, 0)
+        return 0
 
     async def _only_result(self, timeout: tuple[Place, timedelta | float] | None) -> Any:
         task = self._task
@@ -310,11 +413,18 @@ class Group:
         await wake_in_order(max((view.completed_at or 0 for view in views), default=0))
         return views
 
-    async def _read(self, offset: int, *, with_results: bool = True) -> ChildGroupView:
+    async def _read(
+        self, offset: int, *, with_results: bool = True, with_open: bool = False
+    ) -> ChildGroupView:
         entry = self._entry
         return await self._task._leased.execute(
             ReadChildGroupArgs(
-                execution_id=entry.parent_id, group=entry.group, offset=offset, with_results=with_results
+                execution_id=entry.parent_id,
+                group=entry.group,
+                offset=offset,
+                with_results=with_results,
+                with_open=with_open,
+                resumes=self._resumes,
             )
         )
 

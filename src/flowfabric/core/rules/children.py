@@ -103,14 +103,15 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
     fenced(work, parent, args.fence, attempt_index=args.attempt_index)
     entry = _recorded_group(work, parent, args) or _open_group(work, work.edit(parent), args)
     group = child_group(work, parent, entry.group)
-    if _submit_from(parent, group) != args.offset:
-        return ChildrenSubmitted(entry=entry, submit_from=_submit_from(parent, group))
+    if _submit_from(parent, group, resumes=args.resumes) != args.offset:
+        return ChildrenSubmitted(entry=entry, submit_from=_submit_from(parent, group, resumes=args.resumes))
     group = work.edit(group)
     ids = [group.child_id(args.offset + index) for index in range(len(args.children))]
-    if _runs_again(parent, group):
+    if _runs_again(parent, group, resumes=args.resumes):
         group.replays_failures = group.generation != parent.replay_count
         group.generation = parent.replay_count
         group.submitted = group.started = 0
+        group.has_failures = False
         group.ended, group.failed, group.abandoned_in, group.is_stopped = b"", None, None, False
     if group.lease_epoch != parent.lease_epoch:  # they may exist
         work.read_all(Execution, ids)
@@ -130,6 +131,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
             depth=0 if args.detach else _depth(parent) + 1,
             lease_epoch=parent.lease_epoch,
             queue_lag_ms=0 if group.concurrency else position * QUEUE_SPACING_MS,
+            is_wanted_again=child.rollback is not None and not is_terminal(child),
         )
         group.submitted += 1
         if is_terminal(child):
@@ -142,7 +144,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
             )
             child.grant = None
     _start_next(work, group)
-    return ChildrenSubmitted(entry=entry, submit_from=_submit_from(parent, group))
+    return ChildrenSubmitted(entry=entry, submit_from=_submit_from(parent, group, resumes=args.resumes))
 
 
 def _recorded_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> ChildGroupEntry | None:
@@ -223,18 +225,21 @@ def _replay(work: Work, group: ChildGroup, child: Execution) -> None:
             replay_execution(work, ReplayExecutionArgs(execution_id=child.execution_id))
 
 
-def _submit_from(parent: Execution, group: ChildGroup) -> int | None:
-    if _runs_again(parent, group):
+def _submit_from(parent: Execution, group: ChildGroup, *, resumes: bool) -> int | None:
+    if _runs_again(parent, group, resumes=resumes):
         return 0
     return None if group.failed is not None or group.submitted == group.size else group.submitted
 
 
-def _runs_again(parent: Execution, group: ChildGroup) -> bool:
+def _runs_again(parent: Execution, group: ChildGroup, *, resumes: bool) -> bool:
     """Whether the parent was replayed since it sent the group, or an earlier attempt has abandoned it."""
     has_succeeded = group.is_decided and group.failed is None and not group.has_failures
     if group.is_final or has_succeeded or parent.rollback is not None:
         return False
-    return group.generation != parent.replay_count or group.abandoned_in not in (None, parent.attempt_count)
+    is_wanted_again = group.abandoned_in is not None and (
+        resumes or group.abandoned_in != parent.attempt_count
+    )
+    return is_wanted_again or group.generation != parent.replay_count
 
 
 def _depth(execution: Execution) -> int:
@@ -267,6 +272,10 @@ def follow_child(work: Work, child: Execution) -> None:
         return
     if group.child_id(link.position) != child.execution_id:  # its parent is gone, and another has that id
         return
+    if link.is_wanted_again and is_terminal(child):
+        child = work.edit(child)
+        child.parent = replace(link, is_wanted_again=False)
+        _replay(work, group, child)
     was_decided = group.is_decided
     group = work.edit(group)
     _count(work, group, child)
@@ -340,11 +349,16 @@ def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
     """
     parent = work.execution(args.execution_id)
     group = child_group(work, parent, args.group)
-    submit_from = _submit_from(parent, group)
-    if not group.is_decided or not args.with_results:
+    submit_from = _submit_from(parent, group, resumes=args.resumes)
+    if not args.with_results:
+        is_cut_short = is_terminal(parent) and group.submitted < group.size
+        is_lost = (group.has_failures or is_cut_short) and not group.is_final
+        return ChildGroupView(submit_from=submit_from, is_lost=is_lost)
+    failed = None if args.with_open else group.failed
+    if not (group.is_decided or args.with_open):
         return ChildGroupView(submit_from=submit_from)
     page = range(args.offset, min(args.offset + RESULTS_PER_PAGE, group.size))
-    ids = [group.child_id(position) for position in (page if group.failed is None else [group.failed])]
+    ids = [group.child_id(position) for position in (page if failed is None else [failed])]
     work.load(
         *(key_for(Execution, one) for one in ids), *(key_for(ExecutionResult, f"{one}/0") for one in ids)
     )
@@ -353,11 +367,11 @@ def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
     ]
     if len(children) < len(ids):
         raise errors.InvalidInput(field="group", value=args.group, rule="one whose children are still kept")
-    if not all(map(is_terminal, children)):  # one was replayed just now
+    if not (args.with_open or all(map(is_terminal, children))):  # one was replayed just now
         return ChildGroupView(submit_from=submit_from)
     work.read_all(ExecutionResult, [f"{one.execution_id}/{one.replay_count}" for one in children])
     views = tuple(read_run(work, ReadRunArgs(execution_id=one)) for one in ids)
-    if group.failed is not None:
+    if failed is not None:
         return ChildGroupView(submit_from=submit_from, failure=views[0])
     return ChildGroupView(submit_from=submit_from, ended=views)
 
@@ -399,6 +413,8 @@ def cancel_some_children(work: Work, message: Message) -> int | None:
             child.parent_id is None and order.spares_detached
         ):
             continue
+        if child.parent.is_wanted_again:
+            work.edit(child).parent = replace(child.parent, is_wanted_again=False)
         if not is_terminal(child):
             cancel(work, work.edit(child), order.reason, PARENT_CASCADE)
         elif child.outcome is TerminalOutcome.SUCCESS:
