@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
@@ -56,6 +56,8 @@ if TYPE_CHECKING:
 
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.stores.base import Store
+
+T = TypeVar("T")
 
 PAGE: Final = 200
 LARGE_PAGE: Final = 10
@@ -110,11 +112,47 @@ class _Auditor:
 
     async def run(self) -> None:
         for kind, record_type in RECORD_TYPES.items():
-            async for key in self._keys(kind, LARGE_PAGE if record_type.LARGE else PAGE):
-                await self._look(key)
-        for index in sorted(indexes.NAMES):
-            async for row in self._rows(index):
+            size = LARGE_PAGE if record_type.LARGE else PAGE
+            async for keys in _pages(self._keys(kind, PAGE), size):
+                await self._look_at_records(keys)
+        every_row = (row for index in sorted(indexes.NAMES) async for row in self._rows(index))
+        async for rows in _pages(every_row, PAGE):
+            await self._look_at_rows(rows)
+
+    # A page at a time. Only what does not pass at first sight is read again by itself.
+
+    async def _look_at_records(self, keys: list[Key]) -> None:
+        records = await self._load(keys)
+        owner_ids = {key: checks.owner_id(record) for key, record in records.items()}
+        owners = await self._load(key_for(Execution, one) for one in owner_ids.values() if one)
+        for key in keys:
+            if (record := records.get(key)) is not None:
+                owner = owners.get(key_for(Execution, owner_ids[key] or "")) or await self._owner(record)
+                if not self._concerns(record, owner):
+                    continue
+                if not await self._check_record(record, owner):
+                    self.checked[kind_of(key)] += 1
+                    continue
+            await self._look(key)
+
+    async def _look_at_rows(self, rows: list[IndexRow]) -> None:
+        keys = [key for key in map(checks.owner_key, rows) if not RECORD_TYPES[kind_of(key)].LARGE]
+        owners = (await self._load(keys)).values()
+        derived = {row for owner in owners if self._concerns(owner, None) for row in _rows_or_none(owner)}
+        for row in rows:
+            if row in derived:
+                self.checked["row"] += 1
+            else:
                 await self._look_at_row(row)
+
+    async def _load(self, keys: Iterable[Key]) -> dict[Key, Any]:
+        """The records that there are; none if one of them cannot be read."""
+        wanted = sorted(set(keys))
+        try:
+            rows = (await self.store.load(wanted)).rows if wanted else ()
+        except errors.StoreCorrupt:
+            return {}
+        return {key: record for key, _, record in rows if record is not None}
 
     async def _keys(self, kind: str, page: int) -> AsyncIterator[Key]:
         after: Key | None = None
@@ -376,6 +414,16 @@ class _Auditor:
         if row[0] in checks.SUSPENSION_INDEXES and isinstance(owner, Execution):
             owner = await self._find(Suspension, f"{owner.execution_id}/{owner.suspension_id}")
         return owner
+
+
+async def _pages(items: AsyncIterator[T], size: int) -> AsyncIterator[list[T]]:
+    page: list[T] = []
+    async for item in items:
+        page.append(item)
+        if len(page) == size:
+            yield page
+            page = []
+    yield page
 
 
 def _rows_or_none(record: Record) -> Iterable[IndexRow]:
