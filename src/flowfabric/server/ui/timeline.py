@@ -141,7 +141,7 @@ def _bars_of(entry: JournalEntry, begun: int, now: int) -> list[Bar]:
             bar.name, bar.detail, bar.is_wait = f"result of {about[1]}", _result(entry), True
         case "done" if about:
             bar.name = f"{about[1]} done"
-        case "begun anew" | "children cancelled" | "closed" | "not remembered" | "timeout":
+        case "begun anew" | "children cancelled" | "closed" | "not remembered" | "process" | "timeout":
             return []
         case _ if entry.name == LEFT_AT_WORK:
             return []
