@@ -1,5 +1,8 @@
 """Defaults of the whole suite; what a subject needs stands in that subject's folder."""
 
+import gc
+
+import pytest
 from hypothesis import settings
 
 from tests.simulations import ff, sim, sim_backend, sim_url, simulating  # noqa: F401 - fixtures
@@ -8,3 +11,14 @@ from tests.simulations import ff, sim, sim_backend, sim_url, simulating  # noqa:
 settings.register_profile("suite", deadline=None, max_examples=100, derandomize=True, print_blob=True)
 settings.register_profile("long", settings.get_profile("suite"), max_examples=5_000, derandomize=False)
 settings.load_profile("suite")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """What is collected lives to the end, and the garbage collector would walk over it again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()

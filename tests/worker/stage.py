@@ -18,7 +18,8 @@ PATIENCE_S = 60.0
 @asynccontextmanager
 async def working(app: FlowFabric, **options: Any) -> AsyncIterator[Worker]:
     """A worker for the app's handlers, which runs until the block is left."""
-    worker = app.worker(**{"drain_timeout_s": 0.0, **options})
+    release = str(hash(frozenset(app.handlers)))  # saves a look at every imported file
+    worker = app.worker(**{"drain_timeout_s": 0.0, "release": release, **options})
     running = asyncio.create_task(worker.run())
     try:
         yield worker
@@ -41,6 +42,7 @@ async def ended(run: Run[Any]) -> RunView:
 
 async def until(condition: Callable[[], Any | Awaitable[Any]]) -> Any:
     """Wait until the condition holds. Returns what it gave."""
+    pause_s = 0.002
     async with asyncio.timeout(PATIENCE_S):
         while True:
             found = condition()
@@ -48,7 +50,8 @@ async def until(condition: Callable[[], Any | Awaitable[Any]]) -> Any:
                 found = await found
             if found:
                 return found
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(pause_s)
+            pause_s = min(1.2 * pause_s, 0.02)  # other processes need the cores to start
 
 
 async def until_state(run: Run[Any], state: PublicState) -> None:

@@ -14,7 +14,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.errors import JournalMismatch, StoreReplaced
 from flowfabric.task import SyncTask, Task
 from flowfabric.worker.failures import category_of, describe
-from tests.worker.stage import ended, run_once, store_of, until, work_once, working
+from tests.worker.stage import run_once, store_of, until, work_once
 
 AT_ONCE = FixedBackoff(delay_ms=0)
 
@@ -139,19 +139,18 @@ async def test_a_category_that_is_not_listed_is_not_retried(ff, sim) -> None:
     assert (view.total_attempt_count, view.failure_category) == (3, "other")
 
 
-async def test_the_policy_of_the_execution_wins_part_by_part(app: FlowFabric) -> None:
+async def test_the_policy_of_the_execution_wins_part_by_part(ff, sim) -> None:
     from flowfabric.contracts.policy import ExecutionPolicy, RetryPolicy, TimeoutPolicy
     from flowfabric.core.records import Execution, key_for
 
-    @app.handler(retries=5, backoff=AT_ONCE, timeout=60)
+    @ff.handler(retries=5, backoff=AT_ONCE, timeout=60)
     async def failing() -> None:
         raise ValueError("again")
 
     own = ExecutionPolicy(retry_policy=RetryPolicy(max_retries=1, backoff=AT_ONCE))
-    async with working(app):
-        run = await app.submit(failing, policy=own)
-        assert (await ended(run)).total_attempt_count == 2
-    loaded = await store_of(app).load([key_for(Execution, run.execution_id)])
+    run = await ff.submit(failing, policy=own)
+    assert (await run.wait()).total_attempt_count == 2
+    loaded = await store_of(ff).load([key_for(Execution, run.execution_id)])
     stored = loaded.rows[0][2]
     assert isinstance(stored, Execution)
     assert stored.policy is not None

@@ -42,7 +42,7 @@ class Processes:
         self.started: list[asyncio.subprocess.Process] = []
 
     async def start(self, *, lease_ttl_ms: int = TTL_MS, concurrency: int = 8) -> asyncio.subprocess.Process:
-        """Start a worker and wait until it is about to claim."""
+        """Start a worker and wait until it has registered."""
         sources = str(Path(str(flowfabric.__file__)).parents[1])
         process = await asyncio.create_subprocess_exec(
             sys.executable,
@@ -54,7 +54,11 @@ class Processes:
             env={**os.environ, "PYTHONPATH": sources},
         )
         self.started.append(process)
-        await until(lambda: f"ready {process.pid}" in self.lines("workers"))
+
+        async def is_registered() -> bool:
+            return f"-{process.pid}-" in " ".join(await store_of(self.app).list_keys("worker/"))
+
+        await until(is_registered)
         return process
 
     def lines(self, file: str) -> list[str]:
@@ -81,7 +85,7 @@ async def processes(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIter
 
 
 def on(store: str) -> pytest.MarkDecorator:
-    """For what a worker's process does with a signal. That stores fence alike is a part of their conformance."""
+    """For what a worker's process does with a signal; conformance shows that stores fence alike."""
     return pytest.mark.parametrize("processes", [store], indirect=True)
 
 
