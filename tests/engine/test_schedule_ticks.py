@@ -1,6 +1,7 @@
-"""What a tick costs, and what a clock that is set back does to it."""
+"""What ticks and declarations write, and what a clock that is set back does to a schedule."""
 
 from flowfabric.contracts.schedules import (
+    DeclareScheduleArgs,
     DescribeScheduleArgs,
     Overlap,
     PauseScheduleArgs,
@@ -21,6 +22,14 @@ async def test_a_tick_is_one_commit(beds):
     await bed.execute(TickScheduleArgs(schedule_identity=schedule_identity(**NAMED)))
     [commit] = bed.store.commits[before:]
     assert {change.record.KIND for change in commit.changes} == {"schedule", "execution", "payload"}
+
+
+async def test_a_worker_that_declares_nothing_new_writes_nothing(beds):
+    bed, _ = beds
+    timing = scheduling(bed).timing
+    await bed.unchanging(DeclareScheduleArgs(**NAMED))
+    assert (await bed.execute(DeclareScheduleArgs(**NAMED, timing=timing, submission=bed.creation()))).changed
+    await bed.unchanging(DeclareScheduleArgs(**NAMED, timing=timing, submission=bed.creation()))
 
 
 async def test_no_time_runs_again_after_the_clock_was_set_back(beds):
