@@ -14,9 +14,9 @@ pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.timeout(600
 PICTURES = ROOT / "build/pictures"
 
 
-@pytest.mark.parametrize(("size", "viewport"), [("desktop", DESKTOP), ("phone", PHONE)])
-async def test_every_page_is_accessible_in_both_schemes(open_page, shop, size, viewport):
-    page = await open_page("/ui/inbox", viewport=viewport, bypass_csp=True)
+@pytest.mark.parametrize("size", ["desktop", "phone"])
+async def test_every_page_is_accessible_in_both_schemes(open_page, shop, size):
+    page = await open_page("/ui/inbox", viewport=PHONE if size == "phone" else DESKTOP, bypass_csp=True)
     found = []
 
     async def inspect(name):
@@ -39,7 +39,7 @@ async def test_every_page_is_accessible_in_both_schemes(open_page, shop, size, v
     await page.context.clear_cookies()
     await page.goto("/")
     await inspect("sign-in")
-    assert found == []
+    assert not found, "\n".join(found)
 
 
 @pytest.mark.parametrize("scripts", [True, False])

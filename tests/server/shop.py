@@ -216,6 +216,7 @@ class Shop:
             "flow": f"/ui/flows/{flow.flow_id}",
             "schedule": "/ui/schedule?ns=shop&name=close+books",
             "budgets": f"/ui/budgets?top={budget_id_of('shop', 'support')}",
+            "lanes": "/ui/lanes?versions=1",
             "bulk": f"/ui/bulk/{bulk.bulk_id}",
         }
 

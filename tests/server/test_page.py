@@ -7,7 +7,7 @@ import re
 import httpx
 import pytest
 
-from flowfabric import FlowFabric
+from flowfabric import FlowFabric, Retry
 from flowfabric.contracts.events import Family, TailEventsArgs
 from flowfabric.engine.engine import Engine
 from flowfabric.minting import new_uuid4
@@ -165,7 +165,7 @@ async def test_another_namespace_sees_nothing(client, shop):
             "shop|send_invoice|catalogue|Refund|support", answer.text.replace("ns=shop", "")
         ), address
         assert answer.status_code in (
-            (200,) if address in LISTS.values() or "state=" in address else (403, 404)
+            (200,) if address in LISTS.values() or re.search("state=|versions=", address) else (403, 404)
         ), address
 
 
@@ -233,6 +233,53 @@ async def test_searching_for_an_id_opens_the_execution(client, shop):
     assert (await client.get("/ui/search", params={"q": run.execution_id})).headers["location"] == address_of(
         run
     )
+
+
+async def run_alone(shop, function, **options):
+    handler = shop.ff.handler(lane="alone", **options)(function)
+    async with shop.ff.worker(lanes=("alone",)):
+        run = await shop.ff.submit(handler, b"\xff")
+        await run.wait()
+    return address_of(run)
+
+
+def bars(page):
+    return re.findall(r'<span class="[a-z ]*">(.*?) <small>', page)
+
+
+async def test_the_timeline_has_branches_in_lanes_and_tries_and_the_rollback(client, shop):
+    async def trip(task, data: bytes):
+        async def book(what):
+            await task.step(f"find {what}", asyncio.sleep, 0.002)
+            await task.step(f"book {what}", asyncio.sleep, 0.002)
+
+        def pay():
+            raise Retry("declined", after=0.002)
+
+        await task.gather(book("bed"), book("seat"))
+        await task.on_rollback("unbook", str)
+        await task.with_options(retries=1).step("pay", pay)
+
+    shown = " | ".join(bars(await read(client, await run_alone(shop, trip))))
+    for part in ("find bed | book bed", "find seat | book seat", "pay, try 1 | pay, try 2", "unbook done"):
+        assert part in shown
+
+
+async def test_long_journals_and_outputs_come_in_pages(client, shop, monkeypatch):
+    monkeypatch.setattr("flowfabric.server.ui.execution.STEPS_SHOWN", 2)
+    monkeypatch.setattr("flowfabric.server.ui.execution.OUTPUT_READS_MAX", 1)
+
+    async def long(task, data: bytes):
+        for name in "abc":
+            await task.step(name, asyncio.sleep, 0.002)
+        for number in range(101):
+            await task.emit("line", number)
+
+    page = await read(client, await run_alone(shop, long))
+    earlier, later = (link for link in addresses(page, "href") if re.search(r"\?(steps|frame)=", link))
+    assert (bars(page), bars(await read(client, earlier))) == (["b", "c"], ["a"])
+    assert "line: 99\n</pre>" in page
+    assert ">line: 100\n</pre>" in await read(client, later)
 
 
 # Actions

@@ -58,11 +58,12 @@ class StateCounts(Value):
 class CountStatesArgs(Command[StateCounts]):
     """Count what fits a filter by state, and by state in each of the first hundred lanes.
 
-    A count stops at 10,000, or after looking at 1,000 executions where no index answers the filter.
+    A count stops at 10,000, or after looking at ``rows_max`` executions where no index answers the filter.
     """
 
     filter: ExecutionFilter = msgspec.field(default_factory=ExecutionFilter)
     by_lane: bool = True
+    rows_max: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = PAGE_ROWS_MAX
 
 
 class VersionCount(Value):

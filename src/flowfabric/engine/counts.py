@@ -88,36 +88,38 @@ async def count_states(engine: Context, args: CountStatesArgs, envelope: Envelop
             LaneCounts(
                 namespace=lane.namespace,
                 lane_id=lane.lane_id,
-                states=await _by_state(searches[lane.namespace], replace(wanted, lane=lane.lane_id)),
+                states=await _by_state(
+                    searches[lane.namespace], replace(wanted, lane=lane.lane_id), args.rows_max
+                ),
                 oldest_waiting_since=await _oldest_waiting_since(searches[lane.namespace], lane.lane_id),
             )
         )
     return StateCounts(
-        states=await _by_state(search, wanted),
-        retrying=await _capped_count(search, replace(wanted, retrying=True)),
+        states=await _by_state(search, wanted, args.rows_max),
+        retrying=await _capped_count(search, replace(wanted, retrying=True), args.rows_max),
         lanes=tuple(lanes),
     )
 
 
-async def _by_state(search: Search, wanted: ExecutionFilter) -> dict[str, CappedCount]:
+async def _by_state(search: Search, wanted: ExecutionFilter, rows_max: int) -> dict[str, CappedCount]:
     counts = {str(state): CappedCount(count=0) for state in PublicState}
     if wanted.required_tags or wanted.flow_id or wanted.parent_id or wanted.reason:
         # These mostly select few, and one look at them answers for all states.
-        found = await search.page(wanted, None, LOADED_MAX, rows_max=LOADED_MAX)
+        found = await search.page(wanted, None, rows_max, rows_max=rows_max)
         if found.next_cursor is None:
             seen = Counter(str(public_state(execution)) for execution in found.executions)
             return {state: CappedCount(count=seen[state]) for state in counts}
     for state in PublicState if wanted.state is None else [wanted.state]:
-        counts[state] = await _capped_count(search, replace(wanted, state=state))
+        counts[state] = await _capped_count(search, replace(wanted, state=state), rows_max)
     return counts
 
 
-async def _capped_count(search: Search, wanted: ExecutionFilter) -> CappedCount:
+async def _capped_count(search: Search, wanted: ExecutionFilter, rows_max: int) -> CappedCount:
     plan = await search.plan(wanted)
     if _is_covered(wanted, plan):
         count = await search.count_rows(plan, COUNT_MAX + 1)
         return CappedCount(count=min(count, COUNT_MAX), exact=count <= COUNT_MAX)
-    found = await search.page(wanted, None, LOADED_MAX, rows_max=LOADED_MAX)
+    found = await search.page(wanted, None, rows_max, rows_max=rows_max)
     return CappedCount(count=len(found.executions), exact=found.next_cursor is None)
 
 

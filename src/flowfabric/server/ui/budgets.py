@@ -16,7 +16,7 @@ BUDGETS_SHOWN: Final = 25
 
 
 async def _listed(visit: Visit) -> BudgetsPage:
-    return await visit.execute(ListBudgetsArgs(after=visit.query("cursor"), limit=BUDGETS_SHOWN))
+    return await visit.read(ListBudgetsArgs(after=visit.query("cursor"), limit=BUDGETS_SHOWN))
 
 
 @page("budgets", "budgets", "list_budgets", probe=_listed)

@@ -74,7 +74,7 @@ async def _bulk_dialog(visit: Visit, what: BulkAct, text: str) -> Dialog:
 
 
 async def _progress(visit: Visit) -> object:
-    return await visit.execute(DescribeBulkArgs(bulk_id=visit.path_id("bulk_id")))
+    return await visit.read(DescribeBulkArgs(bulk_id=visit.path_id("bulk_id")))
 
 
 @page("bulk/{bulk_id}", "bulk", "describe_bulk", probe=_progress)

@@ -45,12 +45,12 @@ OUTPUT_READS_MAX: Final = 30
 async def _progress(visit: Visit) -> object:
     """What changes without an event of this execution: children, and progress, steps and notes as it runs."""
     execution_id = visit.execution_id
-    run = await visit.execute(ReadRunArgs(execution_id=execution_id))
-    children = await visit.execute(ListChildrenArgs(execution_id=execution_id, limit=CHILDREN_SHOWN))
+    run = await visit.read(ReadRunArgs(execution_id=execution_id))
+    children = await visit.read(ListChildrenArgs(execution_id=execution_id, limit=CHILDREN_SHOWN))
     if run.public_state is not PublicState.ACTIVE:
         return run.public_state, children
-    journal = await visit.execute(ReadJournalArgs(execution_id=execution_id))
-    return run, children, len(journal.entries), await visit.execute(ReadNotesArgs(execution_id=execution_id))
+    journal = await visit.read(ReadJournalArgs(execution_id=execution_id))
+    return run, children, len(journal.entries), await visit.read(ReadNotesArgs(execution_id=execution_id))
 
 
 @page("executions/{execution_id}", "execution", "describe_execution", probe=_progress)

@@ -12,6 +12,7 @@ from flowfabric import errors
 from flowfabric.contracts.counts import CappedCount, CountStatesArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import parse_any_execution_id
+from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.packed import refusal_of
 from flowfabric.contracts.reads import ListExecutionSummariesArgs, ListLanesArgs
 from flowfabric.server.ui.formats import STATES, total
@@ -32,6 +33,8 @@ FILTERS: Final = (
     "schedule",
     "open",
 )
+ROWS_COUNTED: Final = 200
+"""Where no index narrows a filter, a count looks at so many executions and says that it is not exact."""
 _FIELDS: Final = {"why": "reason_id", "flow": "flow_id"}
 
 
@@ -65,8 +68,9 @@ async def executions(visit: Visit) -> Context:
     listed = await visit.read(
         ListExecutionSummariesArgs(filter=wanted, newest_first=True, with_input=True, cursor=cursor)
     )
+    rows_max = PAGE_ROWS_MAX if wanted.required_tags or wanted.flow_id else ROWS_COUNTED
     counted = await visit.read(
-        CountStatesArgs(filter=replace(wanted, state=None, retrying=False), by_lane=False)
+        CountStatesArgs(filter=replace(wanted, state=None, retrying=False), by_lane=False, rows_max=rows_max)
     )
     counts = {"": total(counted.states.values()), **counted.states, "retrying": counted.retrying}
     is_whole = cursor is None and listed.next_cursor is None

@@ -53,9 +53,7 @@ class Standstill(NamedTuple):
 
 async def live_workers(visit: Visit) -> object:
     """Which workers there are. They come and go without an event."""
-    return [
-        (one.worker_instance_id, one.alive, one.draining) for one in (await visit.execute(WORKERS)).workers
-    ]
+    return [(one.worker_instance_id, one.alive, one.draining) for one in (await visit.read(WORKERS)).workers]
 
 
 async def standstills(visit: Visit) -> list[Standstill]:
@@ -75,7 +73,7 @@ async def standstills(visit: Visit) -> list[Standstill]:
 
 @page("lanes", "lanes", "list_lanes", probe=live_workers)
 async def lanes(visit: Visit) -> Context:
-    """Read where work waits, and who does it."""
+    """Read where work waits, and who does it. Versions are counted on request, since that loads open work."""
     listed = await visit.read(ListLanesArgs(limit=LANES_MAX))
     workers = await visit.read(ListWorkersArgs(limit=WORKERS.limit, count_leases=True))
     series = await visit.read(ReadTalliesArgs(by=TallyGrouping.LANE, minutes=BAR_MINUTES))
@@ -102,7 +100,7 @@ async def lanes(visit: Visit) -> Context:
         "more_lanes": listed.next_cursor is not None,
         "workers": workers,
         "schedules": await visit.read(ListSchedulesArgs(cursor=visit.query("cursor"), limit=25)),
-        "versions": await visit.read(CountVersionsArgs()),
+        "versions": visit.query("versions") and await visit.read(CountVersionsArgs()),
         "live": {"tallies": 1},
     }
 

@@ -74,13 +74,17 @@ class PageSource:
     async def _has_changed(self) -> bool:
         self._compare_at = monotonic() + COMPARE_S
         cursor, _, digest = self.place.partition(".")
+        self._visit.forget_reads()
         self.place = await position_of(self._visit, self._probe)
         if not self.place.endswith(f".{digest}"):
             return True
         if self.place.startswith(f"{cursor}."):
             return False
-        events = (await self._visit.execute(_events_after(self._visit, cursor))).events
-        return len(events) == EVENTS_READ or not all(map(is_renewal, events))
+        log = await self._visit.execute(_events_after(self._visit, cursor))
+        if len(log.events) == EVENTS_READ or not all(map(is_renewal, log.events)):
+            return True
+        self.place = f"{log.next_cursor}.{digest}"  # one read may not have reached the end of the log
+        return False
 
     async def _output(self) -> list[Message]:
         if self._frame is None:

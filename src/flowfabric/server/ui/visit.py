@@ -113,6 +113,10 @@ class Visit(Call):
             )
         return found
 
+    def forget_reads(self) -> None:
+        """Let ``read`` ask again. A stream does so each time it compares."""
+        self._reads.clear()
+
     async def namespaces(self) -> list[str]:
         """The namespaces that the visitor can choose from."""
         if self.principal.namespace is not None:

@@ -132,7 +132,7 @@ async function post(form, body) {
 }
 
 function holdAnswer(form, body, button) {
-  answers.set(form, { body, button, timer: setTimeout(sendAnswer, UNDO_MS, form) });
+  answers.set(form, { body, button, wasEdited: edited.has(form), timer: setTimeout(sendAnswer, UNDO_MS, form) });
   edited.add(form);
   form.classList.add("pending");
   one(".undo span", form).textContent = `“${button.textContent}” is sent in 5 seconds`;
@@ -172,7 +172,9 @@ addEventListener("click", (event) => {
   else if (control.matches("dialog [data-close]")) dialog.close();
   else if (control.matches(".undo button") && answers.has(control.form)) {
     control.form.classList.remove("pending");
-    takeAnswer(control.form).button.focus();
+    const { button, wasEdited } = takeAnswer(control.form);
+    if (!wasEdited) edited.delete(control.form);
+    button.focus();
   } else return;
   event.preventDefault();
 });
