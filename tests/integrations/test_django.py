@@ -54,8 +54,8 @@ def project():
         django.setup()
     yield
     connection.close()
-    while backend._started:
-        backend._started.pop().stop()
+    for one in tasks.task_backends.all():
+        one.stop()
 
 
 def finish(*results, **options):

@@ -5,7 +5,6 @@ Workers run only tasks that their own code has declared: no name from the store 
 
 from __future__ import annotations
 
-import atexit
 import threading
 import traceback
 from dataclasses import replace
@@ -91,8 +90,14 @@ class FlowFabricBackend(BaseTaskBackend):
             if self.ff not in _started:
                 self.ff.start(scanners=False)
                 _started.add(self.ff)
-                atexit.register(self.ff.stop)
         return self.ff
+
+    def stop(self) -> None:
+        """Undo ``started``. Web processes need not: what they have enqueued is committed already."""
+        with _lock:
+            if self.ff in _started:
+                _started.remove(self.ff)
+                self.ff.stop()
 
     def validate_task(self, task: base.Task) -> None:
         """Check a task and register its handler. Django calls this where the task is declared."""

@@ -56,3 +56,5 @@ class Command(BaseCommand):
             )
         except FlowFabricError as error:
             raise CommandError(str(error)) from error
+        finally:
+            backend.stop()
