@@ -8,7 +8,7 @@ from tests.valkey import cluster, server
 
 
 class TestValkey(StoreConformance):
-    # What rules answer no store can change. It is tested in memory, on SQLite and over HTTP.
+    # What rules answer no store can change. It is tested in memory and over HTTP.
     test_every_command_answers_as_the_table_says = None
 
     def make_store(self, path: Path) -> ValkeyStore:

@@ -60,7 +60,7 @@ async def test_a_fault_before_a_batch_is_decided_reaches_those_who_asked():
 
 
 async def test_what_is_answered_is_not_left_to_the_garbage_collector(bed):
-    """A ticket holds its group and the group its tickets, and with them the payloads of all commands."""
+    """A request holds the payload of its command."""
     creations = [bed.creation() for _ in range(20)]
     gc.disable()
     try:

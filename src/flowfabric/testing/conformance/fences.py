@@ -44,15 +44,18 @@ def with_wrong_part(bed: Bed, command: Command[Any], part: str) -> Command[Any]:
 class FenceConformance(StoreSuite):
     """Every fenced command, with each part of the fence wrong on its own."""
 
-    @pytest.mark.parametrize("part", WRONG_PARTS)
     @pytest.mark.parametrize("name", FENCED)
-    async def test_a_fence_with_one_wrong_part_is_refused(self, bed: Bed, name: str, part: str) -> None:
+    async def test_a_fence_with_one_wrong_part_is_refused(self, bed: Bed, name: str) -> None:
         command_type, fixed = command_types()[name]
         await seed_key(bed)
         [place] = await bring(bed, "running", 1)
         command = await build(bed, command_type, place, HOLDER, fixed)
-        refusal = await bed.refused(with_wrong_part(bed, command, part))
-        assert isinstance(refusal, STALE)
+        for part in WRONG_PARTS:
+            assert isinstance(await bed.refused(with_wrong_part(bed, command, part)), STALE), part
+        for field in msgspec.structs.fields(command_type):
+            if field.name in FENCE_PARTS and not field.required:
+                refusal = await bed.refused(msgspec.structs.replace(command, **{field.name: None}))
+                assert isinstance(refusal, errors.PartialFenceTriple)
         assert await bed.execute(command) is not None  # the holder itself is let in
 
     @pytest.mark.parametrize("name", FENCED)
@@ -67,15 +70,3 @@ class FenceConformance(StoreSuite):
         await bed.claim(places[1].execution_id)
         assert isinstance(await bed.refused(too_late), STALE)
 
-    @pytest.mark.parametrize("name", FENCED)
-    async def test_half_a_fence_is_refused(self, bed: Bed, name: str) -> None:
-        """Where the three parts are fields that may be left out."""
-        command_type, fixed = command_types()[name]
-        await seed_key(bed)
-        [place] = await bring(bed, "running", 1)
-        command = await build(bed, command_type, place, HOLDER, fixed)
-        for part in FENCE_PARTS:
-            optional = [found for found in msgspec.structs.fields(command_type) if found.name == part]
-            if optional and not optional[0].required:
-                refusal = await bed.refused(msgspec.structs.replace(command, **{part: None}))
-                assert isinstance(refusal, errors.PartialFenceTriple)
