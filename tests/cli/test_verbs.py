@@ -134,7 +134,7 @@ def test_show_says_what_a_waiting_execution_waits_for(shell: Shell) -> None:
 
 def test_show_in_json_has_everything(shell: Shell) -> None:
     shown = shell.json("show", shell.submit("greet", "ada"))
-    assert set(shown) == {
+    assert set(shown) == {"children", "parent_id", "notes", "cost",
         "execution", "snapshot", "run", "explanation", "required_capabilities", "attempts", "waitpoints",
         "input", "mailbox", "journal", "timeline",
     }  # fmt: skip
@@ -532,7 +532,7 @@ def test_a_budget_is_created_limited_shown_and_reset(shell: Shell) -> None:
     shell.out("budget", "limit", "team", "--hard", "tokens=200")
     shown = shell.json("budget", "show", "team")
     assert (shown["hard_limits"], shown["soft_limits"]) == ({"tokens": 200}, {"tokens": 80})
-    assert ["tokens", "0", "80", "200"] in [
+    assert ["tokens", "0", "80", "200", "-"] in [
         line.split() for line in shell.out("budget", "show", "team").splitlines()
     ]
     assert set(shell.json("budget", "reset", "team")) == {"Reset"}

@@ -215,6 +215,8 @@ def test_a_worker_whose_file_was_replaced_ends_to_be_started_again(
     (shell.folder / "copy.db").rename(shell.folder / "work.db")
     assert worker.process.wait(timeout=60) == 3
     assert "was replaced while it was open" in worker.log_text()
+    for left in ("work.db-wal", "work.db-shm"):  # as the message says
+        (shell.folder / left).unlink(missing_ok=True)
     assert shell.state(execution_id) != "failed"
 
 

@@ -162,7 +162,7 @@ class TestDeadline:
         book.advance(1)
         assert book.run(requests.deadline(execution_id)) == ExecutionExpired(execution_id=execution_id)
         assert book.vector(execution_id) == (*DONE, "expired", "pending_first_attempt", "expired")
-        assert book.indexes(execution_id) == {"created", "retention", "terminal"}
+        assert book.indexes(execution_id) == {"created", "retention", "terminal", "failed", "reasons"}
         execution = book.execution(execution_id)
         assert (execution.failure_reason, execution.failure_category) == ("execution_deadline", "timeout")
         assert book.names(Family.COMPLETION) == ["expired"]
@@ -188,7 +188,7 @@ class TestDeadline:
         assert book.situation(execution_id) is Situation.EXPIRED
         assert book.get(Suspension, suspension).close_reason == "expired:execution_deadline"
         assert book.get(Waitpoint, waitpoint).state == "closed"
-        assert book.indexes(execution_id) == {"created", "retention", "terminal"}
+        assert book.indexes(execution_id) == {"created", "retention", "terminal", "failed", "reasons"}
 
     def test_a_lapsed_lease_and_a_delay_do_not_help_either(self, book):
         lapsed, _ = book.start(execution_deadline_at=START_MS + TTL_MS)

@@ -110,7 +110,7 @@ class TestFail:
             "pending_retry_attempt",
             "delayed",
         )
-        assert book.indexes(execution_id) == {"created", "delayed", "due_delay"}
+        assert book.indexes(execution_id) == {"created", "delayed", "due_delay", "tagged"}  # as retrying
         execution = book.execution(execution_id)
         assert (execution.retry_count, execution.attempt.state) == (1, AttemptLifecycle.ENDED_FAILURE)
         assert (execution.attempt.failure_reason, execution.attempt.failure_category) == ("boom", "transient")
@@ -133,7 +133,7 @@ class TestFail:
         assert (execution.failure_reason, execution.failure_category) == ("boom", "transient")
         assert execution.attempt.state is AttemptLifecycle.ENDED_FAILURE
         assert execution.attempt.stream_closed_reason == "attempt_failure"
-        assert book.indexes(execution_id) == {"created", "retention", "terminal"}
+        assert book.indexes(execution_id) == {"created", "retention", "terminal", "failed", "reasons"}
         [completion] = [event for event in book.events if event.family is Family.COMPLETION]
         assert (completion.name, completion.data["failure_reason"]) == ("failed", "boom")
 

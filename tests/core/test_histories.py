@@ -236,7 +236,9 @@ class Histories(RuleBasedStateMachine):
         if is_terminal(execution):
             assert (execution.lease, execution.grant, execution.blockers) == (None, None, ())
             assert execution.completed_at is not None
-            assert self.book.indexes(self.execution_id) == {"created", "retention", "terminal"}
+            has_failed = execution.outcome in (TerminalOutcome.FAILED, TerminalOutcome.EXPIRED)
+            of_failures = {"failed", "reasons"} if has_failed else set()
+            assert self.book.indexes(self.execution_id) == {"created", "retention", "terminal", *of_failures}
         else:
             assert (execution.completed_at, execution.outcome) == (None, TerminalOutcome.NONE)
 

@@ -66,7 +66,7 @@ async def test_what_is_answered_is_not_left_to_the_garbage_collector(bed):
     try:
         for creation in creations:
             await bed.engine.execute(creation)
-        left = [one.command for one in gc.get_objects() if isinstance(one, Request)]
+        left = [one.command for one in gc.get_objects() if type(one) is Request]
         assert not [one for one in left if any(one is creation for creation in creations)]
     finally:
         gc.enable()

@@ -34,7 +34,7 @@ def test_every_index_of_instants_has_a_duty():
 
 
 async def test_a_duty_without_an_index_does_what_there_is_to_do(bed):
-    duty = next(duty for duty in DUTIES if duty.whole is not None)
+    duty = next(duty for duty in DUTIES if duty.name == "event_log_trimmer")
     await bed.create()
     bed.clock.advance(DAY_MS)
     assert await sweep(bed.engine, duty) == 1

@@ -145,7 +145,9 @@ _QUOTA_POLICY: Final = CreateQuotaPolicyArgs(
     max_concurrent=0,
 )
 
-_GIVEN_ANYWAY: Final = frozenset({*FENCE_PARTS, "fence", "source", "current_attempt_index", "waits"})
+_GIVEN_ANYWAY: Final = frozenset(
+    {*FENCE_PARTS, "execution_id", "fence", "source", "current_attempt_index", "waits"}
+)
 """Optional fields that a caller fills in all the same."""
 
 

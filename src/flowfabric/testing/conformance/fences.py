@@ -69,4 +69,3 @@ class FenceConformance(StoreSuite):
         assert await bed.execute(late) is not None
         await bed.claim(places[1].execution_id)
         assert isinstance(await bed.refused(too_late), STALE)
-

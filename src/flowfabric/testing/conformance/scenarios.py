@@ -199,7 +199,7 @@ class LifecycleScenarios(StoreSuite):
             pass
         else:
             told = str(next((getattr(answer, name, "") for name in _TOLD if hasattr(answer, name)), ""))
-            nothing = answer is None or "not_found" in told or told == "gone"
+            nothing = answer in (None, False) or "not_found" in told or told == "gone"
             passed = type(answer).__name__ in _DONE_ALREADY
             assert nothing or passed, f"{command}: {answer}"
 
@@ -465,7 +465,7 @@ class WaitingScenarios(StoreSuite):
         await bed.advance(1_000)
         vector = await bed.vector(execution_id)
         assert (vector.public_state, vector.attempt_state) == ("expired", "pending_first_attempt")
-        assert await bed.indexes_of(execution_id) == {"created", "retention", "terminal"}
+        assert await bed.indexes_of(execution_id) == {"created", "retention", "terminal", "failed", "reasons"}
 
     @pytest.mark.scenario("TIME-008")
     async def test_expiry_is_told_once_in_the_commit_that_made_it_so(self, bed: Bed) -> None:

@@ -279,6 +279,8 @@ def _grouped(events: list[Any]) -> list[Any]:
 
 
 def _partition_of(event: Any) -> str:
+    if not event["execution_id"]:  # lanes, budgets and schedules lie apart, and name their events
+        return str(event["name"]).partition("_")[0]
     return str(event["execution_id"]).partition(":")[2].partition("}")[0]
 
 
