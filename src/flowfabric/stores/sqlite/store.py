@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
 import msgspec
@@ -35,7 +35,6 @@ from flowfabric.stores.sqlite.opening import OpenFile, Settings
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
-    from concurrent.futures import Future
 
     from flowfabric.core.records import Key
     from flowfabric.core.work import Frame
@@ -162,7 +161,7 @@ class SqliteStore(PackedLog):
             if commit_thread is None or walk_thread is None:
                 file.close()
                 return
-            closing = commit_thread.submit(_close, file, walk_thread)
+            closing = _submit(commit_thread, lambda: _close(file, walk_thread))
             commit_thread.shutdown(wait=False)
             await asyncio.shield(asyncio.wrap_future(closing))
 
@@ -368,7 +367,7 @@ class SqliteStore(PackedLog):
                 self._lock.release()
             return
         self._committing = True
-        ended = asyncio.get_running_loop().run_in_executor(self._commit_thread, _finish, file)
+        ended = asyncio.wrap_future(_submit(self._commit_thread, lambda: _finish(file)))
         ended.add_done_callback(self._release)
         await asyncio.shield(ended)
 
@@ -396,6 +395,19 @@ class SqliteStore(PackedLog):
             f"{self.path} stayed locked by another process for {self._settings.busy_timeout_ms} ms. "
             "Find the process that holds it, then send the same request again."
         )
+
+
+def _submit(thread: ThreadPoolExecutor, act: Callable[[], None]) -> Future[None]:
+    """Do something in the thread, or here if Python has ended that, as it does before ``atexit``."""
+    try:
+        return thread.submit(act)
+    except RuntimeError:
+        done: Future[None] = Future()
+    try:
+        done.set_result(act())
+    except Exception as error:  # noqa: BLE001 - whoever waits gets it
+        done.set_exception(error)
+    return done
 
 
 def _finish(file: OpenFile) -> None:

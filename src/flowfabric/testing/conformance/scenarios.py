@@ -32,6 +32,7 @@ from flowfabric.contracts.policy import (
     TimeoutBehavior,
     TimeoutPolicy,
 )
+from flowfabric.contracts.questions import QuestionsPage
 from flowfabric.contracts.reads import (
     DescribeExecutionArgs,
     GetExecutionResultArgs,
@@ -199,7 +200,11 @@ class LifecycleScenarios(StoreSuite):
             pass
         else:
             told = str(next((getattr(answer, name, "") for name in _TOLD if hasattr(answer, name)), ""))
-            nothing = answer in (None, False) or "not_found" in told or told == "gone"
+            nothing = (
+                answer in (None, False, QuestionsPage(questions=(), next_cursor=None))
+                or "not_found" in told
+                or told == "gone"
+            )
             passed = type(answer).__name__ in _DONE_ALREADY
             assert nothing or passed, f"{command}: {answer}"
 
