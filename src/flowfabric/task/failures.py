@@ -57,6 +57,9 @@ NOT_REMEMBERED: Final = " not remembered"
 BEGUN_ANEW: Final = " begun anew"
 """The same, for the note that an attempt has ended with the failure of this ordinal."""
 
+CLOSED: Final = " closed"
+"""The same, for the note that a failure has left no wait and no child open."""
+
 
 class RecordStep(Protocol):
     """Writes a step's result to the journal."""
@@ -73,7 +76,7 @@ class FailedStep(NamedTuple):
     branch: Branch | None
     moment: int
     after_ms: int
-    on_caught: OnCaught | None
+    on_caught: tuple[OnCaught, ...]
 
 
 class FailedSteps:
@@ -97,25 +100,30 @@ class FailedSteps:
         begun = time.monotonic()
         try:
             yield
-        except (Interrupt, GeneratorExit):
-            raise
         except BaseException as error:
-            if any(scope.is_stopped for scope in current_scopes()):
+            cleanups = [cleanup for one in self._take_inside(place) for cleanup in one.on_caught]
+            is_stopped = any(scope.is_stopped for scope in current_scopes())
+            if is_stopped or isinstance(error, (Interrupt, GeneratorExit)):
                 raise  # nobody goes on after it
-            after_ms = round((time.monotonic() - begun) * 1_000)
-            self._pending.append(
-                FailedStep(place, error, current_branch(), next_moment(), after_ms, on_caught)
-            )
-            self._origins.append((error, place[0]))
+            if on_caught is not None:
+                cleanups.append(on_caught)
+            self.add(place, error, *cleanups, after_ms=round((time.monotonic() - begun) * 1_000))
             raise
-        finally:
-            self._forget_inside(place)
+        left_open = [one for one in self._take_inside(place) if one.on_caught]
+        self._pending += left_open
 
-    def _forget_inside(self, place: Place) -> None:
-        """What was raised inside of a step is the step's own affair."""
-        if self._pending:
-            inside = step_path(*place)
+    def add(self, place: Place, error: BaseException, *on_caught: OnCaught, after_ms: int = 0) -> None:
+        """Keep a failure in mind, to record it if the handler goes on."""
+        self._pending.append(FailedStep(place, error, current_branch(), next_moment(), after_ms, on_caught))
+        self._origins.append((error, place[0]))
+
+    def _take_inside(self, place: Place) -> list[FailedStep]:
+        """What was raised inside of a step is its own affair, but for waits and children left open."""
+        inside = step_path(*place)
+        taken = [one for one in self._pending if one.place[0].startswith(inside)]
+        if taken:
             self._pending = [one for one in self._pending if not one.place[0].startswith(inside)]
+        return taken
 
     def caught(self) -> list[FailedStep]:
         """The failures that somebody has caught, or else the code that calls this would not be reached."""
@@ -155,8 +163,8 @@ class FailedSteps:
                 count = self.ended_attempts(place)
                 await self._record(*beside(place, FAILED, count), failure, StepFailure)
                 self._recorded[id(error)].append(beside(place, BEGUN_ANEW, count))
-                if on_caught is not None:
-                    await on_caught()
+                for cleanup in on_caught:
+                    await cleanup()
             # Not earlier: whoever comes here meanwhile must not go on before it is on record.
             self._pending = [one for one in self._pending if one.error is not error]
 
@@ -189,16 +197,22 @@ class FailedSteps:
 
     async def end_try(self, place: Place, error: BaseException) -> None:
         """The same for one try of a step, and the steps inside of it."""
-        self._forget_inside(place)
+        self._take_inside(place)
         await self.end_attempt(error)
 
     async def end_run(self) -> None:
         """The handler has returned, so it has caught whatever failed. Do what that leaves to be done."""
-        await self.record([one for one in self._pending if one.on_caught is not None])
+        await self.record([one for one in self._pending if one.on_caught])
 
     def _notes_for(self, error: BaseException) -> tuple[Place, ...]:
         """The places of the notes that have everything begin anew which is on record with this exception."""
-        return tuple(note for leaf in leaves(error) for note in self._recorded.get(id(leaf), ()))
+        reasons, seen = [error], {id(error)}
+        for reason in reasons:  # ``raise ... from`` passes a failure on under another name
+            for one in (*leaves(reason), reason.__cause__):
+                if one is not None and id(one) not in seen:
+                    seen.add(id(one))
+                    reasons.append(one)
+        return tuple(note for reason in reasons for note in self._recorded.get(id(reason), ()))
 
     def step_of(self, error: BaseException) -> str | None:
         """The name of the step that an exception, its cause, or a member of its group has come from."""

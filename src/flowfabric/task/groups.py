@@ -25,7 +25,7 @@ from flowfabric.contracts.journal import JournalKind
 from flowfabric.handlers import Handler
 from flowfabric.interrupts import Interrupt
 from flowfabric.task.children import cancel_children_of, map_children
-from flowfabric.task.failures import beside
+from flowfabric.task.failures import CLOSED, beside
 from flowfabric.task.ordering import WakeOrder
 
 if TYPE_CHECKING:
@@ -34,10 +34,8 @@ if TYPE_CHECKING:
 Start = Callable[[], Awaitable[Any]]
 """Begins what a member does."""
 
-CLOSED: Final = " closed"
-"""What follows a group's place in the name of the note that its failure has left nothing open."""
 CHILDREN_CANCELLED: Final = " children cancelled"
-"""The same, for the note that the children of its losers are cancelled."""
+"""What follows a group's place in the name of the note that the children of its losers are cancelled."""
 
 
 async def gather(task: Claimed, branches: Sequence[Awaitable[Any]], *, return_exceptions: bool) -> list[Any]:
