@@ -135,19 +135,23 @@ async def test_the_people_of_an_escalation_have_no_say_before_it(ask, sim):
     assert await run.result() == [True, "chief"]
 
 
-async def test_a_failed_notification_that_was_caught_stays_the_outcome(ff, sim):
+@pytest.mark.parametrize("reminder", [0, 1])
+async def test_a_failed_notification_that_was_caught_withdraws_the_question(ff, sim, reminder):
+    def notify(request):
+        return 1 / (request.reminder - reminder)
+
     @ff.handler
     async def refund(task: Task):
         try:
-            outcome = bool(await task.wait_for_approval(of=["ada"], notify=lambda _: 1 / 0))
+            outcome = bool(await task.wait_for_approval(of=["ada"], notify=notify, remind_every=60))
         except ZeroDivisionError:
             outcome = "not sent"
         await task.sleep(DAY)
         return outcome
 
     run = await ff.submit(refund)
-    await sim.settle()
-    await run.approve(by="ada")
+    await sim.advance(60)
+    assert [one async for one in ff.approvals()] == []
     assert await run.result() == "not sent"
 
 

@@ -17,7 +17,7 @@ def failing_once():
     return connect
 
 
-async def fail_later(task, connect):
+async def connect_later(task, connect):
     await task.sleep(5)
     await task.step("connect", connect)
 
@@ -41,7 +41,9 @@ async def test_a_failure_that_is_passed_on_as_a_cause_is_retried(ff, sim):
 async def test_a_group_that_fails_in_a_step_leaves_nothing_open(ff, sim, caught_in_the_step):
     async def prepare(task):
         with suppress(*caught_in_the_step):
-            await task.gather(task.call("pack"), task.wait_for_approval(), fail_later(task, failing_once()))
+            await task.gather(
+                task.call("pack"), task.wait_for_approval(), connect_later(task, failing_once())
+            )
 
     @ff.handler
     async def order(task: Task):
@@ -54,3 +56,36 @@ async def test_a_group_that_fails_in_a_step_leaves_nothing_open(ff, sim, caught_
     assert await run.state() == "delayed"
     assert await ff.runs(kind="pack", state="cancelled").count() == 1
     assert [one async for one in ff.approvals()] == []
+
+
+async def test_a_withdrawn_question_is_asked_again_by_the_next_attempt(ff, sim):
+    connect = failing_once()
+
+    @ff.handler(retries=1)
+    async def refund(task: Task):
+        try:
+            return (await task.wait_for_approval(of=["ada"], notify=lambda _: connect())).approved
+        except ConnectionError:
+            await task.note(is_down=True)
+            raise
+
+    run = await ff.submit(refund)
+    await sim.advance(60)
+    await run.approve(by="ada")
+    assert await run.result() is True
+
+
+@pytest.mark.parametrize("step", ["connect", "approval"])
+async def test_a_fork_from_before_a_decision_notifies_anew(ff, sim, step):
+    asked = []
+
+    @ff.handler
+    async def refund(task: Task):
+        await task.gather(
+            task.wait_for_approval(of=["ada"], notify=asked.append, timeout=60), connect_later(task, int)
+        )
+
+    run = await ff.submit(refund)
+    await run.wait()
+    assert await sim.waits(await run.fork(step)) == ["approval"]
+    assert len(asked) == 2

@@ -23,12 +23,14 @@ from flowfabric.branching.branches import current_members, inside_step
 from flowfabric.codec import Undecodable, decode_value, require_type
 from flowfabric.contracts.branches import BranchWait
 from flowfabric.contracts.conditions import ByName, Single
+from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
 from flowfabric.contracts.suspensions import FreshWaitpoint, SuspensionReasonCode
 from flowfabric.links import PUBLIC_URL, make_link
 from flowfabric.settings import variable
 from flowfabric.signal_schemas import payload_schema
+from flowfabric.task.failures import CLOSED, beside
 from flowfabric.task.ordering import wake_in_order
 from flowfabric.task.retries import run_step
 from flowfabric.task.signals import (
@@ -95,7 +97,7 @@ class ApprovalWait:
             payload_schema=schema,
             journal_name=self._place[0],
             journal_ordinal=self._place[1],
-            groups=tuple(member.group for member in current_members()),
+            groups=(self._waitpoint.waitpoint_id, *(member.group for member in current_members())),
         )
         self._notified: set[tuple[str, int]] = set()
 
@@ -110,7 +112,7 @@ class ApprovalWait:
         while not isinstance(due := await self._advance(), Decision):
             for request in due:
                 with self._notifying():
-                    place = self._task._next_place(_step_name(request))
+                    place = self._task._next_place(self._step_name(request))
                     await run_step(self._task, place, partial(notify, request))
         return due
 
@@ -124,19 +126,37 @@ class ApprovalWait:
         while not isinstance(due := wait(self._advance()), Decision):
             for request in due:
                 with self._notifying():
-                    step(_step_name(request), notify, request)
+                    step(self._step_name(request), notify, request)
         return due
+
+    def _step_name(self, request: ApprovalRequest) -> str:
+        """A fork has links of its own, so the notifications that it has copied do not count."""
+        verb = f"reminder {request.reminder} to" if request.reminder else "ask"
+        fork = f" about {self._task.execution_id}" if FORKED_FROM_TAG in self._task.tags else ""
+        return f"{verb} {request.person}{fork}"
 
     @contextmanager
     def _notifying(self) -> Iterator[None]:
-        """A failure that the handler catches is that of the whole wait, whatever is answered afterwards."""
-        with self._task.failed_steps.noted(self._place), inside_step(self._task._run, *self._place):
+        """A failure that the handler catches is that of the whole wait, and withdraws the question."""
+        task = self._task
+        with task.failed_steps.noted(self._place, self._withdraw), inside_step(task._run, *self._place):
             yield
+
+    async def _withdraw(self) -> None:
+        """Close the waitpoint, which is a group of its own for this purpose."""
+        task = self._task
+        note = beside(self._place, CLOSED, task.failed_steps.ended_attempts(self._place))
+        if note not in task._journal:
+            await task._record_step(*note, None, Any, ends_group=self._request.waitpoint_id)
 
     async def _advance(self) -> Decision | list[ApprovalRequest]:
         """Wait until it is decided, or until people are to be notified."""
         task = self._task
-        task.failed_steps.raise_recorded(self._place, self._notify)
+        try:
+            task.failed_steps.raise_recorded(self._place, self._notify)
+        except Exception:
+            await self._withdraw()  # the worker may have died between the record and this
+            raise
         while True:
             entry = task._entry(self._request.journal_name, self._request.journal_ordinal, JournalKind.WAIT)
             if entry is None:
@@ -193,6 +213,7 @@ class ApprovalWait:
                 name=request.journal_name,
                 ordinal=request.journal_ordinal,
                 waitpoints=(self._waitpoint,),
+                groups=(request.waitpoint_id,),
                 resume_condition=Single(waitpoint_key=request.name, matcher=ByName(name=request.name)),
                 timeout_at=None if terms.timeout_ms is None else asked_at + terms.timeout_ms,
             ),
@@ -236,10 +257,6 @@ def _answer_schema(payload_type: Any, name: str) -> str:
 
 def _approves(payload: Any) -> bool:
     return bool(payload["approved"] if isinstance(payload, Mapping) else payload.approved)
-
-
-def _step_name(request: ApprovalRequest) -> str:
-    return f"reminder {request.reminder} to {request.person}" if request.reminder else f"ask {request.person}"
 
 
 async def _discard(sending: Awaitable[object]) -> None:

@@ -130,7 +130,8 @@ class Waits:
     async def until_over(self, wait: Wait) -> Any:
         """Wait for something. The handler may be left meanwhile, and does not come back here then."""
         if wait.signals is not None:
-            wait.signals = replace(wait.signals, groups=tuple(member.group for member in current_members()))
+            groups = (*wait.signals.groups, *(member.group for member in current_members()))
+            wait.signals = replace(wait.signals, groups=groups)
         self._waits[wait] = None
         self._run.waiting[wait.caller] += 1
         self._run.changed.set()
