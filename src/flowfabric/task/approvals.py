@@ -152,8 +152,10 @@ class ApprovalWait:
     async def _advance(self) -> Decision | list[ApprovalRequest]:
         """Wait until it is decided, or until people are to be notified."""
         task = self._task
+        # A rollback repeats the failure of an earlier attempt, unless a later one has got its decision.
+        is_outdated = task.failed_steps.repeats_all and self._place in task._journal
         try:
-            task.failed_steps.raise_recorded(self._place, self._notify)
+            task.failed_steps.raise_recorded(self._place, None if is_outdated else self._notify)
         except Exception:
             await self._withdraw()  # the worker may have died between the record and this
             raise

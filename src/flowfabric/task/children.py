@@ -398,7 +398,8 @@ class Group:
             page = ChildGroupView() if self._is_new else await self._read(len(views))
             self._is_new = False
             if page.failure is not None:
-                return [page.failure]
+                views = [page.failure]
+                break
             views += page.ended
             if page.ended:
                 continue

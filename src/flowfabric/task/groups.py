@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import arguments
-from flowfabric.branching.branches import Member, begin_member, current_members, journal_name
+from flowfabric.branching.branches import Member, begin_member, current_members, journal_name, reach_present
 from flowfabric.branching.handler_run import Join
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.handlers import Handler
@@ -131,6 +131,8 @@ class Group:
             )
             if self._failures and not return_exceptions:
                 raise next(iter(self._failures.values()))
+            if any(isinstance(error, asyncio.CancelledError) for error in self._failures.values()):
+                reach_present()  # members that were stopped with the caller have no outcome to return
         outcomes = self._results | self._failures
         return [outcomes[index] for index in everyone]
 

@@ -136,13 +136,8 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
         group.submitted += 1
         if is_terminal(child):
             _count(work, group, child)
-        elif group.concurrency and child.phase is LifecyclePhase.RUNNABLE:
-            detail = f"{group.concurrency} of these {group.size} children run at a time"
-            add_blocker(
-                child,
-                Blocker(kind=BlockerKind.SIBLINGS, reason=BlockingReason.WAITING_FOR_QUOTA, detail=detail),
-            )
-            child.grant = None
+        else:
+            _wait_for_turn(group, child)
     _start_next(work, group)
     return ChildrenSubmitted(entry=entry, submit_from=_submit_from(parent, group, resumes=args.resumes))
 
@@ -225,6 +220,16 @@ def _replay(work: Work, group: ChildGroup, child: Execution) -> None:
             replay_execution(work, ReplayExecutionArgs(execution_id=child.execution_id))
 
 
+def _wait_for_turn(group: ChildGroup, child: Execution) -> None:
+    """Block a child until the concurrency has room. A rollback goes on, for its turn may never come."""
+    if group.concurrency and child.phase is LifecyclePhase.RUNNABLE and child.rollback is None:
+        detail = f"{group.concurrency} of these {group.size} children run at a time"
+        add_blocker(
+            child, Blocker(kind=BlockerKind.SIBLINGS, reason=BlockingReason.WAITING_FOR_QUOTA, detail=detail)
+        )
+        child.grant = None
+
+
 def _submit_from(parent: Execution, group: ChildGroup, *, resumes: bool) -> int | None:
     if _runs_again(parent, group, resumes=resumes):
         return 0
@@ -276,6 +281,8 @@ def follow_child(work: Work, child: Execution) -> None:
         child = work.edit(child)
         child.parent = replace(link, is_wanted_again=False)
         _replay(work, group, child)
+        if link.position >= group.started:
+            _wait_for_turn(group, child)
     was_decided = group.is_decided
     group = work.edit(group)
     _count(work, group, child)
