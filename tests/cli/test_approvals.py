@@ -44,3 +44,8 @@ def test_the_tail_of_everything_has_the_notes_and_the_end(shell, run):
     run.cancel("enough")
     lines = [line.split() for line in shell.out("tail", run.execution_id, "--all").splitlines()]
     assert (lines[0], lines[-1]) == (["note", "phase=asking"], ["ended", "cancelled", "enough"])
+
+
+def test_an_answer_under_a_wrong_name_is_told_the_right_one(shell, run):
+    assert shell.run("approve", run.execution_id, "--signal", "refund", "--as", "ada")[0] == 1
+    assert "It waits for 'approval'" in shell.err

@@ -200,7 +200,17 @@ async def find_waitpoint(
     any_name = [entry for entry in page.entries if signal_name is None or not entry.required_signal_names]
     found = by_name or by_key or any_name
     if not found:
-        raise errors.WaitpointNotFound(execution_id=execution_id, signal_name=signal_name or "any")
+        names = {
+            name for entry in page.entries for name in entry.required_signal_names or [entry.waitpoint_key]
+        }
+        raise errors.WaitpointNotFound(
+            f"It waits for {', '.join(map(repr, sorted(names)))}. "
+            "Name one of these; approve and refuse take --signal."
+            if names
+            else "It waits for no signal or approval. `flowfabric explain` says what it does.",
+            execution_id=execution_id,
+            signal_name=signal_name or "any",
+        )
     if len(found) > 1:
         known = ", ".join(f"{entry.waitpoint_id} ({entry.waitpoint_key})" for entry in found)
         raise UsageError(f"several waitpoints of {execution_id} are open; name one of them: {known}.")
