@@ -82,7 +82,7 @@ FOREVER = 9_999_999_999_999
 
 _TOLD = ("message", "reason", "action", "status")
 """The fields in which an outcome says that there was nothing to do."""
-_DONE_ALREADY = ("ExecutionAlreadyTerminal", "CancelMemberAcknowledged", "NothingToRelease")
+_DONE_ALREADY = ("ExecutionAlreadyTerminal", "CancelMemberAcknowledged", "NothingToRelease", "UsageSettled")
 """Outcomes that say so by their names."""
 
 
