@@ -397,12 +397,12 @@ class SqliteStore(PackedLog):
         )
 
 
-def _submit(thread: ThreadPoolExecutor, act: Callable[[], None]) -> Future[None]:
+def _submit(thread: ThreadPoolExecutor, act: Callable[[], R]) -> Future[R]:
     """Do something in the thread, or here if Python has ended that, as it does before ``atexit``."""
     try:
         return thread.submit(act)
     except RuntimeError:
-        done: Future[None] = Future()
+        done: Future[R] = Future()
     try:
         done.set_result(act())
     except Exception as error:  # noqa: BLE001 - whoever waits gets it
