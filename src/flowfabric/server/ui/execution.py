@@ -34,6 +34,8 @@ from flowfabric.server.ui.timeline import Bar, timeline
 from flowfabric.server.ui.visit import Said, Visit
 
 STEPS_SHOWN: Final = 100
+EVENTS_READ: Final = 500
+"""Most events of long work are renewals of its lease, which are not shown."""
 ATTEMPTS_SHOWN: Final = 20
 CHILDREN_SHOWN: Final = 50
 SUBTREES_SHOWN: Final = 10
@@ -60,7 +62,9 @@ async def execution(visit: Visit) -> Context:
     snapshot = await visit.read(DescribeExecutionArgs(execution_id=execution_id))
     run = await visit.read(ReadRunArgs(execution_id=execution_id))
     why = await visit.read(ExplainExecutionArgs(execution_id=execution_id))
-    events = await visit.read(ListEventsArgs(execution_id=execution_id, cursor=visit.query("events")))
+    events = await visit.read(
+        ListEventsArgs(execution_id=execution_id, cursor=visit.query("events"), limit=EVENTS_READ)
+    )
     attempt = visit.query_number("attempt", run.current_attempt_index)
     output, last_frame, has_more = await _output(visit, attempt)
     is_over = run.public_state in ENDED

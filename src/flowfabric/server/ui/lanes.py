@@ -78,6 +78,9 @@ async def lanes(visit: Visit) -> Context:
     workers = await visit.read(ListWorkersArgs(limit=WORKERS.limit, count_leases=True))
     series = await visit.read(ReadTalliesArgs(by=TallyGrouping.LANE, minutes=BAR_MINUTES))
     loads = {(lane.namespace, lane.lane_id): lane for lane in (await visit.read(OPEN_WORK)).lanes}
+    # Not from the tallies, which still have the failures that were replayed since.
+    failures = await visit.read(CountStatesArgs(filter=ExecutionFilter(state=PublicState.FAILED, since="1h")))
+    failed = {(lane.namespace, lane.lane_id): lane.states["failed"] for lane in failures.lanes}
     advice = {
         (one.lane.namespace, one.lane.lane_id): one.why.would_change_it for one in await standstills(visit)
     }
@@ -93,7 +96,14 @@ async def lanes(visit: Visit) -> Context:
             series, BAR_MINUTES, (one for one in series.points if (one.namespace, one.lane_id) == key)
         )
         rows.append(
-            (lane, loads.get(key), sum(one.concurrency or 0 for one in serving), bars, advice.get(key))
+            (
+                lane,
+                loads.get(key),
+                sum(one.concurrency or 0 for one in serving),
+                bars,
+                failed.get(key, 0),
+                advice.get(key),
+            )
         )
     return {
         "lanes": sorted(rows, key=lambda row: row[-1] is None),

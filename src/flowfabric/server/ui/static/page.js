@@ -209,5 +209,5 @@ setInterval(() => document.hidden || isBusy() || ageTimes(), 5000);
 say(...one("#said").childNodes);
 listen(one("#main").dataset.live);
 decorate();
-one(".tabs [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
+for (const tab of all(".tabs [aria-current]")) tab.parentNode.scrollLeft = tab.offsetLeft - innerWidth / 3;
 one("#keys").checked = localStorage.keys !== "false";
