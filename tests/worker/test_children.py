@@ -471,3 +471,28 @@ async def test_a_fork_submits_its_own_child_where_that_of_the_original_was_cance
     broken.clear()
     assert await (await run.fork("check")).result() == 9
     assert await states(run) == {"cancelled": 1}
+
+
+@ff.handler
+async def fickle(task: Task, on_replay: str) -> int:
+    if task.attempt and on_replay == "fails":
+        raise Fatal("not again")
+    if task.attempt and on_replay == "waits":
+        await task.wait_for_signal("never")
+    return task.attempt
+
+
+@pytest.mark.parametrize("on_replay", ["succeeds", "fails", "waits"])
+async def test_a_parent_keeps_the_first_result_of_a_child_that_is_replayed(sim, on_replay):
+    async def body(task):
+        results = await task.map(fickle, [on_replay])
+        await task.sleep(HOUR)
+        return results
+
+    run = await start(body)
+    await sim.settle()
+    [child] = await children_of(run)
+    for _ in range(1 if on_replay == "waits" else 2):
+        await ff.run(child.execution_id).replay()
+        await sim.settle()
+    assert await run.result() == [0]

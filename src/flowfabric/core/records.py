@@ -177,6 +177,14 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     generation: int = 0
 
 
+class ChildSuccess(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """When a child has succeeded, and which of its results that gave."""
+
+    generation: int
+    attempt_count: int
+    completed_at: int | None
+
+
 class ParentLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """Whose handler has submitted an execution."""
 
@@ -190,6 +198,8 @@ class ParentLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     queue_lag_ms: int = 0
     is_wanted_again: bool = False
     """Whether it is replayed after its rollback, during which its parent came back to it."""
+    first_success: ChildSuccess | None = None
+    """Set when it is replayed after a success. Its parent sees this, whatever comes of the replay."""
 
 
 class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

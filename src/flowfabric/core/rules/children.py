@@ -7,6 +7,7 @@ The rules this module keeps:
 - The end of a child changes its group only. The parent is touched once, when the group is decided.
 - Children run again when their parent comes back to them after a replay, and not before: it sends the group
   once more, and each child is created, replayed or left alone.
+- For its parent, the first success of a child is final, also if somebody replays the child.
 - One commit sees to a bounded number of children.
 """
 
@@ -39,12 +40,13 @@ from flowfabric.contracts.limits import (
     CHILDREN_PER_COMMIT,
 )
 from flowfabric.contracts.policy import ExecutionPolicy
-from flowfabric.contracts.runs import ReadRunArgs
-from flowfabric.contracts.states import BlockingReason, LifecyclePhase, TerminalOutcome
+from flowfabric.contracts.runs import ReadRunArgs, RunView
+from flowfabric.contracts.states import BlockingReason, LifecyclePhase, PublicState, TerminalOutcome
 from flowfabric.core.events import Family
 from flowfabric.core.records import (
     Blocker,
     ChildGroup,
+    ChildSuccess,
     Execution,
     ExecutionResult,
     JournalRecord,
@@ -121,7 +123,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
             child = _create(work, parent, replace(creation, execution_id=execution_id), detach=args.detach)
         elif child.parent is None or child.removing_since is not None:
             raise errors.InvalidInput(field="execution_id", value=execution_id, rule="is in use")
-        elif is_terminal(child) and child.outcome is not TerminalOutcome.SUCCESS:
+        elif is_terminal(child) and not _has_succeeded(child):
             _replay(work, group, child)
         child = work.edit(child)
         child.parent = ParentLink(
@@ -131,10 +133,11 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
             depth=0 if args.detach else _depth(parent) + 1,
             lease_epoch=parent.lease_epoch,
             queue_lag_ms=0 if group.concurrency else position * QUEUE_SPACING_MS,
-            is_wanted_again=child.rollback is not None and not is_terminal(child),
+            is_wanted_again=child.rollback is not None and not _has_ended(child),
+            first_success=_first_success(child),
         )
         group.submitted += 1
-        if is_terminal(child):
+        if _has_ended(child):
             _count(work, group, child)
         else:
             _wait_for_turn(group, child)
@@ -292,13 +295,9 @@ def follow_child(work: Work, child: Execution) -> None:
     parent = work.read(Execution, link.execution_id)
     if parent is None or is_terminal(parent):
         return
-    if (
-        group.result_name
-        and child.outcome is TerminalOutcome.SUCCESS
-        and group.generation >= parent.journal_generation
-    ):
+    if group.result_name and _has_succeeded(child) and group.generation >= parent.journal_generation:
         # Otherwise each run of a handler that calls n children in a row would read n results.
-        view = read_run(work, ReadRunArgs(execution_id=child.execution_id))
+        view = _view_for_parent(work, child)
         data = b"null" if view.result is None else view.result
         if len(data) <= JOURNALLED_RESULT_BYTES_MAX:
             _journal(work, parent, group.result_name, 0, (data, view.result_encoding or "json"))
@@ -307,12 +306,42 @@ def follow_child(work: Work, child: Execution) -> None:
         wake(work, work.edit(parent), "children")
 
 
+def _first_success(child: Execution) -> ChildSuccess | None:
+    return None if child.parent is None else child.parent.first_success
+
+
+def _has_succeeded(child: Execution) -> bool:
+    return child.outcome is TerminalOutcome.SUCCESS or _first_success(child) is not None
+
+
+def _has_ended(child: Execution) -> bool:
+    return is_terminal(child) or _has_succeeded(child)
+
+
+def _view_for_parent(work: Work, child: Execution) -> RunView:
+    success = _first_success(child)
+    if success is None:
+        return read_run(work, ReadRunArgs(execution_id=child.execution_id))
+    result = work.read(ExecutionResult, f"{child.execution_id}/{success.generation}")
+    return RunView(
+        execution_id=child.execution_id,
+        execution_kind=child.execution_kind,
+        public_state=PublicState.COMPLETED,
+        current_attempt_index=success.attempt_count - 1,
+        total_attempt_count=success.attempt_count,
+        generation=success.generation,
+        result=None if result is None else result.data,
+        result_encoding=None if result is None else result.encoding,
+        completed_at=success.completed_at,
+    )
+
+
 def _count(work: Work, group: ChildGroup, child: Execution) -> None:
     """Note how a child stands. Noting it twice does no harm. ``group`` is a copy."""
     link = child.parent
     assert link is not None
-    group.mark(link.position, has_ended=is_terminal(child))
-    if child.outcome in (TerminalOutcome.NONE, TerminalOutcome.SUCCESS):
+    group.mark(link.position, has_ended=_has_ended(child))
+    if child.outcome is TerminalOutcome.NONE or _has_succeeded(child):
         if group.failed == link.position:
             group.failed, group.is_stopped = None, False
         return
@@ -374,10 +403,10 @@ def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
     ]
     if len(children) < len(ids):
         raise errors.InvalidInput(field="group", value=args.group, rule="one whose children are still kept")
-    if not (args.with_open or all(map(is_terminal, children))):  # one was replayed just now
+    if not (args.with_open or all(map(_has_ended, children))):  # one was replayed just now
         return ChildGroupView(submit_from=submit_from)
     work.read_all(ExecutionResult, [f"{one.execution_id}/{one.replay_count}" for one in children])
-    views = tuple(read_run(work, ReadRunArgs(execution_id=one)) for one in ids)
+    views = tuple(_view_for_parent(work, one) for one in children)
     if failed is not None:
         return ChildGroupView(submit_from=submit_from, failure=views[0])
     return ChildGroupView(submit_from=submit_from, ended=views)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from flowfabric import errors
 from flowfabric.contracts.executions import ExecutionReplayed, ReplayExecutionArgs, ReplayExecutionResult
 from flowfabric.contracts.limits import REPLAY_COUNT_MAX
-from flowfabric.core.records import Execution
+from flowfabric.contracts.states import TerminalOutcome
+from flowfabric.core.records import ChildSuccess, Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.acting import log_act, spelled
 from flowfabric.core.rules.costs import change_limits
@@ -47,6 +50,7 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
         )
     execution = work.edit(execution)
     outcome = execution.outcome
+    _keep_success_for_parent(execution)
     if execution.rollback is None or not args.keep_journal:  # a rollback goes on whatever became of the flow
         reopen_join(work, execution)
     reopen_execution(work, execution, keep_journal=args.keep_journal)
@@ -65,6 +69,16 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
         limits=spelled(args.limits) if args.limits else None,
     )
     return ExecutionReplayed(public_state=public_state(execution))
+
+
+def _keep_success_for_parent(child: Execution) -> None:
+    """A parent may have acted on the first result, so it must never read another. ``child`` is a copy."""
+    link = child.parent
+    if link is not None and link.first_success is None and child.outcome is TerminalOutcome.SUCCESS:
+        success = ChildSuccess(
+            generation=child.replay_count, attempt_count=child.attempt_count, completed_at=child.completed_at
+        )
+        child.parent = replace(link, first_success=success)
 
 
 def replay_cap(execution: Execution) -> int:
