@@ -1,6 +1,7 @@
 """A failure that a handler has caught is raised again in later runs; one that ended an attempt is not."""
 
 import asyncio
+import gc
 import logging
 from collections import Counter
 from typing import Any
@@ -184,18 +185,17 @@ async def test_a_failure_without_a_name_runs_again_and_is_told_of(
 ) -> None:
     runs: list[int] = []
 
-    class Local(Exception):
-        pass
+    nameless: type[Exception] = type("Nameless", (Exception,), {})
 
     def failing(attempt: int) -> None:
         runs.append(attempt)
-        raise Local
+        raise nameless
 
     @ff.handler(retries=1, backoff=AT_ONCE)
     async def catching(task: Task) -> str:
         try:
             await task.step("fail", failing, task.attempt)
-        except Local:
+        except nameless:
             await task.step("go on", int)
         if task.attempt == 0:
             raise Retry("again")
@@ -205,6 +205,48 @@ async def test_a_failure_without_a_name_runs_again_and_is_told_of(
     assert (await run_once(ff, catching)).result == b'"done"'
     assert runs == [0, 1]
     assert "the failure of step 'fail' is not remembered" in caplog.text
+
+
+async def test_a_failure_whose_class_is_defined_in_the_handler_is_raised_again(ff, sim) -> None:
+    runs: list[int] = []
+    classes = []
+
+    @ff.handler(retries=2, backoff=AT_ONCE)
+    async def catching(task: Task) -> bool:
+        class Local(Exception):
+            pass
+
+        def failing() -> None:
+            runs.append(task.attempt)
+            raise Local
+
+        classes.append(Local)
+        with pytest.raises(Local) as caught:
+            await task.step("fail", failing)
+        await task.step("go on", int)
+        if task.attempt < 2:
+            raise Retry("again")
+        return caught.type is Local
+
+    assert (await run_once(ff, catching)).result == b"true"
+    assert runs == [0]
+
+
+@pytest.mark.parametrize("count", [0, 1, 3])
+def test_a_local_exception_is_caught_by_each_class_of_its_name_and_by_its_bases(count: int) -> None:
+    def define() -> type[Exception]:
+        class Local(LookupError, ValueError):
+            pass
+
+        return Local
+
+    kept = failure_of(define()("no"))
+    assert kept is not None
+    gc.collect()
+    classes = [define() for _ in range(count)]
+    made = error_of(kept, __name__)
+    assert all(isinstance(made, kind) for kind in (*classes, LookupError, ValueError))
+    assert (type(made).__name__, str(made)) == ("Local", "no")
 
 
 class Awkward(Exception):

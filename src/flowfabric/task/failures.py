@@ -33,6 +33,7 @@ from flowfabric.branching.branches import (
 from flowfabric.codec import Unencodable, encode_value
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
 from flowfabric.interrupts import Interrupt
+from flowfabric.task.local_classes import is_local, local_classes, stand_in
 from flowfabric.task.steps import step_value
 
 if TYPE_CHECKING:
@@ -185,7 +186,7 @@ class FailedSteps:
         if failure.cancelled_after_ms is not None:
             return 1.0 + 2 * failure.cancelled_after_ms / 1_000
         module = str(getattr(function, "__module__", ""))
-        error = error_of(failure, module)
+        error = error_of(failure, module, function)
         self._recorded[id(error)] += [*failure.inner, beside(place, BEGUN_ANEW, count)]
         self._origins.append((error, place[0]))
         raise error
@@ -269,7 +270,7 @@ def summary(error: BaseException) -> str:
 def failure_of(error: BaseException) -> StepFailure | None:
     """What to keep of an exception; None if its class could not be found again by its name."""
     classes = tuple((kind.__module__, kind.__qualname__) for kind in type(error).__mro__[:-1])
-    if _class_named(*classes[0]) is not type(error):
+    if not is_local(type(error).__qualname__) and _class_named(*classes[0]) is not type(error):
         return None
     if isinstance(error, BaseExceptionGroup):
         members = [failure_of(member) for member in error.exceptions]
@@ -282,21 +283,24 @@ def failure_of(error: BaseException) -> StepFailure | None:
     return StepFailure(classes=classes, text=_text(error), args=arguments, attributes=attributes)
 
 
-def error_of(failure: StepFailure, module: str) -> BaseException:
+def error_of(failure: StepFailure, module: str, function: Any = None) -> BaseException:
     """The exception again, of the same class, or of its nearest base that there is.
 
     Args:
         failure: what was recorded.
         module: where the step's function is from. A program has another name where it is started itself
             than where it is imported.
+        function: the step's function, whose closure may have the class.
     """
     own_class, *bases = failure.classes
     kind = _class_named(*own_class, module, "__main__")
+    if is_local(own_class[1]):
+        kind = _local_class(failure, module, function)
     if kind is None:
         nearest = next(found for name in bases if (found := _class_named(*name)) is not None)
         return nearest(f"{own_class[1]}: {failure.text}")
     if failure.members:
-        return kind(*failure.args, [error_of(member, module) for member in failure.members])
+        return kind(*failure.args, [error_of(member, module, function) for member in failure.members])
     try:
         error = kind(*failure.args)
     except Exception:  # noqa: BLE001 - it takes other arguments than those it keeps
@@ -304,6 +308,22 @@ def error_of(failure: StepFailure, module: str) -> BaseException:
     error.args = failure.args
     vars(error).update(failure.attributes)
     return error
+
+
+def _local_class(failure: StepFailure, module: str, function: Any) -> type[BaseException]:
+    """A class that was defined inside a function, or a stand-in if there are several of it, or none yet."""
+
+    def candidates(home: str, name: str) -> list[type[BaseException]]:
+        if is_local(name):
+            return local_classes(name, (home, module, "__main__"), function)
+        kind = _class_named(home, name, module, "__main__")
+        return [] if kind is None else [kind]
+
+    own = candidates(*failure.classes[0])
+    bases = [kind for base in failure.classes[1:] for kind in candidates(*base)]
+    if len(own) == 1 and all(issubclass(own[0], base) for base in bases):
+        return own[0]
+    return stand_in(*failure.classes[0], failure.text, own + bases)
 
 
 def _class_named(module: str, name: str, *others: str) -> type[BaseException] | None:
