@@ -5,6 +5,7 @@ command at the same moment. Where one must win, exactly one does; and what is le
 must be what the answers say.
 """
 
+import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -32,12 +33,26 @@ from flowfabric.contracts.leases import (
     LeaseWasRevoked,
     RevokeLeaseArgs,
 )
+from flowfabric.contracts.questions import (
+    AnswerQuestionArgs,
+    ApprovalTerms,
+    ListQuestionsArgs,
+    RequestApprovalArgs,
+)
 from flowfabric.contracts.quotas import AdmissionGranted, CheckAdmissionArgs, ReadQuotaPolicyLimitsArgs
-from flowfabric.contracts.reads import ReadExecutionStateArgs
-from flowfabric.contracts.signals import DeliverSignalArgs, SendSignalArgs, SignalAccepted, SignalEffect
+from flowfabric.contracts.reads import ReadExecutionStateArgs, ServerTimeArgs
+from flowfabric.contracts.schedules import CreateScheduleArgs, DescribeScheduleArgs, Overlap, ScheduleTiming
+from flowfabric.contracts.signals import (
+    DeliverSignalArgs,
+    SendSignalArgs,
+    SignalAccepted,
+    SignalEffect,
+)
+from flowfabric.contracts.spending import ReserveUsageArgs, UsageCounted
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.suspensions import FreshWaitpoint, SuspendExecutionArgs
-from flowfabric.core.commands import CandidateClaimed, ClaimCandidateArgs
+from flowfabric.core.commands import CandidateClaimed, ClaimCandidateArgs, TickScheduleArgs
+from flowfabric.core.records import schedule_identity
 from flowfabric.engine.engine import Engine
 from flowfabric.minting import new_execution_id, new_flow_id, new_uuid4
 from flowfabric.testing.conformance.admission import quota_creation
@@ -49,6 +64,8 @@ KEY = "wpk:1"
 TOKENS, TOKENS_MAX = 6, 10
 """What one report counts, and a limit that lets one of them through."""
 REPORTS = 5
+DUE_IN_MS = 100
+QUORUM = CONTESTANTS - 1
 
 Round = dict[str, Any]
 Asked = Command[Any] | tuple[Command[Any], ...]
@@ -114,6 +131,40 @@ async def suspended(engine: Engine, count: int) -> list[Round]:
     for found, answer in zip(rounds, answers, strict=True):
         details = answer.details
         found["waitpoint_id"], found["token"] = details.waitpoint_id, details.waitpoint_token
+    return rounds
+
+
+async def asking(engine: Engine, count: int) -> list[Round]:
+    """An approval that needs fewer answers than there are contestants."""
+    rounds = await claimed(engine, count)
+    requests = [
+        RequestApprovalArgs(
+            **found,
+            attempt_index=0,
+            waitpoint_id=new_uuid4(),
+            name="approval",
+            terms=ApprovalTerms(quorum=QUORUM),
+            journal_name="approval",
+        )
+        for found in rounds
+    ]
+    await all_of(engine, requests)
+    return rounds
+
+
+async def scheduled(engine: Engine, count: int) -> list[Round]:
+    """A schedule that is due, and not again for decades: its period is the time from 1970 until now."""
+    rounds: list[Round] = []
+    while len(rounds) < count:
+        named: Round = {"namespace": NAMESPACE, "name": f"schedule {new_uuid4()}"}
+        due_at = (await engine.execute(ServerTimeArgs())).now_ms + DUE_IN_MS
+        timing = ScheduleTiming(every_ms=due_at, overlap=Overlap.ALLOW)
+        await engine.execute(
+            CreateScheduleArgs(**named, timing=timing, submission=creation(new_execution_id()))
+        )
+        if (await engine.execute(DescribeScheduleArgs(**named))).next_at == due_at:  # else it came too late
+            rounds.append(named)
+    await asyncio.sleep(2 * DUE_IN_MS / 1_000)
     return rounds
 
 
@@ -306,6 +357,31 @@ def wait_and_signals(round_: Round, number: int) -> Asked:
     )
 
 
+def approval(round_: Round, number: int) -> Asked:
+    """Each under a name of its own."""
+    return AnswerQuestionArgs(
+        execution_id=round_["execution_id"],
+        name="approval",
+        by=f"person {number}",
+        payload=b'{"approved":true}',
+    )
+
+
+def reservation(round_: Round, number: int) -> Asked:
+    """Each for its own execution."""
+    return ReserveUsageArgs(
+        **round_["held"][number],
+        budget_id=round_["budget_id"],
+        reservation_id=new_uuid4(),
+        amounts={"tokens": TOKENS},
+    )
+
+
+def tick(round_: Round, number: int) -> Asked:
+    """The schedule of the round."""
+    return TickScheduleArgs(schedule_identity=schedule_identity(**round_))
+
+
 def admission(round_: Round, number: int) -> Asked:
     """Each for an execution of its own."""
     return CheckAdmissionArgs(quota_policy_id=round_["quota_policy_id"], execution_id=round_["ids"][number])
@@ -389,6 +465,18 @@ async def one_is_admitted(engine: Engine, rounds: list[Round]) -> None:
         assert limits.active == 1
 
 
+async def one_run_is_submitted(engine: Engine, rounds: list[Round]) -> None:
+    """By each schedule."""
+    for found in rounds:
+        assert len((await engine.execute(DescribeScheduleArgs(**found))).runs) == 1
+
+
+async def each_is_decided(engine: Engine, rounds: list[Round]) -> None:
+    """No answer was lost, so no approval is open."""
+    for found in rounds:
+        assert not (await engine.execute(ListQuestionsArgs(execution_id=found["execution_id"]))).questions
+
+
 KINDS: dict[str, Kind] = {
     "claim": Kind(prepare=created, steps=(claim,)),
     "end": Kind(prepare=claimed, steps=(end,)),
@@ -415,6 +503,15 @@ KINDS: dict[str, Kind] = {
         wins=lambda answers: answers == [UsageApplied()] * REPORTS,
         winners=CONTESTANTS,
         check=every_report_is_counted,
+    ),
+    "reservation": Kind(
+        prepare=budgeted, steps=(reservation,), wins=is_a(UsageCounted), check=one_report_is_counted
+    ),
+    "approval": Kind(
+        prepare=asking, steps=(approval,), wins=is_a(SignalAccepted), winners=QUORUM, check=each_is_decided
+    ),
+    "tick": Kind(
+        prepare=scheduled, steps=(tick,), wins=lambda answer: answer.changed, check=one_run_is_submitted
     ),
     "join": Kind(prepare=joined, steps=(complete_parent, claim), wins=is_a(CandidateClaimed)),
 }

@@ -127,7 +127,7 @@ async def ask(engine: Engine, asked: Asked) -> Any:
     for _ in range(ASKED_AGAIN_MAX):
         try:
             return await engine.execute(asked, request_id=request_id)
-        except (errors.StateRefusal, errors.Contention) as refusal:
+        except (errors.StateRefusal, errors.WaitpointNotFound, errors.Contention) as refusal:
             if type(refusal) is not errors.Contention:
                 return None
     raise AssertionError(f"{asked} met others {ASKED_AGAIN_MAX} times")
