@@ -109,6 +109,8 @@ class CancelChildrenArgs(Command[CancelChildrenResult]):
     reason: Text
     for_good: bool = False
     """Otherwise they go on if a later attempt of the parent asks for them."""
+    rollback: bool = True
+    """As in ``CancelExecutionArgs``."""
 
 
 class ChildGroupView(Value):

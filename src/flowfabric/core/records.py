@@ -1023,6 +1023,7 @@ class ChildCancellation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     reason: str
     lease_epoch: int
     spares_detached: bool
+    rollback: bool = True
 
 
 class Message(Record):

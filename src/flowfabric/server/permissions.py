@@ -150,6 +150,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "write_notes",
     ),
     _SUBMITS | _WORKS | _OPERATES: ("create_budget", "create_quota_policy", "create_schedule"),
+    _WORKS | _OPERATES: ("expire_execution",),  # it acts only on a deadline that has passed
     _SIGNALS: ("answer_question", "buffer_signal", "deliver_signal", "send_signal"),
     _READS | _SIGNALS: ("find_run", "list_questions"),
     _OPERATES: (
@@ -164,7 +165,6 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "check_admission",
         "close_waitpoint",
         "deliver_approval_signal",
-        "expire_execution",
         "expire_suspension",
         "fork_execution",
         "mark_lease_expired",

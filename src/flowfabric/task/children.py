@@ -237,14 +237,20 @@ class Group:
         with self._at_work(place):
             return (await self._ends(place, handed))[0]
 
-    async def cancel(self, reason: str) -> None:
+    async def cancel(self, reason: str, *, rollback: bool) -> None:
         """Cancel it, unless it has ended."""
         task, entry = self._task, self._entry
 
         async def send() -> None:
             if entry.parent_id == task.execution_id:
                 await task._leased.execute(
-                    CancelChildrenArgs(**task._leased_work, group=entry.group, reason=reason, for_good=True)
+                    CancelChildrenArgs(
+                        **task._leased_work,
+                        group=entry.group,
+                        reason=reason,
+                        for_good=True,
+                        rollback=rollback,
+                    )
                 )
 
         await run_step(task._with(NO_OPTIONS), task._next_place(f"cancel child {entry.group}"), partial(send))
@@ -464,7 +470,7 @@ class ChildRun(Run[T]):
 
     async def cancel(self, reason: str = "cancelled by its parent", *, rollback: bool = True) -> None:
         """Cancel the child. One that has ended stays as it is."""
-        if self.group.is_attended and rollback:
-            await self.group.cancel(reason)
+        if self.group.is_attended:
+            await self.group.cancel(reason, rollback=rollback)
         else:
             await super().cancel(reason, rollback=rollback)

@@ -425,11 +425,11 @@ def cancel_child_group(work: Work, args: CancelChildrenArgs) -> CancelChildrenRe
     parent = work.execution(args.execution_id)
     fenced(work, parent, args.fence, attempt_index=args.attempt_index)
     group = work.read(ChildGroup, f"{args.execution_id}/{args.group}")
-    if group is not None and not group.is_decided and group.abandoned_in is None:
+    if group is not None and not group.is_decided and (group.abandoned_in is None or not args.rollback):
         group = work.edit(group)
         group.abandoned_in, group.is_stopped = parent.attempt_count, True
         group.is_final |= args.for_good
-        cancel_children(work, parent, args.reason, group)
+        cancel_children(work, parent, args.reason, group, rollback=args.rollback)
     return ChildrenCancelled()
 
 
@@ -452,7 +452,7 @@ def cancel_some_children(work: Work, message: Message) -> int | None:
         if child.parent.is_wanted_again:
             work.edit(child).parent = replace(child.parent, is_wanted_again=False)
         if not is_terminal(child):
-            cancel(work, work.edit(child), order.reason, PARENT_CASCADE)
+            cancel(work, work.edit(child), order.reason, PARENT_CASCADE, rollback=order.rollback)
         elif child.outcome is TerminalOutcome.SUCCESS:
             cancel_children(work, child, order.reason)
     return behind if behind < order.behind else None

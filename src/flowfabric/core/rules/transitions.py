@@ -125,7 +125,9 @@ def news_for_flow(execution_id: str, cause: str, generation: int, due_at: int) -
     return Message(execution_id=execution_id, about=CHANGED, cause=f"{cause}/{generation}", due_at=due_at)
 
 
-def cancel_children(work: Work, parent: Execution, reason: str, group: ChildGroup | None = None) -> None:
+def cancel_children(
+    work: Work, parent: Execution, reason: str, group: ChildGroup | None = None, *, rollback: bool = True
+) -> None:
     """Have the children of one group cancelled, or all that are not detached, by a message."""
     if not parent.next_child:
         return
@@ -137,7 +139,11 @@ def cancel_children(work: Work, parent: Execution, reason: str, group: ChildGrou
         due_at=work.now,
         position=first,
         cancellation=ChildCancellation(
-            behind=behind, reason=reason, lease_epoch=parent.lease_epoch, spares_detached=group is None
+            behind=behind,
+            reason=reason,
+            lease_epoch=parent.lease_epoch,
+            spares_detached=group is None,
+            rollback=rollback,
         ),
     )
     work.read_new(Message, message.identity)

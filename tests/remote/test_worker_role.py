@@ -1,0 +1,146 @@
+"""A worker whose token has only the role ``worker`` can do all that handlers do."""
+
+import asyncio
+from functools import partialmethod
+
+import httpx
+import pytest
+
+from flowfabric import ApprovalRequest, Every, Fatal, FlowFabric, RunExpired, RunFailed, Task
+from flowfabric.contracts.executions import ExpireExecutionArgs, ExpireReason
+from flowfabric.remote import HttpEngine
+from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
+from tests.worker.stage import working
+
+pytestmark = pytest.mark.realtime
+
+TOKEN = "token-of-a-worker"
+PATIENCE_S = 20
+
+
+@pytest.fixture
+async def operator():
+    """An app on the server's own store."""
+    async with FlowFabric("memory://") as app:
+        yield app
+
+
+@pytest.fixture
+async def remote(operator, monkeypatch):
+    """The worker's app."""
+    entry = entry_for(TOKEN, "worker", (Role.WORKER,), operator.namespace)
+    service = Service(operator.engine, ServerOptions(tokens=(entry,)))
+    transport = httpx.ASGITransport(make_app(service))
+    monkeypatch.setattr(HttpEngine, "__init__", partialmethod(HttpEngine.__init__, transport=transport))
+    async with FlowFabric("http://server", token=TOKEN) as app:
+        yield app
+    service.close()
+
+
+async def result_of(operator, remote, handler, **options):
+    async with working(remote):
+        return await (await operator.submit(handler.kind, **options)).result(PATIENCE_S)
+
+
+async def test_it_submits_children_and_waits_for_them(operator, remote):
+    @remote.handler
+    async def double(number: int) -> int:
+        return 2 * number
+
+    @remote.handler
+    async def parent(task: Task) -> list[int]:
+        detached = await task.submit(double, 4, detach=True)
+        return [await task.call(double, 1), *await task.map(double, [2, 3]), await detached.result()]
+
+    assert await result_of(operator, remote, parent) == [2, 4, 6, 8]
+
+
+@pytest.mark.parametrize("rollback", [True, False])
+async def test_it_cancels_a_child(operator, remote, rollback):
+    undone, registered = [], asyncio.Event()
+
+    @remote.handler
+    async def child(task: Task) -> None:
+        await task.on_rollback("undo", undone.append, "booking")
+        registered.set()
+        await task.sleep(3_600)
+
+    @remote.handler
+    async def parent(task: Task) -> str:
+        run = await task.submit(child)
+        await registered.wait()
+        await run.cancel(rollback=rollback)
+        return (await run.wait()).public_state
+
+    assert await result_of(operator, remote, parent) == "cancelled"
+    assert undone == (["booking"] if rollback else [])
+
+
+async def test_it_declares_a_budget_and_reserves_from_it(operator, remote):
+    budget = await remote.create_budget("team", hard={"tokens": 10})
+
+    @remote.handler
+    async def spend(task: Task) -> None:
+        async with task.reserve("team", tokens=8) as reservation:
+            reservation.settle(tokens=3)
+        await task.report_usage("team", tokens=1)
+
+    await result_of(operator, remote, spend, limits={"tokens": 9})
+    assert (await budget.status()).usage == {"tokens": 4}
+
+
+async def test_it_asks_for_an_approval_and_writes_notes(operator, remote, monkeypatch):
+    monkeypatch.setenv("FF_PUBLIC_URL", "https://server")
+    requests: asyncio.Queue[ApprovalRequest] = asyncio.Queue()
+
+    @remote.handler
+    async def ask(task: Task) -> bool:
+        await task.note(phase="asking")
+        return (await task.wait_for_approval(of=["ada"], notify=requests.put)).approved
+
+    async with working(remote), asyncio.timeout(PATIENCE_S):
+        run = await operator.submit(ask.kind)
+        assert (await requests.get()).link == await run.waitpoint_link("approval", person="ada")
+        await run.approve(by="ada")
+        assert await run.result() is True
+    assert await run.notes() == {"phase": "asking"}
+
+
+async def test_it_rolls_back(operator, remote):
+    undone: list[str] = []
+
+    @remote.handler
+    async def book(task: Task) -> None:
+        await task.on_rollback("undo", undone.append, "booking")
+        raise Fatal("sold out")
+
+    with pytest.raises(RunFailed, match="sold out"):
+        await result_of(operator, remote, book)
+    assert undone == ["booking"]
+
+
+async def test_it_declares_a_schedule_and_runs_it(remote):
+    ran = asyncio.Event()
+
+    @remote.handler(schedule=Every(1))
+    async def sweep() -> None:
+        ran.set()
+
+    async with working(remote):
+        assert await asyncio.wait_for(ran.wait(), PATIENCE_S)
+
+
+async def test_it_stops_an_attempt_that_takes_too_long(operator, remote):
+    @remote.handler(timeout=0.1, retries=0)
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    with pytest.raises(RunExpired):
+        await result_of(operator, remote, hang)
+
+
+@pytest.mark.parametrize("reason", ExpireReason)
+async def test_it_may_report_a_timeout_but_ends_nothing_that_is_not_due(operator, remote, reason):
+    run = await operator.submit("unserved")
+    await remote.engine.execute(ExpireExecutionArgs(execution_id=run.execution_id, expire_reason=reason))
+    assert (await run.view()).public_state == "waiting"
