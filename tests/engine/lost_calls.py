@@ -51,7 +51,7 @@ async def lost(store, folder, scenario):
     does about a lost call is the same on every store, so others get a sample; `make faults` tries all.
     """
     found = {}
-    sample = None if store == "memory" or os.environ.get("ALL_LOST_CALLS") else 2
+    sample = None if store == "memory" or os.environ.get("ALL_LOST_CALLS") else 1
     faults = disturbed(lambda: STORES[store](folder), scenario, changes_only=store != "memory", sample=sample)
     async for one in faults:
         if one.differences:

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.realtime
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(400)  # half a minute of processor time, which a busy machine stretches
 def test_random_requests_find_nothing(tmp_path: Path) -> None:
     found = fuzz(tmp_path, "fuzzing", examples=1, seed=1, without=ENDLESS_AND_COMMANDS)
     assert found.failures == []

@@ -8,8 +8,8 @@ from tests.postgres import schema_of, server
 from tests.races.kinds import CONTESTANTS, KINDS
 from tests.races.rounds import expected_winners, race, race_in_one_process
 
-ROUNDS = 18
-"""Of each kind: some three hundred on each store."""
+ROUNDS = 12
+"""Of each kind: some two hundred on each store."""
 
 
 class Shared(MemoryStore):

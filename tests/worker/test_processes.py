@@ -101,7 +101,7 @@ async def test_another_worker_takes_over_from_a_killed_one_and_runs_only_what_wa
     assert processes.lines("steps") == ["first in attempt 0", "second in attempt 0", "second in attempt 1"]
 
 
-@on("postgres")  # on SQLite it could be stopped with the file's lock in its hands
+@on("valkey")  # on SQLite it could be stopped with the file's lock in its hands
 async def test_whatever_a_worker_sends_that_was_stopped_past_its_lease_is_refused_and_changes_nothing(
     processes: Processes,
 ) -> None:

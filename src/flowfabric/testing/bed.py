@@ -290,10 +290,16 @@ class Bed:
                 await sweep(self.engine, duty)
         self._settled_at = self.clock.now_ms
 
+    async def _read_all(self, reads: Iterable[Awaitable[R]]) -> list[R]:
+        """Side by side from a server; an embedded store answers more quickly than a task is made."""
+        if self.store.batches_at_once == 1:
+            return [await read for read in reads]
+        return await _few_at_once(reads)
+
     async def _due(self) -> list[list[tuple[int, str]]]:
         """The first entries of each duty that are due now."""
         now = self.clock.now_ms
-        return await _few_at_once(
+        return await self._read_all(
             self.store.read_index(duty.index, duty.scope, upto=now - duty.grace_ms, limit=duty.page)
             for duty in INDEXED
         )
@@ -301,7 +307,7 @@ class Bed:
     async def _next_instant(self, target: int) -> int | None:
         """The next instant, later than now and not later than the target, at which a duty is due."""
         now = self.clock.now_ms
-        upcoming = await _few_at_once(
+        upcoming = await self._read_all(
             self.store.read_index(duty.index, duty.scope, after=(now - duty.grace_ms, "\U0010ffff"), limit=1)
             for duty in INDEXED
         )
