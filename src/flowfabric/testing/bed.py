@@ -290,7 +290,7 @@ class Bed:
                 await sweep(self.engine, duty)
         self._settled_at = self.clock.now_ms
 
-    async def _read_all(self, reads: Iterable[Awaitable[R]]) -> list[R]:
+    async def _read_all(self, reads: Iterable[Coroutine[Any, Any, R]]) -> list[R]:
         """Side by side from a server; an embedded store answers more quickly than a task is made."""
         if self.store.batches_at_once == 1:
             return [await read for read in reads]
