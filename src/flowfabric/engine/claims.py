@@ -36,10 +36,11 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Commit, Store
 
 READ_AHEAD_MAX: Final = 128
-READ_AHEAD_S: Final = 0.1
+READ_AHEAD_S: Final = RESERVED_MS / 1_000
 """For how long what was read ahead is used. Urgent work from other processes may be overlooked so long."""
 CONTENDED_S: Final = 5.0
 """For how long an engine reserves what it reads, after it has met another one."""
+BACK_OFF_MS_MAX: Final = 100
 ROWS_MAX: Final = 512
 """How much of one queue is read for all claims that are in flight together."""
 SCOPES_PER_READ: Final = 32
@@ -137,9 +138,10 @@ class ClaimPlanner:
             async with plan.lock:
                 snapshot = plan.snapshot
                 if snapshot is None or not self._answers(snapshot, limit, asked):
-                    await asyncio.sleep(0)  # whoever else was woken in this turn shares the read
                     is_busy = snapshot is not None and time.monotonic() < snapshot.fresh_until
                     ahead = min(2 * snapshot.used, READ_AHEAD_MAX) if snapshot and is_busy else 0
+                    if ahead < READ_AHEAD_MAX:
+                        await asyncio.sleep(0)  # whoever else was woken in this turn shares the read
                     snapshot = plan.snapshot = await self._read(plan, limit, max(plan.wanted, ahead), None)
                 return self._choose(plan, snapshot, limit)
         finally:
@@ -153,7 +155,7 @@ class ClaimPlanner:
         """Give way after a claim has lost to other processes so often in a row, and reserve from now on."""
         self._contended_until = time.monotonic() + CONTENDED_S
         if losses > 1:
-            await asyncio.sleep(random.random() * min(4**losses, RESERVED_MS) / 1_000)  # noqa: S311
+            await asyncio.sleep(random.random() * min(4**losses, BACK_OFF_MS_MAX) / 1_000)  # noqa: S311
 
     def note_commit(self, commit: Commit) -> None:
         """Keep what was read ahead true to a commit of this engine, or give it up."""

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 SMALL_BYTES_MAX: Final = 8_192
 """Larger payloads are neither read ahead nor cached."""
-RESERVED_MS: Final = 100
+RESERVED_MS: Final = 250
 BEFORE_ALL_ROWS: Final = (-(2**63), "")
 
 

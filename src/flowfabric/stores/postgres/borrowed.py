@@ -34,9 +34,6 @@ from flowfabric.stores.postgres.faults import server_error
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import MIGRATIONS
 from flowfabric.stores.postgres.textual import (
-    DATA,
-    NUMBER,
-    NUMBERS,
     TEXTS,
     rows_of_text,
     textual,
@@ -55,16 +52,6 @@ if TYPE_CHECKING:
 SAVEPOINT: Final = "flowfabric"
 
 IDLE_MS_MAX: Final = 60_000
-
-_RECORDS: Final = (TEXTS, NUMBERS, TEXTS, DATA, TEXTS)
-_ROWS: Final = (TEXTS, TEXTS, NUMBERS, TEXTS)
-_EVENTS: Final = (NUMBERS, DATA, NUMBERS, TEXTS)
-_FRAMES: Final = (TEXTS, NUMBERS, NUMBERS, DATA)
-_TRIMS: Final = (TEXTS, NUMBERS)
-_COMMIT: Final = (
-    *_RECORDS, *_RECORDS, *_ROWS, *_ROWS, *_EVENTS, *_FRAMES, *_TRIMS, NUMBER, NUMBER, NUMBER,
-)  # fmt: skip
-"""The types of the arguments of ``write_commit``."""
 
 _LOADED: Final = ("key", "version", "data", "mark_ms", "offset_ms", "clock_ms")
 _STATE: Final = ("last_commit", "last_event", "mark_ms", "offset_ms", "clock_ms")
@@ -137,7 +124,7 @@ class BorrowedDatabase:
     async def commit(self, commit: Commit) -> None:
         values = records.commit_values(commit, self._clock, self._lock_timeout_ms)
         sql = self._statements.write_commit
-        [[conflicts, *_]] = await self._rows(sql, _COMMIT, _COMMITTED, values)
+        [[conflicts, *_]] = await self._rows(sql, records.COMMIT_TYPES, _COMMITTED, values)
         if conflicts:
             raise Conflict(frozenset(restored_key(name) for name in conflicts))
         if self._settings.listen and not self._client.will_be_prepared():

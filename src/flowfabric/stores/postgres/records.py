@@ -30,6 +30,7 @@ from flowfabric.stores.keys import (
     stored_suffix,
 )
 from flowfabric.stores.log import Rewrite, entries_of
+from flowfabric.stores.postgres.textual import DATA, NUMBER, NUMBERS, TEXTS, values_as_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -39,13 +40,24 @@ if TYPE_CHECKING:
 
 LARGE_KINDS: Final = frozenset(kind for kind, record_type in RECORD_TYPES.items() if record_type.LARGE)
 
-ARGUMENTS: Final = 31
-"""How many arguments ``write_commit`` takes."""
+_RECORDS: Final = (TEXTS, NUMBERS, TEXTS, DATA, TEXTS)
+_ROWS: Final = (TEXTS, TEXTS, NUMBERS, TEXTS)
+_EVENTS: Final = (NUMBERS, DATA, NUMBERS, TEXTS)
+_FRAMES: Final = (TEXTS, NUMBERS, NUMBERS, DATA)
+_TRIMS: Final = (TEXTS, NUMBERS)
+COMMIT_TYPES: Final = (
+    *_RECORDS, *_RECORDS, *_ROWS, *_ROWS, *_EVENTS, *_FRAMES, *_TRIMS, NUMBER, NUMBER, NUMBER,
+)  # fmt: skip
+"""The types of the arguments of ``write_commit``."""
 
 LEAP: Final = 2**32
 """How far the numbers of commits and events leap when commits may be lost: what stood for a lost one, as a
 version that somebody remembers or a subscriber's cursor, must not come to stand for another one."""
 
+_FROM_JSON: Final = {
+    TEXTS: "ARRAY(SELECT json_array_elements_text({}::text::json))",
+    NUMBERS: "translate({}::text, '[]', '{{}}')::bigint[]",
+}
 _CLOCK_MS: Final = "floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
 _TABLES: Final = ("record", "large_record")
 
@@ -96,10 +108,14 @@ class Statements:
             f"SELECT FROM {schema}.state WHERE id = 1 FOR UPDATE; "
             f"UPDATE {schema}.tick SET number = number + {LEAP}, last_event = last_event + {LEAP}"
         )
-        places = ", ".join(f"${place}" for place in range(1, ARGUMENTS + 1))
-        self.write_commit: Final = (
+        plain = [f"${place}" for place in range(1, len(COMMIT_TYPES) + 1)]
+        joined = [
+            _FROM_JSON.get(kind, "{}").format(place) for place, kind in zip(plain, COMMIT_TYPES, strict=True)
+        ]
+        self.write_commit, self.write_joined_commit = (
             "SELECT conflicts, seen_mark_ms, offset_ms, clock_ms, commit_number "
             f"FROM {schema}.write_commit({places})"
+            for places in map(", ".join, (plain, joined))
         )
         # The clock's row comes last, so that the clock is read after the records were reached;
         # one statement, so that all come from one snapshot.
@@ -335,8 +351,14 @@ def commit_values(commit: Commit, clock: StoreClock, lock_timeout_ms: int) -> li
         STEP_BACK_MS_MAX,
         lock_timeout_ms,
     ]
-    assert len(values) == ARGUMENTS
+    assert len(values) == len(COMMIT_TYPES)
     return values
+
+
+def joined(values: list[Any]) -> list[Any]:
+    """The same with a text of JSON for each array but those of bytes: the driver is slow at every element."""
+    pairs = zip(values, COMMIT_TYPES, strict=True)
+    return [values_as_text(value) if kind in _FROM_JSON else value for value, kind in pairs]
 
 
 def _record_values(commit: Commit) -> list[list[Any]]:

@@ -269,7 +269,7 @@ class PostgresStore(PackedLog):
 
     async def commit(self, commit: Commit) -> int:
         changes = self._open_changes()
-        values = records.commit_values(commit, self.clock, self.settings.lock_timeout_ms)
+        values = records.joined(records.commit_values(commit, self.clock, self.settings.lock_timeout_ms))
         async with self._room:
             ((conflicts, mark_ms, offset_ms, clock_ms, number),) = await self._insistently(values)
         if conflicts:
@@ -285,12 +285,12 @@ class PostgresStore(PackedLog):
         """Send a commit, and again if the server undid it because of others."""
         for _ in range(SENDS_MAX - 1):
             try:
-                return await self._fetch(self._statements.write_commit, values)
+                return await self._fetch(self._statements.write_joined_commit, values)
             except errors.StoreError as error:
                 if error.__cause__ is None or not is_unfinished(error.__cause__):
                     raise
             self.statistics.resends += 1
-        return await self._fetch(self._statements.write_commit, values)
+        return await self._fetch(self._statements.write_joined_commit, values)
 
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
         await self._fetch(*self._statements.rewrite_entries(rewrites, trimmed, upto))
