@@ -72,7 +72,7 @@ class FlowFabric(Registering):
             when it is absent, and a day when that is absent too.
         failed_retention: the same for what has failed or expired. ``FF_FAILED_RETENTION`` is used when it
             is absent; when that is absent too, 30 days, or as long as the rest if that was said.
-        layers: what wraps the engine's door, the innermost first; see ``flowfabric.engine.layers``.
+        layers: what wraps the engine's entry point, the innermost first; see ``flowfabric.engine.layers``.
         token: what a server knows us by; ``FF_TOKEN`` is used when it is absent.
         metrics: counts what this process does; see ``flowfabric.observability.metrics``.
         tracing: opens spans for it; see ``flowfabric.observability.tracing``.
@@ -106,7 +106,7 @@ class FlowFabric(Registering):
         self._reclaim_grace_ms = milliseconds(reclaim_grace, "reclaim_grace") or 0
         self._retention_ms = retention_ms_of(retention)
         self._failed_retention_ms = failed_retention_ms_of(failed_retention, retention)
-        self._is_told_to_keep = retention is not None or failed_retention is not None
+        self._has_retention = retention is not None or failed_retention is not None
         self._store = store
         self.metrics = metrics
         self.tracing = tracing
@@ -195,7 +195,7 @@ class FlowFabric(Registering):
         from flowfabric.opening import open_engine
         from flowfabric.urls import is_server
 
-        if self._is_told_to_keep and self._store is None and is_server(self.url):
+        if self._has_retention and self._store is None and is_server(self.url):
             log.warning("how long work is kept is the server's matter: set FF_RETENTION there, not here")
         return await open_engine(
             self.url,
@@ -341,13 +341,13 @@ class FlowFabric(Registering):
             UnusableConnection: this store cannot be reached through such a connection.
         """
         from flowfabric.engine.engine import Engine
-        from flowfabric.transactions import Inside, SyncTransaction, Transaction
+        from flowfabric.transactions import SyncTransaction, Transaction, TransactionCore
         from flowfabric.urls import borrow_store, store_for
 
         engine = self._engines.find()
         open_store = engine.store if isinstance(engine, Engine) else None
         store = open_store or self._store or store_for(self.url)
-        inside = Inside(borrow_store(store, connection), self._submissions, lambda: self.engine)
+        inside = TransactionCore(borrow_store(store, connection), self._submissions, lambda: self.engine)
         return Transaction(inside) if inside.is_awaited else SyncTransaction(inside)
 
     def run(

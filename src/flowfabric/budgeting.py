@@ -32,7 +32,7 @@ from flowfabric.contracts.quotas import (
 )
 
 if TYPE_CHECKING:
-    from flowfabric.engine.layers import Door
+    from flowfabric.engine.layers import EntryPoint
 
 Amounts: TypeAlias = Mapping[str, int]
 W = TypeVar("W", bound=StrEnum)
@@ -46,7 +46,7 @@ class Budget:
         budget_id: the id that the contracts know it by.
     """
 
-    def __init__(self, engine: Door, namespace: str, name: str) -> None:
+    def __init__(self, engine: EntryPoint, namespace: str, name: str) -> None:
         require(name, str, "name", "the name or id of a budget")
         self.name = name
         self.budget_id = budget_id_of(namespace, name)
@@ -170,7 +170,7 @@ def _limits(dimensions: tuple[str, ...], limits: Amounts) -> tuple[int, ...]:
 class Quota:
     """A quota policy of one namespace, by its name or id. Making one asks the store nothing."""
 
-    def __init__(self, engine: Door, namespace: str, name: str) -> None:
+    def __init__(self, engine: EntryPoint, namespace: str, name: str) -> None:
         require(name, str, "name", "the name or id of a quota policy")
         self.name = name
         self.quota_policy_id = quota_policy_id_of(namespace, name)

@@ -40,7 +40,7 @@ class PlainConnection(Protocol):
         """Execute a statement."""
 
 
-class Inside:
+class TransactionCore:
     """What happens inside somebody else's transaction, whatever the connection.
 
     Args:
@@ -95,6 +95,10 @@ class Inside:
             )
 
 
+Inside = TransactionCore
+"""Its earlier name."""
+
+
 class Transaction:
     """Your transaction on the store's database, as ``FlowFabric.within`` gives it.
 
@@ -103,8 +107,8 @@ class Transaction:
     it the last thing you do, and end the transaction soon.
     """
 
-    def __init__(self, inside: Inside) -> None:
-        self._inside = inside
+    def __init__(self, inside: TransactionCore) -> None:
+        self._core = inside
 
     @overload
     async def submit(
@@ -135,7 +139,7 @@ class Transaction:
             UnusableConnection: the connection does not reach the store.
             StoreError: the connection must not be used for the store, or the store failed.
         """
-        [run] = await self._inside.submit(handler, [input], options)
+        [run] = await self._core.submit(handler, [input], options)
         return run
 
     @overload
@@ -157,7 +161,7 @@ class Transaction:
             TypeError: an option names one execution, and these are many.
         """
         require_options_for_many(options)
-        return await self._inside.submit(handler, inputs, options)
+        return await self._core.submit(handler, inputs, options)
 
     async def submit_flow(self, flow: Flow, *, idempotency_key: str | None = None) -> FlowRun:
         """Submit a flow, which exists once the transaction has committed.
@@ -167,7 +171,7 @@ class Transaction:
         Raises:
             FlowFabricError: as ``submit`` does.
         """
-        return await self._inside.submit_flow(flow, idempotency_key)
+        return await self._core.submit_flow(flow, idempotency_key)
 
     async def signal(
         self,
@@ -190,7 +194,7 @@ class Transaction:
         Raises:
             FlowFabricError: as ``Run.signal`` and ``submit`` do.
         """
-        return await self._inside.signal(
+        return await self._core.signal(
             run, name, payload, source_identity=source_identity, idempotency_key=idempotency_key
         )
 
@@ -198,8 +202,8 @@ class Transaction:
 class SyncTransaction:
     """A ``Transaction`` over a connection that blocks: the same methods, without ``await``."""
 
-    def __init__(self, inside: Inside) -> None:
-        self._inside = inside
+    def __init__(self, inside: TransactionCore) -> None:
+        self._core = inside
 
     @overload
     def submit(
@@ -216,7 +220,7 @@ class SyncTransaction:
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
         """Submit one execution; see ``Transaction.submit``."""
-        [run] = _finish(self._inside.submit(handler, [input], options))
+        [run] = _finish(self._core.submit(handler, [input], options))
         return run
 
     @overload
@@ -234,11 +238,11 @@ class SyncTransaction:
     ) -> list[Run[Any]]:
         """Submit many executions of one kind, all of them or none; see ``Transaction.submit_many``."""
         require_options_for_many(options)
-        return _finish(self._inside.submit(handler, inputs, options))
+        return _finish(self._core.submit(handler, inputs, options))
 
     def submit_flow(self, flow: Flow, *, idempotency_key: str | None = None) -> FlowRun:
         """Submit a flow; see ``Transaction.submit_flow``."""
-        return _finish(self._inside.submit_flow(flow, idempotency_key))
+        return _finish(self._core.submit_flow(flow, idempotency_key))
 
     def signal(
         self,
@@ -251,7 +255,7 @@ class SyncTransaction:
     ) -> DeliverSignalResult:
         """Send a signal; see ``Transaction.signal``."""
         return _finish(
-            self._inside.signal(
+            self._core.signal(
                 run, name, payload, source_identity=source_identity, idempotency_key=idempotency_key
             )
         )

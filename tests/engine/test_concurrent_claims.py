@@ -47,7 +47,7 @@ def store() -> Breaking:
 
 @pytest.fixture
 async def app(store: Breaking, tries: Tries) -> AsyncIterator[FlowFabric]:
-    app = FlowFabric(store=store, layers=[lambda door: Metered(door, tries)])
+    app = FlowFabric(store=store, layers=[lambda inner: Metered(inner, tries)])
     await app.start(scanners=False)
     yield app
     await app.stop()

@@ -29,7 +29,7 @@ from flowfabric.core.records import (
     Budget,
     BudgetUsage,
     Execution,
-    GivenBack,
+    PendingRelease,
     QuotaPolicy,
     budget_identity,
     key_for,
@@ -240,7 +240,7 @@ async def test_an_end_that_the_policy_was_not_told_of_is_told_by_a_duty(bed):
     with bed.nothing_delivered():
         await bed.complete(claim)
     assert await active(bed) == 1
-    assert await bed.find(GivenBack, f"{claim.execution_id}/1") is not None
+    assert await bed.find(PendingRelease, f"{claim.execution_id}/1") is not None
     await bed.settle()
     assert await active(bed) == 0
     assert await claim_some(bed) == [waiting]
@@ -311,7 +311,7 @@ async def test_an_execution_is_kept_while_its_policy_cannot_be_told(bed):
     trimming = [TrimExecutionArgs(execution_id=claim.execution_id, retention_ms=0)]
     [lost] = await bed.engine.execute_unbounded(trimming)
     assert isinstance(lost, errors.StoreError)
-    assert await bed.find(GivenBack, f"{claim.execution_id}/1") is not None
+    assert await bed.find(PendingRelease, f"{claim.execution_id}/1") is not None
     assert (await trim(bed)).executions == 1
     assert await active(bed) == 0
 

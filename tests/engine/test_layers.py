@@ -1,4 +1,4 @@
-"""Layers around the door: each does its one thing, and they stack."""
+"""Layers around the entry point: each does its one thing, and they stack."""
 
 import asyncio
 from contextlib import contextmanager
@@ -10,7 +10,15 @@ from flowfabric import errors
 from flowfabric.contracts.executions import ChangePriorityArgs
 from flowfabric.contracts.reads import DescribeExecutionArgs, ServerTimeArgs
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.layers import CircuitBreaker, Door, Metered, Rate, RateLimited, Traced, operation_name
+from flowfabric.engine.layers import (
+    CircuitBreaker,
+    EntryPoint,
+    Metered,
+    Rate,
+    RateLimited,
+    Traced,
+    operation_name,
+)
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, FaultyStore
 
@@ -81,9 +89,9 @@ async def test_a_span_never_shows_content(bed):
 
 async def test_commands_sent_together_share_a_span(bed):
     tracer = Tracer()
-    door = Traced(bed.engine, tracer)
-    await door.execute_many([bed.creation(), bed.creation()])
-    await door.execute_many([bed.creation(), prioritise(bed.new_execution_id())], namespace="tenant")
+    layered = Traced(bed.engine, tracer)
+    await layered.execute_many([bed.creation(), bed.creation()])
+    await layered.execute_many([bed.creation(), prioritise(bed.new_execution_id())], namespace="tenant")
     assert [span[:2] for span in tracer.spans] == [
         ["ff.create_execution", {"count": 2}],
         ["ff.execute_many", {"count": 2, "namespace": "tenant"}],
@@ -96,17 +104,17 @@ async def test_commands_sent_together_share_a_span(bed):
 @pytest.mark.scenario("FAULT-005")
 async def test_every_call_is_recorded_with_its_duration_and_its_outcome(bed):
     sink, ticks = Sink(), iter([1.0, 1.5, 2.0, 4.0])
-    door = Metered(bed.engine, sink, clock=lambda: next(ticks))
-    await door.execute(bed.creation())
+    layered = Metered(bed.engine, sink, clock=lambda: next(ticks))
+    await layered.execute(bed.creation())
     with pytest.raises(errors.ExecutionNotFound):
-        await door.execute(prioritise(bed.new_execution_id()))
+        await layered.execute(prioritise(bed.new_execution_id()))
     assert sink.calls == [("create_execution", 0.5, "ok"), ("change_priority", 2.0, "execution_not_found")]
 
 
 async def test_of_commands_sent_together_each_is_recorded(bed):
     sink, ticks = Sink(), iter([1.0, 1.5])
-    door = Metered(bed.engine, sink, clock=lambda: next(ticks))
-    await door.execute_many([bed.creation(), prioritise(bed.new_execution_id())])
+    layered = Metered(bed.engine, sink, clock=lambda: next(ticks))
+    await layered.execute_many([bed.creation(), prioritise(bed.new_execution_id())])
     assert sink.calls == [("create_execution", 0.5, "ok"), ("change_priority", 0.5, "execution_not_found")]
 
 
@@ -118,7 +126,7 @@ async def test_a_call_that_is_given_up_is_recorded_as_cancelled(bed):
         async def execute_many(self, commands, **options):
             await asyncio.Event().wait()
 
-    sink, never = Sink(), cast("Door", Never())
+    sink, never = Sink(), cast("EntryPoint", Never())
     asked = asyncio.create_task(Metered(never, sink).execute(bed.creation()))
     await asyncio.sleep(0)
     asked.cancel()
@@ -135,32 +143,32 @@ def limited(bed, **limits):
 
 
 async def test_above_its_rate_a_command_is_refused_and_told_when_to_come_back(bed):
-    door = limited(bed, create_execution=(2, 1))
-    await door.execute(bed.creation())
+    layered = limited(bed, create_execution=(2, 1))
+    await layered.execute(bed.creation())
     with pytest.raises(errors.RateLimitExceeded) as caught:
-        await door.execute(bed.creation())
+        await layered.execute(bed.creation())
     assert caught.value.details == {"operation": "create_execution", "retry_after_ms": "500"}
     bed.clock.advance(500)
-    await door.execute(bed.creation())
+    await layered.execute(bed.creation())
 
 
 async def test_after_a_pause_a_burst_is_let_through_and_no_more(bed):
-    door = limited(bed, create_execution=(1, 3))
+    layered = limited(bed, create_execution=(1, 3))
     bed.clock.advance(60_000)
-    answers = await door.execute_many([bed.creation() for _ in range(5)])
+    answers = await layered.execute_many([bed.creation() for _ in range(5)])
     assert [isinstance(answer, Exception) for answer in answers] == [False] * 3 + [True] * 2
 
 
 async def test_an_operation_without_a_rate_passes(bed):
-    door = limited(bed, change_priority=(1, 1))
-    answers = await door.execute_many([bed.creation() for _ in range(20)])
+    layered = limited(bed, change_priority=(1, 1))
+    answers = await layered.execute_many([bed.creation() for _ in range(20)])
     assert not [answer for answer in answers if isinstance(answer, Exception)]
 
 
 async def test_what_is_refused_never_reaches_the_engine(bed):
-    door = limited(bed, create_execution=(1, 1))
+    layered = limited(bed, create_execution=(1, 1))
     args = [bed.creation(), bed.creation()]
-    await door.execute_many(args, request_ids=["a", "b"])
+    await layered.execute_many(args, request_ids=["a", "b"])
     assert (await bed.execution(args[0].execution_id)).last_request.request_id == "a"
     assert await bed.find(type(await bed.execution(args[0].execution_id)), args[1].execution_id) is None
 
@@ -282,10 +290,10 @@ async def test_commands_sent_together_that_are_all_invalid_say_nothing_about_the
 async def test_layers_stack(bed):
     tracer, sink = Tracer(), Sink()
     breaker = CircuitBreaker(limited(bed, create_execution=(1, 1)), clock=bed.clock.seconds())
-    door = Traced(Metered(breaker, sink), tracer)
-    await door.execute(bed.creation())
+    layered = Traced(Metered(breaker, sink), tracer)
+    await layered.execute(bed.creation())
     with pytest.raises(errors.RateLimitExceeded):
-        await door.execute(bed.creation())
+        await layered.execute(bed.creation())
     assert [call[2] for call in sink.calls] == ["ok", "rate_limit_exceeded"]
     assert [span[2] for span in tracer.spans] == ["closed", "rate_limit_exceeded"]
 
@@ -293,7 +301,7 @@ async def test_layers_stack(bed):
 async def test_an_engine_sends_everything_through_its_layers():
     tracer = Tracer()
     sink = Sink()
-    layers = (lambda door: Metered(door, sink), lambda door: Traced(door, tracer))
+    layers = (lambda inner: Metered(inner, sink), lambda inner: Traced(inner, tracer))
     async with Engine(MemoryStore(), namespace="default", layers=layers) as engine:
         await engine.execute(ServerTimeArgs())
         await engine.execute_many([ServerTimeArgs(), ServerTimeArgs()])

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from flowfabric.core.indexes import scope_of
 from flowfabric.core.records import VERSION_MARK, handler_for
-from flowfabric.engine.reach import Reach
+from flowfabric.engine.reach import QueueMatcher
 
 NAMESPACES = ["a", "a!", "ab", "b"]
 LANES = ["x", "x ", "x!", "y", "~"]
@@ -59,7 +59,7 @@ def test_a_walk_finds_every_scope_within_reach_once_and_in_order(existing, names
         if namespace in (None, one) and lane in lanes and set(required) <= offered
         if kind is None or not handled or kind in handled
     ]
-    found, _ = walk(all_scopes, Reach(namespace, lanes, offered, handled), limit)
+    found, _ = walk(all_scopes, QueueMatcher(namespace, lanes, offered, handled), limit)
     assert found == sorted(expected)
 
 
@@ -76,33 +76,33 @@ def test_a_walk_finds_the_scopes_of_the_workers_version_and_of_earlier_ones(exis
         )
         for kind, version, needs in existing
     }
-    found, _ = walk(served, Reach("a", ["x"], ["cpu"], versions, versions), 1)
+    found, _ = walk(served, QueueMatcher("a", ["x"], ["cpu"], versions, versions), 1)
     assert found == sorted(filter(served.get, served))
 
 
 def test_ten_thousand_kinds_of_others_cost_one_read_more():
     others = [spelled("a", "x", (), f"kind-{number:05}") for number in range(10_000)]
     own = spelled("a", "x", (), "mail")
-    found, reads = walk([*others, own], Reach("a", ["x"], [], ["mail"]), 32)
+    found, reads = walk([*others, own], QueueMatcher("a", ["x"], [], ["mail"]), 32)
     assert (found, reads) == ([own], 2)
 
 
 def test_ten_thousand_scopes_that_need_something_else_cost_one_read_more():
     others = [spelled("a", "x", (f"can-{number:05}",)) for number in range(10_000)]
     own = spelled("a", "x", ("gpu",))
-    found, reads = walk([*others, own], Reach("a", ["x"], ["gpu"]), 32)
+    found, reads = walk([*others, own], QueueMatcher("a", ["x"], ["gpu"]), 32)
     assert (found, reads) == ([own], 2)
 
 
 def test_ten_thousand_scopes_that_need_more_than_is_offered_cost_one_read_more():
     others = [spelled("a", "x", ("cpu", f"can-{number:05}")) for number in range(10_000)]
-    found, reads = walk(others, Reach("a", ["x"], ["cpu", "gpu"]), 32)
+    found, reads = walk(others, QueueMatcher("a", ["x"], ["cpu", "gpu"]), 32)
     assert (found, reads) == ([], 2)
 
 
 def test_ten_thousand_other_lanes_cost_one_read_for_each_lane_that_is_served():
     others = [spelled("a", f"lane-{number:05}", ()) for number in range(10_000) if number != 5_000]
     own = [spelled("a", lane, ()) for lane in ("early", "lane-05000", "zero")]
-    found, reads = walk([*others, *own], Reach("a", ["early", "lane-05000", "zero"], []), 32)
+    found, reads = walk([*others, *own], QueueMatcher("a", ["early", "lane-05000", "zero"], []), 32)
     assert found == own
     assert reads == 3

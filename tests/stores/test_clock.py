@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from flowfabric.stores.clock import STEP_BACK_MS_MAX, TOLD_MS_MAX, ClockStep, StoreClock, ToldTime
+from flowfabric.stores.clock import STEP_BACK_MS_MAX, TOLD_MS_MAX, ClockStep, ServerTime, StoreClock
 from tests.stores.builders import commit, event
 
 NOW = 1_700_000_000_000
@@ -43,7 +43,7 @@ def test_the_offset_counts_before_the_mark() -> None:
 def test_what_a_server_told_is_carried_on_for_a_moment(monkeypatch: pytest.MonkeyPatch) -> None:
     monotonic_s = 5.0
     monkeypatch.setattr("time.monotonic", lambda: monotonic_s)
-    clock, told = StoreClock(), ToldTime()
+    clock, told = StoreClock(), ServerTime()
     assert told.now(clock) is None
     told.tell(NOW - 50, 7, NOW)
     assert told.now(clock) == NOW + 7
@@ -54,7 +54,7 @@ def test_what_a_server_told_is_carried_on_for_a_moment(monkeypatch: pytest.Monke
 
 
 def test_what_a_server_told_is_never_before_the_mark_and_can_be_forgotten() -> None:
-    clock, told = StoreClock(), ToldTime()
+    clock, told = StoreClock(), ServerTime()
     told.tell(NOW + 5_000, 0, NOW)
     assert told.now(clock) == NOW + 5_000
     told.forget()

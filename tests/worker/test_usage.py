@@ -8,7 +8,7 @@ from flowfabric import Fatal, FixedBackoff, FlowFabric, Retry
 from flowfabric.contracts.budgets import ReportUsageArgs, UsageApplied, UsageHardBreach, UsageSoftBreach
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.states import PublicState
-from flowfabric.engine.layers import Door
+from flowfabric.engine.layers import EntryPoint
 from flowfabric.errors import BudgetConflict, BudgetExceeded, Contention, InvalidInput, QuotaPolicyNotFound
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task import SyncTask, Task
@@ -89,12 +89,12 @@ async def test_a_report_whose_answer_was_lost_counts_once():
     class Forgetful:
         """Has done the first report, and says that others were faster."""
 
-        def __init__(self, door: Door) -> None:
-            self.execute_many = door.execute_many
-            self._door, self._has_forgotten = door, False
+        def __init__(self, layered: EntryPoint) -> None:
+            self.execute_many = layered.execute_many
+            self._entry_point, self._has_forgotten = layered, False
 
         async def execute(self, command: Any, **told: Any) -> Any:
-            answer = await self._door.execute(command, **told)
+            answer = await self._entry_point.execute(command, **told)
             if isinstance(command, ReportUsageArgs) and not self._has_forgotten:
                 self._has_forgotten = True
                 raise Contention

@@ -8,7 +8,7 @@ import pytest
 from flowfabric import FlowFabric
 from flowfabric.contracts.executions import CompleteExecutionArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.engine.layers import Door
+from flowfabric.engine.layers import EntryPoint
 from flowfabric.errors import InvalidInput, Unavailable
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task import Task
@@ -116,9 +116,9 @@ async def test_a_busy_worker_claims_nothing(app: FlowFabric) -> None:
 
 
 class HoldingBack:
-    """A door that lets no completion through until it is opened."""
+    """An entry point that lets no completion through until it is opened."""
 
-    def __init__(self, inner: Door, opened: asyncio.Event) -> None:
+    def __init__(self, inner: EntryPoint, opened: asyncio.Event) -> None:
         self._inner = inner
         self._opened = opened
 
@@ -133,7 +133,7 @@ class HoldingBack:
 
 async def test_a_slot_is_free_as_its_handler_ends_but_only_so_many_outcomes_may_be_on_the_way() -> None:
     opened, begun = asyncio.Event(), list[int]()
-    app = FlowFabric(store=MemoryStore(), layers=[lambda door: HoldingBack(door, opened)])
+    app = FlowFabric(store=MemoryStore(), layers=[lambda inner: HoldingBack(inner, opened)])
 
     @app.handler
     async def noting(number: int) -> None:
@@ -282,14 +282,14 @@ async def test_what_was_claimed_while_the_worker_stopped_goes_back_unstarted(app
 async def test_a_handler_that_will_not_end_does_not_hold_up_the_worker(
     app: FlowFabric, caplog: pytest.LogCaptureFixture
 ) -> None:
-    begun, let_go = asyncio.Event(), asyncio.Event()
+    begun, unblocked = asyncio.Event(), asyncio.Event()
 
     @app.handler
     async def stubborn() -> None:
         begun.set()
-        while not let_go.is_set():
+        while not unblocked.is_set():
             try:
-                await let_go.wait()
+                await unblocked.wait()
             except asyncio.CancelledError:
                 continue
 
@@ -297,7 +297,7 @@ async def test_a_handler_that_will_not_end_does_not_hold_up_the_worker(
         await app.submit(stubborn)
         await begun.wait()
     assert "it is left behind" in caplog.text
-    let_go.set()
+    unblocked.set()
     await asyncio.sleep(0)
 
 

@@ -118,13 +118,13 @@ def _print_event(event: AnyEvent, *, as_json: bool) -> None:
 
 def event_line(event: AnyEvent) -> str:
     """When, what, about which execution, and the details that tell most."""
-    name, details = event_told(event)
+    name, details = format_event(event)
     shown = " ".join(f"{key}={value}" for key, value in details.items() if value not in (None, ""))
     subject = event.execution_id or event.flow_id
     return printable(f"{shown_time(event.at_ms)}  {family_of(event)} {name}  {subject}  {shown}").rstrip()
 
 
-def event_told(event: AnyEvent) -> tuple[str, dict[str, Any]]:
+def format_event(event: AnyEvent) -> tuple[str, dict[str, Any]]:
     """What happened, in a word, and the details that tell most."""
     match event:
         case CompletionEvent():

@@ -9,7 +9,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.cli.exits import OK
-from flowfabric.cli.following import event_told
+from flowfabric.cli.following import format_event
 from flowfabric.cli.journal import JOURNAL_HEADERS, journal_rows
 from flowfabric.cli.output import (
     print_fields,
@@ -177,7 +177,7 @@ def _entry_fields(entry: JournalEntry) -> dict[str, Any]:
 
 
 def _event_fields(event: AnyEvent) -> dict[str, Any]:
-    name, details = event_told(event)
+    name, details = format_event(event)
     return {
         "cursor": event.cursor,
         "family": family_of(event),
@@ -302,6 +302,6 @@ def _event_rows(portrait: Portrait) -> list[list[str]]:
 
 
 def _event_row(event: AnyEvent) -> list[str]:
-    name, details = event_told(event)
+    name, details = format_event(event)
     shown = " ".join(f"{key}={value}" for key, value in details.items() if value not in (None, ""))
     return [shown_time(event.at_ms), family_of(event), name, shown[:DETAIL_CHARS]]

@@ -79,7 +79,7 @@ RECLAIM_COUNT_MAX = 100
 STREAM_RETENTION_MAXLEN = 10_000
 STREAM_READ_HARD_CAP: Final = 10_000
 EARLIER_REQUESTS_MAX = 8
-"""How many answers a record keeps besides the last one, where a repetition would act anew. A task has no more
+"""How many earlier answers to commands that are not idempotent a record keeps. A task has no more
 frames than these on their way at a time, so each of them is written once however many replies are lost."""
 TAIL_BLOCK_MS_MAX = 30_000
 

@@ -424,19 +424,19 @@ class SettleAdmissionArgs(Command[AdmissionSettled]):
     admission_id: str
 
 
-class GiveAdmissionBackArgs(Command[AdmissionSettled]):
+class ApplyPendingReleaseArgs(Command[AdmissionSettled]):
     """Tell a quota policy that an execution has given up the lease it was admitted to."""
 
-    given_back_id: str
+    release_id: str
 
 
-class ForgetGivenBackArgs(Command[AdmissionSettled]):
+class ForgetPendingReleaseArgs(Command[AdmissionSettled]):
     """Remove the message that the quota policy knows by now."""
 
-    given_back_id: str
+    release_id: str
 
 
-class HeldBack(Outcome, tag="Settled"):
+class BlockedForHeadroom(Outcome, tag="Settled"):
     """The execution is ``blocked``, is reclaimed ``later``, or there is ``room`` for it."""
 
     action: str
@@ -444,7 +444,7 @@ class HeldBack(Outcome, tag="Settled"):
     """The key of the budget or quota policy that a blocked one waits for."""
 
 
-class HoldBackArgs(Command[HeldBack]):
+class BlockForHeadroomArgs(Command[BlockedForHeadroom]):
     """Block an execution for which there is no headroom, so that it leaves the claimable work."""
 
     execution_id: ExecutionId
@@ -452,13 +452,13 @@ class HoldBackArgs(Command[HeldBack]):
     """The worker's own policies by execution kind, for executions that bring none."""
 
 
-class LetGo(Outcome, tag="Settled"):
-    """The execution does not wait for this any more (``let_go``), or it did not (``gone``)."""
+class WaiterUnblocked(Outcome, tag="Settled"):
+    """The execution does not wait for this any more (``unblocked``), or it did not (``gone``)."""
 
     action: str
 
 
-class LetGoArgs(Command[LetGo]):
+class UnblockWaiterArgs(Command[WaiterUnblocked]):
     """Let an execution go that waits for the headroom of a budget or a quota policy."""
 
     execution_id: ExecutionId
@@ -466,7 +466,7 @@ class LetGoArgs(Command[LetGo]):
 
 
 class HeldBackRetried(Outcome, tag="Settled"):
-    """The execution is claimable again as far as this goes (``let_go``), is ``kept``, or is ``gone``."""
+    """The execution is claimable again as far as this goes (``unblocked``), is ``kept``, or is ``gone``."""
 
     action: str
 
@@ -530,11 +530,11 @@ class SettleQuotaHeadroomArgs(Command[HeadroomSettled]):
 
     quota_identity: str
     turn: int
-    let_go: int
+    unblocked: int
     more: bool
 
 
-class LookAfterWaitingArgs(Command[HeadroomSettled]):
+class ReleaseBlockedWorkArgs(Command[HeadroomSettled]):
     """Let those go that wait for a budget or a quota policy, as far as there is room, page by page."""
 
     subject: str

@@ -31,10 +31,10 @@ from flowfabric.core.records import (
     Flow,
     FlowMember,
     FlowProgress,
-    GivenBack,
     JournalRecord,
     Lane,
     Message,
+    PendingRelease,
     Question,
     QuotaPolicy,
     Record,
@@ -144,7 +144,7 @@ DUE_LEDGER: Final = "due_ledger"
 DUE_RESERVED: Final = "due_reserved"
 DUE_HEADROOM: Final = "due_headroom"
 DUE_ADMISSION: Final = "due_admission"
-DUE_GIVEN_BACK: Final = "due_given_back"
+DUE_PENDING_RELEASE: Final = "due_given_back"
 RETENTION: Final = "retention"
 """Ended executions by their end; in scopes of their own those with a date of their own, and flows."""
 
@@ -157,7 +157,7 @@ DUE_SCHEDULE: Final = "due_schedule"
 DUE_WORKER: Final = "due_worker"
 DUE_WORKER_DEATH: Final = "due_worker_death"
 
-OUTBOX: Final = frozenset({DUE_MESSAGE, DUE_MEMBER_CANCEL, DUE_GIVEN_BACK, DUE_HEADROOM})
+OUTBOX: Final = frozenset({DUE_MESSAGE, DUE_MEMBER_CANCEL, DUE_PENDING_RELEASE, DUE_HEADROOM})
 """What is due in these is dispatched by whoever commits it; their duties only see to what is left."""
 
 PRIMARY: Final = frozenset({ELIGIBLE, DELAYED, BLOCKED, ACTIVE, SUSPENDED, TERMINAL})
@@ -208,7 +208,7 @@ NAMES: Final = PRIMARY | {
     DUE_LEDGER,
     DUE_HEADROOM,
     DUE_ADMISSION,
-    DUE_GIVEN_BACK,
+    DUE_PENDING_RELEASE,
     RETENTION,
     SCHEDULES,
     DUE_SCHEDULE,
@@ -538,8 +538,8 @@ def _admission_rows(admission: Admission) -> set[IndexRow]:
     return {(DUE_ADMISSION, "", admission.settle_at, admission.identity)}
 
 
-def _given_back_rows(given_back: GivenBack) -> set[IndexRow]:
-    return {(DUE_GIVEN_BACK, "", given_back.due_at, given_back.identity)}
+def _pending_release_rows(pending_release: PendingRelease) -> set[IndexRow]:
+    return {(DUE_PENDING_RELEASE, "", pending_release.due_at, pending_release.identity)}
 
 
 def _progress_rows(progress: FlowProgress) -> set[IndexRow]:
@@ -597,7 +597,7 @@ _ROWS: Final[dict[type[Record], Callable[..., set[IndexRow]]]] = {
     BudgetLedger: _ledger_rows,
     QuotaPolicy: _quota_rows,
     Admission: _admission_rows,
-    GivenBack: _given_back_rows,
+    PendingRelease: _pending_release_rows,
     FlowProgress: _progress_rows,
     Lane: _lane_rows,
     Schedule: _schedule_rows,

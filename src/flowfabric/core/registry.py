@@ -25,15 +25,15 @@ class Rule:
     """A command type with the function that decides it."""
 
     __slots__ = (
-        "acts_anew",
         "command_type",
+        "compact",
+        "creates",
         "decide",
+        "expand",
+        "idempotent",
         "is_query",
-        "makes",
         "reads",
-        "restore",
         "result_type",
-        "shorten",
         "subject",
     )
 
@@ -43,22 +43,22 @@ class Rule:
         decide: Callable[[Work, Any], Any],
         subject: Callable[[Any], Key | None],
         reads: Callable[[Any], tuple[Key, ...]],
-        makes: Callable[[Any], tuple[Key, ...]],
+        creates: Callable[[Any], tuple[Key, ...]],
         *,
         is_query: bool,
-        acts_anew: bool,
-        shorten: Callable[[Any], Any],
-        restore: Callable[[Work, Any, Any], Any],
+        idempotent: bool,
+        compact: Callable[[Any], Any],
+        expand: Callable[[Work, Any, Any], Any],
     ) -> None:
         self.command_type = command_type
         self.decide = decide
         self.subject = subject
         self.reads = reads
-        self.makes = makes
+        self.creates = creates
         self.is_query = is_query
-        self.acts_anew = acts_anew
-        self.shorten = shorten
-        self.restore = restore
+        self.idempotent = idempotent
+        self.compact = compact
+        self.expand = expand
         self.result_type = result_type_of(command_type)
 
     def first_reads(self, command: Command[Any]) -> tuple[Key, ...]:
@@ -74,8 +74,8 @@ class Rule:
 
 RULES: Final[dict[type[Command[Any]], Rule]] = {}
 
-ACTING_ANEW: Final[set[str]] = set()
-"""The names of the commands whose rules are registered with ``acts_anew``."""
+NOT_IDEMPOTENT: Final[set[str]] = set()
+"""The names of the commands whose rules are registered with ``idempotent=False``."""
 
 
 def result_type_of(command_type: type[Command[Any]]) -> Any:
@@ -116,11 +116,11 @@ def rule(
     *,
     subject: Callable[[C], Key | None] = execution_subject,
     reads: Callable[[C], tuple[Key, ...]] = no_reads,
-    makes: Callable[[C], tuple[Key, ...]] = no_reads,
+    creates: Callable[[C], tuple[Key, ...]] = no_reads,
     query: bool = False,
-    acts_anew: bool = False,
-    shorten: Callable[[Any], Any] = whole,
-    restore: Callable[[Work, C, Any], Any] = as_remembered,
+    idempotent: bool = True,
+    compact: Callable[[Any], Any] = whole,
+    expand: Callable[[Work, C, Any], Any] = as_remembered,
 ) -> Callable[[Callable[[Work, C], R]], Callable[[Work, C], R]]:
     """Register the decorated function as the rule of ``command_type``.
 
@@ -129,13 +129,13 @@ def rule(
         subject: the key of the record the command is about. It keeps the last request id and
             outcome whenever the rule changes it.
         reads: keys that the rule is sure to read, so that they are loaded together.
-        makes: keys of records that it creates, and that are hardly ever there before. They are taken
+        creates: keys of records that it creates, and that are hardly ever there before. They are taken
             as absent and not loaded, until a commit finds out otherwise.
         query: True if the rule never changes anything, so that it need not wait for a commit.
-        acts_anew: True if the command has an effect again when it is repeated after another one.
+        idempotent: False if the command has an effect again when it is repeated after another one.
             Then its answer is kept for some time beside those of later commands.
-        shorten: takes out of an outcome what is on record anyway, before the outcome is remembered.
-        restore: puts it back when the request is repeated.
+        compact: takes out of an outcome what is on record anyway, before the outcome is remembered.
+        expand: puts it back when the request is repeated.
     """
 
     def register(decide: Callable[[Work, C], R]) -> Callable[[Work, C], R]:
@@ -145,14 +145,14 @@ def rule(
             decide,
             subject,
             reads,
-            makes=makes,
+            creates=creates,
             is_query=query,
-            acts_anew=acts_anew,
-            shorten=shorten,
-            restore=restore,
+            idempotent=idempotent,
+            compact=compact,
+            expand=expand,
         )
-        if acts_anew:
-            ACTING_ANEW.add(command_type.__name__)
+        if not idempotent:
+            NOT_IDEMPOTENT.add(command_type.__name__)
         return decide
 
     return register

@@ -35,7 +35,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     request_id: str
     namespace: str | None = None
-    """The only namespace whose records the caller may see; None for a caller without bounds."""
+    """The only namespace whose records the caller may see; None for an unrestricted caller."""
     actor: str = ""
     random: float = 0.0
     """A random number in [0, 1), minted with the envelope so that rules stay pure."""
@@ -168,7 +168,7 @@ class Work:
         assert record is None or isinstance(record, record_type)
         return record
 
-    def observe(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
+    def read_unchecked(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
         """The record as it was when it was loaded. The commit does not rest on it.
 
         For a fact that need only have been true: what somebody held when they asked. Whatever must
@@ -269,17 +269,17 @@ class Work:
         if bound is not None and namespace != bound:
             raise errors.InvalidInput(field="namespace", value=namespace, rule=f"must be {bound!r}")
 
-    def execution(self, execution_id: str, *, observed: bool = False) -> Execution:
+    def execution(self, execution_id: str, *, unchecked: bool = False) -> Execution:
         """The execution with this id, in the caller's namespace.
 
         Args:
             execution_id: which one.
-            observed: whether it is only observed; see ``observe``.
+            unchecked: whether the commit leaves its version unchecked; see ``read_unchecked``.
 
         Raises:
             ExecutionNotFound: there is none, or it belongs to another namespace.
         """
-        record = (self.observe if observed else self.read)(Execution, execution_id)
+        record = (self.read_unchecked if unchecked else self.read)(Execution, execution_id)
         namespace = self.envelope.namespace
         if record is None or record.removing_since is not None or namespace not in (None, record.namespace):
             raise errors.ExecutionNotFound(execution_id=execution_id)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from flowfabric import errors
 from flowfabric.contracts.leases import IssueClaimGrantArgs, IssueClaimGrantOutcome
 from flowfabric.contracts.quotas import CheckAdmissionArgs
-from flowfabric.core.commands import HeldBack, HoldBackArgs, LetGoArgs
+from flowfabric.core.commands import BlockedForHeadroom, BlockForHeadroomArgs, UnblockWaiterArgs
 from flowfabric.core.records import Budget, Execution, QuotaPolicy, key_for
 from flowfabric.engine.listing import load_records
 from flowfabric.engine.operations import operation
@@ -54,22 +54,24 @@ async def claim_admitted(
     if unasked:
         await _ask_and_claim(engine, commands, answers, unasked, envelope)
     refused = [
-        HoldBackArgs(execution_id=command.execution_id, policies=command.policies)
+        BlockForHeadroomArgs(execution_id=command.execution_id, policies=command.policies)
         for command, answer in zip(commands, answers, strict=True)
         if isinstance(answer, NO_HEADROOM)
     ]
     if refused:
-        await hold_back(engine, refused, envelope)
+        await block_for_headroom(engine, refused, envelope)
     return answers
 
 
-async def hold_back(engine: Context, commands: Sequence[HoldBackArgs], envelope: Envelope) -> set[str]:
+async def block_for_headroom(
+    engine: Context, commands: Sequence[BlockForHeadroomArgs], envelope: Envelope
+) -> set[str]:
     """Hold back that of the work for which there is no headroom. Returns what is blocked now."""
     answers = await engine.execute_many(commands, namespace=envelope.namespace)
     subjects = {
         command.execution_id: answer.subject
         for command, answer in zip(commands, answers, strict=True)
-        if isinstance(answer, HeldBack) and answer.action == "blocked"
+        if isinstance(answer, BlockedForHeadroom) and answer.action == "blocked"
     }
     try:
         await _look_again(engine, subjects, envelope)
@@ -93,7 +95,7 @@ async def _look_again(engine: Context, held: dict[str, Key], envelope: Envelope)
         return
     found = await load_records(engine.store, list(subjects.values()))
     letting_go = [
-        LetGoArgs(execution_id=execution_id, waits_for=subject.partition("}:")[2])
+        UnblockWaiterArgs(execution_id=execution_id, waits_for=subject.partition("}:")[2])
         for (execution_id, subject), record in zip(subjects.items(), found, strict=True)
         if _has_returned(record)
     ]
@@ -167,5 +169,5 @@ async def issue_claim_grant(
     try:
         return await decide_admitted(engine, args, envelope)
     except NO_HEADROOM:
-        await hold_back(engine, [HoldBackArgs(execution_id=args.execution_id)], envelope)
+        await block_for_headroom(engine, [BlockForHeadroomArgs(execution_id=args.execution_id)], envelope)
         raise

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.cache import RecordCache
     from flowfabric.engine.notifier import Notifier
     from flowfabric.engine.observing import Observer
-    from flowfabric.stores.base import Commit, Ledger, Store
+    from flowfabric.stores.base import Commit, RecordStore, Store
 
 CONFLICTS_MAX: Final = 64
 """After so many conflicts a command is answered with ``Contention``."""
@@ -315,11 +315,11 @@ class Batcher:
 
 
 async def decide(
-    store: Ledger, batch: Sequence[Request], working_set: WorkingSet, cache: RecordCache | None = None
+    store: RecordStore, batch: Sequence[Request], working_set: WorkingSet, cache: RecordCache | None = None
 ) -> None:
     """Run the rules of a batch in order, and again from the first one for as long as any lacks a record."""
     for request in batch:
-        for key in request.rule.makes(request.command):
+        for key in request.rule.creates(request.command):
             working_set.assume_absent(key)
     wanted = {key for request in batch for key in request.reads if not working_set.has(key)}
     for _ in range(LOADS_MAX):
@@ -331,7 +331,9 @@ async def decide(
     raise AssertionError(f"rules still ask for records after {LOADS_MAX} loads: {sorted(wanted)[:3]}")
 
 
-async def _load(store: Ledger, wanted: set[Key], working_set: WorkingSet, cache: RecordCache | None) -> None:
+async def _load(
+    store: RecordStore, wanted: set[Key], working_set: WorkingSet, cache: RecordCache | None
+) -> None:
     """Load records and the time. A record that another batch is writing is taken from that batch's commit."""
     if cache is not None and await cache.wait_for_writes(wanted):
         wanted = {key for key in wanted if key in working_set.unverified or not working_set.has(key)}

@@ -27,14 +27,14 @@ from flowfabric.contracts.leases import (
 )
 from flowfabric.contracts.partitions import Partition
 from flowfabric.core.commands import (
+    BlockForHeadroomArgs,
     CandidateClaimed,
     CandidateEnded,
     ClaimCandidateArgs,
-    HoldBackArgs,
 )
 from flowfabric.core.indexes import SEPARATOR
 from flowfabric.core.records import Execution, key_for
-from flowfabric.engine.admission import NO_HEADROOM, claim_admitted, decide_admitted, hold_back
+from flowfabric.engine.admission import NO_HEADROOM, block_for_headroom, claim_admitted, decide_admitted
 from flowfabric.engine.claims import Candidate, Row
 from flowfabric.engine.operations import operation
 from flowfabric.engine.reach import kind_in
@@ -154,8 +154,10 @@ async def _claim_page(
                 raise answer
         if page and any(isinstance(answer, NO_HEADROOM) for answer in others):
             # Where there is none for one there is none for many, and one commit can block them all.
-            holding = [HoldBackArgs(execution_id=one.execution_id, policies=args.policies) for one in page]
-            blocked = await hold_back(engine, holding, envelope)
+            holding = [
+                BlockForHeadroomArgs(execution_id=one.execution_id, policies=args.policies) for one in page
+            ]
+            blocked = await block_for_headroom(engine, holding, envelope)
             page = [one for one in page if one.execution_id not in blocked]
     return refusals
 

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR
 from flowfabric.core.records import Lane, key_for, lane_identity
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
-from flowfabric.engine.reach import Reach, Requirements
+from flowfabric.engine.reach import QueueMatcher, Requirements
 from flowfabric.stores.base import RESERVED_MS, Take, Taken, take_by_reading
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class Snapshot:
 class Plan:
     """What the claims of all workers share that serve the same queues."""
 
-    def __init__(self, reach: Reach) -> None:
+    def __init__(self, reach: QueueMatcher) -> None:
         self.reach = reach
         self.lock = asyncio.Lock()
         self.snapshot: Snapshot | None = None
@@ -119,14 +119,14 @@ class ClaimPlanner:
         self._numbers = itertools.count()
         self._plans: dict[Hashable, Plan] = {}
         self._served: dict[LaneOfNamespace, int] = {}
-        self._snapshots: dict[Snapshot, Reach] = {}
+        self._snapshots: dict[Snapshot, QueueMatcher] = {}
         """Those that commits have to keep true."""
         self._reading: set[Snapshot] = set()
         self._contended_until = 0.0
 
     def plan(self, *serves: Any) -> Plan:
-        """The plan of the workers with these arguments of ``Reach``, which are hashable."""
-        plan = self._plans.get(serves) or Plan(Reach(*serves))
+        """The plan of the workers with these arguments of ``QueueMatcher``, which are hashable."""
+        plan = self._plans.get(serves) or Plan(QueueMatcher(*serves))
         _remember(self._plans, serves, plan)
         return plan
 

@@ -9,7 +9,7 @@ import msgspec
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
 from flowfabric.core.indexes import IndexRow, index_rows
 from flowfabric.core.records import Execution, Key, LastRequest, Record
-from flowfabric.core.registry import ACTING_ANEW
+from flowfabric.core.registry import NOT_IDEMPOTENT
 from flowfabric.stores.base import Change, Commit
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ def repeated_outcome(rule: Rule, command: Command[Any], work: Work) -> Any:
         return None
     if answered.operation != type(command).__name__ or _is_foreign(subject, work):
         return None
-    return rule.restore(work, command, rule.outcome_decoder.decode(answered.outcome))
+    return rule.expand(work, command, rule.outcome_decoder.decode(answered.outcome))
 
 
 def _answered(subject: Record, request_id: str) -> LastRequest | None:
@@ -62,7 +62,7 @@ def _is_foreign(subject: Record, work: Work) -> bool:
 def remember_outcome(rule: Rule, command: Command[Any], work: Work, outcome: Any) -> None:
     """Keep request id and outcome in the subject, if the rule changed it.
 
-    The answer that was there before goes, unless its command would act anew when it is repeated.
+    The answer that was there before goes, unless its command would take effect again when it is repeated.
     """
     key = rule.subject(command)
     if key is None:
@@ -70,10 +70,10 @@ def remember_outcome(rule: Rule, command: Command[Any], work: Work, outcome: Any
     subject = work.writes.get(key)
     if subject is not None:
         before = subject.last_request
-        if before is not None and before.operation in ACTING_ANEW:
+        if before is not None and before.operation in NOT_IDEMPOTENT:
             subject.earlier_requests = (*subject.earlier_requests, before)[-EARLIER_REQUESTS_MAX:]
         subject.last_request = LastRequest(
-            work.envelope.request_id, _encode_outcome(rule.shorten(outcome)), type(command).__name__
+            work.envelope.request_id, _encode_outcome(rule.compact(outcome)), type(command).__name__
         )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from flowfabric.engine.layers import Door
+from flowfabric.engine.layers import EntryPoint
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,7 +30,7 @@ class OutboxContext(Protocol):
         """Carry out commands that may concern any namespace."""
 
 
-class Context(OutboxContext, Door, Protocol):
+class Context(OutboxContext, EntryPoint, Protocol):
     """What any other operation may use."""
 
     cache: RecordCache

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from flowfabric.contracts.base import Command
-    from flowfabric.engine.layers import Door, Layer
+    from flowfabric.engine.layers import EntryPoint, Layer
     from flowfabric.engine.observing import Observer
     from flowfabric.stores.base import Commit, Durability, Store
 
@@ -89,7 +89,7 @@ class Engine(Subscribing, Owned):
     Args:
         store: where everything is kept. The engine opens and closes it.
         namespace: the namespace of commands that do not name another.
-        layers: what wraps the door, the innermost first: ``lambda door: Traced(door, tracer)``.
+        layers: what wraps the entry point, the innermost first: ``lambda inner: Traced(inner, tracer)``.
         actor: whose commands those are that name nobody, for the operator log.
         observer: is told of commits, sweeps and the like.
     """
@@ -107,9 +107,9 @@ class Engine(Subscribing, Owned):
         self.actor = actor
         self.namespace = namespace
         self.observer = observer
-        self._door: Door = CoreHandler(self)
+        self._entry_point: EntryPoint = CoreHandler(self)
         for layer in layers:
-            self._door = layer(self._door)
+            self._entry_point = layer(self._entry_point)
         self.notifier = Notifier()
         self.tallies = Tallies(lambda saving: self._batcher.submit(saving, self._unbounded_envelope("")))
         self.completions = CompletionWaiters(store, self.notifier)
@@ -237,7 +237,9 @@ class Engine(Subscribing, Owned):
             return await elsewhere.carry(
                 lambda: self.execute(command, request_id=request_id, namespace=namespace, actor=actor)
             )
-        return await self._door.execute(command, request_id=request_id, namespace=namespace, actor=actor)
+        return await self._entry_point.execute(
+            command, request_id=request_id, namespace=namespace, actor=actor
+        )
 
     async def execute_many(
         self,
@@ -256,7 +258,7 @@ class Engine(Subscribing, Owned):
             return await elsewhere.carry(
                 lambda: self.execute_many(commands, request_ids=request_ids, namespace=namespace, actor=actor)
             )
-        return await self._door.execute_many(
+        return await self._entry_point.execute_many(
             commands, request_ids=request_ids, namespace=namespace, actor=actor
         )
 

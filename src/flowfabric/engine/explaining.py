@@ -34,7 +34,7 @@ from flowfabric.core.rules.mailbox import mailbox_identity
 from flowfabric.core.vocabulary import BlockerKind, Continuation
 from flowfabric.engine.listing import load_executions, load_records
 from flowfabric.engine.operations import operation
-from flowfabric.engine.reach import Reach
+from flowfabric.engine.reach import QueueMatcher
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
@@ -191,7 +191,7 @@ async def _ahead(
     prefix = scope_of(execution.namespace, execution.lane_id, "")
     scopes = await engine.store.index_scopes(indexes.ELIGIBLE, prefix, limit=SCOPES_MAX)
     offers = {(worker.capabilities, worker.kinds, tuple(worker.versions.items())) for worker in workers}
-    reaches = [Reach(execution.namespace, [execution.lane_id], *offer) for offer in offers]
+    reaches = [QueueMatcher(execution.namespace, [execution.lane_id], *offer) for offer in offers]
     capable = [reach for reach in reaches if reach.serves(eligible_scope(execution))]
     count = 0
     for scope in scopes:

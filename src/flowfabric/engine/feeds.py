@@ -40,7 +40,7 @@ from flowfabric.contracts.limits import TAIL_BLOCK_MS_MAX
 from flowfabric.contracts.signals import SignalEffect
 from flowfabric.core.events import SPARED
 from flowfabric.engine.cursors import format_event_cursor, parse_event_cursor
-from flowfabric.engine.layers import Door
+from flowfabric.engine.layers import EntryPoint
 from flowfabric.engine.listing import load_executions
 from flowfabric.engine.operations import operation
 from flowfabric.engine.topics import EVENTS, execution_topic, feed_topic
@@ -76,7 +76,7 @@ class FeedOptions(TypedDict, total=False):
     """Only of executions that had this tag when it happened, such as ``("team.name", "media")``."""
 
 
-class EventSource(Door, Protocol):
+class EventSource(EntryPoint, Protocol):
     """What a feed needs of an engine, be it over a store or over a server."""
 
     notifier: Notifier

@@ -21,13 +21,13 @@ from flowfabric.core.commands import (
     ForgetLedgersArgs,
     HeadroomSettled,
     LedgersForgotten,
-    LetGo,
-    LetGoArgs,
-    LookAfterWaitingArgs,
     PruneLedgersArgs,
     ReadRoomArgs,
+    ReleaseBlockedWorkArgs,
     SettleBudgetHeadroomArgs,
     SettleQuotaHeadroomArgs,
+    UnblockWaiterArgs,
+    WaiterUnblocked,
 )
 from flowfabric.core.indexes import ATTACHED, RESUMING, WAITING, WANTED, scope_of
 from flowfabric.core.records import (
@@ -65,18 +65,18 @@ COUNTS_MAX: Final = 3
 ACTOR: Final = "headroom"
 
 
-async def look_after_waiting(
-    engine: OutboxContext, args: LookAfterWaitingArgs, _envelope: Envelope
+async def release_blocked_work(
+    engine: OutboxContext, args: ReleaseBlockedWorkArgs, _envelope: Envelope
 ) -> HeadroomSettled:
     """Let those go that wait, page by page, as long as there is room for them."""
-    look = _look_after_budget if kind_of(args.subject) == Budget.KIND else _look_after_quota
+    look = _release_for_budget if kind_of(args.subject) == Budget.KIND else _release_for_quota
     for _ in range(args.pages):
         if not await look(engine, args.subject.partition("/")[2]):
             return HeadroomSettled(action="done")
     return HeadroomSettled(action="more")
 
 
-operation(LookAfterWaitingArgs)(look_after_waiting)
+operation(ReleaseBlockedWorkArgs)(release_blocked_work)
 
 
 class Page(msgspec.Struct, frozen=True):
@@ -96,7 +96,7 @@ class Page(msgspec.Struct, frozen=True):
 NOTHING_TO_DO: Final = Page(failed=False, last=True)
 
 
-async def _look_after_budget(engine: OutboxContext, identity: str) -> bool:
+async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:
     """Cancel a page, or let a page go. Returns whether to look again at once."""
     [budget] = await load_records(engine.store, [key_for(Budget, identity)])
     if not isinstance(budget, Budget) or (budget.cancelling_at is None and budget.waking_at is None):
@@ -134,10 +134,10 @@ async def _wake_page(engine: OutboxContext, budget: Budget) -> Page:
             limit, scope = budget.hard_limits.get(dimension), scope_of(budget.budget_id, dimension)
             room = max(0, limit - used.get(dimension, 0)) if limit else None
             rows += await engine.store.read_index(WANTED, scope, upto=room, limit=PAGE)
-    return Page(failed=_any_failed(await _let_go(engine, rows, budget.budget_id)), last=len(rows) < PAGE)
+    return Page(failed=_any_failed(await _unblock(engine, rows, budget.budget_id)), last=len(rows) < PAGE)
 
 
-async def _look_after_quota(engine: OutboxContext, identity: str) -> bool:
+async def _release_for_quota(engine: OutboxContext, identity: str) -> bool:
     """Let go as many as there is room for. Returns whether to look again at once."""
     [left] = await _run(engine, [ReadRoomArgs(quota_identity=identity, page=PAGE)])
     if isinstance(left, Exception):
@@ -149,10 +149,10 @@ async def _look_after_quota(engine: OutboxContext, identity: str) -> bool:
         resumed, others = await _let_some_go(engine, quota_id + RESUMING, left.room_to_resume)
         room = min(room, left.room_to_resume - resumed)
     begun, more = await _let_some_go(engine, quota_id, room)
-    let_go, others = resumed + begun, others or more
+    unblocked, others = resumed + begun, others or more
     [settled] = await _run(
         engine,
-        [SettleQuotaHeadroomArgs(quota_identity=identity, turn=left.turn, let_go=let_go, more=others)],
+        [SettleQuotaHeadroomArgs(quota_identity=identity, turn=left.turn, unblocked=unblocked, more=others)],
     )
     return isinstance(settled, HeadroomSettled) and settled.action != "done"
 
@@ -165,24 +165,28 @@ async def _let_some_go(engine: OutboxContext, scope: str, room: int) -> tuple[in
     Returns:
         How many were let go, and whether others may still wait.
     """
-    let_go, any_failed = 0, False
+    unblocked, any_failed = 0, False
     after: tuple[int, str] | None = None
     for _ in range(STEPS_MAX):
-        wanted = room - let_go
+        wanted = room - unblocked
         rows = await engine.store.read_index(WAITING, scope, after=after, limit=wanted + 1)
-        answers = await _let_go(engine, rows[:wanted], scope.removesuffix(RESUMING))
-        let_go += sum(isinstance(answer, LetGo) and answer.action == "let_go" for answer in answers)
+        answers = await _unblock(engine, rows[:wanted], scope.removesuffix(RESUMING))
+        unblocked += sum(
+            isinstance(answer, WaiterUnblocked) and answer.action == "unblocked" for answer in answers
+        )
         any_failed |= _any_failed(answers)
         if len(rows) <= wanted:
-            return let_go, any_failed
-        if let_go == room:
+            return unblocked, any_failed
+        if unblocked == room:
             break
         after = rows[wanted - 1]
-    return let_go, True
+    return unblocked, True
 
 
-async def _let_go(engine: OutboxContext, rows: Sequence[tuple[int, str]], waits_for: str) -> list[Any]:
-    return await _run(engine, [LetGoArgs(execution_id=member, waits_for=waits_for) for _, member in rows])
+async def _unblock(engine: OutboxContext, rows: Sequence[tuple[int, str]], waits_for: str) -> list[Any]:
+    return await _run(
+        engine, [UnblockWaiterArgs(execution_id=member, waits_for=waits_for) for _, member in rows]
+    )
 
 
 def _any_failed(answers: Sequence[Any]) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol, Unpack
 
-from flowfabric.engine.layers import Door
+from flowfabric.engine.layers import EntryPoint
 
 if TYPE_CHECKING:
     from flowfabric.contracts.events import AnyEvent, Family
@@ -20,7 +20,7 @@ class Clock(Protocol):
         """The store's clock, in milliseconds."""
 
 
-class AnyEngine(Door, Clock, Protocol):
+class AnyEngine(EntryPoint, Clock, Protocol):
     """An engine: it carries out commands, tells the time, and wakes those who wait."""
 
     namespace: str | None

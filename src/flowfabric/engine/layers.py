@@ -1,8 +1,8 @@
-"""Layers around the one door: tracing, metrics, a rate limit and a circuit breaker.
+"""Layers around the one entry point: tracing, metrics, a rate limit and a circuit breaker.
 
-A layer takes a door and is one, so layers stack in any order::
+A layer takes an entry point and is one, so layers stack in any order::
 
-    door = Traced(Metered(RateLimited(engine, limits), sink), tracer)
+    layered = Traced(Metered(RateLimited(engine, limits), sink), tracer)
 
 The rule this module keeps: a layer never changes a command or an answer. It lets a command
 through, or refuses it before it reaches the engine.
@@ -36,7 +36,7 @@ COOL_DOWN_S: Final = 30.0
 _HUMP: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
 
 
-class Door(Protocol):
+class EntryPoint(Protocol):
     """What carries out commands: an engine, or a layer around one."""
 
     async def execute(
@@ -60,8 +60,11 @@ class Door(Protocol):
         """Carry out many commands; each has its own outcome or exception."""
 
 
-Layer: TypeAlias = "Callable[[Door], Door]"
-"""What wraps a door in another."""
+Door: TypeAlias = EntryPoint
+"""Its earlier name."""
+
+Layer: TypeAlias = "Callable[[EntryPoint], EntryPoint]"
+"""What wraps an entry point in another."""
 
 
 @cache
@@ -101,7 +104,7 @@ _FENCED: Final = ("lease_id", "lease_epoch", "attempt_id")
 class Traced:
     """Opens a span ``ff.<operation>`` around every command, and one around commands sent together."""
 
-    def __init__(self, inner: Door, tracer: Tracer) -> None:
+    def __init__(self, inner: EntryPoint, tracer: Tracer) -> None:
         self._inner = inner
         self._tracer = tracer
 
@@ -160,7 +163,7 @@ class Metered:
     """Reports every command with its duration. Commands sent together share theirs."""
 
     def __init__(
-        self, inner: Door, sink: MetricsSink, *, clock: Callable[[], float] = time.perf_counter
+        self, inner: EntryPoint, sink: MetricsSink, *, clock: Callable[[], float] = time.perf_counter
     ) -> None:
         self._inner = inner
         self._sink = sink
@@ -251,7 +254,7 @@ class RateLimited:
     """Refuses commands above their operation's rate. Operations without a rate pass."""
 
     def __init__(
-        self, inner: Door, limits: Mapping[str, Rate], *, clock: Callable[[], float] = time.monotonic
+        self, inner: EntryPoint, limits: Mapping[str, Rate], *, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._inner = inner
         self._clock = clock
@@ -317,7 +320,7 @@ class CircuitBreaker:
     through as a trial: if the store answers, the circuit closes; if not, it stays open as long again.
 
     Args:
-        inner: the door behind the breaker.
+        inner: the entry point behind the breaker.
         name: how the breaker calls itself when it refuses.
         faults_max: faults in a row that open the circuit.
         cool_down_s: how long it stays open.
@@ -326,7 +329,7 @@ class CircuitBreaker:
 
     def __init__(
         self,
-        inner: Door,
+        inner: EntryPoint,
         *,
         name: str = "store",
         faults_max: int = FAULTS_MAX,

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from flowfabric.core.records import AnyRecord, Key, Record
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
-    from flowfabric.stores.base import Ledger
+    from flowfabric.stores.base import RecordStore
 
 Row = tuple[int, str]
 """The sort value and the member of an index row."""
@@ -88,7 +88,7 @@ async def server_time(engine: Context, args: ServerTimeArgs, envelope: Envelope)
     return ServerTime(now_ms=await engine.store.now())
 
 
-async def load_records(store: Ledger, keys: list[str]) -> list[Record | None]:
+async def load_records(store: RecordStore, keys: list[str]) -> list[Record | None]:
     """The records with these keys, in order."""
     if not keys:
         return []

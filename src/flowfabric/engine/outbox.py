@@ -14,17 +14,17 @@ import msgspec
 
 from flowfabric.contracts.base import Command
 from flowfabric.core.commands import (
+    ApplyPendingReleaseArgs,
     CancelFlowMemberArgs,
     DeliverMessageArgs,
-    ForgetGivenBackArgs,
-    GiveAdmissionBackArgs,
-    LookAfterWaitingArgs,
+    ForgetPendingReleaseArgs,
+    ReleaseBlockedWorkArgs,
 )
-from flowfabric.core.indexes import DUE_GIVEN_BACK, DUE_HEADROOM, DUE_MEMBER_CANCEL, DUE_MESSAGE, OUTBOX
+from flowfabric.core.indexes import DUE_HEADROOM, DUE_MEMBER_CANCEL, DUE_MESSAGE, DUE_PENDING_RELEASE, OUTBOX
 from flowfabric.core.records import Message
 from flowfabric.core.rules.transitions import CHANGED
 from flowfabric.core.work import Envelope
-from flowfabric.engine.headroom import look_after_waiting
+from flowfabric.engine.headroom import release_blocked_work
 from flowfabric.engine.sizes import BATCH_MAX
 from flowfabric.stores.base import Store
 
@@ -64,26 +64,26 @@ def cancel_member(member: str) -> CancelFlowMemberArgs:
     return CancelFlowMemberArgs(member_id=member)
 
 
-def give_back(member: str) -> GiveAdmissionBackArgs:
+def apply_pending_release(member: str) -> ApplyPendingReleaseArgs:
     """The command for an entry of the admissions that are not needed any more."""
-    return GiveAdmissionBackArgs(given_back_id=member)
+    return ApplyPendingReleaseArgs(release_id=member)
 
 
-def forget_given_back(member: str) -> ForgetGivenBackArgs:
+def forget_pending_release(member: str) -> ForgetPendingReleaseArgs:
     """The command for such an entry once its quota policy knows."""
-    return ForgetGivenBackArgs(given_back_id=member)
+    return ForgetPendingReleaseArgs(release_id=member)
 
 
-def look_after_some(member: str) -> LookAfterWaitingArgs:
+def release_first_page(member: str) -> ReleaseBlockedWorkArgs:
     """The command for headroom that has returned. One page; a duty does the rest."""
-    return LookAfterWaitingArgs(subject=member, pages=1)
+    return ReleaseBlockedWorkArgs(subject=member, pages=1)
 
 
 DELIVERIES: Final[dict[str, Delivery]] = {
     DUE_MESSAGE: Delivery(deliver),
     DUE_MEMBER_CANCEL: Delivery(cancel_member),
-    DUE_GIVEN_BACK: Delivery(give_back, forget_given_back),
-    DUE_HEADROOM: Delivery(look_after_some, carry_out=look_after_waiting),
+    DUE_PENDING_RELEASE: Delivery(apply_pending_release, forget_pending_release),
+    DUE_HEADROOM: Delivery(release_first_page, carry_out=release_blocked_work),
 }
 
 

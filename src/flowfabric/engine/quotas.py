@@ -14,7 +14,7 @@ from flowfabric.contracts.quotas import (
     QuotaKeys,
     QuotaKeyUsage,
 )
-from flowfabric.core.commands import LetGoArgs
+from flowfabric.core.commands import UnblockWaiterArgs
 from flowfabric.core.indexes import QUOTA_KEYS, RESUMING, WAITING, quota_queue_row
 from flowfabric.core.records import Execution, QuotaPolicy, key_for
 from flowfabric.core.state import is_eligible
@@ -44,7 +44,9 @@ async def admit_in_order(
     """
     quota_id = quota_key_id_of(args.quota_policy_id, args.quota_key)
     ahead = [one for one in await _ahead(engine, args, envelope) if one.quota_id in (None, quota_id)]
-    blocked = [LetGoArgs(execution_id=one.execution_id, waits_for=quota_id) for one in ahead if one.blockers]
+    blocked = [
+        UnblockWaiterArgs(execution_id=one.execution_id, waits_for=quota_id) for one in ahead if one.blockers
+    ]
     if blocked:
         await engine.execute_many(blocked, namespace=envelope.namespace)
     first: list[tuple[Command[Any], Envelope]] = [

@@ -31,7 +31,7 @@ REQUIREMENTS_MAX: Final = 1_024
 """How many digests are remembered."""
 
 
-class Reach:
+class QueueMatcher:
     """The scopes of some lanes, of one namespace or of all, that a worker can serve.
 
     Args:
@@ -41,7 +41,7 @@ class Reach:
         kinds: what it has handlers for; empty for a worker that takes everything.
         versions: the versions of these handlers, as a mapping or as pairs; 1 where absent.
 
-    >>> reach = Reach("tenant", ["lane"], {"cpu", "gpu"}, {"mail"})
+    >>> reach = QueueMatcher("tenant", ["lane"], {"cpu", "gpu"}, {"mail"})
     >>> reach.serves(scope_of("tenant", "lane", " mail", "gpu", ""))
     True
     >>> reach.behind(scope_of("tenant", "lane", " fax", "")) == scope_of("tenant", "lane", " mail")

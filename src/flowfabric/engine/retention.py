@@ -33,8 +33,8 @@ from flowfabric.core.records import (
     Flow,
     FlowMember,
     FlowProgress,
-    GivenBack,
     Key,
+    PendingRelease,
     kept_until,
     key_for,
     kind_of,
@@ -43,7 +43,7 @@ from flowfabric.core.rules.retention import KEPT, LOOK_AT_TREE, REMOVING, flow_d
 from flowfabric.engine.children import has_open_descendants
 from flowfabric.engine.listing import load_records
 from flowfabric.engine.operations import operation
-from flowfabric.engine.outbox import forget_given_back, give_back
+from flowfabric.engine.outbox import apply_pending_release, forget_pending_release
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
@@ -116,7 +116,7 @@ async def _remove_all(
     core = {key_for(record_type, identity) for record_type in last}
     while True:
         owned = await engine.store.list_owned(identity, limit=RECORDS_PER_STEP + len(core) + 1)
-        if debts := [key for key in owned if kind_of(key) == GivenBack.KIND]:
+        if debts := [key for key in owned if kind_of(key) == PendingRelease.KIND]:
             await _pay(engine, debts)
             continue
         keys = _one_step([key for key in owned if key not in core])
@@ -133,7 +133,7 @@ async def _pay(engine: Context, debts: list[Key]) -> None:
         FlowFabricError: a policy cannot be told now. The execution is kept until it can.
     """
     members = [debt.partition("/")[2] for debt in debts]
-    for command in (give_back, forget_given_back):
+    for command in (apply_pending_release, forget_pending_release):
         for answer in await engine.execute_unbounded([command(member) for member in members]):
             if isinstance(answer, Exception):
                 raise answer

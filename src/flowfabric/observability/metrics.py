@@ -1,6 +1,6 @@
 """Prometheus metrics of one process: what its commands, commits, sweeps and requests came to.
 
-``Metrics`` is a layer for the door and an observer for the engine::
+``Metrics`` is a layer for the entry point and an observer for the engine::
 
     metrics = Metrics()
     engine = Engine(store, layers=[metrics.layer], observer=metrics)
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.flows import EdgeDependencyPolicy
     from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.engine.layers import Door
+    from flowfabric.engine.layers import EntryPoint
     from flowfabric.stores.base import Durability
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -126,7 +126,7 @@ class Names:
 class Measured(Metered):
     """The layer that counts commands and what their answers mean."""
 
-    def __init__(self, inner: Door, metrics: Metrics) -> None:
+    def __init__(self, inner: EntryPoint, metrics: Metrics) -> None:
         super().__init__(inner, metrics)
         self._metrics = metrics
 
@@ -174,8 +174,8 @@ class Metrics:
         self._define_engine()
         self._define_server()
 
-    def layer(self, inner: Door) -> Door:
-        """Wrap a door so that what passes it is counted."""
+    def layer(self, inner: EntryPoint) -> EntryPoint:
+        """Wrap an entry point so that what passes it is counted."""
         return Measured(inner, self)
 
     def observe_process(self) -> None:

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from opentelemetry.trace import Span
 
     from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.engine.layers import Door
+    from flowfabric.engine.layers import EntryPoint
 
 SERVICE: Final = "flowfabric"
 LINKS_MAX: Final = 32
@@ -89,8 +89,8 @@ class Tracing:
 
     # Commands
 
-    def layer(self, inner: Door) -> Door:
-        """Wrap a door so that every command that passes it has a span."""
+    def layer(self, inner: EntryPoint) -> EntryPoint:
+        """Wrap an entry point so that every command that passes it has a span."""
         return Traced(inner, self)
 
     @contextmanager

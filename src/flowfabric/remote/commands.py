@@ -36,7 +36,7 @@ REQUESTS_MAX: Final = 4
 """How many requests with commands are in flight at once; while they are, the next one fills."""
 
 
-class Told(msgspec.Struct):
+class Result(msgspec.Struct):
     """One answer of a request with many commands."""
 
     outcome: msgspec.Raw = msgspec.Raw()
@@ -44,10 +44,10 @@ class Told(msgspec.Struct):
     problem: dict[str, Any] | None = None
 
 
-class ManyTold(msgspec.Struct):
+class Results(msgspec.Struct):
     """The answers to many commands, in their order."""
 
-    answers: list[Told]
+    answers: list[Result]
 
 
 class Sent(msgspec.Struct, eq=False):
@@ -108,10 +108,10 @@ class Commands:
             FlowFabricError: the server's refusal, or that no answer came.
         """
         kind = type(command)
-        told = {"operation": operation_name(kind), "command": command, "request_id": request_id}
+        result = {"operation": operation_name(kind), "command": command, "request_id": request_id}
         sent = Sent(
             kind,
-            pack(told, MSGPACK),
+            pack(result, MSGPACK),
             namespace,
             asyncio.get_running_loop().create_future(),
             self._caller(),
@@ -126,8 +126,8 @@ class Commands:
     async def send_alone(self, command: Command[Any], request_id: str, namespace: str | None) -> Any:
         """Send a command that the server may answer late, in a request of its own."""
         kind = type(command)
-        path, told = f"/v1/commands/{operation_name(kind)}", {"Idempotency-Key": request_id}
-        data = await self._post(path, pack(command, MSGPACK), told, namespace, [self._caller()], waits=True)
+        path, result = f"/v1/commands/{operation_name(kind)}", {"Idempotency-Key": request_id}
+        data = await self._post(path, pack(command, MSGPACK), result, namespace, [self._caller()], waits=True)
         return read_answer(data, result_type_of(kind))
 
     async def _send_queued(self) -> None:
@@ -149,9 +149,9 @@ class Commands:
         body = pack({"commands": [msgspec.Raw(sent.data) for sent in batch]}, MSGPACK)
         try:
             data = await self._post("/v1/commands", body, {}, namespace, [sent.caller for sent in batch])
-            answers = read_answer(data, ManyTold).answers
-            for sent, told in zip(batch, answers, strict=True):
-                _settle(sent, told)
+            answers = read_answer(data, Results).answers
+            for sent, result in zip(batch, answers, strict=True):
+                _settle(sent, result)
             return
         except Exception as error:  # noqa: BLE001 - it is the answer of all that are left, or of one of them
             refusal = error
@@ -174,7 +174,7 @@ class Commands:
         *,
         waits: bool = False,
     ) -> bytes:
-        told = {"Content-Type": MSGPACK, **headers, **bounds(namespace)}
+        result = {"Content-Type": MSGPACK, **headers, **bounds(namespace)}
         tracing, server = self._tracing, self._connection.url
         span = nullcontext({}) if tracing is None else tracing.asking("POST", path, callers, server=server)
         with span as carried:
@@ -184,7 +184,7 @@ class Commands:
                 is_closing=lambda: self._is_closing,
                 on_answer=None if tracing is None else tracing.answered,
                 content=body,
-                headers={**told, **carried},
+                headers={**result, **carried},
             )
 
     def _caller(self) -> Any:
@@ -206,14 +206,14 @@ def _may_be_about_one(error: Exception) -> bool:
     return isinstance(error, errors.StoreError) and not error.retryable
 
 
-def _settle(sent: Sent, told: Told) -> None:
+def _settle(sent: Sent, result: Result) -> None:
     """Give a command its answer. One that cannot be read is no other's trouble."""
     if sent.answer.done():  # whoever asked was cancelled
         return
-    if told.problem is not None:
-        sent.answer.set_exception(error_of(told.status, told.problem))
+    if result.problem is not None:
+        sent.answer.set_exception(error_of(result.status, result.problem))
         return
     try:
-        sent.answer.set_result(read_answer(told.outcome, result_type_of(sent.kind)))
+        sent.answer.set_result(read_answer(result.outcome, result_type_of(sent.kind)))
     except errors.FlowFabricError as error:
         sent.answer.set_exception(error)

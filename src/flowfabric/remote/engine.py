@@ -1,4 +1,4 @@
-"""The engine's one door, over a server: the same interface, and the same answers.
+"""The engine's one entry point, over a server: the same interface, and the same answers.
 
 It hears of changes by one long poll, which says that something happened and never what.
 """
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     import httpx
 
     from flowfabric.contracts.base import Command
-    from flowfabric.engine.layers import Door, Layer
+    from flowfabric.engine.layers import EntryPoint, Layer
     from flowfabric.remote.commands import RequestTracing
 
 R = TypeVar("R")
@@ -45,8 +45,8 @@ PATIENT: Final = (TailFramesArgs, TailEventsArgs, CancelFlowArgs)
 log = logging.getLogger("flowfabric.remote")
 
 
-class Outside:
-    """The door behind all layers: the way to the server."""
+class CoreHandler:
+    """The entry point behind all layers: the way to the server."""
 
     def __init__(self, engine: HttpEngine) -> None:
         self._engine = engine
@@ -91,7 +91,7 @@ class HttpEngine(Subscribing, Owned):
         url: where the server is, such as ``http://localhost:9090``.
         token: what the server knows the caller by.
         namespace: the namespace of commands that do not name another.
-        layers: what wraps the door, the innermost first.
+        layers: what wraps the entry point, the innermost first.
         transport: how requests are sent, for tests.
         tracing: opens spans for requests.
 
@@ -118,9 +118,9 @@ class HttpEngine(Subscribing, Owned):
         self._watch: asyncio.Task[None] | None = None
         self._request_prefix = ""
         self._request_numbers = itertools.count()
-        self._door: Door = Outside(self)
+        self._entry_point: EntryPoint = CoreHandler(self)
         for layer in layers:
-            self._door = layer(self._door)
+            self._entry_point = layer(self._entry_point)
 
     async def start(self) -> Durability:
         """Greet the server. Returns what an acknowledged command survives there.
@@ -187,7 +187,9 @@ class HttpEngine(Subscribing, Owned):
             return await elsewhere.carry(
                 lambda: self.execute(command, request_id=request_id, namespace=namespace, actor=actor)
             )
-        return await self._door.execute(command, request_id=request_id, namespace=namespace, actor=actor)
+        return await self._entry_point.execute(
+            command, request_id=request_id, namespace=namespace, actor=actor
+        )
 
     async def execute_many(
         self,
@@ -202,7 +204,7 @@ class HttpEngine(Subscribing, Owned):
             return await elsewhere.carry(
                 lambda: self.execute_many(commands, request_ids=request_ids, namespace=namespace, actor=actor)
             )
-        return await self._door.execute_many(
+        return await self._entry_point.execute_many(
             commands, request_ids=request_ids, namespace=namespace, actor=actor
         )
 

@@ -24,7 +24,7 @@ _BY_STATUS: Final[dict[int, type[errors.FlowFabricError]]] = {
     503: errors.StoreUnreachable,
     504: errors.StoreTimeout,
 }
-"""What answers without a code mean: they come from the door, or from something in between."""
+"""What answers without a code mean: they come from the access middleware, or from something in between."""
 
 
 RETRYABLE: Final = frozenset({429, 502, 503, 504})

@@ -1,4 +1,4 @@
-"""The ASGI application: the door in front of the routes.
+"""The ASGI application: the access middleware in front of the routes.
 
 Deny by default: a route exists only as a row of the table, every row names its role, and a request
 without a known token goes no further, whatever its path. The web page checks its own sessions.
@@ -21,7 +21,7 @@ from starlette.routing import Route as StarletteRoute
 
 from flowfabric import errors
 from flowfabric.server.access import ANYONE, NOBODY, Principal, Tokens, role_missing
-from flowfabric.server.calls import PLACE, Call
+from flowfabric.server.calls import SLOT, Call
 from flowfabric.server.problems import UNEXPECTED, Problem, Refused, plain_problem, problem_of
 from flowfabric.server.routes import ROUTES
 from flowfabric.server.service import Service
@@ -89,7 +89,7 @@ def _middleware(service: Service) -> list[Middleware]:
         *cors,
         Middleware(Watch, service=service),
         Middleware(WebPage, service=service),
-        Middleware(Door, service=service),
+        Middleware(AccessMiddleware, service=service),
     ]
 
 
@@ -120,7 +120,7 @@ class Outermost:
         await self._app(scope, receive, send_with_headers if scope["type"] == "http" else send)
 
 
-class Door:
+class AccessMiddleware:
     """Lets a request in if its token is known, or if its path is open to everybody."""
 
     def __init__(self, app: ASGIApp, service: Service) -> None:
@@ -144,16 +144,16 @@ class Door:
             await self._let_in(principal, scope, receive, send)
 
     async def _let_in(self, principal: Principal, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass the request on, which has a place until its answer is on the way."""
+        """Pass the request on, which has a slot until its answer is on the way."""
         try:
-            place = scope[PLACE] = self._service.place_for(principal)
+            slot = scope[SLOT] = self._service.slot_for(principal)
         except Refused as refusal:
             await _respond(refusal.problem)(scope, receive, send)
             return
         try:
             await self._app(scope, receive, send)
         finally:
-            place.give_back()
+            slot.release()
 
     def _principal_of(self, scope: Scope) -> Principal | None:
         if not self._tokens:

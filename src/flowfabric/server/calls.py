@@ -40,9 +40,9 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.engine.engine import Engine
     from flowfabric.server.access import Principal
-    from flowfabric.server.places import Place
     from flowfabric.server.routing import Route
     from flowfabric.server.service import Service
+    from flowfabric.server.slots import Slot
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -61,8 +61,8 @@ HANDED_OVER: Final = (
     ReadNotesArgs,
 )
 """What tells a submitter what a handler has for them: that may be the link which they shall pass on."""
-PLACE: Final = "flowfabric.place"
-"""Where the door leaves the place of a request, in its scope."""
+SLOT: Final = "flowfabric.slot"
+"""Where the access middleware leaves the slot of a request, in its scope."""
 NO_STORE: Final = {"Cache-Control": "no-store"}
 _REQUEST_ID: Final = re.compile(r"[!-~]{0,256}")
 
@@ -76,7 +76,7 @@ def unreadable(what: str, route: Route) -> Refused:
 
 
 class Call:
-    """A request that has passed the door, as the function of its route sees it."""
+    """A request that has passed the access middleware, as the function of its route sees it."""
 
     def __init__(self, request: Request, route: Route, service: Service, principal: Principal) -> None:
         self.request = request
@@ -103,19 +103,19 @@ class Call:
         return bound if named is None else named
 
     @property
-    def place(self) -> Place:
+    def slot(self) -> Slot:
         """What this request takes of the server. Requests to routes that are open to everybody have none."""
-        place: Place = self.request.scope[PLACE]
-        return place
+        slot: Slot = self.request.scope[SLOT]
+        return slot
 
     async def wait_for(self, work: Coroutine[Any, Any, R]) -> R:
         """What the work answers, which may wait for something to happen; unless the server ends before.
 
         Raises:
-            Refused: the caller's party has too many that wait, or the server is shutting down.
+            Refused: the caller's tenant has too many that wait, or the server is shutting down.
         """
         try:
-            self.place.wait()
+            self.slot.wait()
         except Refused:
             work.close()
             raise
@@ -123,7 +123,7 @@ class Call:
 
     async def execute(self, command: Command[R]) -> R:
         """Carry out a command for whoever asks, within the bounds of their token."""
-        return await self.told(command, await self.execute_unseen(as_principal(self.principal, command)))
+        return await self.masked(command, await self.execute_unseen(as_principal(self.principal, command)))
 
     async def execute_unseen(self, command: Command[R]) -> R:
         """The same, for an outcome that is not told to whoever asks."""
@@ -134,7 +134,7 @@ class Call:
             actor=self.principal.name,
         )
 
-    async def told(self, command: Command[R], outcome: R) -> R:
+    async def masked(self, command: Command[R], outcome: R) -> R:
         """An outcome as whoever asks may see it: without waitpoint tokens, unless they may use them."""
         knows = KNOW_TOKENS | {Role.SUBMIT} if isinstance(command, HANDED_OVER) else KNOW_TOKENS
         if self.principal.may(knows) or not may_hold_tokens(outcome):
@@ -155,10 +155,10 @@ class Call:
             raise errors.InvalidInput(field="Idempotency-Key", rule="up to 256 visible ASCII characters")
         return given
 
-    def request_id_at(self, place: int) -> str | None:
+    def request_id_at(self, position: int) -> str | None:
         """The id of one of many commands in this request. It is short, whatever the request's is."""
         given = self.request_id
-        return f"{hashlib.sha256(given.encode()).hexdigest()}/{place}" if given else None
+        return f"{hashlib.sha256(given.encode()).hexdigest()}/{position}" if given else None
 
     # What the request says
 

@@ -25,8 +25,8 @@ from flowfabric.sse import Message, encoded, heartbeat
 if TYPE_CHECKING:
     from starlette.types import Receive, Scope, Send
 
-    from flowfabric.server.places import Party
     from flowfabric.server.service import Service
+    from flowfabric.server.slots import Tenant
 
 log = logging.getLogger("flowfabric.server")
 
@@ -58,7 +58,7 @@ def _written(messages: list[Message], place: str) -> bytes:
 class LiveResponse(Response):
     """An answer that goes on until its source is over, the client is gone, or the server ends."""
 
-    def __init__(self, source: Source, first: list[Message], service: Service, party: Party) -> None:
+    def __init__(self, source: Source, first: list[Message], service: Service, tenant: Tenant) -> None:
         super().__init__(
             media_type=EVENT_STREAM, headers={"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
         )
@@ -66,7 +66,7 @@ class LiveResponse(Response):
         self._source = source
         self._first = first
         self._service = service
-        self._party = party
+        self._tenant = tenant
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send messages for as long as there is somebody to take them."""
@@ -74,7 +74,7 @@ class LiveResponse(Response):
         if scope["method"] == "HEAD":
             await send({"type": "http.response.body"})
             return
-        with self._service.live_place(self._party):
+        with self._service.live_slot(self._tenant):
             telling = asyncio.ensure_future(self._tell(scope, send))
             leaving = asyncio.ensure_future(_until_left(receive))
             ending = asyncio.ensure_future(self._service.until_close())

@@ -1,4 +1,4 @@
-"""What a route is: one row with everything that the door, the documents and the tests need."""
+"""What a route is: one row with everything that the access middleware, the documents and the tests need."""
 
 from __future__ import annotations
 

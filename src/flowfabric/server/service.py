@@ -11,8 +11,8 @@ import msgspec
 
 from flowfabric.engine.topics import EVENTS
 from flowfabric.server.access import TokenEntry
-from flowfabric.server.places import Party, Place, Pool
 from flowfabric.server.problems import refused
+from flowfabric.server.slots import ConcurrencyLimit, Slot, Tenant
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
@@ -152,10 +152,12 @@ class Service:
         self.changes = Changes(engine.notifier)
         self.waiting = 0
         """How many requests wait for something to happen."""
-        self._requests = Pool("requests", each=options.requests_per_namespace_max)
-        self._waits = Pool("waiting requests", each=options.waits_per_namespace_max, most=options.waits_max)
-        self._streams = Pool("stream_ops calls", most=options.streams_max)
-        self._live = Pool("live streams", most=options.live_max)
+        self._requests = ConcurrencyLimit("requests", each=options.requests_per_namespace_max)
+        self._waits = ConcurrencyLimit(
+            "waiting requests", each=options.waits_per_namespace_max, most=options.waits_max
+        )
+        self._streams = ConcurrencyLimit("stream_ops calls", most=options.streams_max)
+        self._live = ConcurrencyLimit("live streams", most=options.live_max)
         self._rotating = False
         self._auditing = False
         self._closing = asyncio.Event()
@@ -184,38 +186,38 @@ class Service:
         """How many clients follow what happens."""
         return self._live.taken
 
-    def place_for(self, principal: Principal) -> Place:
-        """The place of a request; whoever asked for it gives it back.
+    def slot_for(self, principal: Principal) -> Slot:
+        """The slot of a request; whoever asked for it gives it back.
 
         Raises:
-            Refused: the principal's party has its share of requests.
+            Refused: the principal's tenant has its share of requests.
         """
-        return Place(Party.of(principal), self._requests, self._waits)
+        return Slot(Tenant.of(principal), self._requests, self._waits)
 
     @contextmanager
-    def stream_permit(self, party: Party) -> Iterator[None]:
-        """A place among the stream operations.
+    def stream_permit(self, tenant: Tenant) -> Iterator[None]:
+        """A slot among the stream operations.
 
         Raises:
-            Refused: all are taken, the party has its share, or the server is shutting down.
+            Refused: all are taken, the tenant has its share, or the server is shutting down.
         """
         self._require_open()
-        self._streams.require(party)
-        with self._streams.taking(party):
+        self._streams.require(tenant)
+        with self._streams.taking(tenant):
             yield
 
-    def require_live_place(self, party: Party) -> None:
-        """Look for a place among those who follow what happens.
+    def require_live_slot(self, tenant: Tenant) -> None:
+        """Look for a slot among those who follow what happens.
 
         Raises:
-            Refused: all are taken, the party has its share, or the server is shutting down.
+            Refused: all are taken, the tenant has its share, or the server is shutting down.
         """
         self._require_open()
-        self._live.require(party)
+        self._live.require(tenant)
 
-    def live_place(self, party: Party) -> AbstractContextManager[None]:
-        """Take a place among those who follow what happens."""
-        return self._live.taking(party)
+    def live_slot(self, tenant: Tenant) -> AbstractContextManager[None]:
+        """Take a slot among those who follow what happens."""
+        return self._live.taking(tenant)
 
     async def until_close(self) -> None:
         """Wait until the server takes no more requests."""
@@ -223,7 +225,7 @@ class Service:
 
     @asynccontextmanager
     async def rotation_permit(self) -> AsyncIterator[None]:
-        """The only place for rotating keys.
+        """The only slot for rotating keys.
 
         Raises:
             Refused: a rotation is going on.
@@ -242,7 +244,7 @@ class Service:
 
     @contextmanager
     def audit_permit(self) -> Iterator[None]:
-        """The only place for an audit, which reads a whole store.
+        """The only slot for an audit, which reads a whole store.
 
         Raises:
             Refused: one is going on.

@@ -1,4 +1,4 @@
-"""Watches requests from outside the door: counts them, and names each one.
+"""Watches requests from outside the access middleware: counts them, and names each one.
 
 Every request has an id, the client's own or a new one. It is in the answer and in every line that is
 logged on the way, so that a complaint about one answer leads to its lines.

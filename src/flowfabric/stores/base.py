@@ -124,7 +124,7 @@ class Taken(NamedTuple):
     """Whether others have reservations in this queue."""
 
 
-class Ledger(Protocol):
+class RecordStore(Protocol):
     """What deciding needs of a store: the time, the records, and a commit."""
 
     async def now(self) -> int:
@@ -147,7 +147,7 @@ class Ledger(Protocol):
         """
 
 
-class Borrowed(Ledger, Protocol):
+class Borrowed(RecordStore, Protocol):
     """A store inside a transaction that somebody else began and will end.
 
     What is committed here becomes true when that transaction commits. Between ``begin`` and
@@ -174,7 +174,7 @@ class Borrowed(Ledger, Protocol):
         """Leave the transaction as it was at ``begin``. Harmless if it is over already."""
 
 
-class Store(Ledger, Protocol):
+class Store(RecordStore, Protocol):
     """Where records, indexes, events and frames live.
 
     A store that processes share should also have ``async take(takes: list[Take]) -> list[Taken]``.
@@ -200,10 +200,7 @@ class Store(Ledger, Protocol):
         """Let go of the store. Closing twice is harmless."""
 
     def place_of(self, key: Key) -> int:
-        """Where a record lives. A commit changes the records of one place.
-
-        Most stores have one place for everything.
-        """
+        """The shard of a record; 0 unless the store is sharded. A commit writes in one shard."""
 
     @property
     def batches_at_once(self) -> int:

@@ -39,7 +39,7 @@ def host_clock_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-class ToldTime:
+class ServerTime:
     """What a store's server said about the time, good for a moment.
 
     Every answer of the server tells the time, so asking for nothing but the time is seldom needed. It is

@@ -1,4 +1,4 @@
-"""The engine's door, and feeds, for code that blocks."""
+"""The engine's entry point, and feeds, for code that blocks."""
 
 from __future__ import annotations
 

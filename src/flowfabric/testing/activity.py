@@ -17,7 +17,7 @@ from flowfabric.testing.crashing import SimulatedWorker, current_worker, freeze_
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
-    from flowfabric.engine.layers import Door
+    from flowfabric.engine.layers import EntryPoint
     from flowfabric.engine.notifier import Notifier, Subscription
 
 R = TypeVar("R")
@@ -84,7 +84,7 @@ class Activity:
         own = {execution_topic(lease.claim.execution_id) for lease in worker.worker.leases}
         return any(by is worker and own.intersection(one.topics) for one, by in list(self._awake.items()))
 
-    def layer(self, inner: Door) -> Door:
+    def layer(self, inner: EntryPoint) -> EntryPoint:
         """The layer that an engine needs to be watched."""
         return _Watched(inner, self)
 
@@ -151,7 +151,7 @@ class Activity:
 
 
 class _Watched:
-    def __init__(self, inner: Door, activity: Activity) -> None:
+    def __init__(self, inner: EntryPoint, activity: Activity) -> None:
         self._inner = inner
         self._activity = activity
 

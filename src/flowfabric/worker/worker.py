@@ -25,7 +25,7 @@ from flowfabric.contracts.leases import ClaimBatchArgs, LeaseTtlMs
 from flowfabric.contracts.limits import CLAIM_BATCH_MAX, WORKER_TTL_MS
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.engine.ownership import running_loop
-from flowfabric.engine.reach import Reach
+from flowfabric.engine.reach import QueueMatcher
 from flowfabric.engine.topics import claimable_topic
 from flowfabric.minting import new_uuid4
 from flowfabric.outages import Outage
@@ -211,7 +211,7 @@ class Worker:
             with self._engine.notifier.subscribe(*topics) as changes:
                 self._wake = changes.event
                 # Of any kind, since handlers may be added while it waits.
-                changes.serves = Reach(
+                changes.serves = QueueMatcher(
                     self._namespace, self.options.lanes, self.options.capabilities
                 ).may_serve
                 while not self._stopping.is_set():

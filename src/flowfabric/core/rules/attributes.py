@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 
-@rule(ChangePriorityArgs, acts_anew=True)
+@rule(ChangePriorityArgs, idempotent=False)
 def change_priority(work: Work, args: ChangePriorityArgs) -> ChangePriorityResult:
     """Give waiting work another place in the queue, also while it is delayed or blocked.
 
@@ -76,7 +76,7 @@ def update_progress(work: Work, args: UpdateProgressArgs) -> UpdateProgressResul
     return ProgressUpdated()
 
 
-@rule(SetExecutionTagsArgs, acts_anew=True)
+@rule(SetExecutionTagsArgs, idempotent=False)
 def set_execution_tags(work: Work, args: SetExecutionTagsArgs) -> SetExecutionTagsResult:
     """Add or replace tags. An ended execution can be tagged too.
 
@@ -87,7 +87,7 @@ def set_execution_tags(work: Work, args: SetExecutionTagsArgs) -> SetExecutionTa
     return _merge_tags(work, args.execution_id, args.tags)
 
 
-@rule(SetExecutionTagArgs, acts_anew=True)
+@rule(SetExecutionTagArgs, idempotent=False)
 def set_execution_tag(work: Work, args: SetExecutionTagArgs) -> SetExecutionTagsResult:
     """Add or replace one tag.
 

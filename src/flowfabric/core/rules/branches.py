@@ -192,7 +192,7 @@ def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool
     """Whether it is worth asking the budget again. The commit does not rest on its busy counters."""
     identity = budget_identity(wanted.budget_id)
     work.load(key_for(Budget, identity), key_for(BudgetUsage, identity))
-    budget, usage = work.observe(Budget, identity), work.observe(BudgetUsage, identity)
+    budget, usage = work.read_unchecked(Budget, identity), work.read_unchecked(BudgetUsage, identity)
     if budget is None or usage is None or budget.namespace != execution.namespace:
         return True
     return fits(budget, usage.usage, wanted.dimension, wanted.amount)
@@ -217,7 +217,7 @@ def _blocker(work: Work, args: SuspendBranchesArgs) -> Blocker:
     """What holds an execution that waits for no signal."""
     if not args.child_groups:
         wanted = args.headroom[0]
-        budget = work.observe(Budget, budget_identity(wanted.budget_id))
+        budget = work.read_unchecked(Budget, budget_identity(wanted.budget_id))
         name = (budget and budget.name) or wanted.budget_id
         return Blocker(
             kind=BlockerKind.BUDGET,

@@ -169,7 +169,7 @@ def _definition(budget: Budget) -> tuple[object, ...]:
     )
 
 
-@rule(ChangeBudgetLimitsArgs, subject=budget_subject, reads=_usage_keys, acts_anew=True)
+@rule(ChangeBudgetLimitsArgs, subject=budget_subject, reads=_usage_keys, idempotent=False)
 def change_budget_limits(work: Work, args: ChangeBudgetLimitsArgs) -> BudgetLimitsChanged:
     """Set limits. They hold from the next report and the next claim on.
 
@@ -250,7 +250,7 @@ def close_budget(work: Work, budget: Budget, dimension: str) -> None:
 # Resetting
 
 
-@rule(ResetBudgetArgs, subject=budget_subject, reads=_usage_keys, acts_anew=True)
+@rule(ResetBudgetArgs, subject=budget_subject, reads=_usage_keys, idempotent=False)
 def reset_budget(work: Work, args: ResetBudgetArgs) -> ResetBudgetResult:
     """Begin a new period, because an operator wants it.
 

@@ -98,8 +98,8 @@ def claimed_again(
 @rule(
     ClaimCandidateArgs,
     reads=lambda args: (key_for(Payload, args.execution_id),),
-    shorten=held,
-    restore=claimed_again,
+    compact=held,
+    expand=claimed_again,
 )
 def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResult:
     """Claim what an index offered, whichever way it has to be claimed.

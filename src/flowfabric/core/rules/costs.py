@@ -46,7 +46,7 @@ def record_cost(work: Work, args: RecordCostArgs) -> RecordCostResult:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
         InvalidInput: a sum is above 2**53-1, or there are too many dimensions.
     """
-    check_lease(work, work.execution(args.execution_id, observed=True), args.fence)
+    check_lease(work, work.execution(args.execution_id, unchecked=True), args.fence)
     scope, key = f"{args.execution_id}/cost", content_digest((args.dedup_key, args.amounts)).hex()
     costs = costs_up_from(work, args.execution_id)
     if recall(work, scope, key) is None:

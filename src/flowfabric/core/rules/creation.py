@@ -63,7 +63,7 @@ def _reservation_keys(args: CreateExecutionArgs) -> tuple[Key, ...]:
     return (key_for(Reservation, reservation_identity(args.namespace, args.idempotency_key)),)
 
 
-@rule(CreateExecutionArgs, reads=_reservation_keys, makes=lambda args: (execution_subject(args),))
+@rule(CreateExecutionArgs, reads=_reservation_keys, creates=lambda args: (execution_subject(args),))
 def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionResult:
     """Admit a unit of work: eligible at once, or delayed if its time is in the future.
 

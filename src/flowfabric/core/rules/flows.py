@@ -242,7 +242,7 @@ def ack_cancel_member(work: Work, args: AckCancelMemberArgs) -> CancelMemberAckn
 # Tags
 
 
-@rule(SetFlowTagsArgs, subject=flow_subject, acts_anew=True)
+@rule(SetFlowTagsArgs, subject=flow_subject, idempotent=False)
 def set_flow_tags(work: Work, args: SetFlowTagsArgs) -> SetFlowTagsResult:
     """Add or replace tags. A flow that has ended can be tagged too.
 
@@ -253,7 +253,7 @@ def set_flow_tags(work: Work, args: SetFlowTagsArgs) -> SetFlowTagsResult:
     return _merge_tags(work, args.flow_id, args.tags)
 
 
-@rule(SetFlowTagArgs, subject=flow_subject, acts_anew=True)
+@rule(SetFlowTagArgs, subject=flow_subject, idempotent=False)
 def set_flow_tag(work: Work, args: SetFlowTagArgs) -> SetFlowTagsResult:
     """Add or replace one tag.
 

@@ -19,17 +19,17 @@ from flowfabric import errors
 from flowfabric.contracts.ids import budget_id_of, quota_key_id_of, quota_policy_id_of
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core.commands import (
+    BlockedForHeadroom,
+    BlockForHeadroomArgs,
     CancelForBudgetArgs,
     CancelledForBudget,
     HeadroomSettled,
-    HeldBack,
-    HoldBackArgs,
-    LetGo,
-    LetGoArgs,
     ReadRoomArgs,
     RoomLeft,
     SettleBudgetHeadroomArgs,
     SettleQuotaHeadroomArgs,
+    UnblockWaiterArgs,
+    WaiterUnblocked,
 )
 from flowfabric.core.policies import adopt_policy
 from flowfabric.core.records import (
@@ -156,8 +156,8 @@ def _require_admission(work: Work, execution: Execution, quota_policy_id: str) -
 # Holding back and letting go
 
 
-@rule(HoldBackArgs)
-def hold_back(work: Work, args: HoldBackArgs) -> HeldBack:
+@rule(BlockForHeadroomArgs)
+def block_for_headroom(work: Work, args: BlockForHeadroomArgs) -> BlockedForHeadroom:
     """Block an execution until there is headroom for it, if there is none now.
 
     Raises:
@@ -171,16 +171,16 @@ def hold_back(work: Work, args: HoldBackArgs) -> HeldBack:
     granted = held.grant is not None and held.grant.expires_at > work.now
     if refusal is None or granted or not (lapsed or is_eligible(held)):
         work.discard()
-        return HeldBack(action="room" if refusal is None else "gone")
+        return BlockedForHeadroom(action="room" if refusal is None else "gone")
     if lapsed:
         assert held.lease is not None
         held.lease = replace(held.lease, reclaimable_at=work.now + RECLAIM_LATER_MS)
-        return HeldBack(action="later")
+        return BlockedForHeadroom(action="later")
     blocker = _blocker_for(refusal)
     add_blocker(held, blocker)
     held.held_back = True
     mark_transition(work, held)
-    return HeldBack(action="blocked", subject=_subject_of(blocker))
+    return BlockedForHeadroom(action="blocked", subject=_subject_of(blocker))
 
 
 def _refusal_of(work: Work, execution: Execution) -> errors.FlowFabricError | None:
@@ -233,21 +233,21 @@ def _words(refusal: errors.FlowFabricError, what: str, subject_id: str) -> str:
     return f"{named}: {refusal.details['requests_max']} in one window"
 
 
-@rule(LetGoArgs)
-def let_go(work: Work, args: LetGoArgs) -> LetGo:
+@rule(UnblockWaiterArgs)
+def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> WaiterUnblocked:
     """Take away the blocker that waits for this headroom. Other blockers stay."""
     execution = find(work, args)
     if execution is not None and any(one.budget_id == args.waits_for for one in execution.awaited_headroom):
         wake(work, work.edit(execution), HEADROOM)
-        return LetGo(action="let_go")
+        return WaiterUnblocked(action="unblocked")
     waiting = () if execution is None else execution.blockers
     kinds = [blocker.kind for blocker in waiting if blocker.waits_for == args.waits_for]
     if execution is None or not kinds:
-        return LetGo(action="gone")
+        return WaiterUnblocked(action="gone")
     execution = work.edit(execution)
     remove_blocker(execution, kinds[0])
     mark_transition(work, execution)
-    return LetGo(action="let_go")
+    return WaiterUnblocked(action="unblocked")
 
 
 @rule(CancelForBudgetArgs)
@@ -323,7 +323,7 @@ def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> Headroom
     quota = work.edit(quota)
     if args.more:
         quota.waiting = True
-        quota.waking_at = _next_look(work, quota, args.let_go)
+        quota.waking_at = _next_look(work, quota, args.unblocked)
         return HeadroomSettled(action="done")
     if not quota.waiting:
         quota.waking_at = None
@@ -333,13 +333,13 @@ def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> Headroom
     return HeadroomSettled(action="more")
 
 
-def _next_look(work: Work, quota: QuotaPolicy, let_go: int) -> int | None:
+def _next_look(work: Work, quota: QuotaPolicy, unblocked: int) -> int | None:
     """When there may be room for others; None if only an admission that is given back makes some."""
     if not has_concurrency_room(quota):
         return None
-    ahead = min(let_go, max(quota.requests_max - 1, 0))
+    ahead = min(unblocked, max(quota.requests_max - 1, 0))
     frees_at = window_frees_at(work, quota, ahead)
     if frees_at > work.now:
         again = max(frees_at, work.now + WINDOW_STEP_MS)
-        return min(again, work.now + LOOK_AGAIN_MS) if let_go else again
+        return min(again, work.now + LOOK_AGAIN_MS) if unblocked else again
     return work.now + LOOK_AGAIN_MS

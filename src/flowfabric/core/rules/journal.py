@@ -67,7 +67,7 @@ def _made(args: RecordStepArgs | RecordSleepArgs) -> tuple[Key, ...]:
     return _reads(args)[1:]
 
 
-@rule(RecordStepArgs, subject=no_subject, reads=_reads, makes=_made)
+@rule(RecordStepArgs, subject=no_subject, reads=_reads, creates=_made)
 def record_step(work: Work, args: RecordStepArgs) -> RecordStepResult:
     """Record what a step returned; a step that is recorded already keeps its first value.
 
@@ -79,7 +79,7 @@ def record_step(work: Work, args: RecordStepArgs) -> RecordStepResult:
     return _record(work, args, JournalKind.STEP, value=args.value)
 
 
-@rule(RecordSleepArgs, subject=no_subject, reads=_reads, makes=_made)
+@rule(RecordSleepArgs, subject=no_subject, reads=_reads, creates=_made)
 def record_sleep(work: Work, args: RecordSleepArgs) -> RecordStepResult:
     """Record when a sleep ends; a sleep that is recorded already keeps its first instant.
 

@@ -42,7 +42,7 @@ def lane_subject(args: Any) -> Key:
     return key_for(Lane, lane_identity(args.namespace, args.lane_id))
 
 
-@rule(SetLaneStateArgs, subject=lane_subject, acts_anew=True)
+@rule(SetLaneStateArgs, subject=lane_subject, idempotent=False)
 def set_lane_state(work: Work, args: SetLaneStateArgs) -> SetLaneStateResult:
     """Change what a lane lets through.
 

@@ -23,7 +23,7 @@ def _notes_key(args: WriteNotesArgs | ReadNotesArgs) -> tuple[Key, ...]:
     return (key_for(Notes, args.execution_id),)
 
 
-@rule(WriteNotesArgs, reads=_notes_key, acts_anew=True)
+@rule(WriteNotesArgs, reads=_notes_key, idempotent=False)
 def write_notes(work: Work, args: WriteNotesArgs) -> NotesWritten:
     """Merge a patch into the notes, and journal it in the same commit if it has a place.
 

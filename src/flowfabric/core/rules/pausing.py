@@ -170,7 +170,7 @@ def retry_held_back(work: Work, args: RetryHeldBackArgs) -> HeldBackRetried:
     execution = work.edit(execution)
     remove_blocker(execution, BlockerKind.ROUTE)
     mark_transition(work, execution)
-    return HeldBackRetried(action="let_go")
+    return HeldBackRetried(action="unblocked")
 
 
 def _is_held_back(blocker: Blocker) -> bool:

@@ -67,7 +67,7 @@ def answer_question(work: Work, args: AnswerQuestionArgs) -> DeliverSignalResult
     return outcome
 
 
-@rule(RevokeAnswerArgs, acts_anew=True)
+@rule(RevokeAnswerArgs, idempotent=False)
 def revoke_answer(work: Work, args: RevokeAnswerArgs) -> AnswerRevoked:
     """Drop a person's answer and refuse their later ones, by link or otherwise.
 

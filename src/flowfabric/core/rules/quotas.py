@@ -35,17 +35,17 @@ from flowfabric.contracts.quotas import (
 )
 from flowfabric.core.commands import (
     AdmissionSettled,
+    ApplyPendingReleaseArgs,
     CorrectQuotaCounterArgs,
     CountersCorrected,
-    ForgetGivenBackArgs,
+    ForgetPendingReleaseArgs,
     ForgetQuotaKeyArgs,
-    GiveAdmissionBackArgs,
     SettleAdmissionArgs,
 )
 from flowfabric.core.records import (
     Admission,
     Execution,
-    GivenBack,
+    PendingRelease,
     QuotaPolicy,
     QuotaWindow,
     admission_identity,
@@ -295,7 +295,7 @@ def _copy_for_key(work: Work, args: CheckAdmissionArgs) -> QuotaPolicy:
     Raises:
         QuotaPolicyNotFound: there is no such policy.
     """
-    policy = work.observe(QuotaPolicy, quota_identity(args.quota_policy_id))
+    policy = work.read_unchecked(QuotaPolicy, quota_identity(args.quota_policy_id))
     is_taken = work.read(QuotaPolicy, quota_identity(_asked_id(args))) is not None  # in another namespace
     if policy is None or is_taken or work.envelope.namespace not in (None, policy.namespace):
         raise errors.QuotaPolicyNotFound(quota_policy_id=args.quota_policy_id)
@@ -356,14 +356,14 @@ def round_to_admit(work: Work, quota: QuotaPolicy, execution_id: str) -> int:
 
 
 def execution_under(
-    work: Work, quota: QuotaPolicy, execution_id: str, *, observed: bool = False
+    work: Work, quota: QuotaPolicy, execution_id: str, *, unchecked: bool = False
 ) -> Execution:
     """The execution, which has to be in the namespace of the policy.
 
     Raises:
         ExecutionNotFound: there is none there.
     """
-    execution = work.execution(execution_id, observed=observed)
+    execution = work.execution(execution_id, unchecked=unchecked)
     if execution.namespace != quota.namespace:
         raise errors.ExecutionNotFound(execution_id=execution_id)
     return execution
@@ -405,7 +405,7 @@ def release_admission(work: Work, args: ReleaseAdmissionArgs) -> ReleaseAdmissio
         QuotaPolicyNotFound, ExecutionNotFound: there is no such policy, or execution.
     """
     quota = the_quota(work, args.quota_policy_id)
-    execution_under(work, quota, args.execution_id, observed=True)
+    execution_under(work, quota, args.execution_id, unchecked=True)
     admission = work.read(Admission, admission_identity(args.quota_policy_id, args.execution_id))
     if admission is not None:
         _remove_admission(work, quota, admission)
@@ -425,31 +425,35 @@ def _remove_admission(work: Work, quota: QuotaPolicy, admission: Admission) -> N
 
 
 @rule(
-    GiveAdmissionBackArgs,
+    ApplyPendingReleaseArgs,
     subject=no_subject,
-    reads=lambda args: (key_for(GivenBack, args.given_back_id),),
+    reads=lambda args: (key_for(PendingRelease, args.release_id),),
 )
-def give_admission_back(work: Work, args: GiveAdmissionBackArgs) -> AdmissionSettled:
+def apply_pending_release(work: Work, args: ApplyPendingReleaseArgs) -> AdmissionSettled:
     """Carry the end of a lease to the quota policy. A newer admission of the execution stays."""
-    given_back = work.observe(GivenBack, args.given_back_id)
-    if given_back is None:
+    pending_release = work.read_unchecked(PendingRelease, args.release_id)
+    if pending_release is None:
         return AdmissionSettled(action="gone")
-    quota = work.read(QuotaPolicy, quota_identity(given_back.quota_policy_id))
-    identity = admission_identity(given_back.quota_policy_id, given_back.execution_id)
+    quota = work.read(QuotaPolicy, quota_identity(pending_release.quota_policy_id))
+    identity = admission_identity(pending_release.quota_policy_id, pending_release.execution_id)
     admission = work.read(Admission, identity)
-    if quota is None or admission is None or admission.round != given_back.round:
+    if quota is None or admission is None or admission.round != pending_release.round:
         return AdmissionSettled(action="kept")
     _remove_admission(work, quota, admission)
     return AdmissionSettled(action="released")
 
 
-@rule(ForgetGivenBackArgs, subject=no_subject, reads=lambda args: (key_for(GivenBack, args.given_back_id),))
-def forget_given_back(work: Work, args: ForgetGivenBackArgs) -> AdmissionSettled:
+@rule(
+    ForgetPendingReleaseArgs,
+    subject=no_subject,
+    reads=lambda args: (key_for(PendingRelease, args.release_id),),
+)
+def forget_pending_release(work: Work, args: ForgetPendingReleaseArgs) -> AdmissionSettled:
     """Remove the message once the quota policy knows what it says."""
-    given_back = work.read(GivenBack, args.given_back_id)
-    if given_back is None:
+    pending_release = work.read(PendingRelease, args.release_id)
+    if pending_release is None:
         return AdmissionSettled(action="gone")
-    work.remove(given_back)
+    work.remove(pending_release)
     return AdmissionSettled(action="forgotten")
 
 

@@ -89,7 +89,7 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
         BudgetNotFound: there is no such budget.
         InvalidInput: a sum is above 2**53-1, or there are too many dimensions or reservations.
     """
-    execution = work.execution(args.execution_id, observed=True)
+    execution = work.execution(args.execution_id, unchecked=True)
     lease, _ = check_lease(work, execution, args.fence)
     reservation = UsageReservation(
         reservation_id=args.reservation_id,
@@ -167,7 +167,7 @@ def lapse_reservations(work: Work, args: LapseReservationsArgs) -> ReservationsL
     ledger = work.read(BudgetLedger, args.ledger_id)
     if ledger is None or not ledger.open_reservations:
         return ReservationsLapsed(action="gone")
-    budget, execution = the_budget(work, ledger.budget_id), work.observe(Execution, ledger.spender)
+    budget, execution = the_budget(work, ledger.budget_id), work.read_unchecked(Execution, ledger.spender)
     lease = None if execution is None or has_lapsed(work, execution) else execution.lease
     ledger = work.edit(ledger)
     if ledger.period != budget.period:

@@ -122,7 +122,7 @@ def keeps_signals(suspension: Suspension) -> bool:
 # Ending a suspension
 
 
-@rule(ResumeExecutionArgs, acts_anew=True)
+@rule(ResumeExecutionArgs, idempotent=False)
 def resume_execution(work: Work, args: ResumeExecutionArgs) -> ResumeExecutionResult:
     """End a suspension without a signal: at an operator's word, or the system's.
 

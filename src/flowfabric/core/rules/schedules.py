@@ -75,7 +75,7 @@ def _subject(args: NamesSchedule) -> Key:
     return key_for(Schedule, schedule_identity(args.namespace, args.name))
 
 
-@rule(CreateScheduleArgs, subject=_subject, acts_anew=True)
+@rule(CreateScheduleArgs, subject=_subject, idempotent=False)
 def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
     """Create a schedule, whose first time is the next one.
 
@@ -100,7 +100,7 @@ def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
     return CHANGED
 
 
-@rule(DeclareScheduleArgs, subject=_subject, acts_anew=True)
+@rule(DeclareScheduleArgs, subject=_subject, idempotent=False)
 def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
     """Take over what a starting worker says of a handler's schedule, unless a later version has spoken.
 
@@ -134,7 +134,7 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
     return ScheduleUpdated(changed=work.changed)
 
 
-@rule(ChangeScheduleArgs, subject=_subject, acts_anew=True)
+@rule(ChangeScheduleArgs, subject=_subject, idempotent=False)
 def change_schedule(work: Work, args: ChangeScheduleArgs) -> ScheduleUpdated:
     """Give a schedule another timing.
 
@@ -153,7 +153,7 @@ def change_schedule(work: Work, args: ChangeScheduleArgs) -> ScheduleUpdated:
     return CHANGED
 
 
-@rule(PauseScheduleArgs, subject=_subject, acts_anew=True)
+@rule(PauseScheduleArgs, subject=_subject, idempotent=False)
 def pause_schedule(work: Work, args: PauseScheduleArgs) -> ScheduleUpdated:
     """Stop a schedule and its backfill.
 
@@ -170,7 +170,7 @@ def pause_schedule(work: Work, args: PauseScheduleArgs) -> ScheduleUpdated:
     return CHANGED
 
 
-@rule(ResumeScheduleArgs, subject=_subject, acts_anew=True)
+@rule(ResumeScheduleArgs, subject=_subject, idempotent=False)
 def resume_schedule(work: Work, args: ResumeScheduleArgs) -> ScheduleUpdated:
     """End a pause.
 
@@ -188,7 +188,7 @@ def resume_schedule(work: Work, args: ResumeScheduleArgs) -> ScheduleUpdated:
     return CHANGED
 
 
-@rule(TriggerScheduleArgs, subject=_subject, acts_anew=True)
+@rule(TriggerScheduleArgs, subject=_subject, idempotent=False)
 def trigger_schedule(work: Work, args: TriggerScheduleArgs) -> ScheduledRun:
     """Submit one run now. For the next time it counts as a run before.
 
@@ -204,7 +204,7 @@ def trigger_schedule(work: Work, args: TriggerScheduleArgs) -> ScheduledRun:
     return run
 
 
-@rule(BackfillScheduleArgs, subject=_subject, acts_anew=True)
+@rule(BackfillScheduleArgs, subject=_subject, idempotent=False)
 def backfill_schedule(work: Work, args: BackfillScheduleArgs) -> BackfillQueued:
     """Queue past times that have not run, apart from the schedule's own runs, which they never delay.
 

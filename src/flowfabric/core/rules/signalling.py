@@ -136,7 +136,7 @@ def _own_key(args: DeliverSignalArgs | BufferSignalArgs | SendSignalArgs) -> tup
     return (key_for(Dedup, f"{_id_scope(args.execution_id)}/{args.signal_id}"),)
 
 
-@rule(DeliverSignalArgs, reads=_signal_keys, makes=_own_key)
+@rule(DeliverSignalArgs, reads=_signal_keys, creates=_own_key)
 def deliver_signal(work: Work, args: DeliverSignalArgs) -> DeliverSignalResult:
     """Receive a signal: evaluate it, or keep it for the suspension that its waitpoint waits for.
 
@@ -153,7 +153,7 @@ def deliver_signal(work: Work, args: DeliverSignalArgs) -> DeliverSignalResult:
     return _with_token(work, args)
 
 
-@rule(BufferSignalArgs, reads=_signal_keys, makes=_own_key)
+@rule(BufferSignalArgs, reads=_signal_keys, creates=_own_key)
 def buffer_signal(work: Work, args: BufferSignalArgs) -> BufferSignalResult:
     """Receive a signal for a waitpoint that is expected to be pending.
 
@@ -175,7 +175,7 @@ def _sent_keys(args: SendSignalArgs) -> tuple[Key, ...]:
     )
 
 
-@rule(SendSignalArgs, reads=_sent_keys, makes=_own_key)
+@rule(SendSignalArgs, reads=_sent_keys, creates=_own_key)
 def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
     """Receive a signal by its name, whether or not anything waits for it yet.
 

@@ -122,7 +122,7 @@ def digest_of(spender: str, deltas: Deltas) -> bytes:
     return content_digest((spender, sorted(deltas.items())))
 
 
-@rule(ReportUsageArgs, subject=usage_subject, reads=_report_keys, acts_anew=True)
+@rule(ReportUsageArgs, subject=usage_subject, reads=_report_keys, idempotent=False)
 def report_usage(work: Work, args: ReportUsageArgs) -> ReportUsageResult:
     """Count what the holder of a lease has spent.
 
@@ -136,7 +136,7 @@ def report_usage(work: Work, args: ReportUsageArgs) -> ReportUsageResult:
         IdempotencyConflict: the key was used for another report.
         InvalidInput: a sum is above 2**53-1, or the budget has too many dimensions in this period.
     """
-    execution = work.execution(args.execution_id, observed=True)
+    execution = work.execution(args.execution_id, unchecked=True)
     check_lease(work, execution, args.fence)
     budget, deltas = budget_of(work, execution, args.budget_id), summed(args.dimensions, args.deltas)
     if args.known_dimensions_only and not (deltas := known_amounts(budget, deltas)):
@@ -145,7 +145,7 @@ def report_usage(work: Work, args: ReportUsageArgs) -> ReportUsageResult:
     return _count(work, report, args.dedup_key)
 
 
-@rule(ReportUsageAdminArgs, subject=usage_subject, reads=_admin_keys, acts_anew=True)
+@rule(ReportUsageAdminArgs, subject=usage_subject, reads=_admin_keys, idempotent=False)
 def report_usage_admin(work: Work, args: ReportUsageAdminArgs) -> ReportUsageResult:
     """Count what was spent outside of any execution.
 
@@ -156,14 +156,14 @@ def report_usage_admin(work: Work, args: ReportUsageAdminArgs) -> ReportUsageRes
     return _count(work, report, args.dedup_key)
 
 
-@rule(RecordSpendArgs, subject=usage_subject, reads=_spend_keys, acts_anew=True)
+@rule(RecordSpendArgs, subject=usage_subject, reads=_spend_keys, idempotent=False)
 def record_spend(work: Work, args: RecordSpendArgs) -> ReportUsageResult:
     """Count what an execution has spent, whether or not it still runs.
 
     Raises:
         ExecutionNotFound, BudgetNotFound, IdempotencyConflict, InvalidInput: see ``report_usage``.
     """
-    execution = work.execution(args.execution_id, observed=True)
+    execution = work.execution(args.execution_id, unchecked=True)
     report = Report(budget_of(work, execution, args.budget_id), args.execution_id, args.deltas)
     return _count(work, report, args.idempotency_key)
 
@@ -359,7 +359,7 @@ def _publish(work: Work, report: Report, name: str, dimension: str, limit: int) 
 # Taking back
 
 
-@rule(ReleaseBudgetArgs, subject=usage_subject, reads=lambda args: (budget_subject(args),), acts_anew=True)
+@rule(ReleaseBudgetArgs, subject=usage_subject, reads=lambda args: (budget_subject(args),), idempotent=False)
 def release_budget(work: Work, args: ReleaseBudgetArgs) -> ReleaseBudgetResult:
     """Take back what an execution has spent in the current period.
 

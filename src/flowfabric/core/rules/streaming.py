@@ -55,7 +55,7 @@ class Window(NamedTuple):
 
     size: int | None
     slack: int = 0
-    is_told: bool = False
+    reports_removals: bool = False
     """Whether readers are told of what it removes. Who sends a window along with a frame, or writes live
     output, wants the newest frames only; all others expect to read what was written."""
 
@@ -76,7 +76,7 @@ def _reads(args: AppendFrameArgs) -> tuple[Key, ...]:
     return (execution,)
 
 
-@rule(AppendFrameArgs, subject=_subject, reads=_reads, acts_anew=True)
+@rule(AppendFrameArgs, subject=_subject, reads=_reads, idempotent=False)
 def append_frame(work: Work, args: AppendFrameArgs) -> AppendFrameResult:
     """Write one frame, and trim what its way of keeping frames no longer keeps.
 
@@ -95,8 +95,8 @@ def append_frame(work: Work, args: AppendFrameArgs) -> AppendFrameResult:
     _check_owner(work, execution, args)
     stream = _open_stream(work, args)
     position = _advance(work, stream, len(args.payload))
-    told_at = work.now if args.timestamp is None else args.timestamp
-    fields = frame_fields(args, str(told_at))
+    timestamp = work.now if args.timestamp is None else args.timestamp
+    fields = frame_fields(args, str(timestamp))
     version: int | None = None
     match args.mode:
         case DurableMode():
@@ -160,11 +160,11 @@ def _advance(work: Work, stream: StreamMeta, payload_bytes: int) -> Position:
     return ms, stream.last_seq
 
 
-def frame_fields(args: AppendFrameArgs, told_at: str) -> dict[str, str]:
-    """What every frame says about itself, in text; ``told_at`` is its instant."""
+def frame_fields(args: AppendFrameArgs, timestamp: str) -> dict[str, str]:
+    """What every frame says about itself, in text; ``timestamp`` is its instant."""
     fields = {
         "frame_type": args.frame_type,
-        "ts": told_at,
+        "ts": timestamp,
         "encoding": args.encoding or ENCODING,
         "source": args.source or SOURCE,
         "mode": mode_name(args.mode),
@@ -186,7 +186,7 @@ def _durable_window(execution: Execution, args: AppendFrameArgs) -> Window:
     if args.retention_maxlen is not None:
         return Window(args.retention_maxlen or None)
     size = frames_kept(execution)
-    return Window(size or None, slack=size // SLACK_DIVISOR, is_told=True)
+    return Window(size or None, slack=size // SLACK_DIVISOR, reports_removals=True)
 
 
 def frames_kept(execution: Execution) -> int:
@@ -246,7 +246,7 @@ def _retain(work: Work, stream: StreamMeta, part: str, window: Window) -> None:
     """Count the frame that was appended to this part, and trim the part to its window."""
     retained = _retained(stream, part) + 1
     if window.size is not None and retained > window.size + window.slack:
-        stream.removed += retained - window.size if window.is_told else 0
+        stream.removed += retained - window.size if window.reports_removals else 0
         _trim(work, stream, part, window.size)
     elif stream.trimmed_at == work.now:
         # A commit trims after all its appends, and the last trim of a part decides. An earlier

@@ -81,7 +81,7 @@ def _policies_named(args: SubmitFlowArgs) -> Iterator[Key]:
             yield key_for(QuotaPolicy, quota_identity(policy.quota_policy_id))
 
 
-@rule(SubmitFlowArgs, subject=flow_subject, reads=_touched, makes=_made)
+@rule(SubmitFlowArgs, subject=flow_subject, reads=_touched, creates=_made)
 def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     """Create the flow, its members and its graph, all or nothing. A flow that exists stays as it is.
 

@@ -28,10 +28,10 @@ from flowfabric.core.records import (
     ChildCancellation,
     ChildGroup,
     Execution,
-    GivenBack,
     Lease,
     Message,
     PastAttempt,
+    PendingRelease,
     Schedule,
     Waitpoint,
     in_order,
@@ -405,7 +405,7 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
         return
     execution.lease = None
     execution.held_back_count = 0
-    give_admission_back(work, execution)
+    apply_pending_release(work, execution)
     if attempt.timeout_at is not None:
         remaining = max(0, attempt.timeout_at - work.now)
         execution.attempt = replace(attempt, timeout_ms=remaining, timeout_at=None)
@@ -419,14 +419,14 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
     )
 
 
-def give_admission_back(work: Work, execution: Execution) -> None:
+def apply_pending_release(work: Work, execution: Execution) -> None:
     """Owe the quota policy the news that the execution does not count as active any more."""
     admitted_round = execution.admitted_round
     if admitted_round is None or (quota_id := execution.quota_id) is None:
         return
     execution.admitted_round = None
     work.add(
-        GivenBack(
+        PendingRelease(
             execution_id=execution.execution_id,
             quota_policy_id=quota_id,
             round=admitted_round,

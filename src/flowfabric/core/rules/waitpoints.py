@@ -172,7 +172,7 @@ def open_again(work: Work, execution: Execution, waitpoint: Waitpoint) -> Waitpo
     return waitpoint
 
 
-@rule(CreatePendingWaitpointArgs, reads=keyring_key, acts_anew=True)
+@rule(CreatePendingWaitpointArgs, reads=keyring_key, idempotent=False)
 def create_pending_waitpoint(work: Work, args: CreatePendingWaitpointArgs) -> CreatePendingWaitpointResult:
     """Open a waitpoint ahead of its suspension. Signals that come early are kept for it.
 

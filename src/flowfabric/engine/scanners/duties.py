@@ -24,8 +24,8 @@ from flowfabric.core.commands import (
     ForgetQuotaKeyArgs,
     ForgetTallyArgs,
     LapseReservationsArgs,
-    LookAfterWaitingArgs,
     PruneLedgersArgs,
+    ReleaseBlockedWorkArgs,
     RollBudgetArgs,
     SettleAdmissionArgs,
     SettleReservationArgs,
@@ -34,7 +34,7 @@ from flowfabric.core.commands import (
 )
 from flowfabric.core.rules.creation import RESERVATION_GRACE_MS
 from flowfabric.engine.backfill import backfill_indexes
-from flowfabric.engine.outbox import cancel_member, deliver, forget_given_back, give_back
+from flowfabric.engine.outbox import apply_pending_release, cancel_member, deliver, forget_pending_release
 from flowfabric.engine.retention import PAGE as RETENTION_PAGE
 from flowfabric.engine.retention import trim_command, trim_log
 from flowfabric.stores.base import split_tag
@@ -182,7 +182,7 @@ _ALWAYS: Final = (
         name="unblock",
         index=indexes.DUE_HEADROOM,
         interval_ms=5_000,
-        command=lambda member: LookAfterWaitingArgs(subject=member, pages=HEADROOM_PAGES),
+        command=lambda member: ReleaseBlockedWorkArgs(subject=member, pages=HEADROOM_PAGES),
     ),
     Duty(
         name="quota_reconciler",
@@ -198,10 +198,10 @@ _ALWAYS: Final = (
     ),
     Duty(
         name="admission_return",
-        index=indexes.DUE_GIVEN_BACK,
+        index=indexes.DUE_PENDING_RELEASE,
         interval_ms=15_000,
-        command=give_back,
-        forget=forget_given_back,
+        command=apply_pending_release,
+        forget=forget_pending_release,
     ),
     Duty(
         name="schedules",

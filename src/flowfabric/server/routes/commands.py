@@ -123,7 +123,7 @@ async def execute_commands(call: Call) -> Response:
         raise errors.InvalidInput(field="commands", rule=f"at most {COMMANDS_MAX} commands")
     commands = [_attempt(call, one, form) for one in asked.commands]
     answers = await _answer_of(call, _carry_out(call, commands, asked.commands), commands)
-    return Response(pack(ManyTold([_told(answer) for answer in answers]), form), media_type=form)
+    return Response(pack(ManyTold([_result_of(answer) for answer in answers]), form), media_type=form)
 
 
 @route(
@@ -244,11 +244,11 @@ async def _carry_out(
     )
     answers: list[Any] = list(commands)
     for (place, command), outcome in zip(good, outcomes, strict=True):
-        answers[place] = outcome if isinstance(outcome, Exception) else await call.told(command, outcome)
+        answers[place] = outcome if isinstance(outcome, Exception) else await call.masked(command, outcome)
     return answers
 
 
-def _told(answer: Any) -> Told:
+def _result_of(answer: Any) -> Told:
     if isinstance(answer, errors.FlowFabricError):
         problem = problem_of(answer)
         return Told(status=problem.status, problem=problem.body)

@@ -131,7 +131,7 @@ def log_asked(call: Call) -> TailEventsArgs:
     )
 
 
-def place_of(call: Call) -> str | None:
+def cursor_of(call: Call) -> str | None:
     """The place to go on behind: what a client that comes back says counts more than the address."""
     return call.request.headers.get(LAST_EVENT_ID) or call.query("after")
 
@@ -167,11 +167,11 @@ async def followed(call: Call, source_from: Callable[[str | None], Source]) -> R
         Refused: too many are followed already, or the server is shutting down.
         FlowFabricError: the source cannot be read from this place.
     """
-    place = place_of(call)
+    place = cursor_of(call)
     if place == END:
         return Response(status_code=204)
     source = source_from(place)
     first = await source.look(0)
-    call.service.require_live_place(call.place.party)
-    call.place.wait()
-    return LiveResponse(source, first, call.service, call.place.party)
+    call.service.require_live_slot(call.slot.tenant)
+    call.slot.wait()
+    return LiveResponse(source, first, call.service, call.slot.tenant)

@@ -137,13 +137,13 @@ async def submit_run(call: Call) -> Response:
     outcome = await call.execute(command)
     duplicate = isinstance(outcome, ExecutionDuplicate)
     view = await _awaited(call, outcome.execution_id)
-    return _told(_answer(view, duplicate=duplicate), 200 if duplicate else 201)
+    return _response(_answer(view, duplicate=duplicate), 200 if duplicate else 201)
 
 
 @route("GET", "/v1/runs/{execution_id}", Role.READ, statuses={200: RunAnswer}, form=Form.PLAIN, query=WAIT)
 async def read_run(call: Call) -> Response:
     """Read how a run stands, and wait for its end if asked to."""
-    return _told(_answer(await _awaited(call, execution_id_of(call))))
+    return _response(_answer(await _awaited(call, execution_id_of(call))))
 
 
 @route(
@@ -162,7 +162,7 @@ async def submit_runs(call: Call) -> Response:
         raise errors.InvalidInput(field="runs", rule=f"at most {RUNS_MAX} runs")
     commands = await _commands(call, asked)
     outcomes = await call.engine.execute_many(commands, namespace=call.namespace, actor=call.principal.name)
-    return _told(ManySubmitted([_submitted(outcome) for outcome in outcomes]))
+    return _response(ManySubmitted([_submitted(outcome) for outcome in outcomes]))
 
 
 @route(
@@ -187,11 +187,11 @@ async def submit_graph(call: Call) -> Response:
         raise _no_document(error) from error
     if call.query_number("validate", 0, 1):
         check(command)
-        return _told(GraphAnswer("", dict.fromkeys(ids, "")))
+        return _response(GraphAnswer("", dict.fromkeys(ids, "")))
     outcome = await call.execute(command)
     duplicate = isinstance(outcome, FlowExists)
     answer = GraphAnswer(outcome.flow_id, ids, duplicate=duplicate)
-    return _told(answer, 200 if duplicate else 201)
+    return _response(answer, 200 if duplicate else 201)
 
 
 def _no_document(error: Exception) -> errors.FlowFabricError:
@@ -280,7 +280,7 @@ def _ready_to_wait(call: Call) -> int:
     """
     wait_ms = call.query_number("wait_ms", 0, WAIT_MS_MAX)
     if wait_ms:
-        call.place.wait()
+        call.slot.wait()
     return wait_ms
 
 
@@ -320,5 +320,5 @@ def _submitted(outcome: Any) -> Submitted:
     return Submitted(200 if duplicate else 201, outcome.execution_id, duplicate)
 
 
-def _told(answer: Any, status: int = 200) -> Response:
+def _response(answer: Any, status: int = 200) -> Response:
     return Response(msgspec.json.encode(answer), status, media_type=JSON_FORM)

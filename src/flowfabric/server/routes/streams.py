@@ -80,7 +80,7 @@ async def read_stream(call: Call) -> Response:
         to_id=cursor_of(call, "to", "end"),
         count_limit=rows_of(call, 100),
     )
-    with call.service.stream_permit(call.place.party):
+    with call.service.stream_permit(call.slot.tenant):
         return _answer(call, await call.execute(command))
 
 
@@ -107,7 +107,7 @@ async def tail_stream(call: Call) -> Response:
         block_ms=block_ms,
         count_limit=rows_of(call, 50),
     )
-    with call.service.stream_permit(call.place.party):
+    with call.service.stream_permit(call.slot.tenant):
         return _answer(call, await call.wait_for(call.execute(command)))
 
 

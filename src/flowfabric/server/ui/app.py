@@ -16,7 +16,7 @@ from starlette.routing import Router
 from flowfabric import errors
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.server.access import NOBODY, role_missing
-from flowfabric.server.calls import NO_STORE, PLACE
+from flowfabric.server.calls import NO_STORE, SLOT
 from flowfabric.server.problems import Refused, refused
 from flowfabric.server.ui.assets import serve_asset
 from flowfabric.server.ui.routing import ROUTES, describe_error, route
@@ -61,8 +61,8 @@ class WebPage:
             try:
                 await self._router(scope, receive, send)
             finally:
-                if PLACE in scope:
-                    scope[PLACE].give_back()
+                if SLOT in scope:
+                    scope[SLOT].release()
         else:
             await self._app(scope, receive, send)
 
@@ -108,7 +108,7 @@ async def _admit(visit: Visit) -> Response:
             if visit.route.path == "/ui/":  # a token that only answers questions
                 return RedirectResponse(visit.url("inbox"), 303)
             raise role_missing(roles)
-        request.scope[PLACE] = visit.service.place_for(principal)
+        request.scope[SLOT] = visit.service.slot_for(principal)
         visit.now = (await visit.engine.execute(ServerTimeArgs())).now_ms
     if request.method == "POST":
         await visit.read_form()

@@ -21,7 +21,7 @@ import msgspec
 from flowfabric import errors
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned
-from flowfabric.stores.clock import StoreClock, ToldTime
+from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.postgres import records
@@ -98,7 +98,7 @@ class PostgresStore(PackedLog):
         )
         self.clock = clock or StoreClock()
         self.statistics = Statistics()
-        self._told = ToldTime()
+        self._told = ServerTime()
         self._required_level = required_level
         self._allow_clock_offset = allow_clock_offset
         self._statements = Statements(quoted(schema))

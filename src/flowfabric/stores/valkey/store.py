@@ -23,7 +23,7 @@ import msgspec
 from flowfabric import errors
 from flowfabric.core.records import RECORD_TYPES, kind_of
 from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned, key_order
-from flowfabric.stores.clock import StoreClock, ToldTime
+from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.valkey import queues, records
@@ -76,7 +76,7 @@ class ValkeyStore(PackedLog):
         self.statistics = Statistics()
         self._allow_clock_offset = allow_clock_offset
         self._shards = Shards(settings.prefix, 1)
-        self._told = ToldTime()
+        self._told = ServerTime()
         self._client = Client(settings)
         self._changes: Changes | None = None
         self._outboxes: Outboxes | None = None

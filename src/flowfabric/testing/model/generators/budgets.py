@@ -41,23 +41,23 @@ from flowfabric.contracts.quotas import (
     ReleaseAdmissionArgs,
 )
 from flowfabric.core.commands import (
+    ApplyPendingReleaseArgs,
+    BlockForHeadroomArgs,
     CancelForBudgetArgs,
     ClaimCandidateArgs,
     CorrectBudgetUsageArgs,
     CorrectQuotaCounterArgs,
-    ForgetGivenBackArgs,
     ForgetLedgersArgs,
+    ForgetPendingReleaseArgs,
     ForgetQuotaKeyArgs,
-    GiveAdmissionBackArgs,
-    HoldBackArgs,
-    LetGoArgs,
-    LookAfterWaitingArgs,
     PruneLedgersArgs,
     ReadRoomArgs,
+    ReleaseBlockedWorkArgs,
     RollBudgetArgs,
     SettleAdmissionArgs,
     SettleBudgetHeadroomArgs,
     SettleQuotaHeadroomArgs,
+    UnblockWaiterArgs,
 )
 from flowfabric.core.records import (
     Admission,
@@ -65,7 +65,7 @@ from flowfabric.core.records import (
     BudgetLedger,
     BudgetUsage,
     Execution,
-    GivenBack,
+    PendingRelease,
     QuotaPolicy,
     budget_identity,
     quota_identity,
@@ -369,22 +369,22 @@ def settle_admission(draw: Draw) -> SettleAdmissionArgs:
     )
 
 
-def _given_back(draw: Draw) -> str:
+def _pending_release(draw: Draw) -> str:
     """A message that is on its way, or one that has arrived."""
-    waiting = draw.world.all(GivenBack)
+    waiting = draw.world.all(PendingRelease)
     return draw.pick(waiting).identity if waiting else f"{draw.execution().execution_id}/0"
 
 
-@generator(GiveAdmissionBackArgs)
-def give_admission_back(draw: Draw) -> GiveAdmissionBackArgs:
+@generator(ApplyPendingReleaseArgs)
+def apply_pending_release(draw: Draw) -> ApplyPendingReleaseArgs:
     """Perhaps once more."""
-    return GiveAdmissionBackArgs(given_back_id=_given_back(draw))
+    return ApplyPendingReleaseArgs(release_id=_pending_release(draw))
 
 
-@generator(ForgetGivenBackArgs)
-def forget_given_back(draw: Draw) -> ForgetGivenBackArgs:
+@generator(ForgetPendingReleaseArgs)
+def forget_pending_release(draw: Draw) -> ForgetPendingReleaseArgs:
     """One that has arrived: forgetting another one would lose what it says."""
-    return ForgetGivenBackArgs(given_back_id=f"{draw.execution().execution_id}/0")
+    return ForgetPendingReleaseArgs(release_id=f"{draw.execution().execution_id}/0")
 
 
 @generator(ReconcileQuotaCountersArgs)
@@ -497,14 +497,14 @@ def claim_a_batch_with_admissions(draw: Draw) -> ClaimBatchArgs:
     )
 
 
-@generator(HoldBackArgs)
-def hold_back(draw: Draw) -> HoldBackArgs:
+@generator(BlockForHeadroomArgs)
+def block_for_headroom(draw: Draw) -> BlockForHeadroomArgs:
     """For lack of headroom, if there is a lack."""
-    return HoldBackArgs(execution_id=draw.unclaimed().execution_id)
+    return BlockForHeadroomArgs(execution_id=draw.unclaimed().execution_id)
 
 
-@generator(LetGoArgs)
-def let_go(draw: Draw) -> LetGoArgs:
+@generator(UnblockWaiterArgs)
+def unblock_waiter(draw: Draw) -> UnblockWaiterArgs:
     """One that waits, if one does."""
     waiting = [
         (one.execution_id, blocker.waits_for)
@@ -513,7 +513,7 @@ def let_go(draw: Draw) -> LetGoArgs:
         if blocker.waits_for
     ]
     execution_id, waits_for = draw.pick(waiting) if waiting else (draw.execution().execution_id, "nothing")
-    return LetGoArgs(execution_id=execution_id, waits_for=waits_for)
+    return UnblockWaiterArgs(execution_id=execution_id, waits_for=waits_for)
 
 
 @generator(CancelForBudgetArgs)
@@ -524,11 +524,11 @@ def cancel_for_budget(draw: Draw) -> CancelForBudgetArgs:
     )
 
 
-@generator(LookAfterWaitingArgs)
-def look_after_waiting(draw: Draw) -> LookAfterWaitingArgs:
+@generator(ReleaseBlockedWorkArgs)
+def release_blocked_work(draw: Draw) -> ReleaseBlockedWorkArgs:
     """Something to do or not."""
     subject = draw.pick((budget_of, quota_of))(draw)
-    return LookAfterWaitingArgs(subject=subject.key, pages=2)
+    return ReleaseBlockedWorkArgs(subject=subject.key, pages=2)
 
 
 @generator(ReadRoomArgs)
@@ -551,7 +551,7 @@ def settle_quota_headroom(draw: Draw) -> SettleQuotaHeadroomArgs:
     """For a turn that is over, or with others left."""
     quota = quota_of(draw)
     return SettleQuotaHeadroomArgs(
-        quota_identity=quota.identity, turn=quota.turn - draw.pick((0, 1)), let_go=0, more=True
+        quota_identity=quota.identity, turn=quota.turn - draw.pick((0, 1)), unblocked=0, more=True
     )
 
 

@@ -13,8 +13,8 @@ import pytest
 from flowfabric.engine.engine import Engine
 from flowfabric.server import Role, ServerOptions, Service, entry_for
 from flowfabric.server.access import Principal
-from flowfabric.server.places import Party, Pool
 from flowfabric.server.problems import Refused
+from flowfabric.server.slots import ConcurrencyLimit, Tenant
 from tests.server.live import Follower
 
 NOISY, QUIET, SECOND, FREE = "token-n", "token-q", "token-s", "token-f"
@@ -25,8 +25,8 @@ TOKENS = (
     entry_for(FREE, "operations", (Role.ADMIN,), None),
 )
 SHARE = 3
-A, B = Party("a", ""), Party("b", "")
-ALL = Party(None, "operations")
+A, B = Tenant("a", ""), Tenant("b", "")
+ALL = Tenant(None, "operations")
 WAITING = (
     ("GET", "/v1/changes?wait_ms=30000&after={mark}", None),
     ("POST", "/v1/commands/tail_events", {"families": ["completion"], "block_ms": 30_000}),
@@ -187,13 +187,13 @@ async def test_a_live_stream_waits(client: httpx.AsyncClient, service: Service) 
 
 @contextmanager
 def waits_taken(service: Service, namespace: str) -> Iterator[None]:
-    """All places of a namespace among those that wait are taken."""
+    """All slots of a namespace among those that wait are taken."""
     principal = Principal("other", namespace, frozenset())
     with ExitStack() as stack:
         for _ in range(SHARE):
-            place = service.place_for(principal)
-            place.wait()
-            stack.callback(place.give_back)
+            slot = service.slot_for(principal)
+            slot.wait()
+            stack.callback(slot.release)
         yield
 
 
@@ -204,10 +204,10 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 class TestPools:
-    """Where a server has a number of places, a namespace has half of them at most."""
+    """Where a server has a number of slots, a namespace has half of them at most."""
 
     def test_a_namespace_never_has_all_places(self) -> None:
-        pool = Pool("tails", most=4)
+        pool = ConcurrencyLimit("tails", most=4)
         with pool.taking(A), pool.taking(A):
             with pytest.raises(Refused, match=r"of one namespace \(max: 2\)"):
                 pool.require(A)
@@ -216,18 +216,18 @@ class TestPools:
         assert pool.taken == 0
 
     def test_a_token_for_all_namespaces_may_have_them_all(self) -> None:
-        pool = Pool("tails", most=2)
+        pool = ConcurrencyLimit("tails", most=2)
         with pool.taking(ALL):
             pool.require(ALL)
             with pool.taking(ALL), pytest.raises(Refused, match=r"server max: 2"):
                 pool.require(ALL)
 
     def test_all_places_are_all(self) -> None:
-        pool = Pool("tails", most=2)
+        pool = ConcurrencyLimit("tails", most=2)
         with pool.taking(A), pool.taking(B), pytest.raises(Refused, match=r"server max: 2"):
-            pool.require(Party("c", ""))
+            pool.require(Tenant("c", ""))
 
     def test_a_namespace_and_a_token_of_its_name_are_two(self) -> None:
         noisy = frozenset[Role]()
-        assert Party.of(Principal("a", None, noisy)) != Party.of(Principal("b", "a", noisy))
-        assert Party.of(Principal("a", "n", noisy)) == Party.of(Principal("b", "n", noisy))
+        assert Tenant.of(Principal("a", None, noisy)) != Tenant.of(Principal("b", "a", noisy))
+        assert Tenant.of(Principal("a", "n", noisy)) == Tenant.of(Principal("b", "n", noisy))

@@ -1,0 +1,53 @@
+"""What a handler records: journal entries and notes."""
+
+from __future__ import annotations
+
+from flowfabric.contracts.journal import CompensationState, FailedTry, ProcessUsage
+from flowfabric.core.records.base import Record
+
+
+class JournalRecord(Record):
+    """One recorded step, wait or sleep of an execution, per replay generation."""
+
+    KIND = "journal"
+    LARGE = True
+
+    execution_id: str
+    generation: int
+    name: str
+    ordinal: int
+    kind: str
+    recorded_at: int
+    value: bytes | None = None
+    wake_at: int | None = None
+    timed_out: bool = False
+    position: int = 0
+    """In a fork: its place among the entries that were copied."""
+    is_checked: bool = False
+    failed_try: FailedTry | None = None
+    compensation: CompensationState | None = None
+    started_at: int | None = None
+    process: ProcessUsage | None = None
+
+    @property
+    def identity(self) -> str:
+        return journal_identity(self.execution_id, self.generation, self.name, self.ordinal)
+
+
+def journal_identity(execution_id: str, generation: int, name: str, ordinal: int) -> str:
+    """The identity of one journal entry."""
+    return f"{execution_id}/{generation}/{ordinal}/{name}"
+
+
+class Notes(Record):
+    """What an execution says about itself, as a JSON object."""
+
+    KIND = "notes"
+    LARGE = True
+
+    execution_id: str
+    document: bytes
+
+    @property
+    def identity(self) -> str:
+        return self.execution_id

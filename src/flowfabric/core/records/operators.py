@@ -1,0 +1,106 @@
+"""What operators set and watch: lanes, bulk actions and tallies."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+import msgspec
+
+from flowfabric.contracts.bulk import BulkRefusal, BulkState, StartBulkArgs
+from flowfabric.contracts.partitions import (
+    Partition,
+    partition_index,
+)
+from flowfabric.contracts.states import (
+    LaneState,
+)
+from flowfabric.core.records.base import Record, spread_identity
+
+
+class Lane(Record):
+    """What an operator has said about a lane. A lane without a record is active."""
+
+    KIND = "lane"
+
+    namespace: str
+    lane_id: str
+    state: LaneState
+    changed_at: int
+    changed_by: str = ""
+    reason: str = ""
+
+    @property
+    def identity(self) -> str:
+        return lane_identity(self.namespace, self.lane_id)
+
+
+@lru_cache(1_024)
+def lane_identity(namespace: str, lane_id: str) -> str:
+    """The identity of one lane's record. Both names may hold any mark that separates others."""
+    name = f"{len(namespace)}/{namespace}/{lane_id}"
+    return f"{Partition(index=partition_index(name.encode())).key}:{name}"
+
+
+class BulkProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """How far a bulk action has come."""
+
+    cursor: str | None = None
+    passes: int = 0
+    """How often the cursor has reached the end."""
+    batch: dict[str, int] = {}
+    """The executions of the round that has begun, with the generation at which each was chosen."""
+    in_flight: tuple[str, ...] = ()
+    """The replays that count against ``at_once``."""
+    done: int = 0
+    refused: int = 0
+    refusals: tuple[BulkRefusal, ...] = ()
+
+
+class Bulk(Record):
+    """An act on every execution that fits a filter."""
+
+    KIND = "bulk"
+
+    namespace: str
+    request: StartBulkArgs
+    started_by: str
+    started_at: int
+    due_at: int
+    """When the duty does its next round, or removes it."""
+    state: BulkState = BulkState.RUNNING
+    ended_at: int | None = None
+    progress: BulkProgress = msgspec.field(default_factory=BulkProgress)
+    revision: int = 0
+
+    @property
+    def identity(self) -> str:
+        return spread_identity(self.request.bulk_id)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it has ended, and so has its last round."""
+        return self.state is not BulkState.RUNNING and not self.progress.batch
+
+
+class TallyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How many executions of a lane completed, or failed, in one minute of an hour."""
+
+    minute: int
+    lane_id: str
+    has_failed: bool
+    count: int
+
+
+class Tally(Record):
+    """The ends that one process has committed in one namespace and hour."""
+
+    KIND = "tally"
+
+    tally_id: str
+    namespace: str
+    hour_at: int
+    rows: tuple[TallyRow, ...]
+
+    @property
+    def identity(self) -> str:
+        return spread_identity(self.tally_id)

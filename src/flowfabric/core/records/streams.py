@@ -1,0 +1,56 @@
+"""The state of frame streams."""
+
+from __future__ import annotations
+
+from flowfabric.core.records.base import Record
+
+
+class StreamMeta(Record):
+    """The state of one attempt's frame stream."""
+
+    KIND = "stream"
+
+    execution_id: str
+    attempt_index: int
+    created_at: int
+    last_ms: int = 0
+    last_seq: int = -1
+    frame_count: int = 0
+    """Frames ever appended; trimming does not lower it."""
+    durable_retained: int = 0
+    """Frames of each part that are still kept."""
+    summary_retained: int = 0
+    live_retained: int = 0
+    total_bytes: int = 0
+    last_frame_at: int | None = None
+    trimmed_at: int | None = None
+    """When frames of any part were last trimmed."""
+    removed: int = 0
+    """Durable frames that the execution's limit has removed. Readers are told of them."""
+    live_rate_hz: float | None = None
+    live_last_at: int | None = None
+    live_expires_at: int | None = None
+    summary_version: int = 0
+
+    @property
+    def identity(self) -> str:
+        return f"{self.execution_id}/{self.attempt_index}"
+
+
+class StreamSummary(Record):
+    """The rolling document of a stream in summary mode, as JSON."""
+
+    KIND = "summary"
+    LARGE = True
+
+    execution_id: str
+    attempt_index: int
+    document: bytes
+    version: int
+    patch_kind: str
+    first_applied_ms: int
+    last_updated_ms: int
+
+    @property
+    def identity(self) -> str:
+        return f"{self.execution_id}/{self.attempt_index}"
