@@ -12,6 +12,7 @@ import asyncio
 import logging
 import random
 import re
+import ssl
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
@@ -81,7 +82,12 @@ class Connection:
             log.warning(
                 "what is sent to %s, tokens included, can be read on the way. Use https://.", self.url
             )
-        trusted = httpx.create_ssl_context()  # one for both, because it takes long to make
+        # Loading the authorities is slow. Plain HTTP needs none, and gets a context that trusts nobody.
+        trusted = (
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            if address.scheme == "http"
+            else httpx.create_ssl_context()
+        )
         self._client, self._waiting_client = (
             httpx.AsyncClient(
                 base_url=self.url,
