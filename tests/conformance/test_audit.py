@@ -62,11 +62,11 @@ def damage(invariant, word=""):
 def put(bed, record):
     """Store a record behind the engine's back, without its index rows."""
     version = bed.store._records.get(record.key, (998, b""))[0]
-    bed.store._records[record.key] = (version + 1, encode_record(record))
+    bed.store._put_record(record.key, version + 1, encode_record(record))
 
 
 def drop(bed, record_type, identity):
-    del bed.store._records[key_for(record_type, identity)]
+    bed.store._remove_record(key_for(record_type, identity))
 
 
 async def change(bed, record_type, identity, **fields):
@@ -87,7 +87,7 @@ async def of(bed, situation):
 
 @damage("readable")
 async def bytes_that_are_no_record(bed):
-    bed.store._records[key_for(Execution, await of(bed, "eligible"))] = (1, b"\xc1junk")
+    bed.store._put_record(key_for(Execution, await of(bed, "eligible")), 1, b"\xc1junk")
 
 
 @damage("legal_situation")
@@ -190,15 +190,17 @@ async def a_reclaim_grant_for_waiting_work(bed):
 
 
 def lease_event(bed, execution_id, name, epoch, **data):
-    bed.store._events.append(
-        Event(
-            family=Family.LEASE,
-            name=name,
-            namespace="tenant",
-            execution_id=execution_id,
-            at_ms=bed.clock.now_ms,
-            data={"lease_epoch": epoch, **data},
-        )
+    bed.store._append_events(
+        [
+            Event(
+                family=Family.LEASE,
+                name=name,
+                namespace="tenant",
+                execution_id=execution_id,
+                at_ms=bed.clock.now_ms,
+                data={"lease_epoch": epoch, **data},
+            )
+        ]
     )
 
 
@@ -282,13 +284,15 @@ async def reclaimed_too_often(bed):
 @damage("one_completion")
 async def an_end_that_nobody_was_told(bed):
     await of(bed, "completed")
-    bed.store._events = [event for event in bed.store._events if event.family is not Family.COMPLETION]
+    others = [event for event in bed.store._events if event.family is not Family.COMPLETION]
+    bed.store._events, bed.store._sequences = [], {}
+    bed.store._append_events(others)
 
 
 @damage("one_completion")
 async def an_end_told_twice(bed):
     await of(bed, "completed")
-    bed.store._events += [event for event in bed.store._events if event.family is Family.COMPLETION]
+    bed.store._append_events([event for event in bed.store._events if event.family is Family.COMPLETION])
 
 
 @damage("one_completion")
@@ -354,7 +358,7 @@ async def resumed_from_what_is_still_open(bed):
 @damage("resume_has_a_cause")
 async def resumed_twice_from_one_suspension(bed):
     await of(bed, "eligible_signalled")
-    bed.store._events += [event for event in bed.store._events if event.name == "resumed"]
+    bed.store._append_events([event for event in bed.store._events if event.name == "resumed"])
 
 
 @damage("signals_without_gaps")

@@ -40,25 +40,25 @@ async def change(bed, record_type, identity, **fields):
     for name, value in fields.items():
         setattr(record, name, value)
     version = bed.store._records[record.key][0]
-    bed.store._records[record.key] = (version, encode_record(record))
+    bed.store._put_record(record.key, version, encode_record(record))
     bed.forget()
 
 
 def remove(bed, key):
     """Take a record away behind the engine's back."""
-    del bed.store._records[key]
+    bed.store._remove_record(key)
     bed.forget()
 
 
 def overwrite(bed, key, data):
     """Store other bytes under a key behind the engine's back."""
-    bed.store._records[key] = (bed.store._records[key][0], data)
+    bed.store._put_record(key, bed.store._records[key][0], data)
     bed.forget()
 
 
 @damage
 async def members_without_gaps(bed, flow):
-    del bed.store._records[key_for(FlowMember, f"{flow_identity(flow.flow_id)}/1")]
+    bed.store._remove_record(key_for(FlowMember, f"{flow_identity(flow.flow_id)}/1"))
 
 
 @damage

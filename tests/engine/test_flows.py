@@ -43,7 +43,7 @@ async def bed():
 @pytest.mark.scenario("FLOW-020")
 async def test_a_broken_member_does_not_keep_the_others_from_being_cancelled(bed):
     flow, control = await graph(bed, "ab"), await graph(bed, "a")
-    bed.store._records[key_for(Execution, flow.ids["a"])] = (999, b"\xc1junk")
+    bed.store._put_record(key_for(Execution, flow.ids["a"]), 999, b"\xc1junk")
     ids = (flow.ids["a"], flow.ids["b"])
     assert await bed.execute(flow.cancelling(wait=True)) == PartiallyCancelled(
         cancellation_policy="cancel_all",
@@ -56,7 +56,7 @@ async def test_a_broken_member_does_not_keep_the_others_from_being_cancelled(bed
 
 async def test_a_broken_member_does_not_stop_the_duty_that_cancels(bed):
     flow = await graph(bed, "ab")
-    bed.store._records[key_for(Execution, flow.ids["a"])] = (999, b"\xc1junk")
+    bed.store._put_record(key_for(Execution, flow.ids["a"]), 999, b"\xc1junk")
     await bed.execute(flow.cancelling())
     assert await bed.state(flow.ids["b"]) is PublicState.CANCELLED
 
@@ -68,14 +68,14 @@ async def test_a_corrupt_graph_is_never_passed_over(bed, damage):
     await flow.connect("ab")
     edge = await bed.get(Edge, f"{flow_identity(flow.flow_id)}/{flow.edges['ab']}")
     if damage == "gone":
-        del bed.store._records[edge.key]
+        bed.store._remove_record(edge.key)
     elif damage == "other ends":
         edge.downstream_execution_id = flow.ids["c"]
-        bed.store._records[edge.key] = (999, encode_record(edge))
+        bed.store._put_record(edge.key, 999, encode_record(edge))
     else:
         node = await bed.get(FlowNode, flow.ids["a"])
         node.outgoing = (*node.outgoing, Link(bed.new_id(), flow.ids["c"]))
-        bed.store._records[node.key] = (999, encode_record(node))
+        bed.store._put_record(node.key, 999, encode_record(node))
     listing = ListEdgesArgs(flow_id=flow.flow_id, direction=OutgoingEdges(from_node=flow.ids["a"]))
     assert isinstance(await bed.refused(listing), errors.StoreCorrupt)
 

@@ -6,7 +6,7 @@ Records are kept encoded, so nothing outside can change what was committed.
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left, bisect_right, insort
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
@@ -18,6 +18,7 @@ from flowfabric.core.records import Key, Record, decode_record, encode_record
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import Commit, Conflict, Durability, Loaded, is_owned, key_order
 from flowfabric.stores.clock import StoreClock
+from flowfabric.stores.keys import owned_bounds, stored_prefix_bounds
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -35,8 +36,12 @@ class MemoryStore:
     def __init__(self, clock: StoreClock | None = None) -> None:
         self.clock = clock or StoreClock()
         self._records: dict[Key, tuple[int, bytes]] = {}
+        self._keys: list[tuple[tuple[str, str, str], Key]] = []
+        """The keys of the records, sorted by ``key_order``."""
         self._indexes: dict[tuple[str, str], list[tuple[int, str]]] = {}
         self._events: list[Event] = []
+        self._sequences: dict[str | None, list[int]] = {}
+        """The numbers of each execution's events that were not trimmed."""
         self._trimmed_events = 0
         self._spared_events: list[StoredEvent] = []
         self._frames: dict[str, list[Frame]] = {}
@@ -89,14 +94,14 @@ class MemoryStore:
         self._mark_ms = self.clock.read(self._mark_ms, self.clock_offset_ms)
         for change in commit.changes:
             if change.record is None:
-                del self._records[change.key]
+                self._remove_record(change.key)
             else:
-                self._records[change.key] = (self._last_commit, encode_record(change.record))
+                self._put_record(change.key, self._last_commit, encode_record(change.record))
         for row in commit.rows_removed:
             self._remove_row(row)
         for row in commit.rows_added:
             self._add_row(row)
-        self._events.extend(commit.events)
+        self._append_events(commit.events)
         for frame in commit.appends:
             self._frames.setdefault(frame.stream, []).append(frame)
         for trim in commit.trims:
@@ -109,6 +114,20 @@ class MemoryStore:
         changed = [key for key, version in relied if self._records.get(key, (0, b""))[0] != version]
         if changed:
             raise Conflict(frozenset(changed))
+
+    def _put_record(self, key: Key, version: int, data: bytes) -> None:
+        if key not in self._records:
+            insort(self._keys, (key_order(key), key))
+        self._records[key] = version, data
+
+    def _remove_record(self, key: Key) -> None:
+        del self._records[key]
+        del self._keys[bisect_left(self._keys, (key_order(key), key))]
+
+    def _append_events(self, events: list[Event]) -> None:
+        for sequence, event in enumerate(events, self._trimmed_events + len(self._events) + 1):
+            self._sequences.setdefault(event.execution_id, []).append(sequence)
+        self._events += events
 
     def _add_row(self, row: IndexRow) -> None:
         index, scope, sort, member = row
@@ -156,12 +175,17 @@ class MemoryStore:
         return sorted(scope for scope in scopes if after is None or scope > after)[:limit]
 
     async def list_keys(self, prefix: Key, *, after: Key | None = None, limit: int = 100) -> list[Key]:
-        keys = sorted((key for key in self._records if key.startswith(prefix)), key=key_order)
-        start = 0 if after is None else bisect_right(keys, key_order(after), key=key_order)
-        return keys[start : start + limit]
+        keys = self._keys_between(*stored_prefix_bounds(prefix), after)
+        return list(islice((key for key in keys if key.startswith(prefix)), limit))
 
     async def list_owned(self, identity: str, *, limit: int = 100) -> list[Key]:
-        return sorted((key for key in self._records if is_owned(key, identity)), key=key_order)[:limit]
+        keys = self._keys_between(*owned_bounds(identity))
+        return list(islice((key for key in keys if is_owned(key, identity)), limit))
+
+    def _keys_between(self, low: str, high: str | None, after: Key | None = None) -> Iterator[Key]:
+        start = 0 if after is None else bisect_right(self._keys, (key_order(after), after))
+        end = len(self._keys) if high is None else bisect_left(self._keys, ((high,),))
+        return (self._keys[place][1] for place in range(bisect_left(self._keys, ((low,),), start), end))
 
     async def read_frames(
         self,
@@ -187,7 +211,7 @@ class MemoryStore:
     ) -> list[StoredEvent]:
         found = (
             stored
-            for stored in chain(self._spared_events, self._kept_events(after))
+            for stored in chain(self._spared_events, self._kept_events(after, execution_id))
             if stored.sequence > after
             and (families is None or stored.event.family in families)
             and namespace in (None, stored.event.namespace)
@@ -195,11 +219,13 @@ class MemoryStore:
         )
         return list(islice(found, limit))
 
-    def _kept_events(self, after: int) -> Iterator[StoredEvent]:
+    def _kept_events(self, after: int, execution_id: str | None = None) -> Iterator[StoredEvent]:
         """The events behind a place that were not trimmed."""
-        first = max(0, after - self._trimmed_events)
-        log = enumerate(islice(self._events, first, None), self._trimmed_events + first + 1)
-        return (StoredEvent(sequence=sequence, event=event) for sequence, event in log)
+        first = self._trimmed_events + 1
+        kept = range(first, first + len(self._events))
+        sequences = kept if execution_id is None else self._sequences.get(execution_id, [])
+        for sequence in sequences[bisect_right(sequences, after) :]:
+            yield StoredEvent(sequence=sequence, event=self._events[sequence - first])
 
     async def last_event(self) -> int:
         return self._trimmed_events + len(self._events)
@@ -211,6 +237,10 @@ class MemoryStore:
         gone = min(max(0, upto - self._trimmed_events), len(self._events))
         trimmed = islice(self._kept_events(self._trimmed_events), gone)
         self._spared_events += [stored for stored in trimmed if stored.event.family in sparing]
+        for execution_id in {event.execution_id for event in self._events[:gone]}:
+            sequences = self._sequences.pop(execution_id)
+            if left := sequences[bisect_right(sequences, upto) :]:
+                self._sequences[execution_id] = left
         del self._events[:gone]
         self._trimmed_events += gone
 
