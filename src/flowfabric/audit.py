@@ -16,7 +16,6 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.core import audit as checks
-from flowfabric.core import indexes
 from flowfabric.core.audit import Held, HeldFlow, Violation, latest_life
 from flowfabric.core.frames import PARTS, stream_key
 from flowfabric.core.indexes import WAITPOINTS, IndexRow, index_rows
@@ -50,6 +49,7 @@ from flowfabric.core.records import (
     key_for,
     kind_of,
 )
+from flowfabric.stores import scan
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable, Sequence
@@ -59,9 +59,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-PAGE: Final = 200
 LARGE_PAGE: Final = 10
 """Records with payloads come in smaller pages, so that one page fits into memory."""
+ROWS_KEPT_MAX: Final = 50_000
+"""So many index rows are remembered from the scan, which saves asking the store for each."""
 LOOKS_MAX: Final = 3
 VIOLATIONS_MAX: Final = 1_000
 """A report does not grow beyond this; ``complete`` says whether it had to stop."""
@@ -105,29 +106,40 @@ class _Auditor:
         self.namespace = namespace
         self.found: list[Violation] = []
         self.checked: Counter[str] = Counter()
+        self._rows_seen: set[IndexRow] = set()
 
     @property
     def full(self) -> bool:
         return len(self.found) >= VIOLATIONS_MAX
 
     async def run(self) -> None:
-        for kind, record_type in RECORD_TYPES.items():
-            size = LARGE_PAGE if record_type.LARGE else PAGE
-            async for keys in _pages(self._keys(kind, PAGE), size):
-                await self._look_at_records(keys)
-        every_row = (row for index in sorted(indexes.NAMES) async for row in self._rows(index))
-        async for rows in _pages(every_row, PAGE):
+        async for rows in _pages(scan.all_rows(self.store), scan.PAGE):
             await self._look_at_rows(rows)
+            if len(self._rows_seen) < ROWS_KEPT_MAX:
+                self._rows_seen.update(rows)
+            if self.full:
+                return
+        async for keys in scan.key_pages(self.store):
+            known = [key for key in keys if kind_of(key) in RECORD_TYPES]
+            large = [key for key in known if RECORD_TYPES[kind_of(key)].LARGE]
+            await self._look_at_records(sorted(set(known).difference(large)))
+            for start in range(0, len(large), LARGE_PAGE):
+                await self._look_at_records(large[start : start + LARGE_PAGE])
+            if self.full:
+                return
 
     # A page at a time. Only what does not pass at first sight is read again by itself.
 
     async def _look_at_records(self, keys: list[Key]) -> None:
         records = await self._load(keys)
         owner_ids = {key: checks.owner_id(record) for key, record in records.items()}
-        owners = await self._load(key_for(Execution, one) for one in owner_ids.values() if one)
+        records |= await self._load(
+            {key_for(Execution, one) for one in owner_ids.values() if one} - records.keys()
+        )
         for key in keys:
-            if (record := records.get(key)) is not None:
-                owner = owners.get(key_for(Execution, owner_ids[key] or "")) or await self._owner(record)
+            if key in owner_ids:
+                record = records[key]
+                owner = records.get(key_for(Execution, owner_ids[key] or "")) or await self._owner(record)
                 if not self._concerns(record, owner):
                     continue
                 if not await self._check_record(record, owner):
@@ -153,33 +165,6 @@ class _Auditor:
         except errors.StoreCorrupt:
             return {}
         return {key: record for key, _, record in rows if record is not None}
-
-    async def _keys(self, kind: str, page: int) -> AsyncIterator[Key]:
-        after: Key | None = None
-        while not self.full:
-            keys = await self.store.list_keys(f"{kind}/", after=after, limit=page)
-            if not keys:
-                return
-            for key in keys:
-                yield key
-            after = keys[-1]
-
-    async def _rows(self, index: str) -> AsyncIterator[IndexRow]:
-        scope: str | None = None
-        while scopes := await self.store.index_scopes(index, "", after=scope, limit=PAGE):
-            for scope in scopes:
-                async for row in self._rows_of_scope(index, scope):
-                    yield row
-
-    async def _rows_of_scope(self, index: str, scope: str) -> AsyncIterator[IndexRow]:
-        after: tuple[int, str] | None = None
-        while not self.full:
-            page = await self.store.read_index(index, scope, after=after, limit=PAGE)
-            if not page:
-                return
-            for sort, member in page:
-                yield index, scope, sort, member
-            after = page[-1]
 
     # Looking at one record, again if it changes meanwhile
 
@@ -271,7 +256,7 @@ class _Auditor:
 
     async def _held(self, execution: Execution) -> Held:
         execution_id = execution.execution_id
-        events = latest_life([event async for event in self._events(execution_id)])
+        events = latest_life([stored.event async for stored in scan.all_events(self.store, execution_id)])
         suspension_id = execution.suspension_id or execution.resumed_suspension_id
         return Held(
             execution=execution,
@@ -291,9 +276,8 @@ class _Auditor:
         )
 
     async def _held_flow(self, flow: Flow) -> HeldFlow:
-        members = [
-            await self._find(FlowMember, f"{flow.identity}/{place}") for place in range(flow.node_count)
-        ]
+        places = [f"{flow.identity}/{place}" for place in range(flow.node_count)]
+        members = list(map((await self._by_id(FlowMember, places)).get, places))
         ids = [member.execution_id for member in members if member is not None]
         edges = [edge async for edge in self._all(Edge, flow.identity)]
         return HeldFlow(
@@ -310,33 +294,33 @@ class _Auditor:
         )
 
     async def _by_id(self, record_type: type[Any], ids: list[str]) -> dict[str, Any]:
-        found = {execution_id: await self._find(record_type, execution_id) for execution_id in ids}
-        return {execution_id: record for execution_id, record in found.items() if record is not None}
+        found = {}
+        for start in range(0, len(ids), scan.PAGE):
+            page = ids[start : start + scan.PAGE]
+            try:
+                rows = (await self.store.load([key_for(record_type, one) for one in page])).rows
+                found |= {key.partition("/")[2]: record for key, _, record in rows}
+            except errors.StoreCorrupt:
+                found |= {one: await self._find(record_type, one) for one in page}
+        return {one: found[one] for one in ids if found[one] is not None}
 
     async def _has_keys(self, kind: str, execution_id: str) -> bool:
         return bool(await self.store.list_keys(f"{kind}/{execution_id}/", limit=1))
 
     async def _keys_of(self, kind: str, execution_id: str) -> AsyncIterator[Key]:
-        async for key in self._keys(f"{kind}/{execution_id}", PAGE):
-            yield key
+        async for keys in scan.key_pages(self.store, f"{kind}/{execution_id}/"):
+            for key in keys:
+                yield key
 
     async def _all(self, record_type: type[Any], execution_id: str) -> AsyncIterator[Any]:
-        async for key in self._keys_of(record_type.KIND, execution_id):
-            found = await self._find(record_type, key.partition("/")[2])
-            if found is not None:
-                yield found
+        async for keys in scan.key_pages(self.store, f"{record_type.KIND}/{execution_id}/"):
+            for record in (await self._by_id(record_type, [key.partition("/")[2] for key in keys])).values():
+                yield record
 
     async def _waitpoints(self, execution_id: str) -> list[Waitpoint]:
-        rows = [row async for row in self._rows_of_scope(WAITPOINTS, execution_id)]
+        rows = [row async for row in scan.rows_of(self.store, [(WAITPOINTS, execution_id)])]
         found = [await self._find(Waitpoint, f"{execution_id}/{member}") for _, _, _, member in rows]
         return [waitpoint for waitpoint in found if waitpoint is not None]
-
-    async def _events(self, execution_id: str) -> AsyncIterator[Any]:
-        after = 0
-        while page := await self.store.read_events(after, execution_id=execution_id, limit=PAGE):
-            for stored in page:
-                yield stored.event
-            after = page[-1].sequence
 
     async def _log_reaches_back_to(self, at_ms: int) -> bool:
         """Whether no event since this instant has been trimmed, as far as is certain."""
@@ -348,7 +332,8 @@ class _Auditor:
         counts: dict[str, int] = {}
         in_order = True
         for part in PARTS:
-            positions = await self._positions(stream_key(stream.execution_id, stream.attempt_index, part))
+            frames = scan.all_frames(self.store, stream_key(stream.execution_id, stream.attempt_index, part))
+            positions = [(frame.ms, frame.seq) async for frame in frames]
             counts[part] = len(positions)
             newest = (stream.last_ms, stream.last_seq)
             strictly = all(left < right for left, right in pairwise(positions))
@@ -362,30 +347,17 @@ class _Auditor:
         instants = [instant for window in windows for instant in window.instants]
         return checks.check_quota(quota, len(admissions), instants)
 
-    async def _positions(self, stream: str) -> list[tuple[int, int]]:
-        found: list[tuple[int, int]] = []
-        first = (0, 0)
-        while page := await self.store.read_frames(stream, first=first, limit=PAGE):
-            found += [(frame.ms, frame.seq) for frame in page]
-            first = (found[-1][0], found[-1][1] + 1)
-        return found
-
     # Index rows, both ways
 
     async def _missing_rows(self, record: Record) -> list[Violation]:
-        try:
-            expected = index_rows(record)
-        except (AssertionError, KeyError):
-            return []  # an illegal state, which is reported as such, has no rows to compare with
-        return [
-            checks.missing_row(row, record.key) for row in sorted(expected) if not await self._has_row(row)
-        ]
+        unseen = sorted(row for row in _rows_or_none(record) if row not in self._rows_seen)
+        return [checks.missing_row(row, record.key) for row in unseen if not await self._has_row(row)]
 
     async def _has_row(self, row: IndexRow) -> bool:
         index, scope, sort, member = row
         # Just before the member: nearly always the row itself is the first that follows.
         after = (sort, member[:-1])
-        while page := await self.store.read_index(index, scope, after=after, upto=sort, limit=PAGE):
+        while page := await self.store.read_index(index, scope, after=after, upto=sort, limit=scan.PAGE):
             if (sort, member) in page:
                 return True
             if page[-1] > (sort, member):
@@ -430,4 +402,4 @@ def _rows_or_none(record: Record) -> Iterable[IndexRow]:
     try:
         return index_rows(record)
     except (AssertionError, KeyError):
-        return ()
+        return ()  # an illegal state, which is reported as such, has no rows to compare with

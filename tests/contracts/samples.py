@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import pkgutil
 from enum import Enum
+from functools import cache
 from types import NoneType, UnionType
 from typing import Annotated, Any, NewType, Union, get_args, get_origin, get_type_hints
 
@@ -77,13 +78,14 @@ def sample(hint: Any, *, full: bool, depth: int = 0) -> Any:
 def struct(kind: type[msgspec.Struct], *, full: bool, depth: int = 0) -> Any:
     if kind in BY_HINT:
         return BY_HINT[kind]
+    wanted = [(name, hint) for name, hint, required in _fields(kind) if full or required]
+    return kind(**{name: sample(hint, full=full, depth=depth) for name, hint in wanted})
+
+
+@cache
+def _fields(kind: type[msgspec.Struct]) -> list[tuple[str, Any, bool]]:
     hints = get_type_hints(kind, include_extras=True)
-    fields = {
-        info.name: sample(hints[info.name], full=full, depth=depth)
-        for info in msgspec.structs.fields(kind)
-        if full or info.required
-    }
-    return kind(**fields)
+    return [(info.name, hints[info.name], info.required) for info in msgspec.structs.fields(kind)]
 
 
 def _annotated(hint: Any, *, full: bool, depth: int) -> Any:

@@ -178,6 +178,7 @@ class Store(RecordStore, Protocol):
     """Where records, indexes, events and frames live.
 
     A store that processes share should also have ``async take(takes: list[Take]) -> list[Taken]``.
+    One that sends concurrent reads in one round trip may say so with a true ``pipelines_reads``.
     """
 
     async def open(self) -> Durability:

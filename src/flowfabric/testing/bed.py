@@ -6,9 +6,8 @@ ids, request ids and random numbers follow from a counter, and time only passes 
 
 from __future__ import annotations
 
-import asyncio
 import itertools
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 import msgspec
@@ -31,11 +30,12 @@ from flowfabric.core.state import Situation, public_state, situation_of, state_v
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.scanners.duties import DUTIES
 from flowfabric.engine.scanners.loop import sweep
+from flowfabric.stores.scan import all_events, all_rows, read_all
 from flowfabric.testing.clock import ManualClock
 from flowfabric.testing.dump import Dump, differences, dump
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Coroutine, Iterable, Iterator, Sequence
+    from collections.abc import AsyncIterator, Iterator, Sequence
 
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.states import PublicState, StateVector
@@ -53,7 +53,6 @@ INSTANCE: Final = "worker-1"
 TTL_MS: Final = 30_000
 STEPS_MAX: Final = 10_000
 """How many instants one ``advance`` may stop at."""
-READS_AT_ONCE: Final = 4
 ROUNDS_MAX: Final = 16
 """How often one round of duties may make work for another one at the same instant."""
 
@@ -167,26 +166,27 @@ class Bed:
         """What ``Engine.execute_many`` does."""
         return await self.engine.execute_many(commands)
 
+    @asynccontextmanager
+    async def nothing_changed(self) -> AsyncIterator[None]:
+        """Make sure that the store holds after the block what it held before."""
+        before = await dump(self.store)
+        yield
+        changed = differences(before, await dump(self.store))
+        assert not changed, f"the store has changed: {changed}"
+
     async def refused(self, command: Command[Any], **options: Any) -> errors.FlowFabricError:
         """The error with which a command is refused. Makes sure that nothing changed."""
-        before = await dump(self.store)
-        try:
-            answer = await self.execute(command, **options)
-        except errors.FlowFabricError as error:
-            refusal = error
-        else:
+        async with self.nothing_changed():
+            try:
+                answer = await self.execute(command, **options)
+            except errors.FlowFabricError as error:
+                return error
             raise AssertionError(f"{type(command).__name__} was not refused: {answer}")
-        changed = differences(before, await dump(self.store))
-        assert not changed, f"{refusal.code} changed {changed}"
-        return refusal
 
     async def unchanging(self, command: Command[R], **options: Any) -> R:
         """The answer to a command that must not change anything."""
-        before = await dump(self.store)
-        answer = await self.execute(command, **options)
-        changed = differences(before, await dump(self.store))
-        assert not changed, f"{type(command).__name__} changed {changed}"
-        return answer
+        async with self.nothing_changed():
+            return await self.execute(command, **options)
 
     def creation(self, **fields: Any) -> CreateExecutionArgs:
         """The arguments of a creation; any of them can be given."""
@@ -290,26 +290,28 @@ class Bed:
                 await sweep(self.engine, duty)
         self._settled_at = self.clock.now_ms
 
-    async def _read_all(self, reads: Iterable[Coroutine[Any, Any, R]]) -> list[R]:
-        """Side by side from a server; an embedded store answers more quickly than a task is made."""
-        if self.store.batches_at_once == 1:
-            return [await read for read in reads]
-        return await _few_at_once(reads)
-
     async def _due(self) -> list[list[tuple[int, str]]]:
         """The first entries of each duty that are due now."""
         now = self.clock.now_ms
-        return await self._read_all(
-            self.store.read_index(duty.index, duty.scope, upto=now - duty.grace_ms, limit=duty.page)
-            for duty in INDEXED
+        return await read_all(
+            self.store,
+            (
+                self.store.read_index(duty.index, duty.scope, upto=now - duty.grace_ms, limit=duty.page)
+                for duty in INDEXED
+            ),
         )
 
     async def _next_instant(self, target: int) -> int | None:
         """The next instant, later than now and not later than the target, at which a duty is due."""
         now = self.clock.now_ms
-        upcoming = await self._read_all(
-            self.store.read_index(duty.index, duty.scope, after=(now - duty.grace_ms, "\U0010ffff"), limit=1)
-            for duty in INDEXED
+        upcoming = await read_all(
+            self.store,
+            (
+                self.store.read_index(
+                    duty.index, duty.scope, after=(now - duty.grace_ms, "\U0010ffff"), limit=1
+                )
+                for duty in INDEXED
+            ),
         )
         instants = [
             sort + duty.grace_ms
@@ -352,23 +354,15 @@ class Bed:
 
     async def indexes_of(self, execution_id: str) -> set[str]:
         """The indexes in which the execution has rows."""
-        held = await dump(self.store)
-        return {index for index, _, _, member in held["rows"] if member == execution_id}
+        return {index async for index, _, _, member in all_rows(self.store) if member == execution_id}
 
     async def events(self, execution_id: str, *families: str) -> list[str]:
         """The names of the execution's events, in order."""
         return [
             str(stored.event.name)
-            async for stored in self._events_of(execution_id)
+            async for stored in all_events(self.store, execution_id)
             if not families or stored.event.family in families
         ]
-
-    async def _events_of(self, execution_id: str) -> AsyncIterator[Any]:
-        after = 0
-        while page := await self.store.read_events(after, execution_id=execution_id):
-            for stored in page:
-                yield stored
-            after = page[-1].sequence
 
     async def dump(self) -> Dump:
         """Everything the store holds."""
@@ -378,15 +372,6 @@ class Bed:
         """Make sure that every invariant holds."""
         report = await audit(self.engine)
         assert not report.violations, "\n".join(map(str, report.violations))
-
-
-async def _few_at_once(reads: Iterable[Coroutine[Any, Any, R]]) -> list[R]:
-    """The answers to some reads, of which only few wait at once: a server may need a connection for each."""
-    waiting = iter(reads)
-    found: list[R] = []
-    while some := list(itertools.islice(waiting, READS_AT_ONCE)):
-        found += await asyncio.gather(*some)
-    return found
 
 
 def _fenced(claim: ClaimedWork) -> dict[str, Any]:

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from flowfabric.core.frames import stream_keys
-from flowfabric.core.indexes import NAMES, IndexRow
-from flowfabric.core.records import RECORD_TYPES, Key, Record, StreamMeta
+from flowfabric.core.records import Key, Record, StreamMeta
+from flowfabric.stores.scan import all_events, all_frames, all_rows, key_pages
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from flowfabric.stores.base import Store
 
-PAGE: Final = 500
 
 Dump = dict[str, Any]
 
@@ -31,9 +30,9 @@ async def dump(store: Store) -> Dump:
     return {
         "records": {key: _plain(records[key]) for key in sorted(records)},
         "rows": sorted([row async for row in all_rows(store)]),
-        "events": [_plain(event) async for event in _all_events(store)],
+        "events": [_plain(event) async for event in all_events(store)],
         "frames": {
-            key: await _all_frames(store, key)
+            key: [_plain(frame) async for frame in all_frames(store, key)]
             for stream in streams
             for key in stream_keys(stream.execution_id, stream.attempt_index)
         },
@@ -67,52 +66,11 @@ def differences(left: Dump, right: Dump) -> list[str]:
 
 
 async def all_records(store: Store) -> AsyncIterator[tuple[Key, Record]]:
-    """Every record, kind by kind, in pages."""
-    for kind in RECORD_TYPES:
-        after: Key | None = None
-        while keys := await store.list_keys(f"{kind}/", after=after, limit=PAGE):
-            loaded = await store.load(keys)
-            for key, _, record in loaded.rows:
-                if record is not None:
-                    yield key, record
-            after = keys[-1]
-
-
-async def all_rows(store: Store) -> AsyncIterator[IndexRow]:
-    """Every index row, in pages."""
-    for index in sorted(NAMES):
-        async for scope in all_scopes(store, index):
-            after: tuple[int, str] | None = None
-            while page := await store.read_index(index, scope, after=after, limit=PAGE):
-                for sort, member in page:
-                    yield index, scope, sort, member
-                after = page[-1]
-
-
-async def all_scopes(store: Store, index: str) -> AsyncIterator[str]:
-    """Every scope of an index that has rows, in pages."""
-    after: str | None = None
-    while scopes := await store.index_scopes(index, "", after=after, limit=PAGE):
-        for scope in scopes:
-            yield scope
-        after = scopes[-1]
-
-
-async def _all_events(store: Store) -> AsyncIterator[Any]:
-    after = 0
-    while page := await store.read_events(after, limit=PAGE):
-        for event in page:
-            yield event
-        after = page[-1].sequence
-
-
-async def _all_frames(store: Store, stream: str) -> list[Any]:
-    found: list[Any] = []
-    first = (0, 0)
-    while page := await store.read_frames(stream, first=first, limit=PAGE):
-        found += [_plain(frame) for frame in page]
-        first = (page[-1].ms, page[-1].seq + 1)
-    return found
+    """Every record, in pages."""
+    async for keys in key_pages(store):
+        for key, _, record in (await store.load(keys)).rows:
+            if record is not None:
+                yield key, record
 
 
 def _plain(value: Any) -> Any:

@@ -55,7 +55,8 @@ def marked_tests(folders: Iterable[Path] = TEST_FOLDERS) -> dict[str, list[str]]
     found: dict[str, list[str]] = {}
     for folder in folders:
         for path in sorted(folder.rglob("*.py")):
-            for number, test in marks_in(ast.parse(path.read_text("utf-8"))):
+            text = path.read_text("utf-8")
+            for number, test in marks_in(ast.parse(text)) if ".scenario(" in text else ():
                 found.setdefault(number, []).append(f"{path.relative_to(ROOT)}::{test.name}")
     return found
 

@@ -23,6 +23,7 @@ class StoreAround:
 
     def __init__(self, inner: ClockedStore) -> None:
         self.inner = inner
+        self.pipelines_reads = getattr(inner, "pipelines_reads", False)
 
     @property
     def clock(self) -> StoreClock:

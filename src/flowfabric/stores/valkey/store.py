@@ -220,15 +220,17 @@ class ValkeyStore(PackedLog):
             [kind_of(prefix)] if "/" in prefix else [kind for kind in RECORD_TYPES if kind.startswith(prefix)]
         )
         place = None if after is None else stored_key(after)
-        found = [name for kind in kinds for name in await self._list_kind(kind, prefix, place, limit)]
-        return [restored_key(name) for name in sorted(found)[:limit]]
+        reads = [self._list_kind(kind, prefix, place, limit) for kind in kinds]
+        found = [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads)
+        return [restored_key(name) for name in islice(heapq.merge(*found), limit)]
 
     async def _list_kind(self, kind: str, prefix: Key, place: str | None, limit: int) -> list[str]:
         """Stored keys of one kind that begin with the prefix, behind ``place``."""
-        shards = self._shards.within(prefix.partition("/")[2])
+        identity = prefix.partition("/")[2]
+        shards = self._shards.within(identity)
         low, high = stored_prefix_bounds(prefix)
         # Where the bounds do not narrow, only some of what lies between them may begin with the prefix.
-        page = limit if low else max(limit, LISTED_PER_READ)
+        page = limit if low or not identity else max(limit, LISTED_PER_READ)
         found: list[str] = []
         while len(found) < limit:
             read = await self._list_page(shards, kind, text_range(low, high, place), page)
@@ -308,6 +310,10 @@ class ValkeyStore(PackedLog):
         return changed
 
     # Writing
+
+    @property
+    def pipelines_reads(self) -> bool:
+        return True
 
     @property
     def batches_at_once(self) -> int:

@@ -6,6 +6,7 @@ here, unless it has a field that no other has.
 
 from __future__ import annotations
 
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
@@ -59,6 +60,10 @@ VARIANTS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
 """Commands that appear under other names than their own, with what distinguishes them."""
 
 
+_fields_of: Final = cache(msgspec.structs.fields)
+
+
+@cache
 def command_types() -> dict[str, tuple[CommandType, dict[str, Any]]]:
     """Every command about one execution, by the name under which it is tested."""
     known = {found.__name__: found for found in (*RULES, *OPERATIONS)}
@@ -78,7 +83,7 @@ NOT_ABOUT_ONE: Final = frozenset({"reserve_idempotency_key", "tail_events"})
 
 def callers_of(command_type: CommandType, place: Place) -> Iterator[str]:
     """Who may send a command about this place."""
-    fields = {field.name: field for field in msgspec.structs.fields(command_type)}
+    fields = {field.name: field for field in _fields_of(command_type)}
     if "fence" in fields or "lease_epoch" in fields:
         if place.claim is not None:
             yield HOLDER
@@ -110,7 +115,7 @@ async def build(
         await bed.execute(_BUDGET)
     if "quota_policy_id" in names:
         await bed.execute(_QUOTA_POLICY)
-    fields = msgspec.structs.fields(command_type)
+    fields = _fields_of(command_type)
     wanted = {field.name for field in fields if field.required} | values.keys() & _GIVEN_ANYWAY
     return command_type(**{field.name: values[field.name] for field in fields if field.name in wanted})
 

@@ -50,12 +50,14 @@ class FenceConformance(StoreSuite):
         await seed_key(bed)
         [place] = await bring(bed, "running", 1)
         command = await build(bed, command_type, place, HOLDER, fixed)
-        for part in WRONG_PARTS:
-            assert isinstance(await bed.refused(with_wrong_part(bed, command, part)), STALE), part
-        for field in msgspec.structs.fields(command_type):
-            if field.name in FENCE_PARTS and not field.required:
-                refusal = await bed.refused(msgspec.structs.replace(command, **{field.name: None}))
-                assert isinstance(refusal, errors.PartialFenceTriple)
+        async with bed.nothing_changed():
+            for part in WRONG_PARTS:
+                with pytest.raises(STALE):
+                    await bed.execute(with_wrong_part(bed, command, part))
+            for field in msgspec.structs.fields(command_type):
+                if field.name in FENCE_PARTS and not field.required:
+                    with pytest.raises(errors.PartialFenceTriple):
+                        await bed.execute(msgspec.structs.replace(command, **{field.name: None}))
         assert await bed.execute(command) is not None  # the holder itself is let in
 
     @pytest.mark.parametrize("name", FENCED)

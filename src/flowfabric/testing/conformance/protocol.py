@@ -423,6 +423,7 @@ class KeyPromises(StoreSuite):
         await write(store, payload(), stream())
         assert await store.list_keys("stream/") == [stream().key]
         assert await store.list_keys("execution/") == []
+        assert {key.partition("/")[0] for key in await store.list_keys("")} == {"payload", "stream"}
 
     async def test_what_an_identity_owns_is_listed_whatever_its_kind(self, store: ClockedStore) -> None:
         await write(store, payload(1), stream(1), payload(2), stream(2))

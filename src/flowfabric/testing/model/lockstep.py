@@ -22,6 +22,7 @@ from flowfabric.core.records import Record
 from flowfabric.core.registry import RULES
 from flowfabric.engine.operations import operation_for
 from flowfabric.stores.memory import MemoryStore
+from flowfabric.stores.scan import read_all
 from flowfabric.testing.bed import NAMESPACE, Bed
 from flowfabric.testing.dump import differences, dump
 from flowfabric.testing.faults import unnumbered
@@ -44,21 +45,12 @@ class Divergence(AssertionError):
     """The store under test did not do what the memory store did, or both broke an invariant."""
 
 
-class _Watched(RecordingStore):
-    """Remembers what was committed, and lets the store find work by itself where it can."""
-
-    def __init__(self, inner: ClockedStore) -> None:
-        super().__init__(inner)
-        if hasattr(inner, "eligible_reads"):
-            self.eligible_reads = inner.eligible_reads
-
-
 class Side:
     """One of the two engines."""
 
     def __init__(self, open_store: OpenStore) -> None:
         self._open_store = open_store
-        self.store = _Watched(open_store())
+        self.store = RecordingStore(open_store())
         self.bed = Bed(self.store, namespace=NAMESPACE)
 
     async def take(self, step: Step) -> list[Any]:
@@ -77,7 +69,7 @@ class Side:
         """A store that only lives in memory is closed and opened again; another one is made anew."""
         durability = self.bed.engine.durability
         if durability is None or durability.level != "D0":
-            self.store = _Watched(self._open_store())
+            self.store = RecordingStore(self._open_store())
         await self.bed.restart(self.store)
 
     async def _send(self, send: Send) -> Any:
@@ -108,14 +100,13 @@ class Side:
     async def view(self, touched: Touched, after_event: int) -> Dump:
         """What the store holds of what was touched, and the events that are new."""
         loaded = await self.store.load(sorted(touched.keys)) if touched.keys else None
+        scopes = sorted(touched.scopes)
+        rows = await read_all(self.store, (self.store.read_index(*scope, limit=PAGE) for scope in scopes))
         return {
             "records": unnumbered(
                 {key: _plain(record) for key, _, record in (loaded.rows if loaded else ())}
             ),
-            "rows": {
-                f"{index} {scope!r}": await self.store.read_index(index, scope, limit=PAGE)
-                for index, scope in sorted(touched.scopes)
-            },
+            "rows": dict(zip(scopes, rows, strict=True)),
             "frames": {
                 stream: _plain(await self.store.read_frames(stream, limit=PAGE))
                 for stream in sorted(touched.streams)

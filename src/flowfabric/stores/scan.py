@@ -1,0 +1,85 @@
+"""Scans of a whole store, in pages of bounded size and in few round trips."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from flowfabric.core.indexes import NAMES, IndexRow
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Coroutine, Iterable
+
+    from flowfabric.core.events import StoredEvent
+    from flowfabric.core.records import Key
+    from flowfabric.core.work import Frame
+    from flowfabric.stores.base import Store
+
+T = TypeVar("T")
+
+PAGE: Final = 200
+
+
+async def read_all(store: Store, reads: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """The results of independent reads: concurrently if the store has ``pipelines_reads``, else in turn.
+
+    Without pipelining, each concurrent read would cost a task or a connection and save nothing.
+    """
+    if getattr(store, "pipelines_reads", False):
+        return await asyncio.gather(*reads)
+    return [await read for read in reads]
+
+
+async def key_pages(store: Store, prefix: Key = "") -> AsyncIterator[list[Key]]:
+    """The keys that begin with a prefix."""
+    after = None
+    while keys := await store.list_keys(prefix, after=after, limit=PAGE):
+        yield keys
+        if len(keys) < PAGE:
+            return
+        after = keys[-1]
+
+
+async def all_rows(store: Store) -> AsyncIterator[IndexRow]:
+    """The rows of every index, in no particular order."""
+    cursors: dict[str, str | None] = dict.fromkeys(sorted(NAMES))
+    while cursors:
+        reads = (store.index_scopes(index, "", after=after, limit=PAGE) for index, after in cursors.items())
+        pages = dict(zip(cursors, await read_all(store, reads), strict=True))
+        scopes = [(index, scope) for index, page in pages.items() for scope in page]
+        for start in range(0, len(scopes), PAGE):
+            async for row in rows_of(store, scopes[start : start + PAGE]):
+                yield row
+        cursors = {index: page[-1] for index, page in pages.items() if len(page) == PAGE}
+
+
+async def rows_of(store: Store, scopes: list[tuple[str, str]]) -> AsyncIterator[IndexRow]:
+    """The rows of some scopes, each given as ``(index, scope)``."""
+    cursors: dict[tuple[str, str], tuple[int, str] | None] = dict.fromkeys(scopes)
+    while cursors:
+        reads = (store.read_index(*scope, after=after, limit=PAGE) for scope, after in cursors.items())
+        pages = dict(zip(cursors, await read_all(store, reads), strict=True))
+        for scope, page in pages.items():
+            for entry in page:
+                yield scope + entry
+        cursors = {scope: page[-1] for scope, page in pages.items() if len(page) == PAGE}
+
+
+async def all_events(store: Store, execution_id: str | None = None) -> AsyncIterator[StoredEvent]:
+    """The log, or one execution's part of it."""
+    after = 0
+    while page := await store.read_events(after, execution_id=execution_id, limit=PAGE):
+        for stored in page:
+            yield stored
+        if len(page) < PAGE:
+            return
+        after = page[-1].sequence
+
+
+async def all_frames(store: Store, stream: str) -> AsyncIterator[Frame]:
+    """The frames of a stream."""
+    first = (0, 0)
+    while page := await store.read_frames(stream, first=first, limit=PAGE):
+        for frame in page:
+            yield frame
+        first = (page[-1].ms, page[-1].seq + 1)
