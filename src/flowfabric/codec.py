@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+import msgspec
+
 from flowfabric.json_form import name_of, read_any, reader_of, union_members, why, write_json
 from flowfabric.roundtrip import is_equal, lost_part
 
@@ -21,6 +23,8 @@ _STAR: Final = ord("*")
 
 _BUILTIN: Final = (str, int, float, bool, dict, list)
 """Types that JSON has: a value of exactly this type is read back as one."""
+
+_write_text: Final = msgspec.json.Encoder().encode
 
 
 class Undecodable(ValueError):
@@ -44,11 +48,11 @@ def encode_value(value: Any, expected: Any = Any) -> tuple[bytes, str]:
     """
     if isinstance(value, (bytes, bytearray, memoryview)):
         data = bytes(value)
-        if expected is not Any:
+        if expected is not Any and expected is not bytes:
             decode_value(data, BYTES, expected)
         return data, BYTES
     try:
-        data = write_json(value)
+        data = _write_text(value) if type(value) is str else write_json(value)
     except (TypeError, ValueError, ArithmeticError, RecursionError) as error:
         raise Unencodable(f"a {name_of(type(value))} cannot be stored: {error}") from error
     is_plain = expected is Any or type(value) is expected in _BUILTIN
@@ -125,18 +129,19 @@ def decode_value(data: bytes, encoding: str | None, expected: Any = Any) -> Any:
     Raises:
         Undecodable: the bytes are not such a value.
     """
-    is_json = JSON in (encoding or JSON).lower()
-    wanted: tuple[Any, ...] = ()
-    if encoding != JSON and (encoding is not None or expected is bytes):
+    if expected is bytes and encoding != JSON:
+        return data
+    is_json, is_text = True, False
+    if encoding not in (JSON, None):
         wanted = union_members(expected)
-        if any(kind in wanted for kind in (bytes, object, Any)):
+        if bytes in wanted or object in wanted or Any in wanted:
             return data
+        is_json = JSON in (encoding or JSON).lower()
+        is_text = str in wanted and not is_json
         if encoding == BYTES:
             raise Undecodable(f"expected {name_of(expected)}, got raw bytes")
     try:
-        if str in wanted and not is_json:
-            return data.decode()
-        return reader_of(expected)(data)
+        return data.decode() if is_text else reader_of(expected)(data)
     except (TypeError, ValueError, RecursionError, NameError) as error:
         called = "" if is_json else f" (its encoding is called {encoding!r})"
         raise Undecodable(f"not a valid {name_of(expected)}{called}: {why(error)}") from None

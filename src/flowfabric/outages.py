@@ -74,7 +74,7 @@ async def execute_patiently(
     Raises:
         FlowFabricError: a refusal, a fault that stays, or the last fault once it was given up.
     """
-    request_id, pause_ms, who = new_uuid4(), FIRST_PAUSE_MS, object()
+    request_id, pause_ms = new_uuid4(), FIRST_PAUSE_MS
     try:
         while True:
             try:
@@ -83,8 +83,8 @@ async def execute_patiently(
                 if not may_pass(error) or given_up():
                     raise
                 if isinstance(error, errors.StoreError):
-                    outage.begin(who, error)
+                    outage.begin(request_id, error)
             await asyncio.sleep(pause_ms / 1_000)
             pause_ms = min(2 * pause_ms, PAUSE_MS_MAX)
     finally:
-        outage.end(who)
+        outage.end(request_id)

@@ -272,7 +272,7 @@ async def test_what_was_claimed_while_the_worker_stopped_goes_back_unstarted(app
     worker = app.worker()
     [lease] = await worker._claim(1)
     worker.stop()
-    worker._start(lease)
+    worker._start([lease])
     await worker.run()
     assert (started, await run.state()) == ([], PublicState.WAITING)
 

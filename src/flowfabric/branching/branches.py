@@ -19,7 +19,7 @@ import hashlib
 import itertools
 import threading
 from collections.abc import Coroutine
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
 
@@ -30,7 +30,6 @@ from flowfabric.interrupts import ExecutionSuspendedInterrupt
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 
-    from flowfabric.branching.handler_run import WorkerSlot
 
 T = TypeVar("T")
 
@@ -292,38 +291,36 @@ class BranchTaskFactory:
         return getattr(self.inner, name)
 
 
-@contextmanager
-def branching(slot: WorkerSlot) -> Iterator[HandlerRun]:
-    """Have the handler that this asyncio task runs begin branches.
+class BranchingRun(HandlerRun):
+    """Inside of its ``with`` block, the asyncio tasks that the handler creates are its branches.
 
     The event loop keeps its own task factory. Whoever is left behind when the handler ends goes on.
-
-    Args:
-        slot: the place that the handler takes on its worker.
     """
-    run = HandlerRun(slot)
-    loop = asyncio.get_running_loop()
-    found = loop.get_task_factory()
-    factory = found if isinstance(found, BranchTaskFactory) else BranchTaskFactory(found)
-    if factory is not found:
-        with suppress(NotImplementedError):  # a loop without factories: names are then used once only
-            loop.set_task_factory(factory)
-    factory.handlers += 1
-    token = _current.set(Branch(run, "", run.caller))
-    try:
-        yield run
-    except asyncio.CancelledError:
-        if run.has_left:
-            raise ExecutionSuspendedInterrupt from None
-        raise
-    finally:
-        run.is_over = True
-        if run.has_left:
-            run.task.uncancel()
-        _current.reset(token)
+
+    def __enter__(self) -> Self:
+        factory = self.loop.get_task_factory()
+        if not isinstance(factory, BranchTaskFactory):
+            factory = BranchTaskFactory(factory)
+            try:  # noqa: SIM105 - three calls less for every handler
+                self.loop.set_task_factory(factory)
+            except NotImplementedError:  # a loop without factories: names are then used once only
+                pass
+        factory.handlers += 1
+        self._factory = factory
+        self._token = _current.set(Branch(self, "", self.caller))
+        return self
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        self.is_over = True
+        _current.reset(self._token)
+        factory = self._factory
         factory.handlers -= 1
-        if not factory.handlers and loop.get_task_factory() is factory:
-            loop.set_task_factory(factory.inner)
+        if not factory.handlers and self.loop.get_task_factory() is factory:
+            self.loop.set_task_factory(factory.inner)
+        if self.has_left:
+            self.task.uncancel()
+            if isinstance(error, asyncio.CancelledError):
+                raise ExecutionSuspendedInterrupt from None
 
 
 def current_branch() -> Branch | None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections import Counter
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -75,6 +74,21 @@ class Join(asyncio.Future[None]):
             self.set_result(None)
 
 
+class Counts(dict[object, int]):
+    """A ``Counter`` without the cost of making one."""
+
+    __slots__ = ()
+
+    def __missing__(self, key: object) -> int:
+        return 0
+
+    def subtract(self, key: object) -> None:
+        """Count one less. A key that reaches 0 goes."""
+        self[key] -= 1
+        if not self[key]:
+            del self[key]
+
+
 class HandlerRun:
     """Who takes part in one run of a handler.
 
@@ -89,7 +103,7 @@ class HandlerRun:
         awaiting_others: all who wait for other executions.
         threads: the branches that run in threads which ``task`` has started.
         moves: grows whenever a branch goes on.
-        changed: set when a branch has ended.
+        changed: set when a branch has ended; None until somebody waits for that.
         is_over: whether the handler has ended.
         has_left: whether it was ended because its execution waits.
     """
@@ -99,19 +113,19 @@ class HandlerRun:
         assert task is not None
         self.task: asyncio.Task[Any] = task
         self.caller: object = task
-        self._loop = task.get_loop()
+        self.loop = task.get_loop()
         self.has_branches = False
-        self.waiting: Counter[object] = Counter()
-        self.awaiting_others: Counter[object] = Counter()
+        self.waiting = Counts()
+        self.awaiting_others = Counts()
         self.threads: set[Participant] = set()
         self.moves = 0
-        self.changed = asyncio.Event()
+        self.changed: asyncio.Event | None = None
         self.is_over = False
         self.has_left = False
         self._slot = slot
         self._lending: asyncio.Task[None] | None = None
         self._branches: dict[asyncio.Task[Any], Participant] = {}
-        self._steps: Counter[object] = Counter()
+        self._steps = Counts()
         """How many steps, one in the other, each caller is in."""
 
     def add(self, task: asyncio.Task[Any], branch: Participant) -> None:
@@ -121,7 +135,12 @@ class HandlerRun:
     def remove(self, task: asyncio.Task[Any]) -> None:
         """A branch has ended."""
         self._branches.pop(task, None)
-        self.changed.set()
+        self.notify()
+
+    def notify(self) -> None:
+        """Wake whoever waits for a change in who is at work."""
+        if self.changed is not None:
+            self.changed.set()
 
     @contextmanager
     def in_step(self, caller: object) -> Iterator[None]:
@@ -130,11 +149,9 @@ class HandlerRun:
         try:
             yield
         finally:
-            self._steps[caller] -= 1
-            if not self._steps[caller]:
-                del self._steps[caller]
-            if (self.has_branches or self.is_over) and not self._loop.is_closed():
-                self._loop.call_soon_threadsafe(self.changed.set)  # a plain handler's steps run in threads
+            self._steps.subtract(caller)
+            if (self.has_branches or self.is_over) and not self.loop.is_closed():
+                self.loop.call_soon_threadsafe(self.notify)  # a plain handler's steps run in threads
 
     async def settle(self) -> None:
         """Let all branches go on for as long as they do so by themselves."""
@@ -173,6 +190,7 @@ class HandlerRun:
                 task.cancel()
         until = time.monotonic() + (stop_s if self.task.cancelling() else STEPS_S)
         while self.steps_at_work() and time.monotonic() < until:
+            self.changed = self.changed or asyncio.Event()
             self.changed.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(LOOK_S):
@@ -188,9 +206,7 @@ class HandlerRun:
 
     async def take_slot_back(self, caller: object) -> None:
         """That execution has ended, so somebody goes on."""
-        self.awaiting_others[caller] -= 1
-        if not self.awaiting_others[caller]:
-            del self.awaiting_others[caller]
+        self.awaiting_others.subtract(caller)
         await self.keep_slot()
 
     async def keep_slot(self) -> None:
@@ -213,10 +229,10 @@ class HandlerRun:
 
     async def in_own_loop(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Carry something out where the worker runs; a plain handler waits in another event loop."""
-        if asyncio.get_running_loop() is self._loop:
+        if asyncio.get_running_loop() is self.loop:
             await coroutine
         else:
-            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._loop))
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self.loop))
 
     def _in_steps(self) -> list[asyncio.Task[Any]]:
         """The branches that run a step, a part of one, or a member of a group."""

@@ -53,7 +53,7 @@ async def run_branch_in_thread(function: Callable[[], Any]) -> Any:
     def hand_back(_: object) -> None:
         branch.caller = caller
         run.threads.discard(branch)
-        run.changed.set()
+        run.notify()
         ended.wake()
 
     answered = _start_thread(take_over, name=f"flowfabric-branch {branch.path}")

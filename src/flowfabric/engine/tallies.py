@@ -31,6 +31,7 @@ HOUR_MS: Final = 60 * MINUTE_MS
 SAVE_EVERY_S: Final = 10
 LAST_SAVE_S: Final = 2
 """How long an engine that stops waits for its last counts to be saved."""
+_COUNTED: Final = frozenset({TerminalOutcome.SUCCESS, *FAILURES})
 
 
 class _Hour:
@@ -54,17 +55,18 @@ class Tallies:
 
     def count(self, commit: Commit) -> None:
         """Add the executions that a commit has ended. Called once for each commit that applied."""
-        ends = [event for event in commit.events if event.family is Family.COMPLETION]
+        completion = Family.COMPLETION
+        ends = [event for event in commit.events if event.family is completion and event.name in _COUNTED]
         if not ends:
             return
-        records = (change.record for change in commit.changes)
+        records = [change.record for change in commit.changes]
         lanes = {record.execution_id: record.lane_id for record in records if type(record) is Execution}
-        for end in ends:
-            has_failed = end.name in FAILURES
-            if (has_failed or end.name == TerminalOutcome.SUCCESS) and end.execution_id in lanes:
-                key = end.namespace, end.at_ms - end.at_ms % HOUR_MS
+        alike = Counter([(end.namespace, end.at_ms, lanes.get(end.execution_id), end.name) for end in ends])
+        for (namespace, at_ms, lane, outcome), count in alike.items():
+            if lane is not None:
+                key = namespace, at_ms - at_ms % HOUR_MS
                 hour = self.hours.get(key) or self.hours.setdefault(key, _Hour())
-                hour.counts[end.at_ms % HOUR_MS // MINUTE_MS, lanes[end.execution_id], has_failed] += 1
+                hour.counts[at_ms % HOUR_MS // MINUTE_MS, lane, outcome in FAILURES] += count
 
     async def save_regularly(self) -> None:
         """Save new counts now and then, until cancelled."""

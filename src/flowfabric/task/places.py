@@ -9,7 +9,7 @@ import threading
 import uuid
 from contextlib import contextmanager
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -54,13 +54,14 @@ from flowfabric.task.versions import JournalGuard
 from flowfabric.task.waits import Wait, Waits
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.leased import LeasedEngine
     from flowfabric.submissions import Submissions
     from flowfabric.task.processes import ProcessPool
 
+T = TypeVar("T")
 
 _WAITPOINTS: Final = uuid.UUID("6b5f6f6d-5a0e-4f0e-9a53-0a35c4c3a7c5")
 
@@ -77,6 +78,20 @@ class TaskNotes:
         """Keeps the copy and the store in one order when branches write."""
 
 
+class Lazy(Generic[T]):
+    """A part of a task that is made at its first use. All threads and all copies of the task get the same."""
+
+    def __init__(self, make: Callable[[Any], T]) -> None:
+        self._make = make
+
+    def __get__(self, task: Claimed | None, owner: type) -> T:
+        if task is None:  # tools look at the class
+            return self  # type: ignore[return-value]
+        parts = task._parts
+        part: T = parts[self] if self in parts else parts.setdefault(self, self._make(task))
+        return part
+
+
 class Claimed(TaskParameter):
     """The execution that a handler runs, and its journal.
 
@@ -89,6 +104,20 @@ class Claimed(TaskParameter):
         lane: the lane it was claimed from.
         version: the version of the handler that ran the execution first.
     """
+
+    failed_steps = Lazy(lambda task: FailedSteps(task._journal, task._record_step))
+    _children = Lazy(lambda task: Children(task._entries, task._submissions))
+    _compensations = Lazy(lambda task: Compensations(task._entries, is_rollback=bool(task._claim.rollback)))
+    _frames = Lazy(lambda _: Window(EARLIER_REQUESTS_MAX))
+    _guard = Lazy(
+        lambda task: JournalGuard(
+            () if task._claim.rollback else task._entries, task._ordinals, is_strict=task._is_versioned
+        )
+    )
+    _notes = Lazy(lambda task: TaskNotes(task._claim.notes))
+    _waits = Lazy(
+        lambda task: Waits(task._run, task._leased, task._leased_work, task._journal, task._record_sleep)
+    )
 
     def __init__(
         self,
@@ -114,10 +143,12 @@ class Claimed(TaskParameter):
         self._claimed_at = claim.lease_expires_at - claim.lease_ttl_ms
         if claim.rollback is not None:  # a sleep that was not over then is where the handler has stopped
             self._claimed_at = claim.rollback.requested_at
-        self._compensations = Compensations(journal, is_rollback=claim.rollback is not None)
-        self._run = run = run or HandlerRun(NoSlot())
-        self._frames = Window(EARLIER_REQUESTS_MAX)
-        self._notes = TaskNotes(claim.notes)
+        self._run = run or HandlerRun(NoSlot())
+        self._claim = claim
+        self._entries = journal
+        self._submissions = submissions
+        self._is_versioned = is_versioned
+        self._parts: dict[object, Any] = {}
         self._generation = claim.generation
         self._budget_ids = () if claim.policy is None else claim.policy.budget_ids or ()
         self._fence = claim.fence
@@ -125,7 +156,7 @@ class Claimed(TaskParameter):
         """The steps that have spent beyond a budget that pauses. They end first."""
         self._leased_work: dict[str, Any] = {
             "execution_id": claim.execution_id,
-            "fence": claim.fence,
+            "fence": self._fence,
             "attempt_index": claim.attempt_index,
         }
         """The fields of every command about this run."""
@@ -134,10 +165,6 @@ class Claimed(TaskParameter):
         """Names that were used by calls in no known order. They must not be used again."""
         self._lock = threading.Lock()
         self._journal = {(entry.name, entry.ordinal): entry for entry in journal}
-        self._guard = JournalGuard(() if claim.rollback else journal, self._ordinals, is_strict=is_versioned)
-        self.failed_steps = FailedSteps(self._journal, self._record_step)
-        self._children = Children(journal, submissions)
-        self._waits = Waits(run, leased, self._leased_work, self._journal, self._record_sleep)
 
     @property
     def idempotency_key(self) -> str:

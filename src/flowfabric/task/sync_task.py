@@ -319,7 +319,7 @@ class SyncTask(Claimed):
             if idle_thread is not None:
                 stack.enter_context(self._run.in_step(task))
                 self._run.waiting[idle_thread] += 1
-                stack.callback(self._run.waiting.subtract, [idle_thread])
+                stack.callback(self._run.waiting.subtract, idle_thread)
             return await coroutine
 
 

@@ -134,7 +134,7 @@ class Waits:
             wait.signals = replace(wait.signals, groups=groups)
         self._waits[wait] = None
         self._run.waiting[wait.caller] += 1
-        self._run.changed.set()
+        self._run.notify()
         if self._attending is None or self._attending.done():
             self._attending = asyncio.create_task(self._attend(), name="flowfabric waits")
         try:

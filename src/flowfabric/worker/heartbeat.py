@@ -51,6 +51,7 @@ class HeldLease(Lease):
         over: True once the handler has ended, so that there is nothing to stop any more.
         stopped: why the handler was stopped; None if it was not.
         error: what the handler raised, if it has failed.
+        timer: stops it at the earlier of its time limits.
     """
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
@@ -59,9 +60,12 @@ class HeldLease(Lease):
         self.over = False
         self.stopped: Stop | None = None
         self.error: BaseException | None = None
-        self._timers: list[asyncio.TimerHandle] = []
-        self._limit(Stop.ATTEMPT_TIMEOUT, claim.attempt_timeout_at)
-        self._limit(Stop.EXECUTION_DEADLINE, claim.execution_deadline_at)
+        self.timer: asyncio.TimerHandle | None = None
+        timeout_at, deadline_at = claim.attempt_timeout_at, claim.execution_deadline_at
+        if timeout_at is not None and (deadline_at is None or timeout_at <= deadline_at):
+            self._stop_at(timeout_at, Stop.ATTEMPT_TIMEOUT)
+        elif deadline_at is not None:
+            self._stop_at(deadline_at, Stop.EXECUTION_DEADLINE)
 
     @property
     def is_stopped(self) -> bool:
@@ -76,17 +80,11 @@ class HeldLease(Lease):
                 log.warning("the handler of %s is stopped: %s", self.claim.execution_id, why)
                 self.run.cancel()
 
-    def close(self) -> None:
-        """Stop counting."""
-        for timer in self._timers:
-            timer.cancel()
-
-    def _limit(self, why: Stop, instant: int | None) -> None:
+    def _stop_at(self, instant: int, why: Stop) -> None:
         """Stop the handler at an instant of the store's clock, which the claim tells."""
-        if instant is not None:
-            claimed_at = self.claim.lease_expires_at - self.claim.lease_ttl_ms
-            left_s = (instant - claimed_at) / 1_000 + LIMIT_SLACK_S
-            self._timers.append(asyncio.get_running_loop().call_later(left_s, self.stop, why))
+        claimed_at = self.claim.lease_expires_at - self.claim.lease_ttl_ms
+        left_s = (instant - claimed_at) / 1_000 + LIMIT_SLACK_S
+        self.timer = asyncio.get_running_loop().call_later(left_s, self.stop, why)
 
 
 class Heartbeat:
@@ -113,7 +111,8 @@ class Heartbeat:
 
     def let_go(self, lease: HeldLease) -> None:
         """Stop keeping a lease alive."""
-        lease.close()
+        if lease.timer is not None:
+            lease.timer.cancel()
         self._held.pop(lease.claim.lease_id, None)
 
     def held(self) -> list[HeldLease]:

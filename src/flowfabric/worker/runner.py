@@ -12,10 +12,8 @@ import logging
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
-from msgspec.structs import replace
-
 from flowfabric import errors
-from flowfabric.branching.branches import branching, own_branch
+from flowfabric.branching.branches import BranchingRun, own_branch
 from flowfabric.branching.threads import HandlerThread, run_in_thread
 from flowfabric.codec import Undecodable, Unencodable, decode_value, encode_value, require_size
 from flowfabric.contracts.executions import (
@@ -31,7 +29,6 @@ from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import JournalEntry, ReadJournalArgs
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.rollback import BeginRollbackArgs
-from flowfabric.contracts.states import AttemptType
 from flowfabric.interrupts import Interrupt
 from flowfabric.leased import LEASE_LOST, LeasedEngine
 from flowfabric.observability.logs import bind
@@ -55,7 +52,7 @@ from flowfabric.worker.isolation import GIVEN_BACK_MS, is_suspect, isolation_her
 from flowfabric.worker.providers import Providers
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Coroutine, Mapping
     from contextlib import AbstractContextManager
 
     from flowfabric.contracts.base import Command
@@ -114,95 +111,99 @@ class Runner:
         self.processes.close()
         await self.providers.close()
 
-    async def run(self, lease: HeldLease, slot: Slot) -> None:
+    def run(self, lease: HeldLease, slot: Slot) -> Coroutine[Any, Any, object]:
         """Run what was claimed to its end, its suspension, or the loss of its lease, in a task of its own.
 
         Args:
             lease: what was claimed.
             slot: is left when the handler has ended, before its outcome is reported.
         """
-        bind(**_log_fields(lease.claim), worker_instance_id=self._instance_id)
-        if self._tracing is None:
-            await self._run(lease, slot)
-            return
-        with self._tracing.running(lease.claim, self._instance_id) as tell_failed:
+        return self._run(lease, slot) if self._tracing is None else self._trace(self._tracing, lease, slot)
+
+    async def _trace(self, tracing: RunTracing, lease: HeldLease, slot: Slot) -> None:
+        with tracing.running(lease.claim, self._instance_id) as tell_failed:
             report = await self._run(lease, slot)
             if isinstance(report, FailExecutionArgs):
                 tell_failed(report.failure_category)
 
     async def _run(self, lease: HeldLease, slot: Slot) -> Command[Any] | None:
+        """Call the handler, and send its outcome until that is answered or somebody else has the work."""
+        claim = lease.claim
+        bind(
+            execution_id=claim.execution_id,
+            execution_kind=claim.execution_kind,
+            attempt_index=claim.attempt_index,
+            lane=claim.lane_id,
+            worker_instance_id=self._instance_id,
+        )
         lease.run = asyncio.current_task()
         leased = LeasedEngine(self._engine, self._namespace, lease, self._outage)
         try:
-            report = await self._outcome(lease, leased, slot)
+            report = await self._call(lease, leased, slot) if lease.stopped is None else None
+        except BaseException as error:  # noqa: BLE001 - whatever a handler raises must not end the worker
+            report = await self._unfinished(lease, leased, None, error)
+        else:
+            if lease.stopped is not None or leased.gone:
+                report = await self._unfinished(lease, leased, report, None)
         finally:
             lease.over = leased.gone = True
             slot.leave()
-            if is_suspect(lease):
+            if claim.lost_leases:
                 isolation_here().end(lease)
+
         if report is not None:
-            await self._report(report, lease)
+            try:
+                answer = await execute_patiently(
+                    self._engine, report, self._namespace, lambda: lease.stopped is Stop.LOST, self._outage
+                )
+            except LEASE_LOST as error:
+                lease.must_stop = True
+                log.warning("the end of %s came too late: %s", claim.execution_id, error)
+            except errors.FlowFabricError:
+                log.exception("the end of %s is not recorded; it will run again", claim.execution_id)
+            else:
+                if lease.error is not None:
+                    _log_failure(claim, lease.error, is_final=isinstance(answer, TerminalFailed))
         if lease.has_compensations and (lease.must_stop or lease.stopped is not None):
-            stopped = BeginRollbackArgs(execution_id=lease.claim.execution_id, fence=lease.claim.fence)
+            stopped = BeginRollbackArgs(execution_id=claim.execution_id, fence=claim.fence)
             with suppress(errors.FlowFabricError):  # none waits, or it begins when the lease has run out
                 await self._engine.execute(stopped, namespace=self._namespace)
         return report
 
-    async def _outcome(self, lease: HeldLease, leased: LeasedEngine, slot: Slot) -> Command[Any] | None:
-        """Call the handler and turn what comes of it into a command; None to report nothing."""
-        result, error = None, None
-        try:
-            if lease.stopped is None:
-                if is_suspect(lease) and not await isolation_here().begin(lease):
-                    return await _given_back_for_a_while(lease.claim, leased)
-                await leased.confirm()
-                returned = await self._call(lease, leased, slot)
-                handler = self._handlers[lease.claim.execution_kind]
-                result = _completed(lease.claim, returned, handler.result_type)
-        except BaseException as raised:  # noqa: BLE001 - whatever a handler raises must not end the worker
-            error = raised
-        if isinstance(error, asyncio.CancelledError) and _is_cancelled_from_outside(lease):
-            raise error
-        if lease.stopped is Stop.LOST or (leased.gone and leased.held_back is None):
-            _warn_of_swallowed_interrupt(lease.claim, leased, error)
-            return None
-        if (reason := leased.held_back or held_back_reason(error)) is not None:
-            return replace(_held_back(lease.claim, reason, self._release), has_begun=leased.has_begun)
-        if lease.stopped is Stop.GIVE_BACK:
-            return result or _given_back(lease.claim)
-        if lease.stopped is not None:
-            return _expired(lease.claim, ExpireReason(lease.stopped))
-        lease.error = error
-        if error is None:
-            return result
-        return await _with_hint(_failed(lease.claim, error, leased.failure_step), error, leased)
-
-    async def _call(self, lease: HeldLease, leased: LeasedEngine, slot: Slot) -> Any:
+    async def _call(self, lease: HeldLease, leased: LeasedEngine, slot: Slot) -> Command[Any]:
+        """Gather journal, input and dependencies, call the handler, and return what is to be reported."""
         claim = lease.claim
+        if is_suspect(lease) and not await isolation_here().begin(lease):
+            log.warning("%s cannot run alone here: others take too long to end", claim.execution_id)
+            return _given_back(claim, await leased.now() + GIVEN_BACK_MS)
+        await leased.confirm()
         handler = self._handlers.get(claim.execution_kind)
         if handler is None:
             known = ", ".join(sorted(self._handlers)) or "none"
             leased.hold_back(f"no handler for kind {claim.execution_kind!r}; there are: {known}")
-        journal = await _journal(claim, leased)
+        journal: tuple[JournalEntry, ...] = ()
+        if claim.resumed or claim.attempt_index or FORKED_FROM_TAG in claim.tags:  # else none can exist
+            journal = (await leased.execute(ReadJournalArgs(execution_id=claim.execution_id))).entries
         arguments: list[Any] = []
         if handler.takes_input and not (handler.has_default and claim.input_payload == b"null"):
             try:
-                value = decode_value(claim.input_payload, claim.payload_encoding, handler.input_type)
+                arguments.append(
+                    decode_value(claim.input_payload, claim.payload_encoding, handler.input_type)
+                )
             except Undecodable as error:
                 leased.has_begun = bool(journal)
                 leased.hold_back(f"the input does not fit the handler's type: {error}")
-            arguments.append(value)
         if not handler.dependencies:
-            return await self._call_with(leased, slot, journal, arguments, {})
-        thread = (
-            nullcontext() if handler.is_async else HandlerThread(f"flowfabric-handler {claim.execution_id}")
-        )
-        with thread as own_thread:
-            async with self.providers.opened(handler.dependencies, own_thread) as provided:
-                try:
-                    return await self._call_with(leased, slot, journal, arguments, provided)
-                finally:
-                    lease.over = leased.gone  # a lease that was given up must not cut the closing short
+            value = await self._call_with(leased, slot, journal, arguments, {})
+        else:
+            name = f"flowfabric-handler {claim.execution_id}"
+            with nullcontext() if handler.is_async else HandlerThread(name) as thread:
+                async with self.providers.opened(handler.dependencies, thread) as provided:
+                    try:
+                        value = await self._call_with(leased, slot, journal, arguments, provided)
+                    finally:
+                        lease.over = leased.gone  # a lease that was given up must not cut the closing short
+        return _completed(claim, value, handler.result_type)
 
     async def _call_with(
         self,
@@ -214,10 +215,9 @@ class Runner:
     ) -> Any:
         claim = leased.lease.claim
         handler = self._handlers[claim.execution_kind]
-        stop_s = claim.lease_ttl_ms / 1_000  # a rollback must not overtake a step that still runs
-        with branching(slot) as run:
+        with BranchingRun(slot) as run:
             if not (handler.takes_task or handler.process or claim.rollback):
-                return await _invoke(handler.bound(arguments, provided), claim, is_async=handler.is_async)
+                return await _invoke(handler, arguments, provided, claim)
             task = Task(
                 leased,
                 claim,
@@ -228,16 +228,17 @@ class Runner:
                 processes=self.processes,
             )
             if handler.takes_task:
-                own = task if handler.is_async else SyncTask(task, asyncio.get_running_loop())
-                arguments.insert(0, own)
-            call = handler.bound(arguments, provided)
+                arguments.insert(0, task if handler.is_async else SyncTask(task, run.loop))
+            stop_s = claim.lease_ttl_ms / 1_000  # a rollback must not overtake a step that still runs
             try:
                 if claim.rollback is not None:
-                    return await roll_back(task, call, is_async=handler.is_async)
+                    return await roll_back(
+                        task, handler.bound(arguments, provided), is_async=handler.is_async
+                    )
                 if handler.process:
-                    value = await call_in_process(task, (handler.kind, 0), call)
+                    value = await call_in_process(task, (handler.kind, 0), handler.bound(arguments, provided))
                 else:
-                    value = await _invoke(call, claim, is_async=handler.is_async)
+                    value = await _invoke(handler, arguments, provided, claim)
             except Interrupt:
                 if leased.lease.has_compensations and leased.lease.must_stop:
                     await run.end(stop_s=stop_s)
@@ -247,51 +248,70 @@ class Runner:
                 await run.end(stop_s=stop_s if leased.lease.has_compensations else 0.0)
                 await task.failed_steps.end_attempt(error)
                 raise
-            await task.failed_steps.end_run()
+            if run.moves:  # or else no step was called
+                await task.failed_steps.end_run()
             return value
 
-    async def _report(self, command: Command[Any], lease: HeldLease) -> None:
-        """Send the outcome, until it is answered or somebody else is known to have the work."""
-        execution_id = lease.claim.execution_id
-        try:
-            answer = await execute_patiently(
-                self._engine, command, self._namespace, lambda: lease.stopped is Stop.LOST, self._outage
+    async def _unfinished(
+        self, lease: HeldLease, leased: LeasedEngine, result: Command[Any] | None, error: BaseException | None
+    ) -> Command[Any] | None:
+        """What to report of a handler that raised, was stopped or has no lease any more; None for nothing."""
+        claim = lease.claim
+        if isinstance(error, asyncio.CancelledError) and _is_cancelled_from_outside(lease):
+            raise error
+        if lease.stopped is Stop.LOST or (leased.gone and leased.held_back is None):
+            _warn_of_swallowed_interrupt(claim, leased, error)
+            return None
+        if (reason := leased.held_back or held_back_reason(error)) is not None:
+            log.warning("%s is held back for a worker with other code: %s", claim.execution_id, reason)
+            return HoldBackExecutionArgs(
+                execution_id=claim.execution_id,
+                fence=claim.fence,
+                attempt_index=claim.attempt_index,
+                reason=printable(reason),
+                release=self._release,
+                has_begun=leased.has_begun,
             )
-        except LEASE_LOST as error:
-            lease.must_stop = True
-            log.warning("the end of %s came too late: %s", execution_id, error)
-        except errors.FlowFabricError:
-            log.exception("the end of %s is not recorded; it will run again", execution_id)
-        else:
-            if isinstance(answer, TerminalFailed):
-                log.error("%s has failed, and no retry is left", execution_id, exc_info=lease.error)
-            elif lease.error is not None:
-                log.info("%s has failed and is tried again", execution_id, exc_info=lease.error)
+        if lease.stopped is Stop.GIVE_BACK:
+            return result or _given_back(claim, 0)
+        if lease.stopped is not None:
+            return ExpireExecutionArgs(
+                execution_id=claim.execution_id, expire_reason=ExpireReason(lease.stopped)
+            )
+        assert error is not None
+        lease.error, retry_after_ms = error, None
+        if retry := timed_retry(error):
+            with suppress(Interrupt, errors.FlowFabricError):  # the report meets the same, and deals with it
+                retry_after_ms = wait_ms_of(retry, await leased.now())
+        return FailExecutionArgs(
+            execution_id=claim.execution_id,
+            fence=claim.fence,
+            attempt_index=claim.attempt_index,
+            failure_reason=describe(error),
+            failure_category=category_of(error),
+            is_final=is_out_of_budget(error),
+            failure_step=leased.failure_step,
+            failure_traceback=traceback_of(error),
+            retry_after_ms=retry_after_ms,
+            source=LEASE_HOLDER,
+        )
 
 
-async def _invoke(call: Callable[[], Any], claim: ClaimedWork, *, is_async: bool) -> Any:
-    if not is_async:
-        return await run_in_thread(own_branch, call, name=f"flowfabric-handler {claim.execution_id}")
-    value = call()
+async def _invoke(
+    handler: Handler[..., Any], arguments: list[Any], provided: Mapping[str, Any], claim: ClaimedWork
+) -> Any:
+    if not handler.is_async:
+        name = f"flowfabric-handler {claim.execution_id}"
+        return await run_in_thread(own_branch, handler.bound(arguments, provided), name=name)
+    value = handler.bound(arguments, provided)() if provided else handler.function(*arguments)
     return await value if inspect.isawaitable(value) else value
 
 
-def _log_fields(claim: ClaimedWork) -> dict[str, str | int]:
-    """What every line that is logged in a handler belongs to."""
-    return {
-        "execution_id": claim.execution_id,
-        "execution_kind": claim.execution_kind,
-        "attempt_index": claim.attempt_index,
-        "lane": claim.lane_id,
-    }
-
-
-async def _journal(claim: ClaimedWork, leased: LeasedEngine) -> tuple[JournalEntry, ...]:
-    """What earlier runs of this generation recorded. A first run has nothing to read, but for a fork's."""
-    if claim.attempt_type is AttemptType.INITIAL and not claim.resumed and FORKED_FROM_TAG not in claim.tags:
-        return ()
-    page = await leased.execute(ReadJournalArgs(execution_id=claim.execution_id))
-    return page.entries
+def _log_failure(claim: ClaimedWork, error: BaseException, *, is_final: bool) -> None:
+    if is_final:
+        log.error("%s has failed, and no retry is left", claim.execution_id, exc_info=error)
+    else:
+        log.info("%s has failed and is tried again", claim.execution_id, exc_info=error)
 
 
 def _is_cancelled_from_outside(lease: HeldLease) -> bool:
@@ -340,58 +360,12 @@ def _completed(claim: ClaimedWork, result: Any, expected: Any) -> CompleteExecut
     )
 
 
-def _failed(claim: ClaimedWork, error: BaseException, step: str) -> FailExecutionArgs:
-    return FailExecutionArgs(
-        execution_id=claim.execution_id,
-        fence=claim.fence,
-        attempt_index=claim.attempt_index,
-        failure_reason=describe(error),
-        failure_category=category_of(error),
-        is_final=is_out_of_budget(error),
-        failure_step=step,
-        failure_traceback=traceback_of(error),
-        source=LEASE_HOLDER,
-    )
-
-
-async def _with_hint(
-    failure: FailExecutionArgs, error: BaseException, leased: LeasedEngine
-) -> FailExecutionArgs:
-    """The failure with the time that a ``Retry(after=...)`` names for the next attempt."""
-    if retry := timed_retry(error):
-        with suppress(Interrupt, errors.FlowFabricError):  # reporting it meets the same, and deals with it
-            now_ms = await leased.now()
-            return replace(failure, retry_after_ms=wait_ms_of(retry, now_ms))
-    return failure
-
-
-async def _given_back_for_a_while(claim: ClaimedWork, leased: LeasedEngine) -> DelayExecutionArgs:
-    log.warning("%s cannot run alone here: others take too long to end", claim.execution_id)
-    now_ms = await leased.now()
-    return replace(_given_back(claim), delay_until=now_ms + GIVEN_BACK_MS)
-
-
-def _given_back(claim: ClaimedWork) -> DelayExecutionArgs:
-    """The same attempt goes on at once, in another worker."""
+def _given_back(claim: ClaimedWork, until: int) -> DelayExecutionArgs:
+    """The same attempt goes on at that instant, in any worker."""
     return DelayExecutionArgs(
         execution_id=claim.execution_id,
         fence=claim.fence,
         attempt_index=claim.attempt_index,
-        delay_until=0,
+        delay_until=until,
         source=LEASE_HOLDER,
     )
-
-
-def _held_back(claim: ClaimedWork, reason: str, release: str) -> HoldBackExecutionArgs:
-    log.warning("%s is held back for a worker with other code: %s", claim.execution_id, reason)
-    return HoldBackExecutionArgs(
-        execution_id=claim.execution_id,
-        fence=claim.fence,
-        attempt_index=claim.attempt_index,
-        reason=printable(reason),
-        release=release,
-    )
-
-
-def _expired(claim: ClaimedWork, reason: ExpireReason) -> ExpireExecutionArgs:
-    return ExpireExecutionArgs(execution_id=claim.execution_id, expire_reason=reason)

@@ -64,7 +64,8 @@ class Slots:
     def give(self) -> None:
         """One is free again."""
         self.taken -= 1
-        self._return()
+        if self._returning:
+            self._return()
         self._changed()
 
     async def wait(self) -> None:
@@ -95,7 +96,7 @@ class Slot:
         self._slots = slots
         self._is_held = True
         self._is_over = False
-        self._taking_back = asyncio.Lock()
+        self._taking_back: asyncio.Lock | None = None
 
     def lend(self) -> None:
         """Let other handlers have it until it is taken back.
@@ -115,6 +116,7 @@ class Slot:
 
     async def take_back(self) -> None:
         """Go on. There may be other handlers to wait for."""
+        self._taking_back = self._taking_back or asyncio.Lock()
         async with self._taking_back:  # several branches may go on at the same time
             if not self._is_held and not self._is_over:
                 await self._slots.wait()

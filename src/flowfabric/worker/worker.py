@@ -137,7 +137,7 @@ class Worker:
             processes=self.options.processes,
             dependency_overrides=dependency_overrides,
         )
-        self._running: set[asyncio.Task[None]] = set()
+        self._running: dict[asyncio.Task[Any], tuple[HeldLease, Slot]] = {}
         self._slots = Slots(self.options.concurrency, self._wake_up)
         """Of handlers that have not ended. Their runs go on until the outcome is on disk."""
         self._wake = asyncio.Event()
@@ -244,8 +244,7 @@ class Worker:
             asked = min(free, CLAIM_BATCH_MAX)
             with self._slots.claiming(asked):
                 claimed = await self._claim(asked)
-                for lease in claimed:
-                    self._start(lease)
+                self._start(claimed)
             if len(claimed) < asked:
                 self._found_no_more = True
                 return
@@ -290,33 +289,30 @@ class Worker:
                     log.warning("cannot claim, trying again: %r", error, exc_info=unexpected)
                 else:
                     return [self._heartbeat.hold(claim, asked_at) for claim in result.claims]
-                await self._pause(pause_ms)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(pause_ms / 1_000):
+                        await self._stopping.wait()
                 pause_ms = min(pause_ms * 2, PAUSE_MS_MAX)
             return []
         finally:
             self._outage.end(self)
 
-    async def _pause(self, pause_ms: int) -> None:
-        """Wait, unless the worker is told to stop."""
-        try:
-            async with asyncio.timeout(pause_ms / 1_000):
-                await self._stopping.wait()
-        except TimeoutError:
-            return
+    def _start(self, leases: list[HeldLease]) -> None:
+        """Start the handlers; what is claimed while the worker stops goes back without being started."""
+        loop, is_stopping = asyncio.get_running_loop(), self._stopping.is_set()
+        for lease in leases:
+            if is_stopping:
+                lease.stop(Stop.GIVE_BACK)
+            slot = self._slots.take()
+            task = loop.create_task(
+                self._runner.run(lease, slot), name=f"flowfabric {lease.claim.execution_id}"
+            )
+            self._running[task] = lease, slot
+            task.add_done_callback(self._finished)
 
-    def _start(self, lease: HeldLease) -> None:
-        """Start the handler; what is claimed while the worker stops goes back without being started."""
-        if self._stopping.is_set():
-            lease.stop(Stop.GIVE_BACK)
-        slot = self._slots.take()
-        run = self._runner.run(lease, slot)
-        task = asyncio.get_running_loop().create_task(run, name=f"flowfabric {lease.claim.execution_id}")
-        self._running.add(task)
-        task.add_done_callback(lambda _: self._finished(task, lease, slot))
-
-    def _finished(self, task: asyncio.Task[None], lease: HeldLease, slot: Slot) -> None:
+    def _finished(self, task: asyncio.Task[Any]) -> None:
+        lease, slot = self._running.pop(task)
         self._heartbeat.let_go(lease)
-        self._running.discard(task)
         slot.leave()  # it may have been cancelled before it began
         self._wake_up()
         if not task.cancelled() and task.exception() is not None:
@@ -344,7 +340,7 @@ class Worker:
         options, handlers = self.options, self._handlers
         policies = {kind: handler.policy for kind, handler in handlers.items() if handler.policy is not None}
         command = ClaimBatchArgs(
-            lanes=tuple(lane for lane in options.lanes),
+            lanes=options.lanes,
             worker_id=options.worker_id,
             worker_instance_id=self.instance_id,
             worker_capabilities=options.capabilities,
