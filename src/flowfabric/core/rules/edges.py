@@ -53,7 +53,6 @@ from flowfabric.core.records import (
     FlowNode,
     Key,
     Link,
-    flow_identity,
     key_for,
 )
 from flowfabric.core.registry import rule
@@ -70,6 +69,7 @@ from flowfabric.core.rules.joins import (
     PENDING,
     block_or_free,
     count_member,
+    edge_subject,
     edges_at,
     is_short,
     judge,
@@ -84,10 +84,6 @@ from flowfabric.core.state import is_terminal
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
-
-
-def _edge_subject(command: ApplyDependencyToChildArgs) -> Key:
-    return key_for(Edge, f"{flow_identity(command.flow_id)}/{command.edge_id}")
 
 
 def _group_subject(command: SetEdgeGroupPolicyArgs) -> Key:
@@ -120,11 +116,13 @@ def stage_dependency_edge(work: Work, args: StageDependencyEdgeArgs) -> StageDep
     require_open(work, flow)
     _require_revision(flow, args.expected_graph_revision)
     flow = work.edit(flow)
+    require_members(work, flow, [asked.upstream_execution_id, asked.downstream_execution_id])
     edge = _link(work, flow, asked)
     refuse_cycles(work, flow, [edge], GRAPH_WALK_MAX)
     _hold_back(work, flow, edge.downstream_execution_id)
     upstream = work.read(Execution, edge.upstream_execution_id)
     if upstream is not None and is_terminal(upstream):
+        count_member(work, upstream)  # it is not the last of its branch any more
         resolve_later(work, upstream)
     return EdgeStaged(edge_id=args.edge_id, new_graph_revision=flow.graph_revision)
 
@@ -163,14 +161,12 @@ def _same_edge(work: Work, flow: Flow, asked: NewEdge) -> Edge | None:
 
 
 def _link(work: Work, flow: Flow, asked: NewEdge) -> Edge:
-    """Put a new edge into the graph. ``flow`` is a copy that may be changed."""
+    """Put a new edge between two members. ``flow`` is a copy that may be changed."""
     upstream_id, downstream_id = asked.upstream_execution_id, asked.downstream_execution_id
-    require_members(work, flow, [upstream_id, downstream_id])
     upstream, downstream = _node(work, flow, upstream_id), _node(work, flow, downstream_id)
     if max(len(upstream.outgoing), len(downstream.incoming)) >= EDGES_PER_NODE_MAX:
         raise errors.FlowTooLarge(edge_id=asked.edge_id, edges_per_node_max=EDGES_PER_NODE_MAX)
     upstream.outgoing = (*upstream.outgoing, Link(asked.edge_id, downstream_id))
-    _count_again(work, upstream)
     downstream.incoming = (*downstream.incoming, Link(asked.edge_id, upstream_id))
     flow.graph_revision += 1
     flow.edge_count += 1
@@ -197,13 +193,6 @@ def _node(work: Work, flow: Flow, execution_id: str) -> FlowNode:
     node = FlowNode(execution_id=execution_id, flow_id=flow.flow_id)
     work.add(node)
     return node
-
-
-def _count_again(work: Work, upstream: FlowNode) -> None:
-    """A member that has ended without success is not the last of its branch any more."""
-    member = work.read(Execution, upstream.execution_id)
-    if len(upstream.outgoing) == 1 and member is not None and is_terminal(member):
-        count_member(work, member)
 
 
 def _group(work: Work, flow: Flow, execution_id: str) -> EdgeGroup:
@@ -233,7 +222,7 @@ def _hold_back(work: Work, flow: Flow, execution_id: str) -> None:
         block_or_free(work, child)
 
 
-@rule(ApplyDependencyToChildArgs, subject=_edge_subject)
+@rule(ApplyDependencyToChildArgs, subject=edge_subject)
 def apply_dependency_to_child(work: Work, args: ApplyDependencyToChildArgs) -> ApplyDependencyToChildResult:
     """Confirm a staged edge. If its upstream has ended, it is resolved here and now.
 
@@ -250,16 +239,12 @@ def apply_dependency_to_child(work: Work, args: ApplyDependencyToChildArgs) -> A
         return DependencyAlreadyApplied()
     edge = work.edit(edge)
     edge.applied_at = work.now
-    _settle_if_ended(work, edge)
-    judge(work, edge.downstream_execution_id)
-    group = the_group(work, edge.downstream_execution_id)
-    return DependencyApplied(unsatisfied_count=open_dependencies(group))
-
-
-def _settle_if_ended(work: Work, edge: Edge) -> None:
     upstream = work.read(Execution, edge.upstream_execution_id)
     if edge.state == PENDING and upstream is not None and is_terminal(upstream):
         settle_edge(work, edge, upstream)
+    judge(work, edge.downstream_execution_id)
+    group = the_group(work, edge.downstream_execution_id)
+    return DependencyApplied(unsatisfied_count=open_dependencies(group))
 
 
 # Many at once
@@ -278,73 +263,51 @@ def add_edges(work: Work, args: AddEdgesArgs) -> AddEdgesResult:
     flow = the_flow(work, args.flow_id)
     require_open(work, flow)
     _require_revision(flow, args.expected_graph_revision)
-    ends = [edge.upstream_execution_id for edge in args.edges]
-    downstream_ids = [edge.downstream_execution_id for edge in args.edges]
-    named = [group.downstream_execution_id for group in args.groups]
-    _load(work, flow, args, [*ends, *downstream_ids, *named])
-    require_members(work, flow, named)
-    for group in args.groups:
-        _set_policy(work, flow, group.downstream_execution_id, group.policy)
-    flow = work.edit(flow)
-    added = [_link(work, flow, asked) for asked in args.edges if _is_new(work, flow, asked)]
+    for asked in args.edges:
+        _refuse_self_reference(asked)
+    downstreams = dict.fromkeys([edge.downstream_execution_id for edge in args.edges])
+    joins = downstreams | dict.fromkeys([group.downstream_execution_id for group in args.groups])
+    ids = list(dict.fromkeys([edge.upstream_execution_id for edge in args.edges]) | joins)
+    work.load(
+        *[key_for(kind, member) for kind in (Execution, FlowNode, EdgeGroup) for member in ids],
+        *[key_for(Edge, f"{flow.identity}/{edge.edge_id}") for edge in args.edges],
+    )
+    ended = {one.execution_id: one for one in require_members(work, flow, ids) if is_terminal(one)}
+    for named in args.groups:
+        _set_policy(work, flow, named.downstream_execution_id, named.policy)
+
+    flow, revision = work.edit(flow), flow.graph_revision
+    edges = {asked.edge_id: _same_edge(work, flow, asked) or _link(work, flow, asked) for asked in args.edges}
+    added = [edge for edge in edges.values() if edge.staged_revision > revision]
     refuse_cycles(work, flow, added, FLOW_NODES_MAX)
     for edge in added:
         _hold_back(work, flow, edge.downstream_execution_id)
-    _require_attainable([the_group(work, execution_id) for execution_id in (*downstream_ids, *named)])
-    for asked in args.edges:
-        _apply_now(work, flow, asked)
-    for execution_id in dict.fromkeys(downstream_ids):
-        judge(work, execution_id)
+        if edge.upstream_execution_id in ended:  # it is not the last of its branch any more
+            count_member(work, ended[edge.upstream_execution_id])
+    for edge in edges.values():
+        if edge.applied_at is None:
+            work.edit(edge).applied_at = work.now
+        if edge.state == PENDING and edge.upstream_execution_id in ended:
+            settle_edge(work, edge, ended[edge.upstream_execution_id])
+
+    for member in joins:
+        group = the_group(work, member)
+        if is_short(group):  # it would never be decided
+            limit = f"at most {group.total}, the incoming edges of {member}"
+            raise errors.InvalidInput(
+                field="policy.k", value=str(needed(group.policy, group.total)), rule=limit
+            )
+        if member in downstreams and (group.satisfied or group.failed or group.skipped):
+            judge(work, member)
     if args.seal:
         _seal(work, flow)
     return EdgesAdded(edge_count=flow.edge_count, new_graph_revision=flow.graph_revision)
 
 
-def _load(work: Work, flow: Flow, args: AddEdgesArgs, execution_ids: list[str]) -> None:
-    """Read together what the edges are going to touch."""
-    ids = list(dict.fromkeys(execution_ids))
-    work.read_all(Execution, ids)
-    work.read_all(FlowNode, ids)
-    work.read_all(EdgeGroup, ids)
-    work.read_all(Edge, [f"{flow.identity}/{edge.edge_id}" for edge in args.edges])
-
-
-def _is_new(work: Work, flow: Flow, asked: NewEdge) -> bool:
-    _refuse_self_reference(asked)
-    return _same_edge(work, flow, asked) is None
-
-
-def _apply_now(work: Work, flow: Flow, asked: NewEdge) -> None:
-    edge = the_edge(work, flow.flow_id, asked.edge_id)
-    assert edge is not None
-    if edge.applied_at is None:
-        edge = work.edit(edge)
-        edge.applied_at = work.now
-    _settle_if_ended(work, edge)
-
-
-def _require_attainable(groups: list[EdgeGroup]) -> None:
-    """Refuse a join that asks for more successes than it has upstreams.
-
-    Raises:
-        InvalidInput: it would never be decided.
-    """
-    for group in groups:
-        if is_short(group):
-            raise errors.InvalidInput(
-                field="policy.k",
-                value=str(needed(group.policy, group.total)),
-                rule=f"at most {group.total}, the incoming edges of {group.execution_id}",
-            )
-
-
 def _seal(work: Work, flow: Flow) -> None:
     if flow.short_joins:
-        raise errors.InvalidInput(
-            field="policy.k",
-            value=str(flow.short_joins),
-            rule="no join that asks for more upstreams than it has",
-        )
+        limit = "no join that asks for more upstreams than it has"
+        raise errors.InvalidInput(field="policy.k", value=str(flow.short_joins), rule=limit)
     flow.sealed_at = flow.last_mutation_at = work.now
 
 

@@ -33,7 +33,7 @@ from flowfabric.contracts.flows import (
     SetFlowTagsArgs,
     SetFlowTagsResult,
 )
-from flowfabric.contracts.ids import flow_partition, partition_of
+from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.limits import FLOW_NODES_MAX, TAGS_MAX
 from flowfabric.core.commands import CancelFlowMemberArgs, FlowMemberSettled
 from flowfabric.core.events import Event, Family
@@ -128,13 +128,7 @@ def add_execution_to_flow(work: Work, args: AddExecutionToFlowArgs) -> AddExecut
         FlowNotFound, ExecutionNotFound, AlreadyMemberOfDifferentFlow: in this order.
         FlowAlreadyTerminal, FlowSealed, FlowTooLarge: the flow takes no more members.
     """
-    partition = flow_partition(args.flow_id)
-    if partition_of(args.execution_id) != partition:
-        raise errors.InvalidInput(
-            field="execution_id",
-            value=args.execution_id,
-            rule=f"PartitionMismatch: must begin {{fp:{partition}}}",
-        )
+    require_partition(args.flow_id, args.execution_id)
     flow = the_flow(work, args.flow_id)
     execution = work.execution(args.execution_id)
     if execution.flow_id == args.flow_id:
@@ -144,24 +138,37 @@ def add_execution_to_flow(work: Work, args: AddExecutionToFlowArgs) -> AddExecut
         raise errors.AlreadyMemberOfDifferentFlow(
             execution_id=args.execution_id, current_flow_id=execution.flow_id
         )
+    flow = work.edit(flow)
+    add_member(work, flow, work.edit(execution))
+    count_member(work, work.execution(args.execution_id))
+    return MemberAdded(execution_id=args.execution_id, new_node_count=flow.node_count)
+
+
+def require_partition(flow_id: str, execution_id: str) -> None:
+    """Refuse an execution that is not in the flow's partition."""
+    partition = partition_of(flow_identity(flow_id))
+    if partition_of(execution_id) != partition:
+        raise errors.InvalidInput(
+            field="execution_id", value=execution_id, rule=f"PartitionMismatch: must begin {{fp:{partition}}}"
+        )
+
+
+def add_member(work: Work, flow: Flow, execution: Execution, name: str = "") -> None:
+    """Give an execution the next place in an open flow. Both are copies that may be changed."""
     if execution.namespace != flow.namespace:
         raise errors.InvalidInput(
-            field="execution_id", value=args.execution_id, rule=f"in namespace {flow.namespace!r}"
+            field="execution_id", value=execution.execution_id, rule=f"in namespace {flow.namespace!r}"
         )
     if flow.node_count >= FLOW_NODES_MAX:
-        raise errors.FlowTooLarge(flow_id=args.flow_id, members_max=FLOW_NODES_MAX)
-    return _join(work, work.edit(flow), work.edit(execution))
-
-
-def _join(work: Work, flow: Flow, execution: Execution) -> MemberAdded:
-    member = FlowMember(flow_id=flow.flow_id, position=flow.node_count, execution_id=execution.execution_id)
+        raise errors.FlowTooLarge(flow_id=flow.flow_id, members_max=FLOW_NODES_MAX)
+    member = FlowMember(
+        flow_id=flow.flow_id, position=flow.node_count, execution_id=execution.execution_id, name=name
+    )
     work.add(member)
     execution.flow_id, execution.flow_position = flow.flow_id, flow.node_count
     execution.last_mutation_at = flow.last_mutation_at = work.now
     flow.node_count += 1
     flow.graph_revision += 1
-    count_member(work, execution)
-    return MemberAdded(execution_id=execution.execution_id, new_node_count=flow.node_count)
 
 
 # Cancelling

@@ -119,15 +119,18 @@ def members_of(work: Work, flow: Flow, *, first: int = 0, limit: int = FLOW_NODE
     return found
 
 
-def require_members(work: Work, flow: Flow, execution_ids: list[str]) -> None:
-    """Refuse executions that are not members of the flow.
+def require_members(work: Work, flow: Flow, execution_ids: list[str]) -> list[Execution]:
+    """These executions, which must be members of the flow.
 
     Raises:
         ExecutionNotInFlow: the first one that is not.
     """
+    members = []
     for execution_id, execution in zip(execution_ids, work.read_all(Execution, execution_ids), strict=True):
         if execution is None or execution.flow_id != flow.flow_id:
             raise errors.ExecutionNotInFlow(execution_id=execution_id, flow_id=flow.flow_id)
+        members.append(execution)
+    return members
 
 
 def the_edge(work: Work, flow_id: str, edge_id: str) -> Edge | None:

@@ -11,7 +11,6 @@ The rules this module keeps:
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
@@ -19,6 +18,7 @@ from flowfabric.contracts.flows import (
     SIBLING_QUORUM_IMPOSSIBLE,
     SIBLING_QUORUM_SATISFIED,
     AllOfEdges,
+    ApplyDependencyToChildArgs,
     BlockedPromoted,
     CascadeCompletionArgs,
     CascadeCompletionResult,
@@ -164,18 +164,13 @@ def the_group(work: Work, execution_id: str) -> EdgeGroup:
 
 
 def judge(work: Work, execution_id: str) -> bool:
-    """Decide the join before a member if its counts allow it. Says whether the member was skipped."""
+    """Decide a join if its counts allow it, and let its member follow. Says whether that was skipped."""
     group = work.edit(the_group(work, execution_id))
     if group.state is EdgeGroupState.PENDING:
         group.state = verdict_of(group)
         if group.state is not EdgeGroupState.PENDING:
             group.decided_at = work.now
             _release_upstreams(work, group)
-    return _settle_child(work, group)
-
-
-def _settle_child(work: Work, group: EdgeGroup) -> bool:
-    """Let the member follow the state of its join."""
     child = work.read(Execution, group.execution_id)
     if child is None:
         raise errors.StoreCorrupt(record=key_for(Execution, group.execution_id))
@@ -252,7 +247,7 @@ def edges_at(work: Work, flow_id: str, links: Iterable[Link]) -> list[Edge]:
     return found
 
 
-def follow_upstream(work: Work, upstream: Execution, links: Iterable[Link]) -> tuple[int, int]:
+def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) -> tuple[int, int]:
     """Let edges follow their upstream, as far as it has ended or runs again.
 
     Returns:
@@ -260,25 +255,24 @@ def follow_upstream(work: Work, upstream: Execution, links: Iterable[Link]) -> t
     """
     if upstream.flow_id is None:
         return 0, 0
-    edges = [edge for edge in edges_at(work, upstream.flow_id, links) if edge.state != SATISFIED]
-    work.read_all(EdgeGroup, [edge.downstream_execution_id for edge in edges])
-    work.read_all(Execution, [edge.downstream_execution_id for edge in edges])
-    edges = [_reopened_in_time(work, edge, upstream) for edge in edges]
-    if not is_terminal(upstream):
-        return 0, 0
-    pending = [edge for edge in edges if edge.state == PENDING]
-    due = [edge for edge in pending if _takes_part(work, edge)]
-    if len(due) < len(pending):
-        resolve_later(work, upstream)
-    for edge in due:
-        settle_edge(work, edge, upstream)
-    downstreams = dict.fromkeys(edge.downstream_execution_id for edge in due)
-    return len(due), sum([judge(work, execution_id) for execution_id in downstreams])
+    flow = flow_identity(upstream.flow_id)
+    work.load(*[key for link in links for key in _keys_behind(flow, link)])
+    has_ended, downstreams = is_terminal(upstream), []
+    for found in edges_at(work, upstream.flow_id, links):
+        edge = _reopened_in_time(work, found, upstream) if found.state == IMPOSSIBLE else found
+        if not has_ended or edge.state != PENDING:
+            continue
+        if edge.applied_at is None and work.now < edge.created_at + STAGED_GRACE_MS:
+            resolve_later(work, upstream)
+        else:
+            settle_edge(work, edge, upstream)
+            downstreams.append(edge.downstream_execution_id)
+    return len(downstreams), sum([judge(work, execution_id) for execution_id in dict.fromkeys(downstreams)])
 
 
-def _takes_part(work: Work, edge: Edge) -> bool:
-    """Whether the edge counts: it was applied, or nobody has cared to for a while."""
-    return edge.applied_at is not None or edge.created_at + STAGED_GRACE_MS <= work.now
+def _keys_behind(flow: str, link: Link) -> tuple[Key, ...]:
+    edge = key_for(Edge, f"{flow}/{link.edge_id}")
+    return edge, key_for(EdgeGroup, link.execution_id), key_for(Execution, link.execution_id)
 
 
 def resolve_later(work: Work, upstream: Execution) -> None:
@@ -300,19 +294,24 @@ def count_member(work: Work, member: Execution) -> None:
     """Bring the flow's counts in line with how this member stands."""
     assert member.flow_id is not None
     identity = flow_identity(member.flow_id)
-    place = work.read(FlowMember, f"{identity}/{member.flow_position}")
-    progress = work.read(FlowProgress, identity)
-    if place is None or progress is None:
-        raise errors.StoreCorrupt(record=key_for(FlowMember, f"{identity}/{member.flow_position}"))
-    word, lost_sink = counted_as(member), is_lost_sink(member, work.read(FlowNode, member.execution_id))
+    place_key, progress_key = (
+        key_for(FlowMember, f"{identity}/{member.flow_position}"),
+        key_for(FlowProgress, identity),
+    )
+    work.load(place_key, progress_key, key_for(FlowNode, member.execution_id))
+    place, progress = work.peek(place_key), work.peek(progress_key)
+    if not isinstance(place, FlowMember) or not isinstance(progress, FlowProgress):
+        raise errors.StoreCorrupt(record=place_key)
+    word = counted_as(member)
+    lost_sink = word not in GOOD and is_lost_sink(member, work.read(FlowNode, member.execution_id))
     if (place.counted, place.lost_sink) == (word, lost_sink):
         return
     progress = work.edit(progress)
     progress.counted_at = work.now
     progress.lost_sinks += lost_sink - place.lost_sink
-    counts = Counter(progress.outcomes)
-    counts[place.counted] -= 1
-    counts[word] += 1
+    counts = dict(progress.outcomes)
+    counts[place.counted] = counts.get(place.counted, 0) - 1
+    counts[word] = counts.get(word, 0) + 1
     progress.outcomes = {name: count for name, count in counts.items() if name and count}
     place = work.edit(place)
     place.counted, place.lost_sink = word, lost_sink
@@ -376,7 +375,7 @@ def cascade_completion(work: Work, args: CascadeCompletionArgs) -> CascadeComple
     return CompletionCascaded(resolved=resolved, skipped=skipped)
 
 
-def edge_subject(command: ResolveDependencyArgs) -> Key:
+def edge_subject(command: ResolveDependencyArgs | ApplyDependencyToChildArgs) -> Key:
     """The edge that a command names."""
     return key_for(Edge, f"{flow_identity(command.flow_id)}/{command.edge_id}")
 
@@ -532,7 +531,7 @@ def _is_lost(upstream: Execution) -> bool:
 def _reopened_in_time(work: Work, edge: Edge, upstream: Execution) -> Edge:
     """The edge, waiting again if it was lost and its upstream was replayed before the join was decided."""
     group = the_group(work, edge.downstream_execution_id)
-    if edge.state == PENDING or group.state is not EdgeGroupState.PENDING or _is_lost(upstream):
+    if group.state is not EdgeGroupState.PENDING or _is_lost(upstream):
         return edge
     return _reopen_edge(work, edge, work.edit(group))
 

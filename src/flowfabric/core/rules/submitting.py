@@ -11,7 +11,6 @@ from flowfabric import errors
 from flowfabric.contracts.executions import ExecutionDuplicate
 from flowfabric.contracts.flows import (
     AddEdgesArgs,
-    AddExecutionToFlowArgs,
     CreateFlowArgs,
     FlowExists,
     FlowSubmitted,
@@ -38,8 +37,8 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.creation import create_execution, request_digest
 from flowfabric.core.rules.edges import add_edges
-from flowfabric.core.rules.flows import add_execution_to_flow, create_flow
-from flowfabric.core.rules.graph import flow_subject, members_of, the_flow
+from flowfabric.core.rules.flows import add_member, create_flow, require_partition
+from flowfabric.core.rules.graph import flow_subject, the_flow
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -93,38 +92,47 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     opening = CreateFlowArgs(flow_id=args.flow_id, flow_kind=args.flow_kind, namespace=args.namespace)
     created = create_flow(work, opening)
     flow = the_flow(work, args.flow_id)
-    digest = submission_digest(args)
     if isinstance(created, FlowExists):
-        if flow.submission_sha256 != digest:
+        inputs = [asked.input_payload for asked in args.executions]  # earlier releases digested them whole
+        digests = [hashlib.sha256(data).digest() for data in inputs]
+        if flow.submission_sha256 not in (
+            submission_digest(args, digests, "digests"),
+            submission_digest(args, inputs),
+        ):
             raise errors.IdempotencyConflict(flow_id=args.flow_id)
         return created
-    work.edit(flow).submission_sha256 = digest
-    ids = tuple(execution.execution_id for execution in args.executions)
-    lanes = {lane_identity(execution.namespace, execution.lane_id) for execution in args.executions}
-    work.read_all(Lane, lanes)
-    for execution in args.executions:
-        if isinstance(create_execution(work, execution), ExecutionDuplicate):
-            raise errors.InvalidInput(field="execution_id", value=execution.execution_id, rule="is in use")
-        joining = AddExecutionToFlowArgs(flow_id=args.flow_id, execution_id=execution.execution_id)
-        add_execution_to_flow(work, joining)
-    for member, name in zip(
-        members_of(work, the_flow(work, args.flow_id), limit=len(ids)), args.member_names, strict=False
-    ):
-        work.edit(member).name = name
+    flow, names, digests = work.edit(flow), iter(args.member_names), []
+    work.read_all(Lane, {lane_identity(asked.namespace, asked.lane_id) for asked in args.executions})
+    for asked in args.executions:
+        if isinstance(create_execution(work, asked), ExecutionDuplicate):
+            raise errors.InvalidInput(field="execution_id", value=asked.execution_id, rule="is in use")
+        require_partition(args.flow_id, asked.execution_id)
+        member = work.edit(work.execution(asked.execution_id))
+        add_member(work, flow, member, next(names, ""))
+        digests.append(member.input_sha256)
+    flow.submission_sha256 = submission_digest(args, digests, "digests")
+    ids = tuple(asked.execution_id for asked in args.executions)
     add_edges(work, AddEdgesArgs(flow_id=args.flow_id, edges=args.edges, groups=args.groups, seal=args.seal))
     return FlowSubmitted(flow_id=args.flow_id, execution_ids=ids)
 
 
-def submission_digest(args: SubmitFlowArgs) -> bytes:
-    """A digest of the flow that is asked for, without the ids of edges, which are minted anew."""
+def submission_digest(args: SubmitFlowArgs, inputs: list[bytes], *form: str) -> bytes:
+    """A digest of the flow that is asked for, without the ids of edges, which are minted anew.
+
+    ``inputs`` stand for those of the members, and ``form`` says how, so that no two forms can be equal.
+    """
     content = (
         args.flow_kind,
-        [(execution.execution_id, request_digest(execution)) for execution in args.executions],
+        [
+            (asked.execution_id, request_digest(msgspec.structs.replace(asked, input_payload=data)))
+            for asked, data in zip(args.executions, inputs, strict=True)
+        ],
         [
             (edge.upstream_execution_id, edge.downstream_execution_id, edge.data_passing_ref)
             for edge in args.edges
         ],
         args.groups,
         args.seal,
+        *form,
     )
     return hashlib.sha256(msgspec.msgpack.encode(content)).digest()
