@@ -25,7 +25,7 @@ from flowfabric.core.records import in_order
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.acting import log_act
 from flowfabric.core.rules.creation import clamp_priority
-from flowfabric.core.rules.fencing import hold_lease
+from flowfabric.core.rules.fencing import fenced
 from flowfabric.core.rules.reading import find
 from flowfabric.core.rules.transitions import publish_tags
 
@@ -64,7 +64,7 @@ def update_progress(work: Work, args: UpdateProgressArgs) -> UpdateProgressResul
     """
     execution = work.execution(args.execution_id)
     fence = LeaseFence(lease_id=args.lease_id, lease_epoch=args.lease_epoch, attempt_id=args.attempt_id)
-    hold_lease(work, execution, fence)
+    fenced(work, execution, fence)
     if args.progress_pct is None and args.progress_message is None:
         return ProgressUpdated()
     execution = work.edit(execution)

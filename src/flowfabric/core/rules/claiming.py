@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.leases import ClaimedWork, ReadNextClaimArgs
-from flowfabric.contracts.limits import RECLAIM_COUNT_MAX
-from flowfabric.contracts.policy import ExecutionPolicy, require_capabilities
+from flowfabric.contracts.limits import RECLAIM_COUNT_MAX, SAFE_INTEGER_MAX
+from flowfabric.contracts.policy import require_capabilities
 from flowfabric.contracts.states import AttemptLifecycle, AttemptType, LifecyclePhase
 from flowfabric.core.commands import (
     CandidateClaimed,
@@ -26,7 +26,7 @@ from flowfabric.core.commands import (
     ClaimCandidateResult,
 )
 from flowfabric.core.policies import adopt_policy
-from flowfabric.core.records import Attempt, Execution, Lease, Payload, key_for
+from flowfabric.core.records import Attempt, Execution, Lease, PastAttempt, Payload, key_for
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.fencing import is_stopping
 from flowfabric.core.rules.graph import refuse_cancelled_flow
@@ -35,11 +35,7 @@ from flowfabric.core.rules.journal import journal_resumption
 from flowfabric.core.rules.lanes import refuse_claim_in_lane
 from flowfabric.core.rules.notes import notes_of
 from flowfabric.core.rules.rollback import fail_for_good, rollback_info
-from flowfabric.core.rules.transitions import (
-    end_attempt,
-    grant_lease,
-    open_attempt,
-)
+from flowfabric.core.rules.transitions import end_attempt, forget_awaited, mark_transition, publish_lease
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import Continuation, LeaseState
 
@@ -117,7 +113,8 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
     if args.kinds and (execution.execution_kind not in args.kinds or version > offered):
         execution.set_version(version)  # names the kind, too, where an earlier release has not
         return CandidateLeft()
-    require_capabilities(execution.capabilities, args.worker_capabilities)
+    if required := execution.capabilities:
+        require_capabilities(required, args.worker_capabilities)
     refuse_granted(work, execution)
     claimant = Claimant(
         worker_id=args.worker_id,
@@ -126,7 +123,8 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         attempt_id=args.attempt_id,
         lease_ttl_ms=args.lease_ttl_ms,
     )
-    adopt_policy(execution, args.policies.get(execution.execution_kind))
+    if policy := args.policies.get(execution.execution_kind):
+        adopt_policy(execution, policy)
     resumed = execution.continuation is Continuation.RESUME
     if execution.phase is LifecyclePhase.ACTIVE:
         require_reclaimable(work, execution)
@@ -218,27 +216,17 @@ def is_given_up(execution: Execution, default_cap: int | None = None) -> bool:
 
 def start_attempt(work: Work, execution: Execution, claimant: Claimant) -> Lease:
     """Open the attempt that is due (first, retry or replay) and lease it."""
-    _refuse_held_back(work, execution)
-    admit(work, execution)
-    open_attempt(
-        work,
-        execution,
-        attempt_id=claimant.attempt_id,
-        attempt_type=ATTEMPT_TYPE_OF[execution.continuation],
-        worker_id=claimant.worker_id,
-        worker_instance_id=claimant.worker_instance_id,
-        policy_json=claimant.policy_json,
-        timeout_ms=attempt_timeout_ms(execution.policy) or claimant.attempt_timeout_ms,
-        cause=execution.retry_reason,
-    )
+    _admit(work, execution)
+    _open_attempt(work, execution, claimant, ATTEMPT_TYPE_OF[execution.continuation], execution.retry_reason)
     execution.retry_reason = ""
-    return _lease_to(work, execution, claimant, "acquired")
+    lease = _grant_lease(work, execution, claimant)
+    publish_lease(work, execution, "acquired")
+    return lease
 
 
 def resume_attempt(work: Work, execution: Execution, claimant: Claimant) -> Lease:
     """Continue the interrupted attempt under a new lease. What it waited for goes to the journal."""
-    _refuse_held_back(work, execution)
-    admit(work, execution)
+    _admit(work, execution)
     journal_resumption(work, execution)
     assert execution.attempt is not None
     timeout_ms = execution.attempt.timeout_ms
@@ -252,38 +240,30 @@ def resume_attempt(work: Work, execution: Execution, claimant: Claimant) -> Leas
         worker_id=claimant.worker_id,
         worker_instance_id=claimant.worker_instance_id,
     )
-    return _lease_to(work, execution, claimant, "acquired", reason="claim_resumed")
+    lease = _grant_lease(work, execution, claimant)
+    publish_lease(work, execution, "acquired", reason="claim_resumed")
+    return lease
 
 
 def reclaim_attempt(work: Work, execution: Execution, claimant: Claimant) -> Lease:
     """Take a lapsed lease over: the old attempt is interrupted for good, a new one begins."""
-    _refuse_held_back(work, execution)
-    admit(work, execution)
+    _admit(work, execution)
     lapsed = execution.lease
     assert lapsed is not None
     end_attempt(
         work, execution, AttemptLifecycle.INTERRUPTED_RECLAIMED, "reclaimed", failure_reason=lapsed.state
     )
-    open_attempt(
-        work,
-        execution,
-        attempt_id=claimant.attempt_id,
-        attempt_type=AttemptType.RECLAIM,
-        worker_id=claimant.worker_id,
-        worker_instance_id=claimant.worker_instance_id,
-        policy_json=claimant.policy_json,
-        timeout_ms=attempt_timeout_ms(execution.policy) or claimant.attempt_timeout_ms,
-        cause=f"lease_{lapsed.state}",
-    )
+    _open_attempt(work, execution, claimant, AttemptType.RECLAIM, f"lease_{lapsed.state}")
     execution.reclaim_count += 1
-    return _lease_to(
+    lease = _grant_lease(work, execution, claimant)
+    publish_lease(
         work,
         execution,
-        claimant,
         "reclaimed",
         previous_epoch=lapsed.epoch,
         previous_worker_instance_id=lapsed.worker_instance_id,
     )
+    return lease
 
 
 def fail_at_reclaim_cap(work: Work, execution: Execution) -> None:
@@ -293,35 +273,68 @@ def fail_at_reclaim_cap(work: Work, execution: Execution) -> None:
     fail_for_good(work, execution, reason, "infra_crash", by_holder=False)
 
 
-def _refuse_held_back(work: Work, execution: Execution) -> None:
-    """Refuse what its flow or its lane keeps from workers.
-
-    Raises:
-        ExecutionNotEligible: the flow was cancelled, or the lane is paused or disabled.
-    """
-    refuse_cancelled_flow(work, execution)
+def _admit(work: Work, execution: Execution) -> None:
+    """Refuse what its flow, its lane, a budget or a quota keeps from workers."""
+    if execution.flow_id is not None:
+        refuse_cancelled_flow(work, execution)
     refuse_claim_in_lane(work, execution)
+    if execution.policy is not None:
+        admit(work, execution)
 
 
-def _lease_to(
-    work: Work, execution: Execution, claimant: Claimant, event: str, **data: str | int | None
-) -> Lease:
-    return grant_lease(
-        work,
-        execution,
-        lease_id=claimant.lease_id,
-        lease_ttl_ms=claimant.lease_ttl_ms,
+def _open_attempt(
+    work: Work, execution: Execution, claimant: Claimant, kind: AttemptType, cause: str
+) -> None:
+    """Begin a new attempt. The one before it is kept as a record of its own."""
+    previous = execution.attempt
+    if previous is not None:
+        work.add(PastAttempt(execution_id=execution.execution_id, attempt=previous))
+    timeouts = None if execution.policy is None else execution.policy.timeout_policy
+    execution.attempt = Attempt(
+        attempt_id=claimant.attempt_id,
+        attempt_index=execution.attempt_count,
+        attempt_type=kind,
+        state=AttemptLifecycle.STARTED,
+        started_at=work.now,
         worker_id=claimant.worker_id,
         worker_instance_id=claimant.worker_instance_id,
-        event=event,
-        **data,
+        previous_attempt_index=None if previous is None else previous.attempt_index,
+        cause=cause,
+        policy_json=claimant.policy_json,
+        timeout_ms=(timeouts and timeouts.attempt_timeout_ms) or claimant.attempt_timeout_ms,
+        generation=execution.replay_count,
     )
+    execution.attempt_count += 1
 
 
-def attempt_timeout_ms(policy: ExecutionPolicy | None) -> int | None:
-    """How long an attempt may be leased in all, or None without a limit."""
-    timeouts = None if policy is None else policy.timeout_policy
-    return None if timeouts is None else timeouts.attempt_timeout_ms
+def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
+    """Give the execution to a worker: active, leased, the current attempt running."""
+    attempt = execution.attempt
+    assert attempt is not None
+    execution.lease_epoch += 1
+    execution.lease = Lease(
+        lease_id=claimant.lease_id,
+        epoch=execution.lease_epoch,
+        worker_id=claimant.worker_id,
+        worker_instance_id=claimant.worker_instance_id,
+        acquired_at=work.now,
+        expires_at=work.now + claimant.lease_ttl_ms,
+        ttl_ms=claimant.lease_ttl_ms,
+    )
+    execution.phase = LifecyclePhase.ACTIVE
+    execution.blockers = ()
+    execution.continuation = Continuation.NONE
+    execution.grant = None
+    execution.held_back = False
+    forget_awaited(execution)
+    if attempt.timeout_ms is not None and execution.rollback is None:
+        execution.attempt = replace(attempt, timeout_at=min(work.now + attempt.timeout_ms, SAFE_INTEGER_MAX))
+    if execution.started_at is None:
+        execution.started_at = work.now
+    if execution.replay_count and execution.restarted_at is None:
+        execution.restarted_at = work.now
+    mark_transition(work, execution)
+    return execution.lease
 
 
 def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed: bool) -> ClaimedWork:
@@ -329,7 +342,8 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
     lease, attempt = execution.lease, execution.attempt
     assert lease is not None
     assert attempt is not None
-    return ClaimedWork(
+    # Python passes more than 15 keywords through a dictionary, which takes three times as long.
+    claim = ClaimedWork(
         execution_id=execution.execution_id,
         lease_id=lease.lease_id,
         lease_epoch=lease.epoch,
@@ -338,13 +352,23 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         attempt_index=attempt.attempt_index,
         attempt_id=attempt.attempt_id,
         attempt_type=attempt.attempt_type,
-        resumed=resumed,
         lane_id=execution.lane_id,
         execution_kind=execution.execution_kind,
         input_payload=payload.data,
         payload_encoding=execution.payload_encoding,
         tags=execution.tags,
         policy=execution.policy,
+        version=execution.version,
+    )
+    has_time_limit = execution.deadline_at is not None or attempt.timeout_at is not None
+    has_past = (
+        lease.epoch != 1 or execution.replay_count or execution.notes_version or execution.compensations
+    )
+    if not (has_time_limit or has_past):
+        return claim
+    return replace(
+        claim,
+        resumed=resumed,
         execution_deadline_at=execution.deadline_at,
         attempt_timeout_at=attempt.timeout_at,
         notes=notes_of(work, execution),
@@ -354,5 +378,4 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         replay_count=execution.replay_count,
         retry_count=execution.retry_count,
         lost_leases=execution.lost_leases,
-        version=execution.version,
     )

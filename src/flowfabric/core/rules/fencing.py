@@ -75,21 +75,10 @@ def check_lease(work: Work, execution: Execution, fence: LeaseFence | None) -> t
         raise not_active(execution)
     if lease.state is LeaseState.REVOKED:
         raise errors.LeaseRevoked(execution_id=execution.execution_id)
-    if fence is not None and not _is_current(fence, lease, attempt):
+    current = lease.lease_id, lease.epoch, attempt.attempt_id
+    if fence is not None and (fence.lease_id, fence.lease_epoch, fence.attempt_id) != current:
         raise errors.StaleLease(execution_id=execution.execution_id, current_epoch=lease.epoch)
     return lease, attempt
-
-
-def hold_lease(work: Work, execution: Execution, fence: LeaseFence | None) -> tuple[Lease, Attempt]:
-    """The lease and attempt of a holder that acts. A lease that was marked as expired is held again.
-
-    Raises:
-        ExecutionNotActive, LeaseRevoked, StaleLease: see ``check_lease``.
-    """
-    lease, attempt = check_lease(work, execution, fence)
-    if is_stopping(execution):
-        raise errors.LeaseRevoked(execution_id=execution.execution_id)
-    return regain_lease(work, work.edit(execution)) if lease.state is LeaseState.EXPIRED else (lease, attempt)
 
 
 def is_stopping(execution: Execution) -> bool:
@@ -105,15 +94,6 @@ def has_lapsed(work: Work, execution: Execution) -> bool:
     return lease.state is not LeaseState.HELD or lease.expires_at <= work.now
 
 
-def _is_current(fence: LeaseFence, lease: Lease, attempt: Attempt) -> bool:
-    """Whether a fence is that of this lease and attempt."""
-    return (
-        fence.lease_id == lease.lease_id
-        and fence.lease_epoch == lease.epoch
-        and fence.attempt_id == attempt.attempt_id
-    )
-
-
 def fenced(
     work: Work,
     execution: Execution,
@@ -121,7 +101,7 @@ def fenced(
     source: str = "",
     attempt_index: int | None = None,
 ) -> tuple[Lease, Attempt]:
-    """The lease and attempt that a fenced command acts on.
+    """The lease and attempt that a fenced command acts on. One that was marked as expired is held again.
 
     Without a fence only an operator override passes, and only where the command has a ``source``.
     An attempt index is compared even then, so that an override cannot hit a later attempt.
@@ -132,12 +112,14 @@ def fenced(
     """
     if fence is None and source != OPERATOR_OVERRIDE:
         raise errors.FenceRequired(execution_id=execution.execution_id)
-    lease, attempt = hold_lease(work, execution, fence)
+    lease, attempt = check_lease(work, execution, fence)
+    if is_stopping(execution):
+        raise errors.LeaseRevoked(execution_id=execution.execution_id)
     if attempt_index not in (None, attempt.attempt_index):
         raise errors.StaleLease(
             execution_id=execution.execution_id, current_attempt_index=attempt.attempt_index
         )
-    return lease, attempt
+    return regain_lease(work, work.edit(execution)) if lease.state is LeaseState.EXPIRED else (lease, attempt)
 
 
 def handle_of(work: Work, execution: Execution, kind: HandleKind, lease: Lease, attempt: Attempt) -> Handle:
@@ -160,12 +142,8 @@ def first_answer(execution: Execution, fence: LeaseFence | None, command: Comman
     released = execution.released
     if released is None or fence is None or released.operation != type(command).__name__:
         return None
-    same = (
-        fence.lease_id == released.lease_id
-        and fence.lease_epoch == released.epoch
-        and fence.attempt_id == released.attempt_id
-    )
-    if not same:
+    given_up = released.lease_id, released.epoch, released.attempt_id
+    if (fence.lease_id, fence.lease_epoch, fence.attempt_id) != given_up:
         return None
     answer: R = RULES[type(command)].outcome_decoder.decode(released.outcome)
     return answer

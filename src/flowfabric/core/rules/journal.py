@@ -36,7 +36,7 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.fencing import check_lease, hold_lease, is_stopping
+from flowfabric.core.rules.fencing import check_lease, fenced, is_stopping
 from flowfabric.core.rules.mailbox import buffered_signal, find_mailbox, keep_unused
 from flowfabric.core.rules.transitions import close_waitpoints, forget_losses
 
@@ -102,7 +102,7 @@ def _record(
 ) -> StepRecorded:
     execution = work.execution(args.execution_id)
     must_stop = is_stopping(execution)
-    lease, attempt = (check_lease if must_stop else hold_lease)(work, execution, args.fence)
+    lease, attempt = (check_lease if must_stop else fenced)(work, execution, args.fence)
     if attempt.attempt_index != args.attempt_index:
         raise errors.StaleLease(execution_id=args.execution_id, current_epoch=lease.epoch)
     entry = _entry_at(work, execution, args.name, args.ordinal)

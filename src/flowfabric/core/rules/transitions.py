@@ -6,14 +6,13 @@ events that belong to it. Index rows follow from the record, so no step mentions
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.states import (
     AttemptLifecycle,
-    AttemptType,
     BlockingReason,
     LifecyclePhase,
     TerminalOutcome,
@@ -30,7 +29,6 @@ from flowfabric.core.records import (
     Execution,
     Lease,
     Message,
-    PastAttempt,
     PendingRelease,
     Schedule,
     Waitpoint,
@@ -74,12 +72,12 @@ def publish(
     execution: Execution,
     family: Family,
     name: str,
-    named: dict[str, str] | None = None,
+    named: dict[str, Any] | None = None,
     /,
     **data: str | int | None,
 ) -> None:
-    """Publish an event about an execution. ``named`` is data whose names are not ours."""
-    work.publish(
+    """Publish an event about an execution. Its data is either ``named``, or the keywords."""
+    work.events.append(
         Event(
             family=family,
             name=name,
@@ -87,16 +85,33 @@ def publish(
             execution_id=execution.execution_id,
             at_ms=work.now,
             flow_id=execution.flow_id,
-            data={**named, **data} if named else data,
+            data=named or data,
             tags=execution.tags,
         )
     )
 
 
+def publish_lease(work: Work, execution: Execution, name: str, **more: str | int | None) -> None:
+    """Publish an event about the execution's current lease."""
+    lease, attempt = execution.lease, execution.attempt
+    assert lease is not None
+    assert attempt is not None
+    data = {
+        "lease_id": lease.lease_id,
+        "lease_epoch": lease.epoch,
+        "attempt_id": attempt.attempt_id,
+        "attempt_index": attempt.attempt_index,
+        "worker_id": lease.worker_id,
+        "worker_instance_id": lease.worker_instance_id,
+        **more,
+    }
+    publish(work, execution, Family.LEASE, name, data)
+
+
 def publish_tags(work: Work, execution: Execution, name: str, tags: dict[str, str]) -> None:
     """Publish which tags an execution got, or went away with."""
     if tags:
-        publish(work, execution, Family.TAG, name, in_order(tags))
+        publish(work, execution, Family.TAG, name, dict(in_order(tags)))
 
 
 def tell_flow(work: Work, execution: Execution, cause: str) -> None:
@@ -106,7 +121,8 @@ def tell_flow(work: Work, execution: Execution, cause: str) -> None:
     without having been looked for.
     """
     if execution.flow_id is not None or execution.parent is not None:
-        work.add(news_for_flow(execution.execution_id, cause, execution.replay_count, work.now))
+        cause = f"{cause}/{execution.replay_count}"
+        work.add(Message(execution_id=execution.execution_id, about=CHANGED, cause=cause, due_at=work.now))
 
 
 def _wake_schedule(work: Work, execution: Execution) -> None:
@@ -118,11 +134,6 @@ def _wake_schedule(work: Work, execution: Execution) -> None:
         for queue in (schedule.queue, schedule.backfill)
     ):
         work.edit(schedule).due_at = work.now
-
-
-def news_for_flow(execution_id: str, cause: str, generation: int, due_at: int) -> Message:
-    """The message that tells the flow of a member."""
-    return Message(execution_id=execution_id, about=CHANGED, cause=f"{cause}/{generation}", due_at=due_at)
 
 
 def cancel_children(
@@ -199,94 +210,10 @@ def remove_blocker(execution: Execution, kind: BlockerKind) -> None:
     execution.blockers = tuple(blocker for blocker in execution.blockers if blocker.kind is not kind)
 
 
-def open_attempt(
-    work: Work,
-    execution: Execution,
-    *,
-    attempt_id: str,
-    attempt_type: AttemptType,
-    worker_id: str,
-    worker_instance_id: str,
-    policy_json: str = "",
-    timeout_ms: int | None = None,
-    cause: str = "",
-) -> None:
-    """Begin a new attempt. The one before it is kept as a record of its own."""
-    previous = execution.attempt
-    if previous is not None:
-        work.add(PastAttempt(execution_id=execution.execution_id, attempt=previous))
-    execution.attempt = Attempt(
-        attempt_id=attempt_id,
-        attempt_index=execution.attempt_count,
-        attempt_type=attempt_type,
-        state=AttemptLifecycle.STARTED,
-        started_at=work.now,
-        worker_id=worker_id,
-        worker_instance_id=worker_instance_id,
-        previous_attempt_index=None if previous is None else previous.attempt_index,
-        cause=cause,
-        policy_json=policy_json,
-        timeout_ms=timeout_ms,
-        generation=execution.replay_count,
-    )
-    execution.attempt_count += 1
-
-
-def grant_lease(
-    work: Work,
-    execution: Execution,
-    *,
-    lease_id: str,
-    lease_ttl_ms: int,
-    worker_id: str,
-    worker_instance_id: str,
-    event: str = "acquired",
-    **data: str | int | None,
-) -> Lease:
-    """Give the execution to a worker: active, leased, the current attempt running."""
-    attempt = execution.attempt
-    assert attempt is not None
-    execution.lease_epoch += 1
-    lease = Lease(
-        lease_id=lease_id,
-        epoch=execution.lease_epoch,
-        worker_id=worker_id,
-        worker_instance_id=worker_instance_id,
-        acquired_at=work.now,
-        expires_at=work.now + lease_ttl_ms,
-        ttl_ms=lease_ttl_ms,
-    )
-    execution.lease = lease
-    execution.phase = LifecyclePhase.ACTIVE
-    execution.blockers = ()
-    execution.continuation = Continuation.NONE
-    execution.grant = None
-    forget_awaited(execution)
-    execution.held_back = False
-    if attempt.timeout_ms is not None and execution.rollback is None:
-        timeout_at = min(work.now + attempt.timeout_ms, SAFE_INTEGER_MAX)
-        execution.attempt = replace(attempt, timeout_at=timeout_at)
-    if execution.started_at is None:
-        execution.started_at = work.now
-    if execution.replay_count and execution.restarted_at is None:
-        execution.restarted_at = work.now
-    mark_transition(work, execution)
-    publish(
-        work,
-        execution,
-        Family.LEASE,
-        event,
-        **_lease_data(lease, attempt),
-        **data,
-    )
-    return lease
-
-
 def extend_lease(work: Work, execution: Execution, lease_ttl_ms: int, *, alone: bool | None = None) -> Lease:
     """Extend the lease. It never gets shorter, and keeps its id and epoch."""
-    lease, attempt = execution.lease, execution.attempt
+    lease = execution.lease
     assert lease is not None
-    assert attempt is not None
     renewed = replace(
         lease,
         expires_at=max(lease.expires_at, work.now + lease_ttl_ms),
@@ -296,14 +223,7 @@ def extend_lease(work: Work, execution: Execution, lease_ttl_ms: int, *, alone: 
     )
     execution.lease = renewed
     execution.last_mutation_at = work.now
-    publish(
-        work,
-        execution,
-        Family.LEASE,
-        "renewed",
-        **_lease_data(renewed, attempt),
-        expires_at=renewed.expires_at,
-    )
+    publish_lease(work, execution, "renewed", expires_at=renewed.expires_at)
     return renewed
 
 
@@ -372,7 +292,7 @@ def lapse_lease(
         attempt = replace(attempt, stream_closed_at=work.now, stream_closed_reason="lease_expired")
     execution.attempt = attempt
     mark_transition(work, execution)
-    publish(work, execution, Family.LEASE, state, **_lease_data(lease, attempt), reason=reason or None)
+    publish_lease(work, execution, state, reason=reason or None)
 
 
 def _pause_after_losses_ms(losses: int) -> int:
@@ -387,52 +307,26 @@ def forget_losses(execution: Execution) -> None:
     execution.lost_leases = execution.lost_alone = 0
 
 
-def _lease_data(lease: Lease, attempt: Attempt) -> dict[str, str | int | None]:
-    return {
-        "lease_id": lease.lease_id,
-        "lease_epoch": lease.epoch,
-        "attempt_id": attempt.attempt_id,
-        "attempt_index": attempt.attempt_index,
-        "worker_id": lease.worker_id,
-        "worker_instance_id": lease.worker_instance_id,
-    }
-
-
 def release_lease(work: Work, execution: Execution, reason: str) -> None:
-    """Take the lease back, whatever became of it. The time used is subtracted from the timeout."""
-    lease, attempt = execution.lease, execution.attempt
-    if lease is None or attempt is None:
+    """Take the lease back, free its place in the quota, and subtract the time used from the timeout."""
+    attempt = execution.attempt
+    if execution.lease is None or attempt is None:
         return
+    publish_lease(work, execution, "released", reason=reason)
     execution.lease = None
     execution.held_back_count = 0
-    apply_pending_release(work, execution)
+    if execution.admitted_round is not None and (quota_id := execution.quota_id) is not None:
+        release = PendingRelease(
+            execution_id=execution.execution_id,
+            quota_policy_id=quota_id,
+            round=execution.admitted_round,
+            due_at=work.now,
+        )
+        work.add(release)
+        execution.admitted_round = None
     if attempt.timeout_at is not None:
         remaining = max(0, attempt.timeout_at - work.now)
         execution.attempt = replace(attempt, timeout_ms=remaining, timeout_at=None)
-    publish(
-        work,
-        execution,
-        Family.LEASE,
-        "released",
-        **_lease_data(lease, attempt),
-        reason=reason,
-    )
-
-
-def apply_pending_release(work: Work, execution: Execution) -> None:
-    """Owe the quota policy the news that the execution does not count as active any more."""
-    admitted_round = execution.admitted_round
-    if admitted_round is None or (quota_id := execution.quota_id) is None:
-        return
-    execution.admitted_round = None
-    work.add(
-        PendingRelease(
-            execution_id=execution.execution_id,
-            quota_policy_id=quota_id,
-            round=admitted_round,
-            due_at=work.now,
-        )
-    )
 
 
 def interrupt_attempt(work: Work, execution: Execution, suspension_id: str) -> None:
@@ -463,8 +357,6 @@ def suspend_attempt(
 
 def close_waitpoints(work: Work, execution: Execution, waitpoint_ids: tuple[str, ...], reason: str) -> None:
     """Close those of the waitpoints that are open. What came too early for a wait is not lost by it."""
-    if not waitpoint_ids:
-        return
     identities = [f"{execution.execution_id}/{waitpoint_id}" for waitpoint_id in waitpoint_ids]
     for waitpoint in work.read_all(Waitpoint, identities):
         if waitpoint is None or waitpoint.state == WaitpointState.CLOSED:
@@ -544,13 +436,15 @@ def end_execution(
     that leave it. A suspension is closed by the caller, which knows why.
     """
     state, default_reason = ENDED[outcome]
+    stream_reason = stream_reason or default_reason
     release_lease(work, execution, release_reason)
-    close_waitpoints(work, execution, execution.open_waitpoint_ids, stream_reason or default_reason)
+    if execution.open_waitpoint_ids:
+        close_waitpoints(work, execution, execution.open_waitpoint_ids, stream_reason)
     end_attempt(
         work,
         execution,
         state,
-        stream_reason or default_reason,
+        stream_reason,
         failure_reason=failure_reason,
         failure_category=failure_category,
     )
@@ -560,15 +454,11 @@ def end_execution(
     execution.phase = LifecyclePhase.TERMINAL
     execution.outcome = outcome
     execution.blockers = ()
-    execution.pause_reason = None
+    execution.pause_reason = execution.grant = execution.suspension_id = execution.waitpoint_id = None
     execution.held_back = False
-    execution.grant = None
-    execution.suspension_id = None
-    execution.waitpoint_id = None
     execution.suspended_reason = BlockingReason.NONE
     execution.failure_reason = failure_reason
     execution.failure_category = failure_category
-    execution.reason_id = reason_id_of(execution)
     execution.completed_at = execution.retention_from = work.now
     if execution.keyed_until is not None:
         window_ms = idempotency_window_ms(execution.policy)
@@ -586,6 +476,7 @@ def end_execution(
     tell_flow(work, execution, MEMBER_ENDED)
     forget_awaited(execution)
     if outcome is not TerminalOutcome.SUCCESS:
+        execution.reason_id = reason_id_of(execution)
         cancel_children(work, execution, f"its parent has ended as {outcome}")
     if execution.tags:
         _wake_schedule(work, execution)
