@@ -720,8 +720,6 @@ def owner_key(row: IndexRow) -> Key:
         return key_for(Waitpoint, f"{scope}/{member}")
     if index == indexes.DUE_HEADROOM:
         return member  # budgets and quota policies are found there by their keys
-    if (index, scope) == (indexes.RETENTION, indexes.FLOW_SCOPE):
-        return key_for(FlowProgress, member)
     return key_for(_OWNERS.get(index, Execution), member)
 
 
@@ -748,6 +746,7 @@ _OWNERS: Final[dict[str, type[Record]]] = {
     indexes.DUE_PENDING_RELEASE: PendingRelease,
     indexes.LANES: Lane,
     indexes.FLOWS: Flow,
+    indexes.FLOW_RETENTION: FlowProgress,
     indexes.SCHEDULES: Schedule,
     indexes.DUE_SCHEDULE: Schedule,
     indexes.FLOWS_CREATED: Flow,

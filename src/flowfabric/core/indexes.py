@@ -14,6 +14,7 @@ waits for the headroom of a budget or a quota policy. Both have the id as their 
 from __future__ import annotations
 
 import hashlib
+from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.ids import flow_partition
@@ -127,11 +128,8 @@ DUE_BULK: Final = "due_bulk"
 TALLIES: Final = "tallies"
 DUE_TALLY: Final = "due_tally"
 
-DUE_DELAY: Final = "due_delay"
-DUE_LEASE: Final = "due_lease"
-DUE_RECLAIM: Final = "due_reclaim"
-DUE_ATTEMPT: Final = "due_attempt"
-DUE_DEADLINE: Final = "due_deadline"
+DUE_EXECUTION: Final = "due_execution"
+"""Executions by the first of their timers."""
 DUE_SUSPENSION: Final = "due_suspension"
 DUE_WAITPOINT: Final = "due_waitpoint"
 DUE_RESERVATION: Final = "due_reservation"
@@ -146,10 +144,12 @@ DUE_HEADROOM: Final = "due_headroom"
 DUE_ADMISSION: Final = "due_admission"
 DUE_PENDING_RELEASE: Final = "due_given_back"
 RETENTION: Final = "retention"
-"""Ended executions by their end; in scopes of their own those with a date of their own, and flows."""
+"""Ended executions by their end; in a scope of their own those with a date of their own."""
+FLOW_RETENTION: Final = "flow_retention"
 
 OWN_SCOPE: Final = "own"
 FLOW_SCOPE: Final = "flow"
+RETENTION_SCOPES: Final = {"": RETENTION, OWN_SCOPE: RETENTION, FLOW_SCOPE: FLOW_RETENTION}
 
 SCHEDULES: Final = "schedules"
 DUE_SCHEDULE: Final = "due_schedule"
@@ -192,11 +192,7 @@ NAMES: Final = PRIMARY | {
     DUE_TALLY,
     WORKERS,
     WORKER_LANES,
-    DUE_DELAY,
-    DUE_LEASE,
-    DUE_RECLAIM,
-    DUE_ATTEMPT,
-    DUE_DEADLINE,
+    DUE_EXECUTION,
     DUE_SUSPENSION,
     DUE_WAITPOINT,
     DUE_RESERVATION,
@@ -210,6 +206,7 @@ NAMES: Final = PRIMARY | {
     DUE_ADMISSION,
     DUE_PENDING_RELEASE,
     RETENTION,
+    FLOW_RETENTION,
     SCHEDULES,
     DUE_SCHEDULE,
     DUE_WORKER,
@@ -223,6 +220,7 @@ def scope_of(*parts: str) -> str:
     return SEPARATOR.join(parts)
 
 
+@cache
 def head_start_ms(priority: int) -> int:
     """How much waiting a priority is worth: a fixed amount for each doubling, even steps between.
 
@@ -263,15 +261,10 @@ def eligible_scope(execution: Execution) -> str:
     Each capability is ended by the separator, which sorts before all that a name may hold. So the
     scopes of a lane have the order of their lists of capabilities, as a walk over them needs it.
     """
-    return scope_of(execution.namespace, execution.lane_id, *indexed_requirement(execution), "")
-
-
-def indexed_requirement(execution: Execution) -> tuple[str, ...]:
-    """What the index has of what the work requires: its kind, and all capabilities or their digest."""
     required = execution.required_capabilities
-    if not execution.requirement:
-        return required
-    return (*required[: len(required) - len(execution.capabilities)], execution.requirement)
+    if execution.requirement:  # the kind, and a digest of the capabilities
+        required = (*required[: len(required) - len(execution.capabilities)], execution.requirement)
+    return SEPARATOR.join((execution.namespace, execution.lane_id, *required, ""))
 
 
 def requirement_of(capabilities: Sequence[str]) -> str:
@@ -310,36 +303,60 @@ def quota_queue_row(execution: Execution) -> IndexRow | None:
     return QUOTA_QUEUE, scope, claim_order(execution.priority, execution.created_at), execution.execution_id
 
 
+def timers_of(execution: Execution) -> list[tuple[int, str]]:
+    """The instants at which something has to be done about an execution, each with the name of that."""
+    phase, lease, attempt = execution.phase, execution.lease, execution.attempt
+    timers = []
+    if phase is LifecyclePhase.ACTIVE and lease is not None and attempt is not None:
+        if lease.state is LeaseState.HELD:
+            timers.append((lease.expires_at, "lease_expiry"))
+            if attempt.timeout_at is not None:
+                timers.append((attempt.timeout_at, "attempt_timeout"))
+        elif lease.reclaimable_at is not None and execution.pause_reason is None:
+            timers.append((lease.reclaimable_at, "reclaim_grace"))
+    elif execution.blockers and phase is LifecyclePhase.RUNNABLE:
+        timers += [(one.until_ms, "delayed_promoter") for one in execution.blockers if one.until_ms is not None]
+    if execution.deadline_at is not None and phase is not LifecyclePhase.TERMINAL:
+        timers.append((execution.deadline_at, "execution_deadline"))
+    return timers
+
+
 def _execution_rows(execution: Execution) -> set[IndexRow]:
-    member = execution.execution_id
     if execution.removing_since is not None:
         return _retention_rows(execution)
-    lane = scope_of(execution.namespace, execution.lane_id)
-    rows: set[IndexRow] = {(CREATED, execution.namespace, execution.created_at, member)}
+    member, namespace, phase = execution.execution_id, execution.namespace, execution.phase
+    lane = f"{namespace}{SEPARATOR}{execution.lane_id}"
+    rows: set[IndexRow] = {(CREATED, namespace, execution.created_at, member)}
     if execution.parent is not None and execution.parent.depth:
         rows.add((CHILDREN, execution.parent.execution_id, execution.created_at, member))
     if execution.indexed and (execution.tags or execution.reason_id or execution.retry_count):
         rows |= _search_rows(execution)
     for wanted in execution.awaited_headroom:
         rows.add((WANTED, scope_of(wanted.budget_id, wanted.dimension), wanted.amount, member))
-    match execution.phase:
-        case LifecyclePhase.RUNNABLE:
-            rows |= _runnable_rows(execution, lane, member)
-            if execution.quota_key and (queued := quota_queue_row(execution)):
-                rows.add(queued)
-        case LifecyclePhase.ACTIVE:
-            rows |= _active_rows(execution, lane, member)
-        case LifecyclePhase.SUSPENDED:
-            pass  # the suspension record knows the timeout, and has the rows
-        case _:
-            scope = scope_of(lane, PUBLIC_OF_OUTCOME[execution.outcome])
-            rows.add((TERMINAL, scope, execution.completed_at or 0, member))
-            rows |= _retention_rows(execution)
-    if execution.phase is not LifecyclePhase.TERMINAL:
-        if execution.deadline_at is not None:
-            rows.add((DUE_DEADLINE, "", execution.deadline_at, member))
-        if execution.policy is not None and execution.policy.budget_ids and execution.rollback is None:
-            rows |= {(ATTACHED, found, execution.created_at, member) for found in execution.policy.budget_ids}
+    if phase is LifecyclePhase.TERMINAL:
+        scope = lane + SEPARATOR + PUBLIC_OF_OUTCOME[execution.outcome]
+        rows.add((TERMINAL, scope, execution.completed_at or 0, member))
+        return rows | _retention_rows(execution)
+
+    # A suspended one has no row of its state here: its suspension knows the timeout, and has that.
+    if phase is LifecyclePhase.ACTIVE:
+        lease = execution.lease
+        assert lease is not None
+        rows.add((ACTIVE, lane, lease.expires_at, member))
+        if lease.state is LeaseState.HELD:
+            rows.add((WORKER_LEASES, namespace + SEPARATOR + lease.worker_instance_id, lease.expires_at, member))
+        else:
+            rows.add((LAPSED, "", lease.expires_at, member))
+            if lease.reclaimable_at is None and execution.pause_reason is None:
+                rows.add(_eligible_row(execution))
+    elif phase is LifecyclePhase.RUNNABLE:
+        rows |= _blocked_rows(execution, lane) if execution.blockers else {_eligible_row(execution)}
+        if execution.quota_key and (queued := quota_queue_row(execution)):
+            rows.add(queued)
+    if timers := timers_of(execution):
+        rows.add((DUE_EXECUTION, "", min(timers)[0], member))
+    if execution.policy is not None and execution.policy.budget_ids and execution.rollback is None:
+        rows |= {(ATTACHED, found, execution.created_at, member) for found in execution.policy.budget_ids}
     return rows
 
 
@@ -366,45 +383,19 @@ def _retention_rows(execution: Execution) -> set[IndexRow]:
     return {(RETENTION, "", since, execution.execution_id)}
 
 
-def _runnable_rows(execution: Execution, lane: str, member: str) -> set[IndexRow]:
-    blocker = first_blocker(execution)
+def _blocked_rows(execution: Execution, lane: str) -> set[IndexRow]:
+    blocker, member = first_blocker(execution), execution.execution_id
+    assert blocker is not None
     rows: set[IndexRow] = set()
-    if blocker is None:
-        return {_eligible_row(execution)}
     if blocker.kind is BlockerKind.TIME:
         rows.add((DELAYED, lane, blocker.until_ms or 0, member))
     else:
         rows.add((BLOCKED, scope_of(lane, blocker.kind), execution.created_at, member))
     for other in execution.blockers:
-        if other.until_ms is not None:
-            rows.add((DUE_DELAY, "", other.until_ms, member))
         if other.waits_for:
             order = claim_order(execution.priority, execution.created_at)
             resumes = not execution.counts_in_window and other.waits_for == execution.quota_id
             rows.add((WAITING, other.waits_for + (RESUMING if resumes else ""), order, member))
-    return rows
-
-
-def _active_rows(execution: Execution, lane: str, member: str) -> set[IndexRow]:
-    lease, attempt = execution.lease, execution.attempt
-    assert lease is not None
-    assert attempt is not None
-    rows: set[IndexRow] = {(ACTIVE, lane, lease.expires_at, member)}
-    if lease.state is LeaseState.HELD:
-        rows.add((DUE_LEASE, "", lease.expires_at, member))
-        rows.add(
-            (WORKER_LEASES, scope_of(execution.namespace, lease.worker_instance_id), lease.expires_at, member)
-        )
-        if attempt.timeout_at is not None:
-            rows.add((DUE_ATTEMPT, "", attempt.timeout_at, member))
-        return rows
-    rows.add((LAPSED, "", lease.expires_at, member))
-    if execution.pause_reason is not None:
-        return rows
-    if lease.reclaimable_at is None:
-        rows.add(_eligible_row(execution))
-    else:
-        rows.add((DUE_RECLAIM, "", lease.reclaimable_at, member))
     return rows
 
 
@@ -545,7 +536,7 @@ def _pending_release_rows(pending_release: PendingRelease) -> set[IndexRow]:
 def _progress_rows(progress: FlowProgress) -> set[IndexRow]:
     if progress.retention_from is None:
         return set()
-    return {(RETENTION, FLOW_SCOPE, progress.retention_from, progress.identity)}
+    return {(FLOW_RETENTION, FLOW_SCOPE, progress.retention_from, progress.identity)}
 
 
 def _lane_rows(lane: Lane) -> set[IndexRow]:

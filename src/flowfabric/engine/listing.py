@@ -296,9 +296,10 @@ async def list_expired_leases(
 ) -> ListExpiredLeasesPage:
     """Leases that have lapsed, marked or not, the oldest first."""
     now = await engine.store.now()
+    lanes = [(indexes.ACTIVE, scope) for scope in await scopes_in(engine, indexes.ACTIVE, envelope.namespace)]
 
     async def read(after: Row | None, limit: int) -> list[Row]:
-        unmarked = await engine.store.read_index(indexes.DUE_LEASE, "", after=after, upto=now, limit=limit)
+        unmarked = await merged(engine, lanes, upto=now)(after, limit)
         marked = await engine.store.read_index(indexes.LAPSED, "", after=after, limit=limit)
         return sorted({*unmarked, *marked})[:limit]
 

@@ -26,7 +26,7 @@ from flowfabric.core.commands import (
     TrimFlowArgs,
 )
 from flowfabric.core.events import SPARED, Family
-from flowfabric.core.indexes import FLOW_SCOPE, OWN_SCOPE, RETENTION
+from flowfabric.core.indexes import FLOW_SCOPE, OWN_SCOPE, RETENTION_SCOPES
 from flowfabric.core.records import (
     RECORD_TYPES,
     Execution,
@@ -249,7 +249,7 @@ async def trim_retention(engine: Context, args: TrimRetentionArgs, envelope: Env
     if isinstance(answer, Exception):
         raise answer
     counts: Counter[str] = Counter()
-    for scope in ("", OWN_SCOPE, FLOW_SCOPE):
+    for scope in RETENTION_SCOPES:
         await _trim_due(engine, scope, args, counts)
     events = await trim_log(engine, args.retention_ms)
     return RetentionTrimmed(
@@ -265,7 +265,7 @@ async def _trim_due(engine: Context, scope: str, args: TrimRetentionArgs, counts
     upto = await engine.store.now() - (0 if scope == OWN_SCOPE else args.retention_ms)
     after: tuple[int, str] | None = None
     while (left := args.limit - counts["looked"]) > 0:
-        page = await engine.store.read_index(RETENTION, scope, after=after, upto=upto, limit=min(PAGE, left))
+        page = await engine.store.read_index(RETENTION_SCOPES[scope], scope, after=after, upto=upto, limit=min(PAGE, left))
         if not page:
             return
         commands = [

@@ -22,6 +22,7 @@ from prometheus_client.registry import Collector
 from flowfabric import errors
 from flowfabric.core import indexes
 from flowfabric.core.indexes import SEPARATOR
+from flowfabric.engine.scanners.loop import entries_of
 from flowfabric.observability.metrics import Definition, Names
 
 if TYPE_CHECKING:
@@ -225,11 +226,14 @@ async def _workers(store: Store, now: int) -> list[Sample]:
 
 
 async def _lags(store: Store, duties: Iterable[Duty], now: int) -> list[Sample]:
-    """How far each duty is behind, by the first entry of its index."""
+    """How far each duty is behind, by the first entries of its index."""
     samples = []
     for duty in duties:
         if duty.index:
-            first = await store.read_index(duty.index, duty.scope, upto=now - duty.grace_ms, limit=1)
-            lag_ms = now - duty.grace_ms - first[0][0] if first else 0
-            samples.append(Sample("ff_scanner_lag_seconds", {"scanner": duty.name}, lag_ms / 1_000))
+            upto, limit = now - duty.grace_ms, duty.page if duty.timers else 1
+            first = await store.read_index(duty.index, duty.scope, upto=upto, limit=limit)
+            entries = await entries_of(store, duty, first)
+            for part in duty.parts:
+                lag_ms = max([0, *(upto - at for at, name, _ in entries if name == part.name)])
+                samples.append(Sample("ff_scanner_lag_seconds", {"scanner": part.name}, lag_ms / 1_000))
     return samples

@@ -19,10 +19,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
 
+from flowfabric import errors
 from flowfabric.core.indexes import ELIGIBLE
+from flowfabric.core.records import decode_record
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
 
     from flowfabric.core.events import Event, Family, StoredEvent
     from flowfabric.core.indexes import IndexRow
@@ -58,6 +60,8 @@ class Change(msgspec.Struct, gc=False):
     version: int
     """The version the change rests on; 0 if the record must not exist yet."""
     record: Record | None
+    rows: Collection[IndexRow] = ()
+    """All index rows that the record has now, if they are at hand."""
 
 
 class Commit(msgspec.Struct, gc=False):
@@ -74,6 +78,10 @@ class Commit(msgspec.Struct, gc=False):
     events: list[Event]
     appends: list[Frame]
     trims: list[Trim]
+    takes: list[Take] = []
+    """Queues whose heads are wanted next. A store may read them in the same round trip, or leave that."""
+    taken: list[Taken] = []
+    """Where the store puts what it has read for ``takes``."""
 
 
 class Conflict(Exception):
@@ -177,7 +185,8 @@ class Borrowed(RecordStore, Protocol):
 class Store(RecordStore, Protocol):
     """Where records, indexes, events and frames live.
 
-    A store that processes share should also have ``async take(takes: list[Take]) -> list[Taken]``.
+    A store that processes share should also have ``async take(takes: list[Take]) -> list[Taken]``,
+    and one on a server ``async list_owned_many(identities, *, limit) -> list[list[Key]]``.
     One that sends concurrent reads in one round trip may say so with a true ``pipelines_reads``.
     """
 
@@ -296,6 +305,30 @@ async def take_by_reading(store: Store, takes: list[Take]) -> list[Taken]:
     reads = [store.read_index(ELIGIBLE, take.scope, after=take.after, limit=take.limit) for take in takes]
     found = [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads)
     return [Taken(rows, [], contended=False) for rows in found]
+
+
+def loaded_row(key: Key, version: int = 0, data: bytes | None = None) -> tuple[Key, int, Record | None]:
+    """A row of ``Loaded``.
+
+    Raises:
+        StoreCorrupt: the bytes are not a record of the key's kind.
+    """
+    try:
+        return key, version, None if data is None else decode_record(key, data)
+    except (msgspec.MsgspecError, ValueError) as error:
+        raise errors.StoreCorrupt(record=key, reason=error) from error
+
+
+def readable_rows(stored: Iterable[tuple[Key, int, bytes | None]]) -> list[tuple[Key, int, Record | None]]:
+    """The records for ``Taken``. A damaged one is left out: its claim will say so, and fail no other."""
+    rows: list[tuple[Key, int, Record | None]] = []
+    for key, version, data in stored:
+        try:
+            if data is not None:
+                rows.append((key, version, decode_record(key, data)))
+        except (msgspec.MsgspecError, ValueError):
+            continue
+    return rows
 
 
 def key_order(key: Key) -> tuple[str, str, str]:

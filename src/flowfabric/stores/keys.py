@@ -11,7 +11,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-from flowfabric.stores.base import key_order, split_tag
+from flowfabric.stores.base import split_tag
 
 SEPARATOR: Final = "\x1f"
 """Refused in every name, and sorts before everything that a name may hold."""
@@ -29,10 +29,10 @@ def stored_name(name: str) -> str:
     return SEPARATOR.join(split_tag(name))
 
 
-@lru_cache(_NAMES_CACHED)
 def stored_key(key: str) -> str:
     """A record's key, with partition tag and kind at the end."""
-    return SEPARATOR.join(key_order(key))
+    kind, _, identity = key.partition("/")
+    return f"{stored_name(identity)}{SEPARATOR}{kind}"
 
 
 def restored_key(stored: str) -> str:

@@ -9,14 +9,16 @@ from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.core import indexes
 from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.listing import load_records
-from flowfabric.engine.scanners.loop import sweep
+from flowfabric.engine.scanners.loop import entries_of, sweep
 
 if TYPE_CHECKING:
     from flowfabric.engine.engine import Engine
     from flowfabric.engine.scanners.duties import Duty
     from flowfabric.stores.base import Store
 
-_REMOVALS: Final = (indexes.RETENTION, indexes.DUE_TALLY, indexes.DUE_DEDUP)
+_REMOVALS: Final = (indexes.RETENTION, indexes.FLOW_RETENTION, indexes.DUE_TALLY, indexes.DUE_DEDUP)
+_LEASE: Final = "lease_expiry"
+_ONE_OFF: Final = ("delayed_promoter", "execution_deadline")
 _SLEEP: Final = "a sleep in the worker"
 _LAST_MEMBER: Final = "\U0010ffff"
 
@@ -41,9 +43,6 @@ class Timers:
             now_ms: the time.
             running: the executions that the worker holds. Their sleeps are in no index.
         """
-        put_off = (
-            {indexes.DUE_WORKER, indexes.DUE_LEASE} if running else {indexes.DUE_WORKER}
-        )  # by the worker
         read, upcoming, has_changed = self._engine.store.read_index, {}, False
         for duty in self._duties:
             if duty.whole is not None:
@@ -58,8 +57,12 @@ class Timers:
                 await sweep(self._engine, duty, upto=upto)
                 has_changed |= before != await self._progress(duty, upto)
                 first = await read(duty.index, duty.scope, after=(upto, _LAST_MEMBER), limit=1)
-            if first and duty.index not in put_off and first[0][0] + duty.grace_ms < indexes.FOREVER:
-                upcoming[duty.name] = first[0][0] + duty.grace_ms
+            if first and duty.timers and running:  # the first ones may be leases that will be renewed
+                first = await read(duty.index, duty.scope, limit=len(running) + 1)
+            for at, name, member in await entries_of(self._engine.store, duty, first):
+                is_renewed = duty.index == indexes.DUE_WORKER or (name == _LEASE and member in running)
+                if not is_renewed and now_ms < at + duty.grace_ms < indexes.FOREVER:
+                    upcoming.setdefault(name, at + duty.grace_ms)
         for execution_id in running:
             journal = await self._engine.execute(ReadJournalArgs(execution_id=execution_id))
             for entry in journal.entries:
@@ -80,10 +83,12 @@ class Timers:
     async def has_one_off(self) -> bool:
         """Whether work sleeps or has a timeout, other than work that is held back or comes of a schedule."""
         store = self._engine.store
-        for index in (indexes.DUE_DELAY, indexes.DUE_SUSPENSION, indexes.DUE_DEADLINE):
+        for index in (indexes.DUE_EXECUTION, indexes.DUE_SUSPENSION):
             async for member in members(store, index, ""):
                 [found] = await load_records(store, [key_for(Execution, member)])
-                if isinstance(found, Execution) and not _recurs(found):
+                if not isinstance(found, Execution) or _recurs(found):
+                    continue
+                if index == indexes.DUE_SUSPENSION or any(name in _ONE_OFF for _, name in indexes.timers_of(found)):
                     return True
         return _SLEEP in self.upcoming
 

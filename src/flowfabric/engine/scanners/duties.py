@@ -69,37 +69,16 @@ class Duty(msgspec.Struct, frozen=True, kw_only=True):
     """How many entries are done side by side."""
     whole: Callable[[Engine], Awaitable[int]] | None = None
     """Does the duty without an index of instants. Returns how much there was to do."""
+    timers: tuple[Duty, ...] = ()
+    """In the place of ``command``: what to do for each of ``indexes.timers_of`` an execution, by its name."""
+
+    @property
+    def parts(self) -> tuple[Duty, ...]:
+        """What settings and metrics know this duty as."""
+        return self.timers or (self,)
 
 
 _ALWAYS: Final = (
-    Duty(
-        name="reclaim_grace",
-        index=indexes.DUE_RECLAIM,
-        interval_ms=1_500,
-        command=lambda member: EndReclaimGraceArgs(execution_id=member),
-    ),
-    Duty(
-        name="delayed_promoter",
-        index=indexes.DUE_DELAY,
-        interval_ms=750,
-        command=lambda member: PromoteDelayedArgs(execution_id=member),
-    ),
-    Duty(
-        name="attempt_timeout",
-        index=indexes.DUE_ATTEMPT,
-        interval_ms=2_000,
-        command=lambda member: ExpireExecutionArgs(
-            execution_id=member, expire_reason=ExpireReason.ATTEMPT_TIMEOUT
-        ),
-    ),
-    Duty(
-        name="execution_deadline",
-        index=indexes.DUE_DEADLINE,
-        interval_ms=5_000,
-        command=lambda member: ExpireExecutionArgs(
-            execution_id=member, expire_reason=ExpireReason.EXECUTION_DEADLINE
-        ),
-    ),
     Duty(
         name="suspension_timeout",
         index=indexes.DUE_SUSPENSION,
@@ -238,14 +217,29 @@ def duties(
         retention_ms: how long what has ended is kept; None keeps it for ever.
         failed_retention_ms: how long what has failed or expired is kept; None for as long as the rest.
     """
-    lease_expiry = Duty(
-        name="lease_expiry",
-        index=indexes.DUE_LEASE,
-        interval_ms=1_500,
-        command=lambda member: ExpireLeaseArgs(execution_id=member, reclaim_grace_ms=reclaim_grace_ms),
+    timers = (
+        _timer("lease_expiry", 1_500, ExpireLeaseArgs, reclaim_grace_ms=reclaim_grace_ms),
+        _timer("reclaim_grace", 1_500, EndReclaimGraceArgs),
+        _timer("delayed_promoter", 750, PromoteDelayedArgs),
+        _timer("attempt_timeout", 2_000, ExpireExecutionArgs, expire_reason=ExpireReason.ATTEMPT_TIMEOUT),
+        _timer("execution_deadline", 5_000, ExpireExecutionArgs, expire_reason=ExpireReason.EXECUTION_DEADLINE),
     )
     retention = () if retention_ms is None else retention_duties(retention_ms, failed_retention_ms)
-    return (lease_expiry, *_ALWAYS, *retention)
+    return (_of_timers(timers), *_ALWAYS, *retention)
+
+
+def _timer(name: str, interval_ms: int, command: Callable[..., Command[Any]], **fields: Any) -> Duty:
+    return Duty(
+        name=name,
+        index=indexes.DUE_EXECUTION,
+        interval_ms=interval_ms,
+        command=lambda member: command(execution_id=member, **fields),
+    )
+
+
+def _of_timers(timers: tuple[Duty, ...]) -> Duty:
+    interval_ms = min(timer.interval_ms for timer in timers)
+    return Duty(name="execution_timers", index=indexes.DUE_EXECUTION, interval_ms=interval_ms, timers=timers)
 
 
 def with_intervals(found: Iterable[Duty], intervals: Mapping[str, int | None]) -> tuple[Duty, ...]:
@@ -255,12 +249,14 @@ def with_intervals(found: Iterable[Duty], intervals: Mapping[str, int | None]) -
         found: some duties.
         intervals: the longest pause of duties in milliseconds, by their names; None leaves one out.
     """
-    chosen = [(duty, intervals.get(duty.name, duty.interval_ms)) for duty in found]
-    return tuple(
-        msgspec.structs.replace(duty, interval_ms=interval_ms)
-        for duty, interval_ms in chosen
-        if interval_ms is not None
-    )
+    chosen = []
+    for duty in found:
+        if duty.timers:
+            if timers := with_intervals(duty.timers, intervals):
+                chosen.append(_of_timers(timers))
+        elif (interval_ms := intervals.get(duty.name, duty.interval_ms)) is not None:
+            chosen.append(msgspec.structs.replace(duty, interval_ms=interval_ms))
+    return tuple(chosen)
 
 
 def retention_duties(retention_ms: int, failed_retention_ms: int | None = None) -> tuple[Duty, ...]:
@@ -275,7 +271,7 @@ def retention_duties(retention_ms: int, failed_retention_ms: int | None = None) 
         *(
             Duty(
                 name=names[scope],
-                index=indexes.RETENTION,
+                index=indexes.RETENTION_SCOPES[scope],
                 scope=scope,
                 grace_ms=grace_ms,
                 interval_ms=60_000,

@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
+from flowfabric.core.indexes import timers_of
+from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.scanners.duties import DUTIES, Duty
 from flowfabric.engine.topics import due_topic
 
@@ -17,6 +20,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.engine.engine import Engine
     from flowfabric.engine.notifier import Subscription
+    from flowfabric.stores.base import Store
 
 log = logging.getLogger("flowfabric.scanners")
 
@@ -68,27 +72,29 @@ class Scanners:
                 try:
                     await self._sweep_and_wait(duty, changes)
                 except errors.FlowFabricError as error:
-                    self._tell_failed(duty)
+                    self._report_failure(duty)
                     log.warning("%s: the sweep failed, trying again: %s", duty.name, error)
                     await asyncio.sleep(PAUSE_AFTER_FAULT_MS / 1_000)
                 except Exception:  # a duty that ended unseen would leave its work undone for good
-                    self._tell_failed(duty)
+                    self._report_failure(duty)
                     log.exception("%s: the sweep failed unexpectedly", duty.name)
                     await asyncio.sleep(PAUSE_AFTER_FAULT_MS / 1_000)
 
     async def _sweep_and_wait(self, duty: Duty, changes: Subscription) -> None:
         began = time.perf_counter()
         upto = await self._engine.store.now() - duty.grace_ms
-        entries = await sweep(self._engine, duty, upto=upto)
+        entries = await _sweep(self._engine, duty, upto)
         self.cycles[duty.name] += 1
         self._swept_at[duty.name] = time.monotonic()
         if self._engine.observer is not None:
-            self._engine.observer.swept(duty.name, entries, time.perf_counter() - began)
+            for part in duty.parts:
+                self._engine.observer.swept(part.name, entries[part.name], time.perf_counter() - began)
         await changes.wait(await self._until_next(duty, upto))
 
-    def _tell_failed(self, duty: Duty) -> None:
+    def _report_failure(self, duty: Duty) -> None:
         if self._engine.observer is not None:
-            self._engine.observer.sweep_failed(duty.name)
+            for part in duty.parts:
+                self._engine.observer.sweep_failed(part.name)
 
     async def _until_next(self, duty: Duty, swept_upto: int) -> int:
         """Milliseconds until the next entry is due, at most the duty's interval.
@@ -115,21 +121,41 @@ async def sweep(engine: Engine, duty: Duty, *, upto: int | None = None) -> int:
         duty: what to do.
         upto: the last instant that counts, instead of now.
     """
-    if duty.whole is not None:
-        return await duty.whole(engine)
-    seen = 0
-    after: tuple[int, str] | None = None
     if upto is None:
         upto = await engine.store.now() - duty.grace_ms
-    while True:
-        page = await engine.store.read_index(duty.index, duty.scope, after=after, upto=upto, limit=duty.page)
-        if not page:
-            return seen
-        done = await _carry_out(engine, duty.name, duty.command, [member for _, member in page])
-        if duty.forget is not None:
-            await _carry_out(engine, duty.name, duty.forget, done)
-        seen += len(page)
+    return (await _sweep(engine, duty, upto)).total()
+
+
+async def _sweep(engine: Engine, duty: Duty, upto: int) -> Counter[str]:
+    if duty.whole is not None:
+        return Counter({duty.name: await duty.whole(engine)})
+    seen: Counter[str] = Counter()
+    after = None
+    while page := await engine.store.read_index(duty.index, duty.scope, after=after, upto=upto, limit=duty.page):
+        entries = await entries_of(engine.store, duty, page)
+        for part in duty.parts:
+            if members := [member for at, name, member in entries if name == part.name and at <= upto]:
+                seen[part.name] += len(members)
+                done = await _carry_out(engine, part.name, part.command, members)
+                if part.forget is not None:
+                    await _carry_out(engine, part.name, part.forget, done)
         after = page[-1]
+    return seen
+
+
+async def entries_of(store: Store, duty: Duty, rows: list[tuple[int, str]]) -> list[tuple[int, str, str]]:
+    """What some rows of a duty's index stand for: instants, each with a part of the duty and a member."""
+    if not duty.timers or not rows:
+        return [(at, duty.name, member) for at, member in rows]
+    try:
+        loaded = await store.load([key_for(Execution, member) for _, member in rows])
+    except errors.StoreCorrupt as error:
+        if len(rows) > 1:  # a damaged record stops no other's timers
+            return [entry for row in rows for entry in await entries_of(store, duty, [row])]
+        log.warning("%s: %s", duty.name, error)
+        return []
+    executions = [record for _, _, record in loaded.rows if isinstance(record, Execution)]
+    return sorted((at, name, one.execution_id) for one in executions for at, name in timers_of(one))
 
 
 async def _carry_out(

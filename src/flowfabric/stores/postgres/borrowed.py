@@ -26,7 +26,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 from flowfabric import errors
 from flowfabric.stores.base import Conflict
-from flowfabric.stores.keys import restored_key, stored_key
+from flowfabric.stores.keys import restored_key
 from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.changes import channel_of
 from flowfabric.stores.postgres.connections import quoted
@@ -34,11 +34,14 @@ from flowfabric.stores.postgres.faults import server_error
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import MIGRATIONS
 from flowfabric.stores.postgres.textual import (
+    DATA,
+    TEXT,
     TEXTS,
     rows_of_text,
     textual,
     values_as_text,
 )
+from flowfabric.stores.tables import TABLES, by_table
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -115,20 +118,18 @@ class BorrowedDatabase:
         return State(*row).now(self._clock)
 
     async def load(self, keys: Iterable[Key]) -> Loaded:
-        stored = {stored_key(key): key for key in keys}
-        sql, values = self._statements.load(stored)
-        rows = await self._rows(sql, [TEXTS] * len(values), _LOADED, values)
+        wanted = dict.fromkeys(keys)
+        rows = await self._rows(self._statements.load, [TEXTS] * len(TABLES), _LOADED, by_table(wanted))
         rows.sort(key=lambda row: row[0] is None)  # the clock's row has no key and comes last
-        return records.loaded(stored, rows, self._clock)
+        return records.loaded(wanted, rows, self._clock)
 
     async def commit(self, commit: Commit) -> None:
-        values = records.commit_values(commit, self._clock, self._lock_timeout_ms)
-        sql = self._statements.write_commit
-        [[conflicts, *_]] = await self._rows(sql, records.COMMIT_TYPES, _COMMITTED, values)
+        notifies = self._settings.listen and not self._client.will_be_prepared()
+        notify = (channel_of(self._settings.schema), "") if notifies else None
+        values = records.commit_values(commit, self._clock, self._lock_timeout_ms, notify)
+        [[conflicts, *_]] = await self._rows(self._statements.write_commit, (TEXT, DATA), _COMMITTED, values)
         if conflicts:
             raise Conflict(frozenset(restored_key(name) for name in conflicts))
-        if self._settings.listen and not self._client.will_be_prepared():
-            await self._ask("SELECT pg_notify(%s::text, '')::text", channel_of(self._settings.schema))
 
     async def _rows(
         self, sql: str, types: Iterable[str], columns: tuple[str, ...], values: list[Any]

@@ -1,8 +1,7 @@
 """Noticing that another process has committed.
 
-Listening costs a connection of its own that reaches the server itself. Telling others happens after
-the commit and off its path: NOTIFY inside the commit would wait for every other notifier. It is
-gathered, so many commits tell once, and it need not be durable.
+Listening costs a connection of its own that reaches the server itself. A commit after a pause notifies by
+itself, which is quickest. Those that follow closely share one notification: each would wake every listener.
 
 A notification may be lost with its connection. So whoever waits looks at the commit counter once
 more when the time is over; without a listener that is done every ``LOOK_MS``. A listener that was
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 
 LOOK_MS: Final = 50
 """How often the counter is read where nothing can be listened to."""
-TELL_MS: Final = 10
+NOTIFY_MS: Final = 10
 """How long commits are gathered before others are told again."""
 CLOSE_TIMEOUT_S: Final = 1
 LISTEN_AGAIN_S: Final = 5
@@ -38,7 +37,7 @@ LISTEN_AGAIN_S: Final = 5
 
 _logger = logging.getLogger("flowfabric.stores")
 
-_TELL: Final = "SELECT set_config('synchronous_commit', 'off', true), pg_notify($1, $2)"
+_NOTIFY: Final = "SELECT set_config('synchronous_commit', 'off', true), pg_notify($1, $2)"
 
 
 class Changes:
@@ -59,8 +58,9 @@ class Changes:
         self._heard = asyncio.Event()
         self._listener: Any = None
         self._mending: asyncio.Task[None] | None = None
-        self._telling: asyncio.Task[None] | None = None
-        self._untold = False
+        self._notifying: asyncio.Task[None] | None = None
+        self._is_pending = False
+        self._quiet_until = 0.0
 
     async def open(self) -> None:
         """Begin to listen, and remember how many commits there are."""
@@ -73,7 +73,7 @@ class Changes:
 
     async def close(self) -> None:
         """Stop listening. What was not told yet is told by the counter."""
-        tasks = [task for task in (self._telling, self._mending) if task is not None]
+        tasks = [task for task in (self._notifying, self._mending) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -82,25 +82,32 @@ class Changes:
             with contextlib.suppress(Exception):  # a dead connection need not be closed well
                 await listener.close(timeout=CLOSE_TIMEOUT_S)
 
-    # Telling
+    # Notifying
 
-    def committed(self) -> None:
-        """Note a commit of our own, and let others know soon."""
+    def notification(self) -> tuple[str, str] | None:
+        """The channel and the message for a commit to notify with; None if it is too soon after the last."""
+        is_due = self._connections.settings.listen and time.monotonic() >= self._quiet_until
+        return (self._channel, self._origin) if is_due else None
+
+    def committed(self, *, has_notified: bool) -> None:
+        """Note a commit of our own, and let others know soon if it has not."""
         self._own += 1
-        self._untold = True
-        if self._telling is None and self._connections.settings.listen:
-            self._telling = asyncio.create_task(self._tell(), name="flowfabric tell")
+        if has_notified:
+            self._quiet_until = time.monotonic() + NOTIFY_MS / 1_000
+        elif self._connections.settings.listen:
+            self._is_pending = True
+            self._notifying = self._notifying or asyncio.create_task(self._notify(), name="flowfabric notify")
 
-    async def _tell(self) -> None:
+    async def _notify(self) -> None:
         try:
-            while self._untold:
-                self._untold = False
-                await self._connections.fetch(_TELL, self._channel, self._origin)
-                await asyncio.sleep(TELL_MS / 1_000)
+            while self._is_pending:
+                await asyncio.sleep(self._quiet_until - time.monotonic())
+                self._is_pending, self._quiet_until = False, time.monotonic() + NOTIFY_MS / 1_000
+                await self._connections.fetch(_NOTIFY, self._channel, self._origin)
         except errors.StoreError:
-            pass  # they look at the counter; the next commit tells again
+            pass  # they look at the counter; the next commit notifies again
         finally:
-            self._telling = None
+            self._notifying = None
 
     # Noticing
 

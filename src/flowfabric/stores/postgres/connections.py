@@ -39,6 +39,7 @@ _PLANNER: Final = {
     # was right for the small table must not survive. Everything here is reached by key.
     "enable_seqscan": "off",
     "enable_bitmapscan": "off",
+    "plan_cache_mode": "force_generic_plan",
     "jit": "off",
 }
 

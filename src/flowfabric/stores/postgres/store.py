@@ -33,9 +33,10 @@ from flowfabric.stores.postgres.faults import is_unfinished
 from flowfabric.stores.postgres.opening import LEVELS, attest, warn_of_risks
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import migrate_schema
+from flowfabric.stores.tables import by_table
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from flowfabric.core.records import Key
     from flowfabric.stores.base import Commit, Durability
@@ -162,13 +163,13 @@ class PostgresStore(PackedLog):
         return (await self._state()).now(self.clock)
 
     async def load(self, keys: Iterable[Key]) -> Loaded:
-        stored = {stored_key(key): key for key in keys}
-        told = None if stored else self._told.now(self.clock)
+        wanted = dict.fromkeys(keys)
+        told = None if wanted else self._told.now(self.clock)
         if told is not None:
             return Loaded(now=told, rows=[])
-        rows = await self._fetch(*self._statements.load(stored))
+        rows = await self._fetch(self._statements.load, by_table(wanted))
         self._told.tell(*rows[-1][3:])
-        return records.loaded(stored, rows, self.clock)
+        return records.loaded(wanted, rows, self.clock)
 
     async def read_index(
         self,
@@ -209,15 +210,19 @@ class PostgresStore(PackedLog):
         return found[:limit]
 
     async def list_owned(self, identity: str, *, limit: int = 100) -> list[Key]:
-        low, high = owned_bounds(identity)
-        found: list[Key] = []
-        while len(found) < limit:
-            rows = await self._fetch(*self._statements.list_owned(low, high, limit))
-            found += [key for (name,) in rows if is_owned(key := restored_key(name), identity)]
-            if len(rows) < limit:
-                break
-            low = rows[-1][0] + "\x01"
-        return found[:limit]
+        return (await self.list_owned_many([identity], limit=limit))[0]
+
+    async def list_owned_many(self, identities: Sequence[str], *, limit: int) -> list[list[Key]]:
+        found: dict[str, list[Key]] = {identity: [] for identity in identities}
+        ranges = {identity: owned_bounds(identity) for identity in identities}
+        while ranges:
+            rows = await self._fetch(self._statements.list_ranges, [*zip(*ranges.values(), strict=True), limit])
+            for identity, (names,) in zip(list(ranges), rows, strict=True):
+                found[identity] += [key for key in map(restored_key, names) if is_owned(key, identity)]
+                _, high = ranges.pop(identity)
+                if len(found[identity]) < limit == len(names):
+                    ranges[identity] = names[-1] + "\x01", high
+        return [found[identity][:limit] for identity in identities]
 
     async def read_frames(
         self,
@@ -231,7 +236,7 @@ class PostgresStore(PackedLog):
         return [Frame(stream, ms, seq, data) for ms, seq, data in found]
 
     async def take(self, takes: list[Take]) -> list[Taken]:
-        return records.taken(await self._fetch(*self._statements.take(takes)))
+        return records.taken(await self._fetch(self._statements.take, records.take_values(takes)))
 
     async def read_entries(self, topics: list[str] | None, after: int, limit: int) -> list[tuple[int, bytes]]:
         return await self._fetch(*self._statements.read_entries(topics, after, limit))
@@ -268,8 +273,19 @@ class PostgresStore(PackedLog):
         return 0
 
     async def commit(self, commit: Commit) -> int:
+        if not commit.takes:
+            return await self._write(commit)
+        # Beside the commit and not in it: sending a long answer to a client that is stopped would hold the lock.
+        number, taken = await asyncio.gather(self._write(commit), self.take(commit.takes), return_exceptions=True)
+        if isinstance(number, BaseException):
+            raise number
+        commit.taken = [] if isinstance(taken, BaseException) else taken  # then the next claim reads, and reports
+        return number
+
+    async def _write(self, commit: Commit) -> int:
         changes = self._open_changes()
-        values = records.joined(records.commit_values(commit, self.clock, self.settings.lock_timeout_ms))
+        notify = changes.notification()
+        values = records.commit_values(commit, self.clock, self.settings.lock_timeout_ms, notify)
         async with self._room:
             ((conflicts, mark_ms, offset_ms, clock_ms, number),) = await self._insistently(values)
         if conflicts:
@@ -278,19 +294,19 @@ class PostgresStore(PackedLog):
         self.statistics.commits += 1
         mark_ms = self.clock.read(mark_ms, offset_ms, server_ms=clock_ms)  # reports a step back, if any
         self._told.tell(mark_ms, offset_ms, clock_ms)
-        changes.committed()
+        changes.committed(has_notified=notify is not None)
         return int(number)
 
     async def _insistently(self, values: list[Any]) -> list[Any]:
         """Send a commit, and again if the server undid it because of others."""
         for _ in range(SENDS_MAX - 1):
             try:
-                return await self._fetch(self._statements.write_joined_commit, values)
+                return await self._fetch(self._statements.write_commit, values)
             except errors.StoreError as error:
                 if error.__cause__ is None or not is_unfinished(error.__cause__):
                     raise
             self.statistics.resends += 1
-        return await self._fetch(self._statements.write_joined_commit, values)
+        return await self._fetch(self._statements.write_commit, values)
 
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
         await self._fetch(*self._statements.rewrite_entries(rewrites, trimmed, upto))

@@ -19,15 +19,13 @@ if TYPE_CHECKING:
 _PLACE: Final = re.compile(r"\$(\d+)")
 
 TEXTS: Final = "text[]"
-NUMBERS: Final = "bigint[]"
-NUMBER: Final = "bigint"
-DATA: Final = "bytea[]"
+TEXT: Final = "text"
+DATA: Final = "bytea"
 
 _READERS: Final = {
     TEXTS: "ARRAY(SELECT jsonb_array_elements_text({0}))",
-    NUMBERS: "ARRAY(SELECT jsonb_array_elements_text({0})::bigint)",
-    DATA: "ARRAY(SELECT decode(jsonb_array_elements_text({0}), 'base64'))",
-    NUMBER: "({0} #>> '{{}}')::bigint",
+    TEXT: "({0} #>> '{{}}')",
+    DATA: "decode({0} #>> '{{}}', 'base64')",
 }
 """What makes a value of each type out of its place in the JSON array."""
 
@@ -59,7 +57,7 @@ def _read(place: int, types: Sequence[str]) -> str:
     return _READERS[types[place]].format(f"(SELECT a->{place} FROM given)")
 
 
-def values_as_text(values: Sequence[Any]) -> str:
+def values_as_text(values: object) -> str:
     """The values of a statement, as its one text."""
     return _encode(values).decode()
 

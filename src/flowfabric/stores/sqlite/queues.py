@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from flowfabric.core.indexes import ELIGIBLE
-from flowfabric.core.records import Execution, Payload, decode_record, key_for
-from flowfabric.stores.base import BEFORE_ALL_ROWS, RESERVED_MS, SMALL_BYTES_MAX, Take, Taken
+from flowfabric.core.records import Execution, Payload, key_for
+from flowfabric.stores.base import BEFORE_ALL_ROWS, RESERVED_MS, SMALL_BYTES_MAX, Take, Taken, readable_rows
 from flowfabric.stores.clock import host_clock_ms
 from flowfabric.stores.keys import stored_key
 
@@ -18,10 +16,9 @@ if TYPE_CHECKING:
 
 _OF_OTHERS: Final = "SELECT 1 FROM ff_reservation WHERE scope = ?1 AND ?2 NOT IN ('', taker) AND ends_at > ?3"
 _ROWS: Final = (
-    f"SELECT sort, member FROM index_row WHERE name = '{ELIGIBLE}' AND scope = ?1 "
-    "AND (sort, member) > (?4, ?5) "
-    f"AND NOT EXISTS ({_OF_OTHERS} AND (sort, member) BETWEEN (first_sort, first) AND (last_sort, last)) "
-    "ORDER BY sort, member LIMIT ?6"
+    "SELECT sort, id FROM ff_execution WHERE state = 'eligible' AND scope = ?1 AND (sort, id) > (?4, ?5) "
+    f"AND NOT EXISTS ({_OF_OTHERS} AND (sort, id) BETWEEN (first_sort, first) AND (last_sort, last)) "
+    "ORDER BY sort, id LIMIT ?6"
 )
 
 
@@ -43,15 +40,12 @@ def read_rows(connection: Connection, take: Take) -> Taken:
 
 def add_records(connection: Connection, take: Take, taken: Taken) -> Taken:
     """Add the executions and the small inputs of the first rows."""
-    for table, record_type in (("record", Execution), ("large_record", Payload)):
+    for table, record_type in (("ff_execution", Execution), ("large_record", Payload)):
         keys = [key_for(record_type, member) for _, member in taken.rows[: take.records]]
         found = connection.rows(
             f"SELECT wanted.key, version, data FROM json_each(?) AS wanted CROSS JOIN {table} "
             f"ON {table}.key = wanted.value WHERE length(data) <= ?",
             (msgspec.json.encode([stored_key(key) for key in keys]).decode(), SMALL_BYTES_MAX),
         )
-        with suppress(msgspec.DecodeError):  # its claim will say so, and fail no other
-            taken.records.extend(
-                (keys[at], version, decode_record(keys[at], data)) for at, version, data in found
-            )
+        taken.records.extend(readable_rows((keys[at], version, data) for at, version, data in found))
     return taken

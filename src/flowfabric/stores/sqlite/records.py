@@ -7,10 +7,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric import errors
-from flowfabric.core.events import Event
-from flowfabric.core.records import RECORD_TYPES, Key, decode_record, encode_record, kind_of
+from flowfabric.core.records import Key
 from flowfabric.core.work import Frame
-from flowfabric.stores.base import Commit, Conflict, Loaded, is_owned
+from flowfabric.stores.base import Commit, Conflict, Loaded, is_owned, loaded_row
 from flowfabric.stores.keys import (
     owned_bounds,
     prefix_bounds,
@@ -20,7 +19,17 @@ from flowfabric.stores.keys import (
     stored_prefix_bounds,
     stored_suffix,
 )
-from flowfabric.stores.log import Rewrite, entries_of
+from flowfabric.stores.log import Rewrite
+from flowfabric.stores.tables import (
+    COLUMNS,
+    EXECUTIONS,
+    TABLES,
+    Writes,
+    by_table,
+    index_source,
+    table_of,
+    writes_of,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -32,32 +41,38 @@ if TYPE_CHECKING:
 END: Final = b""
 """Sorts behind every text: SQLite orders blobs after texts."""
 
-LARGE_KINDS: Final = frozenset(kind for kind, record_type in RECORD_TYPES.items() if record_type.LARGE)
+_ALL_KEYS: Final = "(" + " UNION ALL ".join(f"SELECT key FROM {table}" for table in TABLES) + ")"
 
-_TABLES: Final = ("record", "large_record")
-_ALL_KEYS: Final = "(SELECT key FROM record UNION ALL SELECT key FROM large_record)"
+# The clock's row and all records in one statement, so that they come from one snapshot. A plus hides the
+# declared type of a column, so that converters that somebody has registered for such types with the standard
+# library's driver leave our rows alone. The cross join makes SQLite walk the wanted keys and seek each record.
+_LOAD: Final = "SELECT NULL, +high_water_ms, +clock_offset_ms FROM state" + "".join(
+    f" UNION ALL SELECT +{table}.key, +version, +data "
+    f"FROM json_each(?) AS wanted CROSS JOIN {table} ON {table}.key = wanted.value"
+    for table in TABLES
+)
+_CONFLICTS: Final = " UNION ALL ".join(
+    "SELECT +wanted.key FROM json_each(?) AS wanted "
+    f"WHERE value <> coalesce((SELECT version FROM {table} WHERE key = wanted.key), 0)"
+    for table in TABLES
+)
 
-_encode_json = msgspec.json.Encoder().encode
 
-
-def _select_of(table: str, column: str, place: int) -> str:
-    # The cross join makes SQLite walk the wanted keys and seek each record, whatever it believes
-    # about the sizes.
+def _upsert(table: str) -> str:
+    columns = ("data", *(COLUMNS if table == EXECUTIONS else ()), "version")
+    names, row = ", ".join(columns), ", ".join(f"excluded.{column}" for column in columns)
+    places = ", ?" * len(columns)
     return (
-        f"SELECT +{table}.key, +version, +{table}.{column} "
-        f"FROM json_each(?{place}) AS wanted CROSS JOIN {table} ON {table}.key = wanted.value"
+        f"INSERT INTO {table} (key, {names}) VALUES (?{places}) "
+        f"ON CONFLICT (key) DO UPDATE SET ({names}) = ({row})"
     )
 
 
-# The clock's row and all records in one statement, so that they come from one snapshot. A plus hides
-# the declared type of a column, so that converters that somebody has registered for such types with
-# the standard library's driver leave our rows alone; the first part of a union gives the types.
-_LOAD_SMALL: Final = (
-    f"SELECT NULL, +high_water_ms, +clock_offset_ms FROM state UNION ALL {_select_of('record', 'data', 1)}"
-)
-_LOAD: Final = f"{_LOAD_SMALL} UNION ALL {_select_of('large_record', 'data', 2)}"
-_VERSIONS_SMALL: Final = _select_of("record", "id", 1)
-_VERSIONS: Final = f"{_VERSIONS_SMALL} UNION ALL {_select_of('large_record', 'id', 2)}"
+_UPSERTS: Final = {table: _upsert(table) for table in TABLES}
+
+
+def _json(value: object) -> str:
+    return msgspec.json.encode(value).decode()
 
 
 class State(msgspec.Struct, frozen=True):
@@ -72,7 +87,7 @@ class State(msgspec.Struct, frozen=True):
 def read_state(connection: Connection) -> State:
     """The latest commit, the latest event, and the clock's mark and offset."""
     ((last_commit, last_event, mark_ms, offset_ms),) = connection.rows(
-        "SELECT +last_commit, +last_event, +high_water_ms, +clock_offset_ms FROM state"
+        "SELECT +commits, +last_event, +high_water_ms, +clock_offset_ms FROM state"
     )
     return State(last_commit, last_event, mark_ms, offset_ms)
 
@@ -82,41 +97,16 @@ def read_state(connection: Connection) -> State:
 
 def load_records(connection: Connection, keys: Iterable[Key], clock: StoreClock) -> Loaded:
     """Read records, and the time after they were read."""
-    stored = {stored_key(key): key for key in keys}
-    found = _select(connection, _LOAD_SMALL, _LOAD, stored)
-    _, mark_ms, offset_ms = found[0]
-    rows: dict[str, tuple[int, bytes]] = {name: (version, data) for name, version, data in found[1:]}
-    return Loaded(
-        now=clock.read(mark_ms, offset_ms),
-        rows=[_loaded_row(key, rows.get(name)) for name, key in stored.items()],
-    )
-
-
-def _loaded_row(key: Key, row: tuple[int, bytes] | None) -> tuple[Key, int, Any]:
-    if row is None:
-        return key, 0, None
-    version, data = row
-    try:
-        return key, version, decode_record(key, data)
-    except msgspec.MsgspecError as error:
-        raise errors.StoreCorrupt(record=key, reason=error) from error
-
-
-def _select(
-    connection: Connection, small_only: str, both: str, stored: dict[str, Key]
-) -> list[tuple[Any, ...]]:
-    """Run a statement over the stored keys of one table, or of both."""
-    large = [name for name, key in stored.items() if kind_of(key) in LARGE_KINDS]
-    if not large:
-        return connection.rows(small_only, (_encode_json(list(stored)).decode(),))
-    small = stored.keys() - set(large)
-    return connection.rows(both, (_encode_json(list(small)).decode(), _encode_json(large).decode()))
+    wanted = dict.fromkeys(keys)
+    (_, mark_ms, offset_ms), *found = connection.rows(_LOAD, list(map(_json, by_table(wanted))))
+    stored = {row[0]: row[1:] for row in found}
+    rows = [loaded_row(key, *stored.get(stored_key(key), ())) for key in wanted]
+    return Loaded(now=clock.read(mark_ms, offset_ms), rows=rows)
 
 
 def list_keys(connection: Connection, prefix: Key, after: Key | None, limit: int) -> list[Key]:
     """Keys that begin with ``prefix``, in ``key_order``. May walk over many others."""
-    kind, slash, _ = prefix.partition("/")
-    source = _TABLES[kind in LARGE_KINDS] if slash else _ALL_KEYS
+    source = table_of(prefix) if "/" in prefix else _ALL_KEYS
     suffix = stored_suffix(prefix)
     place, end = stored_prefix_bounds(prefix)
     if after is not None:
@@ -155,69 +145,40 @@ def list_owned(connection: Connection, identity: str, limit: int) -> list[Key]:
 # Writing
 
 
-def apply_commit(connection: Connection, commit: Commit, clock: StoreClock) -> int:
+def apply_commit(connection: Connection, commit: Commit, clock: StoreClock, writes: Writes | None = None) -> int:
     """Write a commit inside the open transaction. Returns the version of what it wrote.
 
     Raises:
         Conflict: a record has another version now. The caller rolls back.
     """
+    writes = writes or writes_of(commit)
     state = read_state(connection)
-    ids = _compare_versions(connection, commit)
-    number = state.last_commit + 1
-    _write_records(connection, commit, ids, number)
-    _write_index_rows(connection, commit)
-    last_event = _write_events(connection, commit.events, state.last_event)
+    if changed := connection.rows(_CONFLICTS, list(map(_json, writes.versions.values()))):
+        raise Conflict(frozenset(restored_key(name) for (name,) in changed))
+    # The version of a record is the number of its commit, so it never comes back after a removal.
+    number, last_event = state.last_commit + 1, state.last_event
+    for table in TABLES:
+        if removed := writes.removed[table]:
+            connection.run(
+                f"DELETE FROM {table} WHERE key IN (SELECT value FROM json_each(?) AS wanted)", (_json(removed),)
+            )
+        _many(connection, _UPSERTS[table], [(*row, number) for row in writes.written[table]])
+    _many(connection, "DELETE FROM index_row WHERE (name, scope, sort, member) = (?, ?, ?, ?)", writes.rows_removed)
+    _many(connection, "INSERT INTO index_row VALUES (?, ?, ?, ?)", writes.rows_added)
+    for entry in writes.entries:
+        last_event += entry.events
+        connection.run("INSERT INTO ff_log VALUES (?, ?)", (last_event, entry.data))
+        # OR FAIL spares SQLite a journal for the statement: after a fault all is rolled back anyway.
+        connection.run(
+            "INSERT OR FAIL INTO ff_log_topic SELECT value, ? FROM json_each(?) AS wanted",
+            (last_event, _json(entry.topics)),
+        )
     _write_frames(connection, commit)
     connection.run(
-        "UPDATE state SET last_commit = ?, last_event = ?, high_water_ms = ?",
+        "UPDATE state SET commits = ?, last_event = ?, high_water_ms = ?",
         (number, last_event, clock.read(state.mark_ms, state.clock_offset_ms)),
     )
     return number
-
-
-def _compare_versions(connection: Connection, commit: Commit) -> dict[Key, int]:
-    """The row ids of all records the commit rests on, after their versions were found unchanged."""
-    relied = {change.key: change.version for change in commit.changes}
-    relied.update(commit.relied_on)
-    stored = {stored_key(key): key for key in relied}
-    found = _select(connection, _VERSIONS_SMALL, _VERSIONS, stored)
-    versions = {stored[name]: version for name, version, _ in found}
-    changed = [key for key, version in relied.items() if versions.get(key, 0) != version]
-    if changed:
-        raise Conflict(frozenset(changed))
-    return {stored[name]: row_id for name, _, row_id in found}
-
-
-def _write_records(connection: Connection, commit: Commit, ids: dict[Key, int], number: int) -> None:
-    # The version of a record is the number of the commit that wrote it, so a version never comes
-    # back when a record is removed and created again.
-    inserts: tuple[list[Any], list[Any]] = ([], [])
-    updates: tuple[list[Any], list[Any]] = ([], [])
-    removals: tuple[list[Any], list[Any]] = ([], [])
-    for change in commit.changes:
-        key, record = change.key, change.record
-        large = kind_of(key) in LARGE_KINDS
-        if record is None:
-            removals[large].append((ids[key],))
-        elif change.version:
-            updates[large].append((number, encode_record(record), ids[key]))
-        else:
-            inserts[large].append((stored_key(key), number, encode_record(record)))
-    for place, table in enumerate(_TABLES):
-        _many(connection, f"DELETE FROM {table} WHERE id = ?", removals[place])
-        _many(connection, f"UPDATE {table} SET version = ?, data = ? WHERE id = ?", updates[place])
-        _many(connection, f"INSERT INTO {table} (key, version, data) VALUES (?, ?, ?)", inserts[place])
-
-
-def _write_index_rows(connection: Connection, commit: Commit) -> None:
-    _many(
-        connection,
-        "DELETE FROM index_row WHERE name = ? AND scope = ? AND sort = ? AND member = ?",
-        commit.rows_removed,
-    )
-    _many(
-        connection, "INSERT INTO index_row (name, scope, sort, member) VALUES (?, ?, ?, ?)", commit.rows_added
-    )
 
 
 def _many(connection: Connection, sql: str, rows: Sequence[Sequence[Any]]) -> None:
@@ -230,17 +191,6 @@ def _many(connection: Connection, sql: str, rows: Sequence[Sequence[Any]]) -> No
             f"{len(rows) - changed} of {len(rows)} rows were not there: an index does not match its "
             "records. Restore a backup."
         )
-
-
-def _write_events(connection: Connection, events: list[Event], last_event: int) -> int:
-    for entry in entries_of(events):
-        last_event += entry.events
-        connection.run("INSERT INTO ff_log VALUES (?, ?)", (last_event, entry.data))
-        connection.run(
-            "INSERT INTO ff_log_topic SELECT value, ? FROM json_each(?) AS wanted",
-            (last_event, _encode_json(entry.topics).decode()),
-        )
-    return last_event
 
 
 def _write_frames(connection: Connection, commit: Commit) -> None:
@@ -294,7 +244,7 @@ def read_index(
 ) -> list[tuple[int, str]]:
     """Rows of one scope in order."""
     behind, within, order = ("<", ">=", "DESC") if descending else (">", "<=", "ASC")
-    where = "name = ? AND scope = ?"
+    source, where = index_source(index, "main"), "name = ? AND scope = ?"
     values: list[Any] = [index, scope]
     if after is not None:
         where += f" AND (sort, member) {behind} (?, ?)"
@@ -303,7 +253,7 @@ def read_index(
         where += f" AND sort {within} ?"
         values.append(upto)
     found: list[tuple[int, str]] = connection.rows(
-        f"SELECT sort, member FROM index_row WHERE {where} ORDER BY sort {order}, member {order} LIMIT ?",
+        f"SELECT sort, member FROM {source} WHERE {where} ORDER BY sort {order}, member {order} LIMIT ?",
         (*values, limit),
     )
     return found
@@ -311,8 +261,9 @@ def read_index(
 
 def count_index(connection: Connection, index: str, scope: str, limit: int | None) -> int:
     """How many rows one scope has. Walks over all of them, or over as many as the limit says."""
+    source = index_source(index, "main")
     ((count,),) = connection.rows(
-        "SELECT count(*) FROM (SELECT 1 FROM index_row WHERE name = ? AND scope = ? LIMIT ?)",
+        f"SELECT count(*) FROM (SELECT 1 FROM {source} WHERE name = ? AND scope = ? LIMIT ?)",
         (index, scope, -1 if limit is None else limit),
     )
     return int(count)
@@ -323,10 +274,11 @@ def index_scopes(connection: Connection, index: str, prefix: str, after: str | N
     low, high = prefix_bounds(prefix)
     if after is not None:
         low = max(low, after + "\x00")
+    source = index_source(index, "main")
+    first = f"SELECT scope FROM {source} WHERE name = ?1 AND scope < ?3 AND scope"
     found = connection.rows(
-        "WITH RECURSIVE scopes (scope) AS ("
-        "SELECT min(scope) FROM index_row WHERE name = ?1 AND scope >= ?2 AND scope < ?3 UNION ALL "
-        "SELECT (SELECT min(scope) FROM index_row WHERE name = ?1 AND scope > scopes.scope AND scope < ?3) "
+        f"WITH RECURSIVE scopes (scope) AS (SELECT ({first} >= ?2 ORDER BY scope LIMIT 1) UNION ALL "
+        f"SELECT ({first} > scopes.scope ORDER BY scope LIMIT 1) "
         "FROM scopes WHERE scopes.scope IS NOT NULL LIMIT ?4) "
         "SELECT scope FROM scopes WHERE scope IS NOT NULL",
         (index, low, END if high is None else high, limit),
@@ -397,7 +349,7 @@ def rewrite_entries(connection: Connection, rewrites: list[Rewrite], trimmed: in
         connection.run(
             "DELETE FROM ff_log_topic WHERE sequence = ? "
             "AND topic IN (SELECT value FROM json_each(?) AS wanted)",
-            (sequence, _encode_json(topics).decode()),
+            (sequence, _json(topics)),
         )
     connection.run("UPDATE state SET trimmed_event = ?", (upto,))
 

@@ -7,7 +7,8 @@ write lock, so two processes may open a new file at the same time.
 
 What the tables are for:
 
-- ``record`` and ``large_record`` hold one row per record. Payloads have a table of their own, so
+- ``ff_execution`` has a row for each execution (see ``stores/tables.py``).
+- ``record`` and ``large_record`` hold all other records. Payloads have a table of their own, so
   that the pages of records that change often stay dense.
 - ``index_row`` is its own primary key: four columns and nothing else.
 - ``ff_log`` and ``ff_log_topic`` are the event log (see ``stores/log.py``), numbered under the write lock.
@@ -32,6 +33,7 @@ import msgspec
 from flowfabric import errors
 from flowfabric.stores.clock import host_clock_ms
 from flowfabric.stores.sqlite.driver import Busy
+from flowfabric.stores.tables import MOVE_EXECUTIONS
 
 if TYPE_CHECKING:
     from flowfabric.stores.sqlite.driver import Connection
@@ -41,6 +43,8 @@ APPLICATION_ID: Final = 0x466C6F46
 
 LOCK_TIMEOUT_MS: Final = 10_000
 """How long opening a file waits for another process that is doing the same."""
+CONVERTED_PAGES_PER_MS: Final = 2
+"""The slowest pace to expect of a process that converts the file; others wait longer by it."""
 
 
 class Migration(msgspec.Struct, frozen=True):
@@ -141,10 +145,27 @@ CREATE TABLE ff_reservation (
 ) WITHOUT ROWID;
 """
 
+_EXECUTIONS: Final = """
+ALTER TABLE state RENAME COLUMN last_commit TO commits;
+CREATE TABLE ff_execution (
+    key TEXT NOT NULL UNIQUE, version INTEGER NOT NULL, data BLOB NOT NULL, id TEXT,
+    state TEXT, scope TEXT, sort INTEGER,
+    lane TEXT, worker TEXT, lease_expires_at INTEGER,
+    due_at INTEGER, retention TEXT, retention_from INTEGER
+);
+{move}
+CREATE INDEX ff_by_state ON ff_execution (state, scope, sort, id) WHERE state IS NOT NULL;
+CREATE INDEX ff_by_lane ON ff_execution (lane, lease_expires_at, id) WHERE lane IS NOT NULL;
+CREATE INDEX ff_by_worker ON ff_execution (worker, lease_expires_at, id) WHERE worker IS NOT NULL;
+CREATE INDEX ff_by_due ON ff_execution (due_at, id) WHERE due_at IS NOT NULL;
+CREATE INDEX ff_by_retention ON ff_execution (retention, retention_from, id) WHERE retention IS NOT NULL;
+""".replace("{move}", MOVE_EXECUTIONS.replace("{schema}", "main"))
+
 MIGRATIONS: Final = (
     Migration(1, "records, indexes, events and frames", _FIRST_TABLES),
     Migration(2, "events by namespace, and a log that is trimmed", _FEEDS),
     Migration(3, "one log entry for a commit, and reservations in queues", _LOG_ENTRIES),
+    Migration(4, "one row for an execution", _EXECUTIONS),
 )
 
 _MIGRATION_TABLE: Final = (
@@ -167,7 +188,8 @@ def migrate_connection(
     rows_patiently(connection, "PRAGMA journal_mode = WAL", path)
     if not pending:
         return []
-    rows_patiently(connection, "BEGIN IMMEDIATE", path)
+    ((pages,),) = rows_patiently(connection, "PRAGMA page_count", path)
+    rows_patiently(connection, "BEGIN IMMEDIATE", path, pages // CONVERTED_PAGES_PER_MS)
     try:
         # Another process may have migrated the file before this one got the lock.
         pending = pending_migrations(connection, path, migrations)
@@ -229,18 +251,19 @@ def _apply(connection: Connection, pending: list[Migration]) -> None:
         )
 
 
-def rows_patiently(connection: Connection, sql: str, path: str) -> list[tuple[Any, ...]]:
+def rows_patiently(connection: Connection, sql: str, path: str, longer_ms: int = 0) -> list[tuple[Any, ...]]:
     """Execute a statement of the opening, waiting for other processes. Blocks its thread.
 
     SQLite's own busy timeout does not cover the change of the journal mode, so this waits itself.
     """
-    deadline = time.monotonic() + LOCK_TIMEOUT_MS / 1_000
+    timeout_ms = LOCK_TIMEOUT_MS + longer_ms
+    deadline = time.monotonic() + timeout_ms / 1_000
     while True:
         try:
             return connection.rows(sql)
         except Busy as busy:
             if time.monotonic() > deadline:
                 raise errors.StoreTimeout(
-                    f"{path} stayed locked for {LOCK_TIMEOUT_MS} ms. Find the process that holds it."
+                    f"{path} stayed locked for {timeout_ms} ms. Find the process that holds it."
                 ) from busy
         time.sleep(random.uniform(0.001, 0.02))  # noqa: S311 - spreads the tries of several processes

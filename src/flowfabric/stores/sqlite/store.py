@@ -20,6 +20,7 @@ import asyncio
 import random
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
 import msgspec
@@ -32,6 +33,7 @@ from flowfabric.stores.sqlite import queues, records
 from flowfabric.stores.sqlite.borrowed import BorrowedFile, borrowed_file
 from flowfabric.stores.sqlite.driver import MEMORY, Busy, default_driver
 from flowfabric.stores.sqlite.opening import OpenFile, Settings
+from flowfabric.stores.tables import writes_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -310,8 +312,12 @@ class SqliteStore(PackedLog):
         return 0
 
     async def commit(self, commit: Commit) -> int:
+        writes = writes_of(commit)
+
         def write(connection: Connection) -> int:
-            return records.apply_commit(connection, commit, self.clock)
+            number = records.apply_commit(connection, commit, self.clock, writes)
+            commit.taken = [queues.read_rows(connection, take) for take in commit.takes]
+            return number
 
         try:
             number = await self._transact(write)
@@ -319,6 +325,10 @@ class SqliteStore(PackedLog):
             self._statistics.conflicts += 1
             raise
         self._statistics.commits += 1
+        # Not under the lock. What cannot be read now is loaded later, and the commit stands in any case.
+        for take, taken in zip(commit.takes, commit.taken, strict=True):
+            with suppress(errors.StoreError, Busy):
+                queues.add_records(self._idle_connection(), take, taken)
         return number
 
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:

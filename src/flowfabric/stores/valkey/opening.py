@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
@@ -162,6 +163,10 @@ async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:
     reading = ("HMGET", home.state, "layout", "shards", "clock_offset_ms")
     [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
     if layout is None:
+        with suppress(errors.StoreCorrupt):  # somebody else has just moved it
+            [before] = await client.read(home.slot, ("HMGET", f"{home.tag}state", "layout", "shards"))
+            if all(before):  # refused before its programs are locked out
+                _require_layout(int(before[0]), int(before[1]), settings)
         await move_state(client, home)
         [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
     if layout is None or shards is None:
@@ -183,7 +188,7 @@ async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:
 
 
 def _require_layout(layout: int, shards: int, settings: Settings) -> None:
-    if layout not in (FORMAT_1_LAYOUT, LAYOUT):
+    if not FORMAT_1_LAYOUT <= layout <= LAYOUT:
         raise errors.StoreUnusable(
             f"{settings.place} has layout {layout}, but this program knows layout {LAYOUT}. "
             "Use the program that made it, or another prefix."

@@ -1,7 +1,7 @@
 """From format 1, which had a stream of events for each family, to format 2, which has log entries.
 
 First the state of every shard is moved, so that a program of format 1 that still runs fails before it writes.
-Then events are moved in small steps, each of which is atomic. The layout is raised last: after an
+Then events and timers are moved in small steps, each of which is atomic. The layout is raised last: after an
 interruption whoever opens the store next goes on. Records stay as they are.
 """
 
@@ -11,7 +11,9 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.events import Family
+from flowfabric.core.indexes import DUE_EXECUTION, FLOW_RETENTION, FLOW_SCOPE, RETENTION
 from flowfabric.stores.log import topics_of, unpack
+from flowfabric.stores.valkey.keys import row_member, scope_range
 from flowfabric.stores.valkey.records import Argument, encode, entry_number
 
 if TYPE_CHECKING:
@@ -19,9 +21,10 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.keys import Keys, Shards
 
 FORMAT_1_LAYOUT: Final = 2
-LAYOUT: Final = 3
+LAYOUT: Final = 4
 """How the keys are laid out. A program refuses a store with a layout that it does not know."""
 MOVED_AT_ONCE: Final = 500
+FORMAT_1_TIMERS: Final = ("due_delay", "due_lease", "due_reclaim", "due_attempt", "due_deadline")
 
 log = logging.getLogger("flowfabric.stores")
 
@@ -33,9 +36,11 @@ async def move_state(client: Client, shard: Keys) -> None:
 
 async def upgrade(client: Client, shards: Shards) -> None:
     """Bring a store of format 1 to this one."""
-    log.warning("converting the event log of %s; this may take a minute", client.settings.place)
+    log.warning("converting %s; this may take a minute", client.settings.place)
     for shard in shards.all:
         await move_state(client, shard)
+    for shard in shards.all:
+        await _move_rows(client, shard)
     home = shards.home
     for family in Family:
         stream = f"{home.tag}log:{family}"
@@ -53,3 +58,15 @@ async def upgrade(client: Client, shards: Shards) -> None:
                 home.slot, "move_events", [home.log, home.topics, stream, *listings], arguments
             )
     await client.invoke(home.slot, "set_layout", [home.state], [LAYOUT])
+
+
+async def _move_rows(client: Client, shard: Keys) -> None:
+    """Leave each execution only its first timer, and give the retention of flows an index of its own."""
+    moves = [(index, "", DUE_EXECUTION) for index in FORMAT_1_TIMERS] + [(RETENTION, FLOW_SCOPE, FLOW_RETENTION)]
+    moved = f"{shard.tag}moved"
+    for source, scope, target in moves:
+        rows, keys = scope_range(scope), [shard.index(source), shard.index(target), moved]
+        arguments: list[Argument] = [rows.start, rows.end, MOVED_AT_ONCE, len(row_member(scope, 0, "")) + 1]
+        while await client.invoke(shard.slot, "move_rows", keys, arguments) != [0]:
+            pass
+    await client.write(shard.slot, ("UNLINK", moved))

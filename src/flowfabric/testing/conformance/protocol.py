@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from flowfabric.core.indexes import IndexRow
     from flowfabric.testing.clock import ClockedStore, ManualClock
 
-INDEX = "eligible"
+INDEX = "waiting"
 STREAM = "{fp:7}:00000000-0000-4000-8000-000000000001/0/durable"
 ALL_BYTES = bytes(range(256))
 

@@ -26,6 +26,27 @@ local function move_events(keys, arguments)
   return server.call('UNLINK', unpack(keys, server.call('XLEN', keys[3]) == 0 and 3 or 4))
 end
 
+-- Move the first rows of a range to another index, where each member keeps only its lowest one.
+--
+-- KEYS  the two indexes, and a hash of the rows that members have got so far
+-- ARGV  1 the beginning and 2 the end of the range   3 how many rows   4 where in a row the member begins
+local function move_rows(keys, arguments)
+  local call = server.call
+  local rows = call('ZRANGE', keys[1], arguments[1], arguments[2], 'BYLEX', 'LIMIT', 0, arguments[3])
+  for _, row in ipairs(rows) do
+    local member = string.sub(row, tonumber(arguments[4]))
+    local other, kept = call('HGET', keys[3], member), row
+    call('ZADD', keys[2], 0, row)
+    if other and other ~= row then  -- by rank, since Lua compares texts by the server's locale
+      kept = call('ZRANK', keys[2], other) < call('ZRANK', keys[2], row) and other or row
+      call('ZREM', keys[2], kept == row and other or row)
+    end
+    call('HSET', keys[3], member, kept)
+    call('ZREM', keys[1], row)
+  end
+  return #rows
+end
+
 -- A function, because a full server refuses a plain write: then no program could open the store to free memory.
 --
 -- KEYS  the state   ARGV  the layout
@@ -36,3 +57,4 @@ end
 register('set_layout', set_layout, {'allow-oom'})
 register('move_state', move_state, {'allow-oom'})
 register('move_events', move_events, {'allow-oom'})
+register('move_rows', move_rows, {'allow-oom'})

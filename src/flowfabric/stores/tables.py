@@ -1,0 +1,152 @@
+"""The tables that SQLite and PostgreSQL have in common, and a commit as the sets of rows that it writes.
+
+An execution is one row: bytes that only Python reads, and columns for the indexes through which it moves, so
+a transition is one update. Its input and result are rows of their own, which an update would otherwise copy.
+All other index rows are in ``index_row``.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from flowfabric.core import indexes
+from flowfabric.core.records import RECORD_TYPES, Execution, encode_record
+from flowfabric.stores.keys import stored_key
+from flowfabric.stores.log import Entry, entries_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from flowfabric.core.indexes import IndexRow
+    from flowfabric.core.records import Key
+    from flowfabric.stores.base import Commit
+
+EXECUTIONS: Final = "ff_execution"
+TABLES: Final = ("record", "large_record", EXECUTIONS)
+TABLE_OF: Final = {kind: TABLES[found.LARGE] for kind, found in RECORD_TYPES.items()} | {
+    Execution.KIND: EXECUTIONS
+}
+COLUMNS: Final = (
+    *("id", "state", "scope", "sort", "lane", "worker", "lease_expires_at"),
+    *("due_at", "retention", "retention_from"),
+)
+"""Those of an execution behind key, version and data."""
+
+_STATES: Final = frozenset({indexes.ELIGIBLE, indexes.DELAYED, indexes.BLOCKED, indexes.TERMINAL})
+_IN_COLUMNS: Final = {
+    **{state: ("scope", "sort", f"state = '{state}'") for state in _STATES},
+    indexes.ACTIVE: ("lane", "lease_expires_at", "lane IS NOT NULL"),
+    indexes.WORKER_LEASES: ("worker", "lease_expires_at", "worker IS NOT NULL"),
+    indexes.DUE_EXECUTION: ("''", "due_at", "due_at IS NOT NULL"),
+    indexes.RETENTION: ("retention", "retention_from", "retention IS NOT NULL"),
+}
+"""The scope and the sort value of each index that has columns, and which executions are in it."""
+
+MOVE_EXECUTIONS: Final = """
+UPDATE {schema}.index_row SET name = 'flow_retention' WHERE name = 'retention' AND scope = 'flow';
+INSERT INTO {schema}.ff_execution
+SELECT key, version, data, derived.* FROM (
+    SELECT member,
+        max(name) FILTER (WHERE name IN ('eligible', 'delayed', 'blocked', 'terminal')) AS state,
+        max(scope) FILTER (WHERE name IN ('eligible', 'delayed', 'blocked', 'terminal')) AS scope,
+        max(sort) FILTER (WHERE name IN ('eligible', 'delayed', 'blocked', 'terminal')) AS sort,
+        max(scope) FILTER (WHERE name = 'active') AS lane,
+        max(scope) FILTER (WHERE name = 'worker_leases') AS worker,
+        max(sort) FILTER (WHERE name = 'active') AS lease_expires_at,
+        min(sort) FILTER (WHERE name LIKE 'due%') AS due_at,
+        max(scope) FILTER (WHERE name = 'retention') AS retention,
+        max(sort) FILTER (WHERE name = 'retention') AS retention_from
+    FROM {schema}.index_row WHERE name IN ({moved}) GROUP BY member
+) AS derived CROSS JOIN {schema}.record
+WHERE key = substr(member, length(member) - 35) || '\x1f' || substr(member, 1, length(member) - 36)
+    || '\x1fexecution'
+ORDER BY key;
+INSERT INTO {schema}.ff_execution (key, version, data)
+SELECT key, version, data FROM {schema}.record WHERE key LIKE '%\x1fexecution'
+AND NOT EXISTS (SELECT 1 FROM {schema}.ff_execution AS moved WHERE moved.key = record.key);
+DELETE FROM {schema}.record WHERE key LIKE '%\x1fexecution';
+DELETE FROM {schema}.index_row WHERE name IN ({moved});
+""".replace(
+    "{moved}",
+    "'eligible', 'delayed', 'blocked', 'terminal', 'active', 'worker_leases', 'retention', "
+    "'due_delay', 'due_lease', 'due_reclaim', 'due_attempt', 'due_deadline'",
+)
+"""The part of a migration that makes one row of each execution of format 1 and its index rows."""
+
+
+class Writes(NamedTuple):
+    """A commit, encoded before anything is locked. Keys are stored keys; the first three are by table."""
+
+    versions: dict[str, dict[str, int]]
+    written: dict[str, list[tuple[Any, ...]]]
+    """Key and data, and of an execution its ``COLUMNS``."""
+    removed: dict[str, list[str]]
+    rows_removed: list[IndexRow]
+    rows_added: list[IndexRow]
+    entries: list[Entry]
+
+
+def writes_of(commit: Commit) -> Writes:
+    """Sort a commit into the tables."""
+    versions: dict[str, dict[str, int]] = {table: {} for table in TABLES}
+    written: dict[str, list[tuple[Any, ...]]] = {table: [] for table in TABLES}
+    removed: dict[str, list[str]] = {table: [] for table in TABLES}
+    for key, version in commit.relied_on:
+        versions[table_of(key)][stored_key(key)] = version
+    for change in commit.changes:
+        name, record = stored_key(change.key), change.record
+        table = table_of(change.key) if record is None else TABLE_OF[record.KIND]
+        versions[table][name] = change.version
+        if record is None:
+            removed[table].append(name)
+        elif type(record) is Execution:
+            written[table].append(_row(name, record, change.rows or indexes.index_rows(record)))
+        else:
+            written[table].append((name, encode_record(record)))
+    return Writes(
+        versions,
+        written,
+        removed,
+        [row for row in commit.rows_removed if row[0] not in _IN_COLUMNS],
+        [row for row in commit.rows_added if row[0] not in _IN_COLUMNS],
+        entries_of(commit.events),
+    )
+
+
+def _row(name: str, execution: Execution, rows: Iterable[IndexRow]) -> tuple[Any, ...]:
+    state = queue = order = lane = worker = expires_at = due_at = retention = retention_from = None
+    for index, scope, sort, _ in rows:
+        if index in _STATES:
+            state, queue, order = index, scope, sort
+        elif index == indexes.ACTIVE:
+            lane, expires_at = scope, sort
+        elif index == indexes.WORKER_LEASES:
+            worker = scope
+        elif index == indexes.DUE_EXECUTION:
+            due_at = sort
+        elif index == indexes.RETENTION:
+            retention, retention_from = scope, sort
+    data, member = encode_record(execution), execution.execution_id
+    return name, data, member, state, queue, order, lane, worker, expires_at, due_at, retention, retention_from
+
+
+def table_of(key: Key) -> str:
+    """The table of a record."""
+    return TABLE_OF.get(key.partition("/")[0], TABLES[0])
+
+
+def by_table(keys: Iterable[Key]) -> list[list[str]]:
+    """The stored keys of some records, for each of ``TABLES``."""
+    found: dict[str, list[str]] = {table: [] for table in TABLES}
+    for key in keys:
+        found[table_of(key)].append(stored_key(key))
+    return list(found.values())
+
+
+def index_source(index: str, schema: str) -> str:
+    """What to select the columns name, scope, sort and member of an index from."""
+    if index not in _IN_COLUMNS:
+        return f"{schema}.index_row"
+    scope_column, sort_column, where = _IN_COLUMNS[index]
+    columns = f"'{index}' AS name, {scope_column} AS scope, {sort_column} AS sort, id AS member"
+    return f"(SELECT {columns} FROM {schema}.ff_execution WHERE {where}) AS index_row"
