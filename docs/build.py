@@ -248,7 +248,11 @@ def render_configuration() -> str:
         "",
         "| duty | looks every | index |",
         "| --- | --- | --- |",
-        *(f"| `{duty.name}` | {duty.interval_ms} ms | {_index_of(duty)} |" for whole in DUTIES for duty in whole.parts),
+        *(
+            f"| `{duty.name}` | {duty.interval_ms} ms | {_index_of(duty)} |"
+            for whole in DUTIES
+            for duty in whole.parts
+        ),
         "",
         "A server can be told other intervals, in milliseconds or seconds as the name says.",
         "",

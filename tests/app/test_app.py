@@ -77,7 +77,7 @@ async def test_background_duties_begin_with_the_first_user_who_wants_them() -> N
     before = {task.get_name() for task in asyncio.all_tasks()}
     await app.start()
     begun = {task.get_name() for task in asyncio.all_tasks()} - before
-    assert "flowfabric lease_expiry" in begun
+    assert "flowfabric execution_timers" in begun
     await app.stop()
     await app.stop()
 

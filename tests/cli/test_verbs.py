@@ -247,7 +247,7 @@ def test_the_audit_fails_when_an_invariant_is_violated(shell: Shell) -> None:
 
     execution_id = shell.submit("greet", 1)
     connection = apsw.Connection(str(shell.folder / "work.db"))
-    connection.execute("DELETE FROM index_row WHERE name = 'eligible'")
+    connection.execute("UPDATE ff_execution SET state = NULL WHERE state = 'eligible'")
     connection.close()
     code, printed = shell.run("audit")
     assert code == 1

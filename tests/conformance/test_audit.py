@@ -453,7 +453,7 @@ async def suspended_work_in_no_list(bed):
 @damage("timers_match")
 async def a_lease_that_never_expires(bed):
     await of(bed, "running")
-    drop_rows(bed, indexes.DUE_LEASE)
+    drop_rows(bed, indexes.DUE_EXECUTION)
 
 
 @damage("timers_match")
@@ -641,7 +641,7 @@ async def test_what_changes_while_it_is_looked_at_is_looked_at_again(bed):
 
     async def read_index(index, scope, **options):
         found = await reads(index, scope, **options)
-        if index == indexes.DUE_LEASE:
+        if index == indexes.DUE_EXECUTION:
             bed.store.read_index = reads
             await bed.complete(claim)
             return []

@@ -35,7 +35,7 @@ class TestFirstClaim:
             "active",
         )
         assert fence.lease_epoch == 1
-        assert book.indexes(execution_id) == {"created", "active", "due_lease", "worker_leases"}
+        assert book.indexes(execution_id) == {"created", "active", "due_execution", "worker_leases"}
         attempt = book.execution(execution_id).attempt
         assert (attempt.attempt_index, attempt.attempt_type) == (0, AttemptType.INITIAL)
         assert attempt.state is AttemptLifecycle.STARTED
@@ -123,7 +123,7 @@ class TestPolicy:
         policy = ExecutionPolicy(timeout_policy=TimeoutPolicy(execution_deadline_ms=100))
         book.run(requests.candidate(execution_id, policies={"kind": policy}))
         assert book.execution(execution_id).deadline_at == START_MS + 100
-        assert "due_deadline" in book.indexes(execution_id)
+        assert "due_execution" in book.indexes(execution_id)
 
 
 class TestResume:
@@ -191,11 +191,11 @@ class TestTimeout:
         execution_id, fence = book.start(policy=policy)
         book.advance(30)
         book.run(requests.delay(execution_id, fence, 0))
-        assert "due_attempt" not in book.indexes(execution_id)
+        assert "due_execution" not in book.indexes(execution_id)
         book.advance(1_000)
         book.claim(execution_id)
         assert book.execution(execution_id).attempt.timeout_at == book.now + 70
-        assert ("due_attempt", "", book.now + 70, execution_id) in book.rows(execution_id)
+        assert ("due_execution", "", book.now + 70, execution_id) in book.rows(execution_id)
 
     def test_a_new_attempt_has_the_whole_time_again(self, book):
         policy = ExecutionPolicy(timeout_policy=TimeoutPolicy(attempt_timeout_ms=100_000))

@@ -87,7 +87,7 @@ class TestCreate:
             "pending_first_attempt",
             "delayed",
         )
-        assert book.indexes(execution_id) == {"created", "delayed", "due_delay"}
+        assert book.indexes(execution_id) == {"created", "delayed", "due_execution"}
         assert book.execution(execution_id).blockers[0].detail.startswith("delayed until ")
 
     @pytest.mark.parametrize("until", [START_MS, START_MS - 1, 0])
@@ -112,7 +112,7 @@ class TestCreate:
     @pytest.mark.scenario("TIME-004")
     def test_a_deadline_is_indexed(self, book):
         execution_id = book.create(execution_deadline_at=START_MS + 9)
-        assert ("due_deadline", "", START_MS + 9, execution_id) in book.rows(execution_id)
+        assert ("due_execution", "", START_MS + 9, execution_id) in book.rows(execution_id)
 
     def test_the_deadline_of_the_policy_counts_from_the_creation(self, book):
         policy = ExecutionPolicy(timeout_policy=TimeoutPolicy(execution_deadline_ms=100))

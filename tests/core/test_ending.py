@@ -241,7 +241,7 @@ class TestAttemptTimeout:
         book.advance(TIMEOUT_MS)
         book.run(requests.timeout(execution_id))
         assert book.situation(execution_id) is Situation.DELAYED
-        assert ("due_delay", "", book.now + DELAY_MS, execution_id) in book.rows(execution_id)
+        assert ("due_execution", "", book.now + DELAY_MS, execution_id) in book.rows(execution_id)
 
     @pytest.mark.scenario("TIME-006")
     def test_without_a_retry_the_execution_expires(self, book):

@@ -110,7 +110,7 @@ class TestFail:
             "pending_retry_attempt",
             "delayed",
         )
-        assert book.indexes(execution_id) == {"created", "delayed", "due_delay", "tagged"}  # as retrying
+        assert book.indexes(execution_id) == {"created", "delayed", "due_execution", "tagged"}  # as retrying
         execution = book.execution(execution_id)
         assert (execution.retry_count, execution.attempt.state) == (1, AttemptLifecycle.ENDED_FAILURE)
         assert (execution.attempt.failure_reason, execution.attempt.failure_category) == ("boom", "transient")

@@ -249,13 +249,13 @@ class Histories(RuleBasedStateMachine):
         execution = self.book.execution(self.execution_id)
         indexes = self.book.indexes(self.execution_id)
         held = execution.lease is not None and execution.lease.state is LeaseState.HELD
-        assert ("due_lease" in indexes) == held
+        assert ("due_execution" in indexes) == held
         assert ("worker_leases" in indexes) == held
         timed = execution.attempt is not None and execution.attempt.timeout_at is not None
-        assert ("due_attempt" in indexes) == timed
+        assert ("due_execution" in indexes) == timed
         assert held or not timed
         deadline = execution.deadline_at is not None and execution.phase is not LifecyclePhase.TERMINAL
-        assert ("due_deadline" in indexes) == deadline
+        assert ("due_execution" in indexes) == deadline
 
     @invariant()
     def limits_are_kept(self):

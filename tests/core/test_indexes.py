@@ -103,7 +103,7 @@ class TestExecution:
         execution_id = book.create(delay_until=START_MS + 5)
         rows = book.rows(execution_id)
         assert ("delayed", LANE_SCOPE, START_MS + 5, execution_id) in rows
-        assert ("due_delay", "", START_MS + 5, execution_id) in rows
+        assert ("due_execution", "", START_MS + 5, execution_id) in rows
 
     @pytest.mark.parametrize("kind", [kind for kind in BlockerKind if kind is not BlockerKind.TIME])
     def test_one_that_is_blocked_stands_under_its_first_blocker(self, book, kind):
@@ -119,7 +119,7 @@ class TestExecution:
         assert book.rows(execution_id) == {
             ("created", NAMESPACE, START_MS, execution_id),
             ("active", LANE_SCOPE, expires_at, execution_id),
-            ("due_lease", "", expires_at, execution_id),
+            ("due_execution", "", expires_at, execution_id),
             ("worker_leases", scope_of(NAMESPACE, INSTANCE), expires_at, execution_id),
         }
 

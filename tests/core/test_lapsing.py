@@ -41,7 +41,7 @@ class TestRenew:
         execution_id, fence = book.start()
         expires_at = book.run(requests.renew(execution_id, fence, lease_ttl_ms=TTL_MS * 2)).expires_at
         sorts = {row[0]: row[2] for row in book.rows(execution_id)}
-        assert sorts["active"] == sorts["due_lease"] == sorts["worker_leases"] == expires_at
+        assert sorts["active"] == sorts["due_execution"] == sorts["worker_leases"] == expires_at
 
     def test_a_shorter_time_does_not_shorten_the_lease(self, book):
         execution_id, fence = book.start()
@@ -56,7 +56,7 @@ class TestRenew:
             book.run(requests.mark_expired(execution_id))
         assert book.run(requests.renew(execution_id, fence)).expires_at == book.now + TTL_MS
         assert book.situation(execution_id) is Situation.RUNNING
-        assert book.indexes(execution_id) == {"created", "active", "due_lease", "worker_leases"}
+        assert book.indexes(execution_id) == {"created", "active", "due_execution", "worker_leases"}
 
     def test_what_is_held_again_has_its_stream_and_its_time_limit(self, book):
         execution_id, fence = book.start(policy=TIMEOUT)
@@ -166,7 +166,7 @@ class TestGrace:
     def test_until_it_is_over_the_lease_is_not_claimable(self, book):
         execution_id = self.expired(book)
         assert book.vector(execution_id) == ("active", "lease_expired_reclaimable", *LAPSED)
-        assert book.indexes(execution_id) == {"created", "active", "lapsed", "due_reclaim"}
+        assert book.indexes(execution_id) == {"created", "active", "lapsed", "due_execution"}
         with book.unchanged():
             assert book.run(EndReclaimGraceArgs(execution_id=execution_id)).action == "kept"
 

@@ -78,7 +78,7 @@ class TestClaim:
         assert outcome.attempt_type is AttemptType.INITIAL
         assert outcome.lease_expires_at == START_MS + TTL_MS
         assert book.situation(execution_id) is Situation.RUNNING
-        assert book.indexes(execution_id) == {"created", "active", "due_lease", "worker_leases"}
+        assert book.indexes(execution_id) == {"created", "active", "due_execution", "worker_leases"}
         assert book.names(Family.LEASE) == ["acquired"]
         assert book.execution(execution_id).grant is None
 

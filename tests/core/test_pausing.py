@@ -37,7 +37,7 @@ class TestDelay:
             "attempt_interrupted",
             "delayed",
         )
-        assert book.indexes(execution_id) == {"created", "delayed", "due_delay"}
+        assert book.indexes(execution_id) == {"created", "delayed", "due_execution"}
         execution = book.execution(execution_id)
         assert (execution.lease, execution.attempt.state) == (None, AttemptLifecycle.SUSPENDED)
         assert (execution.attempt.suspension_id, execution.attempt.stream_closed_at) == ("worker_delay", None)
@@ -88,7 +88,7 @@ class TestHoldBack:
         assert (outcome.public_state, outcome.retry_at) == (PublicState.WAITING, START_MS + 1_000)
         assert book.vector(execution_id)[2:4] == ("blocked_by_route", "waiting_for_capable_worker")
         assert blocking_detail(book.execution(execution_id)) == "another type"
-        assert book.indexes(execution_id) == {"created", "blocked", "due_delay"}
+        assert book.indexes(execution_id) == {"created", "blocked", "due_execution"}
         with book.unchanged():
             assert book.run(requests.hold_back(execution_id, fence)) == outcome
         book.advance(1_000)
@@ -199,7 +199,7 @@ class TestPromote:
         execution.blockers = (*execution.blockers, paused)
         book.put(execution)
         assert book.vector(execution_id)[2] == "blocked_by_operator"
-        assert ("due_delay", "", START_MS + 5, execution_id) in book.rows(execution_id)
+        assert ("due_execution", "", START_MS + 5, execution_id) in book.rows(execution_id)
         book.advance(5)
         book.run(requests.promote(execution_id))
         assert book.execution(execution_id).blockers == (paused,)

@@ -155,7 +155,7 @@ def test_a_deadline_that_has_passed_is_dropped_and_another_one_stays(book):
     for execution_id in (passed, to_come):
         book.run(requests.replay(execution_id))
     assert book.execution(passed).deadline_at is None
-    assert book.indexes(to_come) == {"created", "eligible", "due_deadline"}
+    assert book.indexes(to_come) == {"created", "eligible", "due_execution"}
 
 
 @pytest.mark.scenario("REPLAY-002")

@@ -99,7 +99,7 @@ def test_every_name_of_an_operation_is_answered_to() -> None:
 def test_what_answers_to_another_name_is_there() -> None:
     names = build.operation_names()
     assert set(names["aliases"].values()) <= {operation_name(one) for one in build.public_commands()}
-    assert set(names["duties"].values()) <= {duty.name for duty in DUTIES}
+    assert set(names["duties"].values()) <= {part.name for duty in DUTIES for part in duty.parts}
     for place in names["functions"].values():
         module, _, path = place.partition(":")
         assert callable(attrgetter(path)(import_module(module)))

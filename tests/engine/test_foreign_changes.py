@@ -88,7 +88,7 @@ def test_a_change_by_another_process_leaves_the_duties_alone() -> None:
     notifier = Notifier()
     with (
         notifier.subscribe(claimable_topic("n", "lane")) as worker,
-        notifier.subscribe(due_topic("due_lease")) as duty,
+        notifier.subscribe(due_topic("due_execution")) as duty,
     ):
         notifier.publish_foreign_change()
         assert worker.event.is_set()

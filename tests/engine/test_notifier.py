@@ -39,7 +39,7 @@ async def test_work_in_another_lane_or_namespace_wakes_nobody_here(bed):
 
 async def test_delayed_work_wakes_the_promoter_and_not_the_lane(bed):
     later = bed.clock.now_ms + 1_000
-    assert await woken(bed, due_topic(indexes.DUE_DELAY), bed.create(delay_until=later))
+    assert await woken(bed, due_topic(indexes.DUE_EXECUTION), bed.create(delay_until=later))
     assert not await woken(bed, claimable_topic(NAMESPACE, LANE), bed.create(delay_until=later))
 
 

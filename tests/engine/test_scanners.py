@@ -17,7 +17,7 @@ from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, FaultyStore, RecordingStore
 from flowfabric.testing.bed import TTL_MS
 
-PROMOTER = next(duty for duty in DUTIES if duty.index == indexes.DUE_DELAY)
+PROMOTER = next(duty for duty in DUTIES if duty.index == indexes.DUE_EXECUTION)
 PATIENCE_S = 60
 
 
@@ -30,7 +30,7 @@ async def bed():
 
 def test_every_index_of_instants_has_a_duty():
     due = {index for index in NAMES if index.startswith("due_")}
-    assert {duty.index for duty in DUTIES} == due | {RETENTION, ""}
+    assert {duty.index for duty in DUTIES} == due | {RETENTION, indexes.FLOW_RETENTION, ""}
 
 
 async def test_a_duty_without_an_index_does_what_there_is_to_do(bed):
@@ -74,7 +74,7 @@ async def test_a_sweep_does_everything_that_is_due_and_nothing_else(bed):
     await delayed(bed, 1)
     bed.clock.advance(500)
     assert await sweep(bed.engine, PROMOTER) == len(due)
-    assert await bed.store.count_index(indexes.DUE_DELAY, "") == 1
+    assert await bed.store.count_index(indexes.DUE_EXECUTION, "") == 1
     assert await sweep(bed.engine, PROMOTER) == 0
 
 
@@ -91,7 +91,7 @@ async def test_a_sweep_moves_on_behind_entries_that_stay_put(bed):
         target = bed.new_execution_id() if member in stuck else member
         return PromoteDelayedArgs(execution_id=target)
 
-    duty = Duty(name="stuck", index=indexes.DUE_DELAY, interval_ms=1, command=command)
+    duty = Duty(name="stuck", index=indexes.DUE_EXECUTION, interval_ms=1, command=command)
     assert await sweep(bed.engine, duty) == PAGE + 6
     assert len(set(asked)) == PAGE + 6
     assert await bed.state(last) == "waiting"

@@ -11,7 +11,7 @@ from flowfabric import errors
 from flowfabric.contracts.executions import CompleteExecutionArgs, ExpireExecutionArgs, ExpireReason
 from flowfabric.contracts.ids import LeaseFence
 from flowfabric.contracts.keyring import WaitpointToken
-from flowfabric.core.indexes import DUE_LEASE
+from flowfabric.core.indexes import DUE_EXECUTION
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import StoreAround
 from flowfabric.testing.model import (
@@ -41,8 +41,8 @@ class ForgetfulStore(StoreAround):
     """Adds no row to the index of leases that run out."""
 
     async def commit(self, commit):
-        commit.rows_added = [row for row in commit.rows_added if row[0] != DUE_LEASE]
-        commit.rows_removed = [row for row in commit.rows_removed if row[0] != DUE_LEASE]
+        commit.rows_added = [row for row in commit.rows_added if row[0] != DUE_EXECUTION]
+        commit.rows_removed = [row for row in commit.rows_removed if row[0] != DUE_EXECUTION]
         return await self.inner.commit(commit)
 
 
@@ -77,7 +77,7 @@ def test_the_codes_to_see_are_those_that_rules_raise():
 
 async def test_a_store_that_forgets_an_index_row_is_found_with_a_short_program(tmp_path):
     failed = await found_in(forgetful, tmp_path)
-    assert "due_lease" in str(failed)
+    assert "due_execution" in str(failed)
     assert len(failed.program) <= 3, failed
 
 

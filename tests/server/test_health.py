@@ -89,7 +89,7 @@ async def test_a_server_whose_duties_have_stalled_is_not_ready(monkeypatch: pyte
         answer = await asked(service, "/readyz")
         monkeypatch.undo()
         assert answer.status_code == 503
-        assert "delayed_promoter" in answer.text
+        assert "execution_timers" in answer.text
         assert "retention_trimmer" not in answer.text  # it looks once a minute
         [task] = [task for task in scanners._tasks if task.get_name() == "flowfabric unblock"]
         task.cancel()

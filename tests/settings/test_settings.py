@@ -162,7 +162,7 @@ def test_every_setting_has_names_of_its_own() -> None:
 
 
 def test_every_interval_is_that_of_duties_that_exist() -> None:
-    names = {duty.name for duty in DUTIES}
+    names = {part.name for duty in DUTIES for part in duty.parts}
     assert {duty for _, duties in INTERVALS.values() for duty in duties} <= names
 
 
@@ -175,9 +175,10 @@ def test_an_interval_is_read_in_its_unit_and_nought_turns_the_duty_off() -> None
     }
     intervals = read_settings({}, environment, None).intervals
     assert intervals == {"lease_expiry": 100, "attempt_timeout": 3_000, "unblock": None}
-    changed = {duty.name: duty.interval_ms for duty in with_intervals(DUTIES, intervals)}
+    changed = {part.name: part.interval_ms for duty in with_intervals(DUTIES, intervals) for part in duty.parts}
+    assert with_intervals(DUTIES, intervals)[0].interval_ms == 100
     assert changed["lease_expiry"] == 100
     assert changed["attempt_timeout"] == 3_000
     assert changed["delayed_promoter"] == 750
     assert "unblock" not in changed
-    assert len(changed) == len(DUTIES) - 1
+    assert len(changed) == sum(len(duty.parts) for duty in DUTIES) - 1

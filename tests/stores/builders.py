@@ -3,7 +3,8 @@
 from typing import Any
 
 from flowfabric.core.events import Event, Family
-from flowfabric.core.records import Payload, Record, StreamMeta
+from flowfabric.core.indexes import index_rows
+from flowfabric.core.records import Execution, Payload, Record, StreamMeta
 from flowfabric.stores.base import Change, Commit, Conflict, Store
 
 TAG = "{fp:7}"
@@ -50,6 +51,18 @@ def commit(**fields: Any) -> Commit:
 def creation(*records: Record) -> Commit:
     """A commit of new records."""
     return commit(changes=[Change(record.key, 0, record) for record in records])
+
+
+def execution(number=1, **fields):
+    """An execution that may be claimed."""
+    names = dict.fromkeys(("namespace", "lane_id", "execution_kind", "creator_identity"), "some")
+    numbers = dict.fromkeys(("priority", "created_at", "last_transition_at", "last_mutation_at"), 1)
+    return Execution(execution_id=execution_id(number), **(names | numbers | fields))
+
+
+async def create(store, record):
+    """Commit a new record with its index rows."""
+    await store.commit(commit(changes=creation(record).changes, rows_added=list(index_rows(record))))
 
 
 async def version_of(store: Store, key: str) -> int:

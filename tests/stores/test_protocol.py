@@ -81,7 +81,7 @@ class TestConflicts:
                         Change(counter(1).key, old, counter(1, 5)),
                         Change(payload(3).key, 0, payload(3)),
                     ],
-                    rows_added=[("due_lease", "", 1, "member")],
+                    rows_added=[("due_execution", "", 1, "member")],
                     events=[event()],
                     appends=[Frame(STREAM, 1, 0, b"")],
                 )
@@ -90,7 +90,7 @@ class TestConflicts:
         assert (await record_of(store, counter(1).key)).frame_count == 1
         assert (await record_of(store, counter(2).key)).frame_count == 0
         assert await record_of(store, payload(3).key) is None
-        assert await store.read_index("due_lease", "") == []
+        assert await store.read_index("due_execution", "") == []
         assert await store.last_event() == 0
         assert await frames_of(store) == []
 

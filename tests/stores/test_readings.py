@@ -3,23 +3,25 @@
 from types import SimpleNamespace
 from typing import Any
 
+from flowfabric.contracts import BlockingReason
+from flowfabric.core.records import Blocker
+from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.core import indexes
 from flowfabric.core.indexes import scope_of
 from flowfabric.engine.scanners.duties import DUTIES
 from flowfabric.observability.metrics import Names
 from flowfabric.observability.readings import GAUGES, read_store
-from tests.stores.builders import commit, counter, creation, event, execution_id
+from tests.stores.builders import create, execution, commit, counter, creation, event, execution_id
 
 
 async def test_every_store_tells_its_gauges(store: Any) -> None:
     now = await store.now()
+    delay = Blocker(kind=BlockerKind.TIME, reason=BlockingReason.WAITING_FOR_DELAY, until_ms=now - 5_000)
+    await create(store, execution(8, blockers=(delay,)))
+    for number, (namespace, lane) in enumerate([("a", "x"), ("b", "x"), ("b", "y")]):
+        await create(store, execution(number, namespace=namespace, lane_id=lane))
     rows = [
-        (indexes.ELIGIBLE, scope_of(namespace, lane, ""), 1, execution_id(number))
-        for number, (namespace, lane) in enumerate([("a", "x"), ("b", "x"), ("b", "y")])
-    ]
-    rows += [
         (indexes.SUSPENDED, scope_of("a", "x"), 1, execution_id(7)),
-        (indexes.DUE_DELAY, "", now - 5_000, execution_id(8)),
         (indexes.DUE_WORKER, "", now + 60_000, "a/live"),
         (indexes.DUE_WORKER, "", now - 60_000, "a/silent"),
     ]
@@ -33,6 +35,7 @@ async def test_every_store_tells_its_gauges(store: Any) -> None:
     assert found["ff_executions", "x", "suspended"] == 1
     assert (found["ff_workers", "live"], found["ff_workers", "silent"]) == (1, 1)
     assert found["ff_scanner_lag_seconds", "delayed_promoter"] >= 5
+    assert found["ff_scanner_lag_seconds", "lease_expiry"] == 0
     assert found["ff_event_log_length",] == len(rows)
     assert found["ff_commands_waiting",] == 3
     assert {name for name, *_ in found} == set(GAUGES)

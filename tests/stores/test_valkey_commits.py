@@ -17,7 +17,7 @@ from flowfabric.core.work import Frame
 from flowfabric.stores.base import Change
 from flowfabric.stores.valkey import ValkeyStore
 from flowfabric.stores.valkey.changes import DEAF_AFTER
-from flowfabric.stores.valkey.records import WORDS_MAX, frees_memory
+from flowfabric.stores.valkey.records import frees_memory
 from flowfabric.testing import dump
 from tests.stores.builders import (
     commit,
@@ -103,7 +103,7 @@ class TestAtOnce:
 
     async def test_more_rows_than_one_call_takes_at_once_are_one_commit(self, open_store: OpenStore) -> None:
         store = await open_store()
-        rows = [("eligible", "scope", number, "m") for number in range(2 * WORDS_MAX + 1)]
+        rows = [("eligible", "scope", number, "m") for number in range(2 * 1_000 + 1)]
         await store.commit(commit(rows_added=rows))
         assert await store.count_index("eligible", "scope") == len(rows)
         await store.commit(commit(rows_removed=rows))

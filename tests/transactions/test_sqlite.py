@@ -57,7 +57,7 @@ async def started(app: FlowFabric) -> AsyncIterator[FlowFabric]:
 def executions(path: str) -> int:
     """How many executions there are."""
     with closing(apsw.Connection(path)) as found:
-        ((count,),) = found.execute("SELECT count(*) FROM index_row WHERE name = 'eligible'")
+        ((count,),) = found.execute("SELECT count(*) FROM ff_execution WHERE state = 'eligible'")
         return int(count)
 
 

@@ -315,7 +315,9 @@ def timers_of(execution: Execution) -> list[tuple[int, str]]:
         elif lease.reclaimable_at is not None and execution.pause_reason is None:
             timers.append((lease.reclaimable_at, "reclaim_grace"))
     elif execution.blockers and phase is LifecyclePhase.RUNNABLE:
-        timers += [(one.until_ms, "delayed_promoter") for one in execution.blockers if one.until_ms is not None]
+        timers += [
+            (one.until_ms, "delayed_promoter") for one in execution.blockers if one.until_ms is not None
+        ]
     if execution.deadline_at is not None and phase is not LifecyclePhase.TERMINAL:
         timers.append((execution.deadline_at, "execution_deadline"))
     return timers
@@ -340,15 +342,7 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
 
     # A suspended one has no row of its state here: its suspension knows the timeout, and has that.
     if phase is LifecyclePhase.ACTIVE:
-        lease = execution.lease
-        assert lease is not None
-        rows.add((ACTIVE, lane, lease.expires_at, member))
-        if lease.state is LeaseState.HELD:
-            rows.add((WORKER_LEASES, namespace + SEPARATOR + lease.worker_instance_id, lease.expires_at, member))
-        else:
-            rows.add((LAPSED, "", lease.expires_at, member))
-            if lease.reclaimable_at is None and execution.pause_reason is None:
-                rows.add(_eligible_row(execution))
+        rows |= _active_rows(execution, lane)
     elif phase is LifecyclePhase.RUNNABLE:
         rows |= _blocked_rows(execution, lane) if execution.blockers else {_eligible_row(execution)}
         if execution.quota_key and (queued := quota_queue_row(execution)):
@@ -396,6 +390,20 @@ def _blocked_rows(execution: Execution, lane: str) -> set[IndexRow]:
             order = claim_order(execution.priority, execution.created_at)
             resumes = not execution.counts_in_window and other.waits_for == execution.quota_id
             rows.add((WAITING, other.waits_for + (RESUMING if resumes else ""), order, member))
+    return rows
+
+
+def _active_rows(execution: Execution, lane: str) -> set[IndexRow]:
+    lease, member = execution.lease, execution.execution_id
+    assert lease is not None
+    rows = {(ACTIVE, lane, lease.expires_at, member)}
+    if lease.state is LeaseState.HELD:
+        worker = f"{execution.namespace}{SEPARATOR}{lease.worker_instance_id}"
+        rows.add((WORKER_LEASES, worker, lease.expires_at, member))
+    else:
+        rows.add((LAPSED, "", lease.expires_at, member))
+        if lease.reclaimable_at is None and execution.pause_reason is None:
+            rows.add(_eligible_row(execution))
     return rows
 
 

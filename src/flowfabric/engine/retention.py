@@ -265,7 +265,9 @@ async def _trim_due(engine: Context, scope: str, args: TrimRetentionArgs, counts
     upto = await engine.store.now() - (0 if scope == OWN_SCOPE else args.retention_ms)
     after: tuple[int, str] | None = None
     while (left := args.limit - counts["looked"]) > 0:
-        page = await engine.store.read_index(RETENTION_SCOPES[scope], scope, after=after, upto=upto, limit=min(PAGE, left))
+        page = await engine.store.read_index(
+            RETENTION_SCOPES[scope], scope, after=after, upto=upto, limit=min(PAGE, left)
+        )
         if not page:
             return
         commands = [

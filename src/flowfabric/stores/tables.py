@@ -127,7 +127,20 @@ def _row(name: str, execution: Execution, rows: Iterable[IndexRow]) -> tuple[Any
         elif index == indexes.RETENTION:
             retention, retention_from = scope, sort
     data, member = encode_record(execution), execution.execution_id
-    return name, data, member, state, queue, order, lane, worker, expires_at, due_at, retention, retention_from
+    return (
+        name,
+        data,
+        member,
+        state,
+        queue,
+        order,
+        lane,
+        worker,
+        expires_at,
+        due_at,
+        retention,
+        retention_from,
+    )
 
 
 def table_of(key: Key) -> str:

@@ -88,7 +88,9 @@ class Timers:
                 [found] = await load_records(store, [key_for(Execution, member)])
                 if not isinstance(found, Execution) or _recurs(found):
                     continue
-                if index == indexes.DUE_SUSPENSION or any(name in _ONE_OFF for _, name in indexes.timers_of(found)):
+                if index == indexes.DUE_SUSPENSION or any(
+                    name in _ONE_OFF for _, name in indexes.timers_of(found)
+                ):
                     return True
         return _SLEEP in self.upcoming
 

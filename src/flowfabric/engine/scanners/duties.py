@@ -222,7 +222,9 @@ def duties(
         _timer("reclaim_grace", 1_500, EndReclaimGraceArgs),
         _timer("delayed_promoter", 750, PromoteDelayedArgs),
         _timer("attempt_timeout", 2_000, ExpireExecutionArgs, expire_reason=ExpireReason.ATTEMPT_TIMEOUT),
-        _timer("execution_deadline", 5_000, ExpireExecutionArgs, expire_reason=ExpireReason.EXECUTION_DEADLINE),
+        _timer(
+            "execution_deadline", 5_000, ExpireExecutionArgs, expire_reason=ExpireReason.EXECUTION_DEADLINE
+        ),
     )
     retention = () if retention_ms is None else retention_duties(retention_ms, failed_retention_ms)
     return (_of_timers(timers), *_ALWAYS, *retention)

@@ -131,7 +131,9 @@ async def _sweep(engine: Engine, duty: Duty, upto: int) -> Counter[str]:
         return Counter({duty.name: await duty.whole(engine)})
     seen: Counter[str] = Counter()
     after = None
-    while page := await engine.store.read_index(duty.index, duty.scope, after=after, upto=upto, limit=duty.page):
+    while page := await engine.store.read_index(
+        duty.index, duty.scope, after=after, upto=upto, limit=duty.page
+    ):
         entries = await entries_of(engine.store, duty, page)
         for part in duty.parts:
             if members := [member for at, name, member in entries if name == part.name and at <= upto]:

@@ -86,15 +86,19 @@ class Changes:
 
     def notification(self) -> tuple[str, str] | None:
         """The channel and the message for a commit to notify with; None if it is too soon after the last."""
-        is_due = self._connections.settings.listen and time.monotonic() >= self._quiet_until
-        return (self._channel, self._origin) if is_due else None
+        if not self._connections.settings.listen or time.monotonic() < self._quiet_until:
+            return None
+        self._quiet_until = time.monotonic() + NOTIFY_MS / 1_000
+        return self._channel, self._origin
+
+    def withdraw_notification(self) -> None:
+        """The commit that was to notify met a conflict, so the next one may."""
+        self._quiet_until = 0.0
 
     def committed(self, *, has_notified: bool) -> None:
         """Note a commit of our own, and let others know soon if it has not."""
         self._own += 1
-        if has_notified:
-            self._quiet_until = time.monotonic() + NOTIFY_MS / 1_000
-        elif self._connections.settings.listen:
+        if not has_notified and self._connections.settings.listen:
             self._is_pending = True
             self._notifying = self._notifying or asyncio.create_task(self._notify(), name="flowfabric notify")
 

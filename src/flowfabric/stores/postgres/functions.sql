@@ -1,3 +1,5 @@
+-- This file is part of a migration, and so of its checksum: a change to it is a new migration.
+
 -- A commit is one statement, so one round trip and one transaction: no client that was stopped half-way can
 -- hold the lock. Every statement inside sees what was committed before the lock was taken, because the function
 -- is volatile and the isolation level is READ COMMITTED, which opening makes sure of.

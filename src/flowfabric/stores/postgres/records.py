@@ -115,7 +115,8 @@ class Statements:
             "WITH ORDINALITY AS asked (low, high, number) ORDER BY number"
         )
         self.take: Final = (
-            "SELECT number, found.* FROM jsonb_array_elements($1::text::jsonb) WITH ORDINALITY AS a (r, number), "
+            "SELECT number, found.* FROM jsonb_array_elements($1::text::jsonb) "
+            "WITH ORDINALITY AS a (r, number), "
             f"{schema}.take(r ->> 0, (r -> 1)::bigint, r ->> 2, (r -> 3)::int, (r -> 4)::int, r ->> 5, "
             "(r -> 6)::int, $2) AS found"
         )
@@ -297,5 +298,7 @@ def commit_values(
             part.append((len(data) + 1, len(row[1]), row[0], *row[2:]))
             data += row[1]
     change = {name: part for name, part in parts.items() if part}
-    change.update(clock_ms=clock.given_ms(), step_back_ms_max=STEP_BACK_MS_MAX, lock_timeout_ms=lock_timeout_ms)
+    change.update(
+        clock_ms=clock.given_ms(), step_back_ms_max=STEP_BACK_MS_MAX, lock_timeout_ms=lock_timeout_ms
+    )
     return [values_as_text(change), data]

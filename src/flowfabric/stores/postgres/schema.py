@@ -168,7 +168,10 @@ MIGRATIONS: Final = (
         replaced="676227803f372eeadddcdc2c853aa50ae081204426d78d1d4a2b771d89febfd7",
     ),
     Migration(
-        3, "one log entry for a commit, and reservations in queues", _LOG_ENTRIES, replaced="fca0eb18f345e9a42cdd2fcc07ad51292ba44e6bd89387829abc8c7ecdcc0ed9"
+        3,
+        "one log entry for a commit, and reservations in queues",
+        _LOG_ENTRIES,
+        replaced="fca0eb18f345e9a42cdd2fcc07ad51292ba44e6bd89387829abc8c7ecdcc0ed9",
     ),
     Migration(4, "one row for an execution", _EXECUTIONS + _FUNCTIONS),
 )

@@ -216,7 +216,9 @@ class PostgresStore(PackedLog):
         found: dict[str, list[Key]] = {identity: [] for identity in identities}
         ranges = {identity: owned_bounds(identity) for identity in identities}
         while ranges:
-            rows = await self._fetch(self._statements.list_ranges, [*zip(*ranges.values(), strict=True), limit])
+            rows = await self._fetch(
+                self._statements.list_ranges, [*zip(*ranges.values(), strict=True), limit]
+            )
             for identity, (names,) in zip(list(ranges), rows, strict=True):
                 found[identity] += [key for key in map(restored_key, names) if is_owned(key, identity)]
                 _, high = ranges.pop(identity)
@@ -275,11 +277,16 @@ class PostgresStore(PackedLog):
     async def commit(self, commit: Commit) -> int:
         if not commit.takes:
             return await self._write(commit)
-        # Beside the commit and not in it: sending a long answer to a client that is stopped would hold the lock.
-        number, taken = await asyncio.gather(self._write(commit), self.take(commit.takes), return_exceptions=True)
+        # Beside the commit and not in it: sending a long answer to a client that is stopped would hold the
+        # lock.
+        number, taken = await asyncio.gather(
+            self._write(commit), self.take(commit.takes), return_exceptions=True
+        )
         if isinstance(number, BaseException):
             raise number
-        commit.taken = [] if isinstance(taken, BaseException) else taken  # then the next claim reads, and reports
+        commit.taken = (
+            [] if isinstance(taken, BaseException) else taken
+        )  # then the next claim reads, and reports
         return number
 
     async def _write(self, commit: Commit) -> int:
@@ -290,6 +297,8 @@ class PostgresStore(PackedLog):
             ((conflicts, mark_ms, offset_ms, clock_ms, number),) = await self._insistently(values)
         if conflicts:
             self.statistics.conflicts += 1
+            if notify is not None:
+                changes.withdraw_notification()
             raise Conflict(frozenset(restored_key(name) for name in conflicts))
         self.statistics.commits += 1
         mark_ms = self.clock.read(mark_ms, offset_ms, server_ms=clock_ms)  # reports a step back, if any

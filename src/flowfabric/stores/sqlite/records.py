@@ -45,7 +45,8 @@ _ALL_KEYS: Final = "(" + " UNION ALL ".join(f"SELECT key FROM {table}" for table
 
 # The clock's row and all records in one statement, so that they come from one snapshot. A plus hides the
 # declared type of a column, so that converters that somebody has registered for such types with the standard
-# library's driver leave our rows alone. The cross join makes SQLite walk the wanted keys and seek each record.
+# library's driver leave our rows alone. The cross join makes SQLite walk the wanted keys and seek each
+# record.
 _LOAD: Final = "SELECT NULL, +high_water_ms, +clock_offset_ms FROM state" + "".join(
     f" UNION ALL SELECT +{table}.key, +version, +data "
     f"FROM json_each(?) AS wanted CROSS JOIN {table} ON {table}.key = wanted.value"
@@ -145,7 +146,9 @@ def list_owned(connection: Connection, identity: str, limit: int) -> list[Key]:
 # Writing
 
 
-def apply_commit(connection: Connection, commit: Commit, clock: StoreClock, writes: Writes | None = None) -> int:
+def apply_commit(
+    connection: Connection, commit: Commit, clock: StoreClock, writes: Writes | None = None
+) -> int:
     """Write a commit inside the open transaction. Returns the version of what it wrote.
 
     Raises:
@@ -160,10 +163,15 @@ def apply_commit(connection: Connection, commit: Commit, clock: StoreClock, writ
     for table in TABLES:
         if removed := writes.removed[table]:
             connection.run(
-                f"DELETE FROM {table} WHERE key IN (SELECT value FROM json_each(?) AS wanted)", (_json(removed),)
+                f"DELETE FROM {table} WHERE key IN (SELECT value FROM json_each(?) AS wanted)",
+                (_json(removed),),
             )
         _many(connection, _UPSERTS[table], [(*row, number) for row in writes.written[table]])
-    _many(connection, "DELETE FROM index_row WHERE (name, scope, sort, member) = (?, ?, ?, ?)", writes.rows_removed)
+    _many(
+        connection,
+        "DELETE FROM index_row WHERE (name, scope, sort, member) = (?, ?, ?, ?)",
+        writes.rows_removed,
+    )
     _many(connection, "INSERT INTO index_row VALUES (?, ?, ?, ?)", writes.rows_added)
     for entry in writes.entries:
         last_event += entry.events

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -22,19 +21,17 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.keys import Keys, Shards
 
 
-async def take_from_server(client: Client, home: Keys, takes: list[Take]) -> list[Taken]:
-    """One round trip, for a store with one shard on one server."""
-    found = []
-    for contended, stored, executions, inputs in await client.read(
-        home.slot, *(_call(home, one) for one in takes)
-    ):
-        taken = Taken([row_of(row) for row in stored], [], bool(contended))
-        for (_, member), execution, payload in zip(taken.rows, executions, inputs, strict=False):
-            with suppress(errors.StoreCorrupt):  # its claim will say so, and fail no other
-                taken.records.append(loaded_row(key_for(Execution, member), execution))
-                if 0 < len(payload) <= SMALL_BYTES_MAX:
-                    taken.records.append(loaded_row(key_for(Payload, member), payload))
-        found.append(taken)
+def taken(reply: list[Any]) -> Taken:
+    """What the answer to ``take_call`` means."""
+    contended, stored, executions, inputs = reply
+    found = Taken([row_of(row) for row in stored], [], bool(contended))
+    for (_, member), execution, payload in zip(found.rows, executions, inputs, strict=False):
+        try:
+            found.records.append(loaded_row(f"{Execution.KIND}/{member}", execution))
+            if 0 < len(payload) <= SMALL_BYTES_MAX:
+                found.records.append(loaded_row(f"{Payload.KIND}/{member}", payload))
+        except errors.StoreCorrupt:
+            continue  # its claim will say so, and fail no other
     return found
 
 
@@ -46,12 +43,12 @@ async def take_from_shards(client: Client, shards: Shards, takes: list[Take]) ->
 
     async def merged(take: Take) -> Taken:
         looking = take._replace(reserves=False)
-        replies = await client.read_each([(shard.slot, _call(shard, looking)) for shard in shards.all])
+        replies = await client.read_each([(shard.slot, take_call(shard, looking)) for shard in shards.all])
         rows = _first_rows(replies, take.limit)
         if take.reserves and len(rows) == take.limit:
             counts = [sum(row <= rows[-1] for row in reply[1]) for reply in replies]
             parts = [(shard, count) for shard, count in zip(shards.all, counts, strict=True) if count]
-            calls = [(shard.slot, _call(shard, take._replace(limit=count))) for shard, count in parts]
+            calls = [(shard.slot, take_call(shard, take._replace(limit=count))) for shard, count in parts]
             reserved = _first_rows(await client.read_each(calls), take.limit)
             rows = reserved if len(reserved) == take.limit else rows  # fewer would say that there is no more
         return Taken([row_of(row) for row in rows], [], any(reply[0] for reply in replies))
@@ -63,7 +60,7 @@ def _first_rows(replies: list[Any], limit: int) -> list[bytes]:
     return list(islice(heapq.merge(*(reply[1] for reply in replies)), limit))
 
 
-def _call(shard: Keys, take: Take) -> Command:
+def take_call(shard: Keys, take: Take) -> Command:
     """It travels with the reads also if it reserves: sending it twice does no harm."""
     rows = row_range(take.scope, take.after, None, descending=False)
     verb, function = ("FCALL", "take_and_reserve") if take.reserves else ("FCALL_RO", "take")

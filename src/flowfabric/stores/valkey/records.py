@@ -32,9 +32,6 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.keys import Keys
     from flowfabric.stores.valkey.settings import Settings
 
-WORDS_MAX: Final = 1_000
-"""How long one command of a commit gets: a function can hand only so many on at once."""
-
 ENDING_KINDS: Final = frozenset({PastAttempt.KIND, ExecutionResult.KIND, Message.KIND})
 """New records of these kinds come with the end of work, which frees memory sooner or later."""
 
@@ -56,6 +53,24 @@ class State(msgspec.Struct, frozen=True):
     clock_ms: int
 
 
+class Plan(msgspec.Struct, kw_only=True):
+    """The texts and numbers of a commit, as one argument: client and server pay for each."""
+
+    versions: list[int]
+    written: int
+    sets: list[tuple[str, str, list[str]]]
+    """ZADD or ZREM, the key, and members without the prefix that they share."""
+    frames: list[tuple[str, str]]
+    first_frames: dict[str, str]
+    removals: list[tuple[str, ...]]
+    entries: list[int]
+    """How many events each has."""
+    clock_ms: int | None
+    step_back_ms_max: int
+    channel: str
+    origin: str
+
+
 def commit_call(
     commit: Commit, shard: Keys, settings: Settings, clock: StoreClock, origin: str, *, logs: bool
 ) -> tuple[str, list[str], list[Argument]]:
@@ -69,71 +84,58 @@ def commit_call(
         origin: who commits, for those who listen.
         logs: whether the log is in this shard; if not, events go into its outbox.
     """
-    versions = {change.key: change.version for change in commit.changes}
-    versions.update(commit.relied_on)
-    absent = [key for key, version in versions.items() if not version]
-    present = {key: version for key, version in versions.items() if version}
-    keys = [shard.state, *((shard.log, shard.topics) if logs else (shard.outbox, shard.outbox))]
-    numbers = {key: number for number, key in enumerate([*absent, *present], len(keys) + 1)}
-    keys += map(shard.record, numbers)
-
-    given_ms = clock.given_ms()
-    arguments: list[Argument] = [
-        "" if given_ms is None else given_ms,
-        STEP_BACK_MS_MAX,
-        settings.channel,
-        origin,
-    ]
-    arguments += [len(absent), len(present), *present.values()]
-    first_frames = {frame.stream: frame for frame in reversed(commit.appends)}
-    arguments.append(len(first_frames))
-    for frame in first_frames.values():
-        keys.append(shard.frames(frame.stream))
-        arguments += (len(keys), frame.ms, frame.seq)
     written = [change for change in commit.changes if change.record is not None]
-    arguments.append(len(written))
-    for change in written:
-        arguments += (numbers[change.key], encode_record(change.record))
-    commands = _commands(commit, shard)
-    keys += {command[1] for command in commands}
-    arguments.append(len(commands))
-    for command in commands:
-        arguments += (len(command), *command)
-    entries = entries_of(commit.events)
-    arguments.append(len(entries))
-    for entry in entries:
-        arguments += (entry.events, entry.data, encode(entry.topics))
-    return "commit_when_full" if frees_memory(commit) else "commit", keys, arguments
+    gone = [change for change in commit.changes if change.record is None]
+    versions = {change.key: change.version for change in written + gone}
+    versions.update(commit.relied_on)
+    data: list[Argument] = [encode_record(change.record) for change in written]
 
-
-def _commands(commit: Commit, shard: Keys) -> list[tuple[Any, ...]]:
-    """What a commit does that needs no number of the server's. The second word of each is its key."""
-    commands: list[tuple[Any, ...]] = []
-    added: defaultdict[str, list[Argument]] = defaultdict(list)
-    removed: defaultdict[str, list[Argument]] = defaultdict(list)
-    for change in commit.changes:
-        if change.record is None:
-            commands.append(("DEL", shard.record(change.key)))
-            removed[shard.listing(kind_of(change.key))].append(stored_key(change.key))
-        elif not change.version:
-            added[shard.listing(change.record.KIND)] += (b"0", stored_key(change.key))
-    # A row may pass from one record to another; it stays where it is then.
-    new, old = set(commit.rows_added), set(commit.rows_removed)
-    for index, scope, sort, member in new - old:
-        added[shard.index(index)] += (b"0", row_member(scope, sort, member))
-    for index, scope, sort, member in old - new:
-        removed[shard.index(index)].append(row_member(scope, sort, member))
     # Adding comes first, so that no set is touched again once it may be gone: in a slot that is just moving,
     # a function may touch no key that is not there, and would end half-way.
-    for verb, sets in (("ZADD", added), ("ZREM", removed)):
-        for key, words in sets.items():
-            commands += [(verb, key, *words[at : at + WORDS_MAX]) for at in range(0, len(words), WORDS_MAX)]
-    for frame in commit.appends:
-        commands.append(("XADD", shard.frames(frame.stream), f"{frame.ms}-{frame.seq}", "frame", frame.data))
+    sets = []
+    staying = set(commit.rows_removed).intersection(commit.rows_added)  # passed from one record to another
+    new = [change for change in written if not change.version]
+    for verb, changes, rows in (("ZADD", new, commit.rows_added), ("ZREM", gone, commit.rows_removed)):
+        listed: defaultdict[str, list[str]] = defaultdict(list)
+        for change in changes:
+            listed[kind_of(change.key)].append(stored_key(change.key))
+        grouped: defaultdict[tuple[str, str, int], list[str]] = defaultdict(list)
+        for row in set(rows) - staying if staying else rows:
+            grouped[row[:3]].append(row[3])
+        for kind, names in listed.items():
+            sets.append((verb, shard.listing(kind), names))
+            data.append(b"")
+        for (index, scope, sort), members in grouped.items():
+            sets.append((verb, shard.index(index), members))
+            data.append(row_member(scope, sort, ""))
+
+    frames = [(shard.frames(frame.stream), f"{frame.ms}-{frame.seq}") for frame in commit.appends]
+    data += [frame.data for frame in commit.appends]
+    removals: list[tuple[str, ...]] = [("DEL", shard.record(change.key)) for change in gone]
     for trim in commit.trims:
         key = shard.frames(trim.stream)
-        commands.append(("XTRIM", key, "MAXLEN", "=", trim.keep) if trim.keep > 0 else ("DEL", key))
-    return commands
+        removals.append(("XTRIM", key, "MAXLEN", "=", str(trim.keep)) if trim.keep > 0 else ("DEL", key))
+    entries = entries_of(commit.events)
+    for entry in entries:
+        data += (entry.data, encode(entry.topics))
+    plan = Plan(
+        versions=list(versions.values()),
+        written=len(written),
+        sets=sets,
+        frames=frames,
+        first_frames=dict(reversed(frames)),
+        removals=removals,
+        entries=[entry.events for entry in entries],
+        clock_ms=clock.given_ms(),
+        step_back_ms_max=STEP_BACK_MS_MAX,
+        channel=settings.channel,
+        origin=origin,
+    )
+    keys = [shard.state, *((shard.log, shard.topics) if logs else (shard.outbox, shard.outbox))]
+    prefix = shard.record("")
+    keys += [prefix + key for key in versions]
+    keys += {*plan.first_frames, *(command[1] for command in [*sets, *removals[len(gone) :]])}
+    return "commit_when_full" if frees_memory(commit) else "commit", keys, [encode(plan), *data]
 
 
 def frees_memory(commit: Commit) -> bool:
@@ -143,7 +145,7 @@ def frees_memory(commit: Commit) -> bool:
     renewed and work must still end, or nothing would ever free memory again.
     """
     new = {
-        kind_of(change.key) for change in commit.changes if change.record is not None and not change.version
+        change.record.KIND for change in commit.changes if not change.version and change.record is not None
     }
     return new <= ENDING_KINDS and not commit.appends
 

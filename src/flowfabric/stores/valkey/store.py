@@ -22,7 +22,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.core.records import RECORD_TYPES, kind_of
-from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned, key_order
+from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
@@ -36,7 +36,7 @@ from flowfabric.stores.valkey.opening import attest, prepare, warn_of_risks
 from flowfabric.stores.valkey.outboxes import Outboxes
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from flowfabric.core.records import Key
     from flowfabric.core.work import Frame
@@ -212,7 +212,10 @@ class ValkeyStore(PackedLog):
 
     async def take(self, takes: list[Take]) -> list[Taken]:
         if self._shards.are_one and not self.settings.cluster:
-            return await queues.take_from_server(self._client, self._shards.home, takes)
+            home = self._shards.home
+            return list(
+                map(queues.taken, await self._read(home, *(queues.take_call(home, one) for one in takes)))
+            )
         return await queues.take_from_shards(self._client, self._shards, takes)
 
     async def list_keys(self, prefix: Key, *, after: Key | None = None, limit: int = 100) -> list[Key]:
@@ -246,14 +249,25 @@ class ValkeyStore(PackedLog):
         return [name.decode() for name in islice(heapq.merge(*parts), limit)]
 
     async def list_owned(self, identity: str, *, limit: int = 100) -> list[Key]:
-        shard = self._shards.of(identity)
-        wanted = text_range(*owned_bounds(identity), None)
-        call = ("FCALL_RO", library().function("read_ranges"), len(RECORD_TYPES))
-        [names] = await self._read(
-            shard, (*call, *map(shard.listing, RECORD_TYPES), wanted.start, wanted.end, limit)
-        )
-        keys = [restored_key(name.decode()) for name in names]
-        return sorted((key for key in keys if is_owned(key, identity)), key=key_order)[:limit]
+        return (await self.list_owned_many([identity], limit=limit))[0]
+
+    async def list_owned_many(self, identities: Sequence[str], *, limit: int) -> list[list[Key]]:
+        asked: dict[Keys, list[str]] = {}
+        for identity in identities:
+            asked.setdefault(self._shards.of(identity), []).append(identity)
+
+        def call(shard: Keys) -> Command:
+            ranges = [text_range(*owned_bounds(identity), None) for identity in asked[shard]]
+            head = ("FCALL_RO", library().function("read_ranges"), len(RECORD_TYPES))
+            bounds = [bound for one in ranges for bound in (one.start, one.end)]
+            return *head, *map(shard.listing, RECORD_TYPES), limit, *bounds
+
+        found = {}
+        for own, replies in zip(asked.values(), await self._read_each(list(asked), call), strict=True):
+            for identity, names in zip(own, replies, strict=True):
+                keys = [restored_key(name.decode()) for name in sorted(names)]
+                found[identity] = [key for key in keys if is_owned(key, identity)][:limit]
+        return [found[identity] for identity in identities]
 
     async def read_frames(
         self,
@@ -320,7 +334,7 @@ class ValkeyStore(PackedLog):
         return BATCHES_AT_ONCE
 
     def place_of(self, key: Key) -> int:
-        return self._shards.of_record(key).shard
+        return 0 if self._shards.are_one else self._shards.of_record(key).shard
 
     async def commit(self, commit: Commit) -> int | None:
         changes = self._open_changes()
@@ -331,8 +345,9 @@ class ValkeyStore(PackedLog):
         function, keys, arguments = records.commit_call(
             commit, shard, self.settings, self.clock, changes.origin, logs=home
         )
-        [done, *answer], *confirmed = await self._client.invoke(
-            shard.slot, function, keys, arguments, *waiting(self.settings)
+        takes = [queues.take_call(shard, one) for one in commit.takes if home and not self.settings.cluster]
+        [done, *answer], *replies = await self._client.invoke(
+            shard.slot, function, keys, arguments, *takes, *waiting(self.settings)
         )
         if not done:
             self.statistics.conflicts += 1
@@ -345,7 +360,8 @@ class ValkeyStore(PackedLog):
         self._told.tell(self._mark_ms, offset_ms, clock_ms)
         if commit.events:
             self._open_outboxes().note(shard, outbox_position)
-        require_confirmed(confirmed, self.settings)
+        require_confirmed(replies[len(takes) :], self.settings)
+        commit.taken = list(map(queues.taken, replies[: len(takes)]))
         # With several shards there is no version to tell: who loads nothing reads no shard's clock, and
         # what is decided about one shard has to follow the clock of that one.
         return version if home else None

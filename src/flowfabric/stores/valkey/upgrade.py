@@ -62,7 +62,9 @@ async def upgrade(client: Client, shards: Shards) -> None:
 
 async def _move_rows(client: Client, shard: Keys) -> None:
     """Leave each execution only its first timer, and give the retention of flows an index of its own."""
-    moves = [(index, "", DUE_EXECUTION) for index in FORMAT_1_TIMERS] + [(RETENTION, FLOW_SCOPE, FLOW_RETENTION)]
+    moves = [(index, "", DUE_EXECUTION) for index in FORMAT_1_TIMERS] + [
+        (RETENTION, FLOW_SCOPE, FLOW_RETENTION)
+    ]
     moved = f"{shard.tag}moved"
     for source, scope, target in moves:
         rows, keys = scope_range(scope), [shard.index(source), shard.index(target), moved]

@@ -457,7 +457,7 @@ class WaitingScenarios(StoreSuite):
     async def test_sleeping_work_goes_on_in_the_same_attempt(self, bed: Bed) -> None:
         claim = await bed.start()
         await bed.delay(claim, 60_000)
-        assert await bed.indexes_of(claim.execution_id) == {"created", "delayed", "due_delay"}
+        assert await bed.indexes_of(claim.execution_id) == {"created", "delayed", "due_execution"}
         await bed.advance(60_000)
         [again] = (await bed.execute(batch())).claims
         assert (again.attempt_index, again.attempt_id, again.resumed) == (0, claim.attempt_id, True)
@@ -466,7 +466,7 @@ class WaitingScenarios(StoreSuite):
     @pytest.mark.scenario("TIME-004")
     async def test_a_deadline_ends_work_that_nobody_claimed(self, bed: Bed) -> None:
         execution_id = await bed.create(execution_deadline_at=bed.clock.now_ms + 1_000)
-        assert "due_deadline" in await bed.indexes_of(execution_id)
+        assert "due_execution" in await bed.indexes_of(execution_id)
         await bed.advance(1_000)
         vector = await bed.vector(execution_id)
         assert (vector.public_state, vector.attempt_state) == ("expired", "pending_first_attempt")

@@ -1,16 +1,9 @@
 -- Apply one change if nothing it rests on has changed.
 --
--- KEYS  the state; the log and its topics, or twice the outbox; then every other key that is read or written
--- ARGV  1 what the given clock reads, or '' to read the server's
---       2 by how many milliseconds the clock may lag behind the mark
---       3 the channel to tell of the commit   4 what to tell
---       then sections, each a count followed by so many items, which name keys by their numbers:
---         absent     -                            so many keys from the fourth on must not be there
---         versions   version                      what the keys after these must have
---         places     key, milliseconds, number    a stream's first new frame, behind its last one
---         records    key, data                    records to write
---         commands   length, words                what changes ordered sets and streams, and removes records
---         entries    events, data, topics         the events
+-- KEYS  the state; the log and its topics, or twice the outbox; the records that are written; those that are
+--       only compared; every other key that is touched
+-- ARGV  the plan in msgpack (`Plan` in records.py); then what is not text, in the order in which it is needed:
+--       the records, the prefix of each change of a set, the frames, and data and topics of each log entry
 -- Reply {1, mark, offset, clock, version, outbox position} when everything was applied, the mark as before,
 --       {0, key number, ...} when nothing was: these records have other versions now.
 -- Error FFORDER a frame would not be behind the last one of its stream; nothing was applied.
@@ -19,30 +12,28 @@
 -- the first write, and no call after it can fail.
 
 local function commit(keys, arguments)
-  local call, changed = server.call, {0}
-  local absent, compared = tonumber(arguments[5]), tonumber(arguments[6])
-  -- What shall be new mostly is, which one look at all of it tells.
-  if absent > VALUES_MAX or (absent > 0 and call('EXISTS', unpack(keys, 4, 3 + absent)) > 0) then
-    for number = 4, 3 + absent do
-      if call('STRLEN', keys[number]) > 0 then  -- fails for a key of another type, which is damage
-        changed[#changed + 1] = number
-      end
+  local call, plan, take = server.call, cmsgpack.unpack(arguments[1]), reader(arguments, 2)
+  local changed, absent = {0}, {}
+  for at, version in ipairs(plan.versions) do
+    if version == 0 then
+      absent[#absent + 1] = keys[3 + at]
+    elseif tonumber(string.match(call('GETRANGE', keys[3 + at], '0', '20'), '^(%d+):')) ~= version then
+      changed[#changed + 1] = 3 + at
     end
   end
-  for place = 1, compared do
-    local number = 3 + absent + place
-    if string.match(call('GETRANGE', keys[number], '0', '20'), '^(%d+):') ~= arguments[6 + place] then
-      changed[#changed + 1] = number
+  -- What shall be new mostly is, which one look at all of it tells.
+  if #absent > VALUES_MAX or (#absent > 0 and call('EXISTS', unpack(absent)) > 0) then
+    for at, version in ipairs(plan.versions) do
+      if version == 0 and call('STRLEN', keys[3 + at]) > 0 then  -- fails for another type, which is damage
+        changed[#changed + 1] = 3 + at
+      end
     end
   end
   if #changed > 1 then
     return changed
   end
-
-  local take = reader(arguments, 7 + compared)
-  for _ = 1, tonumber(take()) do
-    local key, milliseconds, number = keys[tonumber(take())], take(), take()
-    if call('XRANGE', key, milliseconds .. '-' .. number, '+', 'COUNT', 1)[1] then
+  for key, first in pairs(plan.first_frames) do
+    if call('XRANGE', key, first, '+', 'COUNT', 1)[1] then
       return server.error_reply('FFORDER a frame is not behind the last one of its stream')
     end
   end
@@ -51,18 +42,32 @@ local function commit(keys, arguments)
   local state = call('HMGET', keys[1], 'mark_ms', 'clock_offset_ms', 'commits', 'events', 'put_out')
   local mark, offset = tonumber(state[1] or 0), tonumber(state[2] or 0)
   local version, last, position = text((state[3] or 0) + 1), tonumber(state[4] or 0), tonumber(state[5] or 0)
-  local records, head = {}, version .. ':'
-  for place = 1, 2 * tonumber(take()), 2 do
-    records[place], records[place + 1] = keys[tonumber(take())], head .. take()
+  local words, head = {}, version .. ':'
+  for at = 1, plan.written do
+    words[2 * at - 1], words[2 * at] = keys[3 + at], head .. take()
   end
-  for first = 1, #records, VALUES_MAX do
-    call('MSET', unpack(records, first, math.min(first + VALUES_MAX - 1, #records)))
+  for first = 1, 2 * plan.written, VALUES_MAX do
+    call('MSET', unpack(words, first, math.min(first + VALUES_MAX - 1, 2 * plan.written)))
   end
-  for _ = 1, tonumber(take()) do
-    call(take(tonumber(take())))
+  for _, change in ipairs(plan.sets) do
+    local verb, key, members, prefix = change[1], change[2], change[3], take()
+    local step = verb == 'ZADD' and 2 or 1
+    for at = 1, #members do
+      words[step * at - step + 1] = '0'  -- the score, where there is room for one
+      words[step * at] = prefix .. members[at]
+    end
+    for first = 1, step * #members, VALUES_MAX do
+      call(verb, key, unpack(words, first, math.min(first + VALUES_MAX - 1, step * #members)))
+    end
   end
-  for _ = 1, tonumber(take()) do
-    local events, data, topics = take(3)
+  for _, frame in ipairs(plan.frames) do
+    call('XADD', frame[1], frame[2], 'frame', take())
+  end
+  for _, command in ipairs(plan.removals) do
+    call(unpack(command))
+  end
+  for _, events in ipairs(plan.entries) do
+    local data, topics = take(2)
     if keys[2] == keys[3] then
       position = position + 1
       call('XADD', keys[2], text(position) .. '-0', 'events', events, 'data', data, 'topics', topics)
@@ -73,12 +78,12 @@ local function commit(keys, arguments)
   end
 
   -- The mark never goes back, unless the clock is so far behind it that a spike must have set it.
-  local clock = arguments[1] == '' and server_clock_ms() or tonumber(arguments[1])
+  local clock = plan.clock_ms or server_clock_ms()
   local lag = mark - (clock + offset)
   call('HSET', keys[1], 'commits', version, 'events', text(last), 'put_out', text(position),
-    'mark_ms', text(lag > 0 and lag <= tonumber(arguments[2]) and mark or clock + offset))
-  call('PUBLISH', arguments[3], arguments[4])
-  return {1, text(mark), text(offset), text(clock), version, text(position)}
+    'mark_ms', text(lag > 0 and lag <= plan.step_back_ms_max and mark or clock + offset))
+  call('PUBLISH', plan.channel, plan.origin)
+  return {1, mark, offset, clock, version, position}
 end
 
 register('commit', commit, {})

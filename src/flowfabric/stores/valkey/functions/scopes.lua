@@ -24,16 +24,21 @@ end
 
 register('list_scopes', list_scopes, {'no-writes'})
 
--- The same range of several ordered sets.
+-- The members of several ordered sets, for each of some ranges.
 --
 -- KEYS  the sets
--- ARGV  1 the beginning and 2 the end of the range   3 how many members of each set at most
+-- ARGV  1 how many members of each set at most   then the beginning and the end of each range
 local function read_ranges(keys, arguments)
   local found = {}
+  for at = 1, (#arguments - 1) / 2 do
+    found[at] = {}
+  end
   for _, key in ipairs(keys) do
-    for _, member in ipairs(server.call('ZRANGE', key, arguments[1], arguments[2], 'BYLEX', 'LIMIT', '0',
-      arguments[3])) do
-      found[#found + 1] = member
+    for at = 1, #found * server.call('EXISTS', key) do
+      for _, member in ipairs(server.call('ZRANGE', key, arguments[2 * at], arguments[2 * at + 1], 'BYLEX',
+        'LIMIT', '0', arguments[1])) do
+        table.insert(found[at], member)
+      end
     end
   end
   return found
