@@ -14,7 +14,7 @@ from flowfabric.core.commands import CandidateClaimed, ClaimCandidateArgs
 from flowfabric.core.registry import RULES
 from flowfabric.core.work import Envelope, Work, WorkingSet
 from flowfabric.engine import catalog as _catalog  # noqa: F401 - importing it registers the rules
-from flowfabric.engine.commits import build_commit, remember_outcome
+from flowfabric.engine.commits import apply_rule, build_commit
 from flowfabric.minting import new_attempt_id, new_execution_id, new_lease_id
 
 COMMANDS = 5_000
@@ -59,8 +59,7 @@ def _batch(commands: list[Any], working_set: WorkingSet) -> list[Any]:
         check(command)
         rule = RULES[type(command)]
         work = _Open(working_set, Envelope(request_id="bench"))
-        answers.append(rule.decide(work, command))
-        remember_outcome(rule, command, work, answers[-1])
+        answers.append(apply_rule(rule, command, rule.subject(command), work))
         working_set.absorb(work)
         works.append(work)
     for work in works:

@@ -41,7 +41,7 @@ from flowfabric.core.registry import RULES
 from flowfabric.core.state import TRANSITIONS, Situation, situation_of, state_vector
 from flowfabric.core.vocabulary import Continuation
 from flowfabric.core.work import Envelope, Frame, Missing, Work, WorkingSet
-from flowfabric.engine.commits import remember_outcome, repeated_outcome
+from flowfabric.engine.commits import apply_rule
 
 R = TypeVar("R")
 E = TypeVar("E", bound=Exception)
@@ -276,10 +276,7 @@ class Rulebook:
         while True:
             work = Work(working_set, envelope)
             try:
-                outcome = repeated_outcome(rule, command, work)
-                if outcome is None:
-                    outcome = rule.decide(work, command)
-                    remember_outcome(rule, command, work, outcome)
+                outcome = apply_rule(rule, command, rule.subject(command), work)
             except Missing as missing:
                 rows = [(key, int(key in self.data), self._load(key)) for key in missing.keys]
                 working_set.put_loaded(self.now, rows)

@@ -123,7 +123,7 @@ class TestPolicy:
         policy = ExecutionPolicy(timeout_policy=TimeoutPolicy(execution_deadline_ms=100))
         book.run(requests.candidate(execution_id, policies={"kind": policy}))
         assert book.execution(execution_id).deadline_at == START_MS + 100
-        assert "due_execution" in book.indexes(execution_id)
+        assert ("due_execution", "", START_MS + 100, execution_id) in book.rows(execution_id)
 
 
 class TestResume:

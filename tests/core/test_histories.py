@@ -16,6 +16,7 @@ from flowfabric.contracts.policy import ExecutionPolicy, FixedBackoff, RetryPoli
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core.commands import CandidateClaimed, EndReclaimGraceArgs, ExpireLeaseArgs
 from flowfabric.core.events import Family
+from flowfabric.core.indexes import timers_of
 from flowfabric.core.records import PastAttempt
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import LeaseState
@@ -248,14 +249,17 @@ class Histories(RuleBasedStateMachine):
             return
         execution = self.book.execution(self.execution_id)
         indexes = self.book.indexes(self.execution_id)
+        timers = {name for _, name in timers_of(execution)}
         held = execution.lease is not None and execution.lease.state is LeaseState.HELD
-        assert ("due_execution" in indexes) == held
+        assert ("lease_expiry" in timers) == held
         assert ("worker_leases" in indexes) == held
         timed = execution.attempt is not None and execution.attempt.timeout_at is not None
-        assert ("due_execution" in indexes) == timed
+        assert ("attempt_timeout" in timers) == timed
         assert held or not timed
         deadline = execution.deadline_at is not None and execution.phase is not LifecyclePhase.TERMINAL
-        assert ("due_execution" in indexes) == deadline
+        assert ("execution_deadline" in timers) == deadline
+        due = [row[2] for row in self.book.rows(self.execution_id) if row[0] == "due_execution"]
+        assert due == sorted(at for at, _ in timers_of(execution))[:1]
 
     @invariant()
     def limits_are_kept(self):

@@ -11,7 +11,7 @@ from flowfabric.core import indexes
 from flowfabric.core.indexes import NAMES, RETENTION
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.scanners import Scanners
-from flowfabric.engine.scanners.duties import DUTIES, PAGE, Duty
+from flowfabric.engine.scanners.duties import DUTIES, PAGE, Duty, with_intervals
 from flowfabric.engine.scanners.loop import sweep
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, FaultyStore, RecordingStore
@@ -76,6 +76,24 @@ async def test_a_sweep_does_everything_that_is_due_and_nothing_else(bed):
     assert await sweep(bed.engine, PROMOTER) == len(due)
     assert await bed.store.count_index(indexes.DUE_EXECUTION, "") == 1
     assert await sweep(bed.engine, PROMOTER) == 0
+
+
+async def test_a_timer_that_is_turned_off_hides_no_later_one(bed):
+    now = bed.clock.now_ms
+    execution_id = await bed.create(delay_until=now + 10, execution_deadline_at=now + 20)
+    [duty] = with_intervals([PROMOTER], {"delayed_promoter": None})
+    for swept, state in ((0, "delayed"), (1, "expired")):
+        bed.clock.advance(10)
+        assert (await sweep(bed.engine, duty), await bed.state(execution_id)) == (swept, state)
+
+
+async def test_a_damaged_execution_stops_no_other_timer():
+    async with Bed(MemoryStore()) as bed:
+        damaged, sound = await delayed(bed, 2)
+        bed.store._records[f"execution/{damaged}"] = 1, b"\xc1"
+        bed.clock.advance(1_000)
+        await sweep(bed.engine, PROMOTER)
+        assert await bed.state(sound) == "waiting"
 
 
 async def test_a_sweep_moves_on_behind_entries_that_stay_put(bed):

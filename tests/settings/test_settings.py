@@ -175,7 +175,9 @@ def test_an_interval_is_read_in_its_unit_and_nought_turns_the_duty_off() -> None
     }
     intervals = read_settings({}, environment, None).intervals
     assert intervals == {"lease_expiry": 100, "attempt_timeout": 3_000, "unblock": None}
-    changed = {part.name: part.interval_ms for duty in with_intervals(DUTIES, intervals) for part in duty.parts}
+    changed = {
+        part.name: part.interval_ms for duty in with_intervals(DUTIES, intervals) for part in duty.parts
+    }
     assert with_intervals(DUTIES, intervals)[0].interval_ms == 100
     assert changed["lease_expiry"] == 100
     assert changed["attempt_timeout"] == 3_000

@@ -4,14 +4,14 @@ from types import SimpleNamespace
 from typing import Any
 
 from flowfabric.contracts import BlockingReason
-from flowfabric.core.records import Blocker
-from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.core import indexes
 from flowfabric.core.indexes import scope_of
+from flowfabric.core.records import Blocker
+from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.engine.scanners.duties import DUTIES
 from flowfabric.observability.metrics import Names
 from flowfabric.observability.readings import GAUGES, read_store
-from tests.stores.builders import create, execution, commit, counter, creation, event, execution_id
+from tests.stores.builders import commit, counter, create, creation, event, execution, execution_id
 
 
 async def test_every_store_tells_its_gauges(store: Any) -> None:

@@ -249,7 +249,7 @@ def claim_order(priority: int, eligible_since: int, *, returns: bool = False) ->
     return eligible_since + HEAD_START_MS_MAX - head_start
 
 
-def index_rows(record: Record) -> set[IndexRow]:
+def index_rows(record: Record | None) -> set[IndexRow]:
     """All index rows of a record."""
     make = _ROWS.get(type(record))
     return set() if make is None else make(record)
@@ -579,7 +579,7 @@ def _worker_death_rows(death: WorkerDeath) -> set[IndexRow]:
     return {(DUE_WORKER_DEATH, "", death.died_at, death.identity)}
 
 
-_ROWS: Final[dict[type[Record], Callable[..., set[IndexRow]]]] = {
+_ROWS: Final[dict[type, Callable[..., set[IndexRow]]]] = {
     Execution: _execution_rows,
     Suspension: _suspension_rows,
     Waitpoint: _waitpoint_rows,

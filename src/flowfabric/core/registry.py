@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
 import msgspec
 
 from flowfabric.contracts.base import Command
-from flowfabric.core.records import Execution, Key, decoder_of, key_for
+from flowfabric.core.records import Execution, Key, decoder_of
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -21,45 +21,20 @@ C = TypeVar("C", bound=Command[Any])
 R = TypeVar("R")
 
 
-class Rule:
-    """A command type with the function that decides it."""
+class Rule(msgspec.Struct, frozen=True, kw_only=True):
+    """A command type with the function that decides it; see ``rule``."""
 
-    __slots__ = (
-        "command_type",
-        "compact",
-        "creates",
-        "decide",
-        "expand",
-        "idempotent",
-        "is_query",
-        "reads",
-        "result_type",
-        "subject",
-    )
-
-    def __init__(
-        self,
-        command_type: type[Command[Any]],
-        decide: Callable[[Work, Any], Any],
-        subject: Callable[[Any], Key | None],
-        reads: Callable[[Any], tuple[Key, ...]],
-        creates: Callable[[Any], tuple[Key, ...]],
-        *,
-        is_query: bool,
-        idempotent: bool,
-        compact: Callable[[Any], Any],
-        expand: Callable[[Work, Any, Any], Any],
-    ) -> None:
-        self.command_type = command_type
-        self.decide = decide
-        self.subject = subject
-        self.reads = reads
-        self.creates = creates
-        self.is_query = is_query
-        self.idempotent = idempotent
-        self.compact = compact
-        self.expand = expand
-        self.result_type = result_type_of(command_type)
+    name: str
+    command_type: type[Command[Any]]
+    result_type: Any
+    decide: Callable[[Work, Any], Any]
+    subject: Callable[[Any], Key | None]
+    reads: Callable[[Any], tuple[Key, ...]]
+    creates: Callable[[Any], tuple[Key, ...]]
+    is_query: bool
+    idempotent: bool
+    compact: Callable[[Any], Any]
+    expand: Callable[[Work, Any, Any], Any]
 
     def first_reads(self, command: Command[Any]) -> tuple[Key, ...]:
         """The records that a command is sure to read, its subject first."""
@@ -89,7 +64,7 @@ def result_type_of(command_type: type[Command[Any]]) -> Any:
 
 def execution_subject(command: Any) -> Key:
     """The subject of every command that names one execution."""
-    return key_for(Execution, command.execution_id)
+    return f"{Execution.KIND}/{command.execution_id}"
 
 
 def no_subject(command: Any) -> None:
@@ -141,10 +116,12 @@ def rule(
     def register(decide: Callable[[Work, C], R]) -> Callable[[Work, C], R]:
         assert command_type not in RULES, f"{command_type.__name__} already has a rule"
         RULES[command_type] = Rule(
-            command_type,
-            decide,
-            subject,
-            reads,
+            name=command_type.__name__,
+            command_type=command_type,
+            result_type=result_type_of(command_type),
+            decide=decide,
+            subject=subject,
+            reads=reads,
             creates=creates,
             is_query=query,
             idempotent=idempotent,

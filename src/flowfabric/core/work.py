@@ -7,7 +7,6 @@ leaves no trace. That makes running a rule again harmless, and needs no ``await`
 
 from __future__ import annotations
 
-import copy
 from typing import TYPE_CHECKING, Protocol
 
 import msgspec
@@ -164,7 +163,7 @@ class Work:
 
     def read(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
         """The record of this type with this identity, or None. Do not change it: ``edit`` it."""
-        record = self.peek(key_for(record_type, identity))
+        record = self.peek(f"{record_type.KIND}/{identity}")
         assert record is None or isinstance(record, record_type)
         return record
 
@@ -220,7 +219,7 @@ class Work:
             assert isinstance(pending, type(record))
             return pending
         self.reads.add(key)
-        fresh = copy.copy(record)
+        fresh: AnyRecord = record.__copy__()  # type: ignore[attr-defined]
         self.writes[key] = fresh
         return fresh
 

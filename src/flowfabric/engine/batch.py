@@ -24,7 +24,7 @@ from flowfabric.contracts.check import check
 from flowfabric.core.registry import RULES
 from flowfabric.core.work import Missing, Work, WorkingSet
 from flowfabric.engine import outbox
-from flowfabric.engine.commits import affected_by, build_commit, remember_outcome, repeated_outcome
+from flowfabric.engine.commits import affected_by, apply_rule, build_commit
 from flowfabric.engine.sizes import BATCH_MAX, batch_size
 from flowfabric.engine.topics import due_topic
 from flowfabric.stores.base import Conflict
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.cache import RecordCache
     from flowfabric.engine.notifier import Notifier
     from flowfabric.engine.observing import Observer
-    from flowfabric.stores.base import Commit, RecordStore, Store
+    from flowfabric.stores.base import Commit, RecordStore, Store, Take
 
 CONFLICTS_MAX: Final = 64
 """After so many conflicts a command is answered with ``Contention``."""
@@ -74,7 +74,7 @@ class Request:
         self.envelope = envelope
         self.rule = rule = RULES[type(command)]
         self.subject = rule.subject(command)
-        self.reads = rule.first_reads(command)
+        self.reads = rule.reads(command) if self.subject is None else (self.subject, *rule.reads(command))
         self.conflicts = 0
         self.answer: Any = None
         self.waiter: asyncio.Future[Any] | None = None
@@ -94,6 +94,7 @@ class Batcher:
         cache: records that need not be loaded.
         notifier: wakes those who wait for what a commit has done.
         envelope: makes the envelope for a command of the engine's own, given an actor.
+        takes: says which queues the next commit shall read along, for the claims that follow it.
         listeners: are called with every commit, before anybody is woken.
         observer: is told how every commit went.
     """
@@ -105,6 +106,7 @@ class Batcher:
         notifier: Notifier,
         *,
         envelope: Callable[[str], Envelope],
+        takes: Callable[[], list[Take]],
         listeners: Sequence[Callable[[Commit], None]],
         observer: Observer | None,
     ) -> None:
@@ -112,6 +114,7 @@ class Batcher:
         self._cache = cache
         self._notifier = notifier
         self._envelope = envelope
+        self._takes = takes
         self._listeners = listeners
         self._observer = observer
         self._queue: list[Request] = []
@@ -264,7 +267,7 @@ class Batcher:
         again: list[Request] = []
         outdated: set[Key] = set()
         while commit := build_commit(works := [request.work for request in batch], working_set):
-            began = time.perf_counter()
+            commit.takes, began = self._takes(), time.perf_counter()
             try:
                 self._cache.keep(commit, await self._store.commit(commit))
             except Conflict as conflict:
@@ -344,13 +347,9 @@ async def _load(
 
 def _run_rule(request: Request, working_set: WorkingSet) -> Collection[Key]:
     """Decide one command. Returns the keys that have to be loaded before its answer counts."""
-    rule, command = request.rule, request.command
     work = request.work = Work(working_set, request.envelope)
     try:
-        request.answer = repeated_outcome(rule, command, work)
-        if request.answer is None:
-            request.answer = rule.decide(work, command)
-            remember_outcome(rule, command, work, request.answer)
+        request.answer = apply_rule(request.rule, request.command, request.subject, work)
     except Missing as missing:
         return missing.keys
     except Exception as refusal:  # noqa: BLE001 - a broken rule must not fail the commands beside it

@@ -18,11 +18,11 @@ import time
 from collections import OrderedDict
 from contextlib import contextmanager
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, get_origin
 
 import msgspec
 
-from flowfabric.core.records import Execution, Lane, key_for, wait_keys
+from flowfabric.core.records import Execution, ExecutionResult, Lane, Payload, key_for, wait_keys
 from flowfabric.engine.sizes import payload_bytes
 from flowfabric.stores.base import SMALL_BYTES_MAX
 
@@ -57,17 +57,20 @@ class RecordCache:
 
     def keep(self, commit: Commit, version: int | None) -> None:
         """Keep what was committed, if the store tells the version that it has now."""
+        records = self._records
         for change in commit.changes:
             key, record = change.key, change.record
-            self._records.pop(key, None)
-            if (
-                record is None
-                or version is None
-                or (record.LARGE and payload_bytes(record) > SMALL_BYTES_MAX)
-            ):
+            records.pop(key, None)
+            if record is None or version is None or type(record) is ExecutionResult:
+                continue
+            if type(record) is Execution and record.completed_at is not None:
+                records.pop(key_for(Payload, record.execution_id), None)
+                if record.flow_id is None and record.parent is None:
+                    continue  # nothing follows its end
+            elif record.LARGE and payload_bytes(record) > SMALL_BYTES_MAX:
                 continue
             if key not in self._shared or self._shared[key] <= time.monotonic():
-                self._records[key] = version, _detached(record)
+                records[key] = version, _detached(record)
         self._evict()
 
     def add(self, rows: Iterable[tuple[Key, int, Record | None]]) -> None:
@@ -126,9 +129,7 @@ class RecordCache:
         records = self._records
         for key, version, record in rows:
             found = records.get(key)
-            if key.startswith(
-                _LANE
-            ):  # every submission and claim rests on its lane, even if it has no record
+            if key.startswith(_LANE):  # every submission and claim rests on it, also if it has no record
                 records[key] = version, record
                 self._evict()
             elif found is not None and found[0] < version:
@@ -153,7 +154,5 @@ def _detached(record: Record | None) -> Record | None:
 
 @cache
 def _dict_fields(record_type: type[Record]) -> tuple[str, ...]:
-    found: Any = msgspec.inspect.type_info(record_type)
-    return tuple(
-        field.encode_name for field in found.fields if isinstance(field.type, msgspec.inspect.DictType)
-    )
+    fields = msgspec.structs.fields(record_type)
+    return tuple(field.name for field in fields if get_origin(field.type) is dict)

@@ -5,7 +5,8 @@ those that it serves (see ``reach``). Within a lane, priority and age decide (``
 Between lanes that alone would let a long queue keep the others waiting, so every other claim goes to the lane
 that was served longest ago: with work in n lanes, each gets at least one of any 2n claims.
 
-A busy worker finds its next work read ahead, so its claims share one commit with its completions. An engine
+A busy worker finds its next work read ahead, so its claims share one commit with its completions, and a
+commit takes more along when that runs low. An engine
 that has met another process at a queue reserves what it reads, and the others read behind that.
 
 The rule this module keeps: it only steers. The rule of claiming decides, and the commit compares versions.
@@ -79,6 +80,18 @@ class Snapshot:
         """Whether there are more queues than were read."""
         self.gone: set[str] = set()
         self.used = 0
+        self.scopes: list[str] = []
+        self.refill: list[Take] = []
+        """What a commit was last asked to take for it."""
+
+
+class ScopePage:
+    """One read of the names of queues, for all who asked before it began."""
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.number = -1
+        self.scopes: list[str] = []
 
 
 class Plan:
@@ -122,6 +135,8 @@ class ClaimPlanner:
         self._snapshots: dict[Snapshot, QueueMatcher] = {}
         """Those that commits have to keep true."""
         self._reading: set[Snapshot] = set()
+        self._running_low: Snapshot | None = None
+        self._pages: dict[tuple[str, str | None], ScopePage] = {}
         self._contended_until = 0.0
 
     def plan(self, *serves: Any) -> Plan:
@@ -142,14 +157,19 @@ class ClaimPlanner:
                     ahead = min(2 * snapshot.used, READ_AHEAD_MAX) if snapshot and is_busy else 0
                     if ahead < READ_AHEAD_MAX:
                         await asyncio.sleep(0)  # whoever else was woken in this turn shares the read
-                    snapshot = plan.snapshot = await self._read(plan, limit, max(plan.wanted, ahead), None)
-                return self._choose(plan, snapshot, limit)
+                    snapshot = plan.snapshot = await self._read(
+                        plan, asked, limit, max(plan.wanted, ahead), None
+                    )
+                chosen = self._choose(plan, snapshot, limit)
+                if snapshot.used > limit and snapshot.cut_at and not _has_enough(snapshot, limit):
+                    self._running_low, self._snapshots[snapshot] = snapshot, plan.reach
+                return chosen
         finally:
             plan.wanted -= limit
 
     async def look(self, plan: Plan, limit: int, behind: Mapping[str, Row]) -> tuple[list[Candidate], bool]:
         """The same behind what was tried in vain, for a caller that may need few: rows alone are read."""
-        return self._choose(plan, await self._read(plan, limit, limit, behind), limit)
+        return self._choose(plan, await self._read(plan, next(self._numbers), limit, limit, behind), limit)
 
     async def back_off(self, losses: int) -> None:
         """Give way after a claim has lost to other processes so often in a row, and reserve from now on."""
@@ -157,14 +177,26 @@ class ClaimPlanner:
         if losses > 1:
             await asyncio.sleep(random.random() * min(4**losses, BACK_OFF_MS_MAX) / 1_000)  # noqa: S311
 
+    def takes(self) -> list[Take]:
+        """What the next commit shall read along, so that the claims after it need no read of their own."""
+        snapshot, self._running_low = self._running_low, None
+        if snapshot is None or time.monotonic() >= snapshot.fresh_until:
+            return []
+        snapshot.refill = self._takes(snapshot.scopes, min(2 * snapshot.used, READ_AHEAD_MAX), None)
+        return snapshot.refill
+
     def note_commit(self, commit: Commit) -> None:
         """Keep what was read ahead true to a commit of this engine, or give it up."""
-        if not self._snapshots:
+        if not self._snapshots and not self._pages:
             return
         gone = [member for index, _, _, member in commit.rows_removed if index == ELIGIBLE]
-        added = [row for row in commit.rows_added if row[0] in (ELIGIBLE, LANES)]
+        if added := [row for row in commit.rows_added if row[0] in (ELIGIBLE, LANES)]:
+            self._pages = {}
         now = time.monotonic()
         for snapshot, reach in list(self._snapshots.items()):
+            if commit.taken and commit.takes is snapshot.refill:
+                snapshot.number = -1  # it leaves out what others have reserved, so it never says "no more"
+                self._fill(snapshot, commit.taken, commit.takes[0].limit)
             snapshot.gone.update(gone)
             for index, scope, order, member in added:
                 snapshot.gone.discard(member)
@@ -181,28 +213,30 @@ class ClaimPlanner:
         if time.monotonic() >= snapshot.fresh_until:
             return False
         self._prune(snapshot)
-        lanes = snapshot.lanes
-        has_enough = sum(map(len, lanes.values())) >= limit
-        return has_enough and all(len(lanes[_lane_of(scope)]) >= limit for scope in snapshot.cut_at)
+        return _has_enough(snapshot, limit)
 
     def _prune(self, snapshot: Snapshot) -> None:
-        taken = snapshot.gone | self.in_flight
+        gone, in_flight = snapshot.gone, self.in_flight
         for lane, waiting in snapshot.lanes.items():
-            snapshot.lanes[lane] = deque([one for one in waiting if one.execution_id not in taken])
+            snapshot.lanes[lane] = deque(
+                [one for one in waiting if one[1] not in gone and one[1] not in in_flight]
+            )
 
     def _choose(self, plan: Plan, snapshot: Snapshot, limit: int) -> tuple[list[Candidate], bool]:
         self._prune(snapshot)
         lanes = {lane: waiting for lane, waiting in snapshot.lanes.items() if waiting}
         chosen: list[Candidate] = []
-        while lanes and len(chosen) < limit:
+        while lanes and (wanted := limit - len(chosen)):
             lane = self.choose_lane(plan, {name: waiting[0][:2] for name, waiting in lanes.items()})
-            chosen.append(lanes[lane].popleft())
+            chosen += [
+                lanes[lane].popleft() for _ in range(1 if len(lanes) > 1 else min(wanted, len(lanes[lane])))
+            ]
             if not lanes[lane]:
                 del lanes[lane]
         snapshot.used += len(chosen)
         if not lanes:
             self._snapshots.pop(snapshot, None)
-        return chosen, bool(lanes or snapshot.cut_at or snapshot.is_partial)
+        return chosen, bool(lanes or snapshot.cut_at or snapshot.is_partial or snapshot.refill)
 
     def choose_lane(self, plan: Plan, heads: Mapping[LaneOfNamespace, Row]) -> LaneOfNamespace:
         """By turns the lane with the most urgent work, and the one that was served longest ago."""
@@ -218,7 +252,9 @@ class ClaimPlanner:
         _remember(self._served, chosen, next(self._numbers))
         return chosen
 
-    async def _read(self, plan: Plan, needed: int, wanted: int, behind: Mapping[str, Row] | None) -> Snapshot:
+    async def _read(
+        self, plan: Plan, asked: int, needed: int, wanted: int, behind: Mapping[str, Row] | None
+    ) -> Snapshot:
         """Read the heads of a worker's queues, and put the records that come along into the cache."""
         snapshot = Snapshot(next(self._numbers))
         rows = max(needed, min(wanted + len(self.in_flight), ROWS_MAX))
@@ -229,10 +265,10 @@ class ClaimPlanner:
         try:
             if guesses and 0 < len(plan.scopes) <= GUESSED_SCOPES_MAX:
                 scopes, taken = await asyncio.gather(
-                    self._scopes(plan, snapshot), self._take(plan.scopes, rows, behind)
+                    self._scopes(plan, snapshot, asked), self._take(plan.scopes, rows, behind)
                 )
             else:
-                scopes, taken = await self._scopes(plan, snapshot), {}
+                scopes, taken = await self._scopes(plan, snapshot, asked), {}
             plan.scopes = scopes or plan.scopes
             taken |= await self._take([scope for scope in scopes if scope not in taken], rows, behind)
             if reserved := [scope for scope in scopes if taken[scope].contended]:
@@ -245,11 +281,16 @@ class ClaimPlanner:
             raise
         finally:
             self._reading.discard(snapshot)
+        snapshot.scopes = scopes
+        self._fill(snapshot, [taken[scope] for scope in scopes], rows)
+        return snapshot
 
+    def _fill(self, snapshot: Snapshot, taken: list[Taken], rows: int) -> None:
         queues: dict[LaneOfNamespace, list[list[Candidate]]] = {}
-        for scope in scopes:
-            lane, found = _lane_of(scope), taken[scope].rows
-            self._cache.add(taken[scope].records)
+        snapshot.cut_at.clear()
+        for scope, (found, records, _) in zip(snapshot.scopes, taken, strict=True):
+            lane = _lane_of(scope)
+            self._cache.add(records)
             queues.setdefault(lane, []).append([Candidate(*row, scope, lane[1]) for row in found])
             if len(found) >= rows:
                 snapshot.cut_at[scope] = found[-1]
@@ -259,29 +300,31 @@ class ClaimPlanner:
             if sum(map(len, own)) > rows:
                 last = snapshot.lanes[lane][-1]
                 snapshot.cut_at[last.scope] = last[:2]
-        return snapshot
+
+    def _takes(self, scopes: list[str], rows: int, behind: Mapping[str, Row] | None) -> list[Take]:
+        reserves = time.monotonic() < self._contended_until
+        records = -(-rows // len(scopes)) if behind is None else 0
+        return [
+            Take(scope, (behind or {}).get(scope), rows, records, self._name, reserves) for scope in scopes
+        ]
 
     async def _take(
         self, scopes: list[str], rows: int, behind: Mapping[str, Row] | None, *, stealing: bool = False
     ) -> dict[str, Taken]:
         if not scopes:
             return {}
-        taker = "" if stealing else self._name
-        reserves = not stealing and time.monotonic() < self._contended_until
-        records = -(-rows // len(scopes)) if behind is None else 0
-        takes = [
-            Take(scope, behind.get(scope) if behind else None, rows, records, taker, reserves)
-            for scope in scopes
-        ]
+        takes = self._takes(scopes, rows, behind)
+        if stealing:
+            takes = [take._replace(taker="", reserves=False) for take in takes]
         take = getattr(self._store, "take", None)
         found = await (take(takes) if take else take_by_reading(self._store, takes))
         return dict(zip(scopes, found, strict=True))
 
-    async def _scopes(self, plan: Plan, snapshot: Snapshot) -> list[str]:
+    async def _scopes(self, plan: Plan, snapshot: Snapshot, asked: int) -> list[str]:
         """The queues with work that a worker serves. Tells the snapshot if they are not all."""
         start, plan.walk_from = plan.walk_from, None
-        rest = await self._walk(plan, start) if start else []
-        scopes = rest or await self._walk(plan, plan.reach.start)
+        rest = await self._walk(plan, snapshot, asked, start) if start else []
+        scopes = rest or await self._walk(plan, snapshot, asked, plan.reach.start)
         snapshot.is_partial = bool(rest or (scopes and plan.walk_from))
         return scopes
 
@@ -297,21 +340,36 @@ class ClaimPlanner:
         lanes = {key: found[1] for key in lane_keys if (found := self._cache.recall(key))}
         return {key for key, lane in lanes.items() if isinstance(lane, Lane) and lane.state in GIVES_NO_WORK}
 
-    async def _walk(self, plan: Plan, position: str | None) -> list[str]:
+    async def _walk(self, plan: Plan, snapshot: Snapshot, asked: int, position: str | None) -> list[str]:
         reach = plan.reach
         found: list[str] = []
         for _ in range(SCOPE_READS_MAX):
-            page = await self._store.index_scopes(
-                ELIGIBLE, reach.prefix, after=position, limit=SCOPES_PER_READ
-            )
-            await self._requirements.learn(page)
-            served = [scope for scope in page if reach.serves(scope, self._requirements.known)]
+            shared = self._pages.get((reach.prefix, position)) or ScopePage()
+            _remember(self._pages, (reach.prefix, position), shared)
+            async with shared.lock:
+                if shared.number < asked:
+                    number = next(self._numbers)
+                    page = await self._store.index_scopes(
+                        ELIGIBLE, reach.prefix, after=position, limit=SCOPES_PER_READ
+                    )
+                    await self._requirements.learn(page)
+                    shared.number, shared.scopes = number, page
+            page, snapshot.number = shared.scopes, min(snapshot.number, shared.number)
+            served = [
+                one for one in page if reach.may_serve(one) and reach.serves(one, self._requirements.known)
+            ]
             found += await self._of_open_lanes(served)
             position = reach.behind(page[-1]) if len(page) == SCOPES_PER_READ else None
             if position is None or len(found) >= SCOPES_MAX:
                 break
         plan.walk_from = position
         return found
+
+
+def _has_enough(snapshot: Snapshot, limit: int) -> bool:
+    lanes = snapshot.lanes
+    in_all = sum(map(len, lanes.values()))
+    return in_all >= limit and all(len(lanes[_lane_of(scope)]) >= limit for scope in snapshot.cut_at)
 
 
 def _lane_of(scope: str) -> LaneOfNamespace:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
-from flowfabric.core.indexes import IndexRow, index_rows
-from flowfabric.core.records import Execution, Key, LastRequest, Record
+from flowfabric.core.indexes import index_rows
+from flowfabric.core.records import Execution, Key, LastRequest, Payload, Record, decoder_of
 from flowfabric.core.registry import NOT_IDEMPOTENT
 from flowfabric.stores.base import Change, Commit
 
@@ -22,29 +22,27 @@ if TYPE_CHECKING:
 _encode_outcome = msgspec.msgpack.Encoder().encode
 
 
-def repeated_outcome(rule: Rule, command: Command[Any], work: Work) -> Any:
-    """The answer that this request already got, or None if it is new.
-
-    The answer belongs to the namespace that got it; a request id is no proof of who asks.
-    """
-    key = rule.subject(command)
-    subject = None if key is None else work.peek(key)
-    answered = None if subject is None else _answered(subject, work.envelope.request_id)
-    if subject is None or answered is None:
-        return None
-    if answered.operation != type(command).__name__ or _is_foreign(subject, work):
-        return None
-    return rule.expand(work, command, rule.outcome_decoder.decode(answered.outcome))
-
-
-def _answered(subject: Record, request_id: str) -> LastRequest | None:
-    """What a record remembers of this request."""
-    last = subject.last_request
-    if last is not None and last.request_id == request_id:
-        return last
-    if not subject.earlier_requests:
-        return None
-    return next((found for found in subject.earlier_requests if found.request_id == request_id), None)
+def apply_rule(rule: Rule, command: Command[Any], key: Key | None, work: Work) -> Any:
+    """Decide a command once: its subject, the record with this key, keeps the answer for a repetition."""
+    if key is None:
+        return rule.decide(work, command)
+    request_id, subject = work.envelope.request_id, work.peek(key)
+    if subject is not None and subject.last_request is not None:
+        for answered in (subject.last_request, *subject.earlier_requests):
+            # The answer belongs to the namespace that got it; a request id is no proof of who asks.
+            if (
+                answered.request_id == request_id
+                and answered.operation == rule.name
+                and not _is_foreign(subject, work)
+            ):
+                return rule.expand(work, command, decoder_of(rule.result_type).decode(answered.outcome))
+    outcome = rule.decide(work, command)
+    if (subject := work.writes.get(key)) is not None:
+        before = subject.last_request
+        if before is not None and before.operation in NOT_IDEMPOTENT:
+            subject.earlier_requests = (*subject.earlier_requests, before)[-EARLIER_REQUESTS_MAX:]
+        subject.last_request = LastRequest(request_id, _encode_outcome(rule.compact(outcome)), rule.name)
+    return outcome
 
 
 def _is_foreign(subject: Record, work: Work) -> bool:
@@ -59,24 +57,6 @@ def _is_foreign(subject: Record, work: Work) -> bool:
     return execution is None or execution.namespace != work.envelope.namespace
 
 
-def remember_outcome(rule: Rule, command: Command[Any], work: Work, outcome: Any) -> None:
-    """Keep request id and outcome in the subject, if the rule changed it.
-
-    The answer that was there before goes, unless its command would take effect again when it is repeated.
-    """
-    key = rule.subject(command)
-    if key is None:
-        return
-    subject = work.writes.get(key)
-    if subject is not None:
-        before = subject.last_request
-        if before is not None and before.operation in NOT_IDEMPOTENT:
-            subject.earlier_requests = (*subject.earlier_requests, before)[-EARLIER_REQUESTS_MAX:]
-        subject.last_request = LastRequest(
-            work.envelope.request_id, _encode_outcome(rule.compact(outcome)), type(command).__name__
-        )
-
-
 def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | None:
     """Join the changes of all rules, in their order. None if there is nothing to commit."""
     changing = [work for work in works if work.changed]
@@ -85,40 +65,32 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
     final: dict[Key, Record | None] = {}
     trims: dict[str, Trim] = {}
     read: set[Key] = set()
-    commit = Commit(
-        now=working_set.now,
-        changes=[],
-        relied_on=[],
-        rows_removed=[],
-        rows_added=[],
-        events=[],
-        appends=[],
-        trims=[],
-    )
+    commit = Commit(working_set.now, [], [], [], [], [], [], [])
     for work in changing:
-        final.update(work.writes)
+        final |= work.writes
         read |= work.reads
         commit.events += work.events
         commit.appends += work.appends
-        # The rule that trims last knows how many frames are left after all appends.
-        trims.update((trim.stream, trim) for trim in work.trims)
+        for trim in work.trims:  # the rule that trims last knows how many frames are left after all appends
+            trims[trim.stream] = trim
     commit.trims = list(trims.values())
     versions, loaded = working_set.versions, working_set.loaded
     for key, record in final.items():
-        before = loaded.get(key)
+        before, version = loaded.get(key), versions.get(key, 0)
         if before is None and record is None:
             continue
-        commit.changes.append(Change(key, versions.get(key, 0), record))
-        _diff_rows(before, record, commit)
-    commit.relied_on = [(key, versions[key]) for key in read if key not in final]
+        old, new = index_rows(before), index_rows(record)
+        commit.changes.append(Change(key, version, record, new))
+        commit.rows_removed += old - new
+        commit.rows_added += new - old
+        # An input is written once, so an execution that is as it was submitted vouches for it.
+        if (
+            type(before) is Execution
+            and versions.get(own := f"{Payload.KIND}/{before.execution_id}") == version
+        ):
+            read.discard(own)
+    commit.relied_on = [(key, versions[key]) for key in read.difference(final)]
     return commit
-
-
-def _diff_rows(before: Record | None, after: Record | None, commit: Commit) -> None:
-    old: set[IndexRow] = set() if before is None else index_rows(before)
-    new: set[IndexRow] = set() if after is None else index_rows(after)
-    commit.rows_removed += old - new
-    commit.rows_added += new - old
 
 
 def affected_by(keys: frozenset[Key], works: Sequence[Work]) -> list[bool]:

@@ -126,6 +126,7 @@ class Engine(Subscribing, Owned):
             self.cache,
             self.notifier,
             envelope=self._unbounded_envelope,
+            takes=self.planner.takes,
             listeners=self.commit_listeners,
             observer=observer,
         )

@@ -184,7 +184,7 @@ class Requirements:
 
 def _digest_of(scope: str) -> str | None:
     """The digest in the place of a scope's capabilities, if there is one."""
-    *_, required = _parts(scope)
+    required = _parts(scope)[3] if DIGEST_MARK in scope else None
     return required[0] if required and required[0].startswith(DIGEST_MARK) else None
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from types import UnionType
+from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin
 
 import msgspec
 
@@ -40,19 +41,24 @@ def payload_bytes(struct: msgspec.Struct) -> int:
 @cache
 def _payload_fields(struct_type: type[msgspec.Struct]) -> tuple[tuple[str, bool], ...]:
     """The fields that hold bytes, and those that hold parts with bytes, which are marked."""
-    found: Any = msgspec.inspect.type_info(struct_type)
-    direct = [(field.name, False) for field in found.fields if _holds_bytes(field.type)]
-    return (*direct, *((field.name, True) for field in found.fields if _holds_parts(field.type)))
+    found = []
+    for field in msgspec.structs.fields(struct_type):
+        if _holds_bytes(field.type):
+            found.append((field.name, False))
+        elif _holds_parts(field.type):
+            found.append((field.name, True))
+    return tuple(found)
 
 
-def _holds_bytes(found: msgspec.inspect.Type) -> bool:
-    if isinstance(found, msgspec.inspect.UnionType):
-        return any(_holds_bytes(one) for one in found.types)
-    return isinstance(found, msgspec.inspect.BytesType)
+def _holds_bytes(hint: Any) -> bool:
+    if get_origin(hint) in (Annotated, Union, UnionType):
+        return any(map(_holds_bytes, get_args(hint)))
+    return hint is bytes
 
 
-def _holds_parts(found: msgspec.inspect.Type) -> bool:
-    if not isinstance(found, msgspec.inspect.VarTupleType):
-        return False
-    part = found.item_type
-    return isinstance(part, msgspec.inspect.StructType) and bool(_payload_fields(part.cls))
+def _holds_parts(hint: Any) -> bool:
+    origin, (part, *_) = get_origin(hint), get_args(hint) or (None,)
+    if origin is Annotated:
+        return _holds_parts(part)
+    is_struct = isinstance(part, type) and issubclass(part, msgspec.Struct)
+    return origin is tuple and is_struct and bool(_payload_fields(part))

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from flowfabric.core.frames import stream_keys
-from flowfabric.core.records import Key, Record, StreamMeta
+from flowfabric.core.records import Execution, Key, Record, StreamMeta
 from flowfabric.stores.scan import all_events, all_frames, all_rows, key_pages
 
 if TYPE_CHECKING:
@@ -74,4 +74,6 @@ async def all_records(store: Store) -> AsyncIterator[tuple[Key, Record]]:
 
 
 def _plain(value: Any) -> Any:
+    if isinstance(value, Execution):  # by the whole names of its fields
+        value = msgspec.structs.asdict(value)
     return msgspec.to_builtins(value, builtin_types=(bytes,))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import cache
+from string import ascii_letters
 from typing import Any, ClassVar, Final, TypeVar
 
 import msgspec
@@ -16,6 +17,17 @@ Key = str
 
 RECORD_TYPES: Final[dict[str, type[Record]]] = {}
 """Every record class, by its kind."""
+
+
+_FREQUENT_FIELDS: Final = """
+execution_id namespace lane_id execution_kind priority creator_identity created_at last_transition_at
+last_mutation_at payload_encoding input_sha256 phase lease attempt continuation outcome lease_epoch
+attempt_count released required_capabilities started_at completed_at indexed has_result retention_from
+lease_id epoch worker_id worker_instance_id acquired_at expires_at ttl_ms attempt_id attempt_index
+attempt_type state ended_at stream_closed_at stream_closed_reason operation
+"""
+SHORT_NAMES: Final = dict(zip(_FREQUENT_FIELDS.split(), ascii_letters, strict=False))
+"""How the fields that every execution has are stored: names would be half of it. Only add at the end."""
 
 
 class LastRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -85,8 +97,20 @@ def decode_record(key: Key, data: bytes) -> Record:
     Raises:
         msgspec.DecodeError: the bytes are not a record of the key's kind.
     """
-    record: Record = decoder_of(RECORD_TYPES[kind_of(key)]).decode(data)
-    return record
+    decoder: msgspec.msgpack.Decoder[Record] = decoder_of(RECORD_TYPES[key.partition("/")[0]])
+    try:
+        return decoder.decode(data)
+    except msgspec.ValidationError:  # format 1 has whole names, until the record is written again
+        return decoder.decode(encode_record(_with_short_names(kind_of(key), msgspec.msgpack.decode(data))))
+
+
+def _with_short_names(kind: str, fields: Any) -> Any:
+    def renamed(part: Any) -> Any:
+        return {SHORT_NAMES.get(name, name): part[name] for name in part} if isinstance(part, dict) else part
+
+    if isinstance(fields, dict) and kind in ("execution", "attempt"):
+        fields |= {name: renamed(fields[name]) for name in ("lease", "attempt", "released") if name in fields}
+    return renamed(fields) if kind == "execution" else fields
 
 
 def key_for(record_type: type[Record], identity: str) -> Key:

@@ -18,7 +18,7 @@ from flowfabric.contracts.states import (
     LifecyclePhase,
     TerminalOutcome,
 )
-from flowfabric.core.records.base import Record, in_order
+from flowfabric.core.records.base import SHORT_NAMES, Record, in_order
 from flowfabric.core.vocabulary import BlockerKind, Continuation, GrantKind, LeaseState
 
 
@@ -34,7 +34,7 @@ class Blocker(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     """The id of the budget or quota policy whose headroom takes the blocker away."""
 
 
-class Lease(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The right of one worker to run an attempt, until ``expires_at``."""
 
     lease_id: str
@@ -54,7 +54,7 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     """Whether nothing else runs in the holder's process."""
 
 
-class ReleasedLease(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class ReleasedLease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, gc=False):
     """The fence under which a lease was given up, and the answer its holder got."""
 
     lease_id: str
@@ -82,7 +82,7 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     admission_summary: str | None = None
 
 
-class Attempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+class Attempt(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """One run of an execution's handler.
 
     The latest attempt is nested in its execution; earlier ones are ``PastAttempt`` records.
@@ -183,7 +183,7 @@ class Traceback(Record):
         return f"{self.execution_id}/{self.attempt_index}"
 
 
-class Execution(Record):
+class Execution(Record, rename=SHORT_NAMES):
     """One unit of work. Everything the contracts call its state is derived from this record."""
 
     KIND = "execution"
@@ -308,7 +308,8 @@ class Execution(Record):
     """Set once its removal has begun. From then on it does not exist for anybody."""
 
     def __post_init__(self) -> None:
-        self.tags = in_order(self.tags)
+        if self.tags:
+            self.tags = in_order(self.tags)
 
     @property
     def identity(self) -> str:
