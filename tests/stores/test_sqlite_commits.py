@@ -284,7 +284,8 @@ class TestCost:
         for index in ("due", "eligible", "active", "worker_leases", "due_execution", "retention"):
             records.read_index(connection, index, "", after=(1, "a"), upto=5, limit=9, descending=False)
             records.read_index(connection, index, "", after=(1, "a"), upto=5, limit=9, descending=True)
-            records.index_scopes(connection, index, "a", None, 9)
+            if index != "due_execution":  # it has one scope, which only a walk over everything asks for
+                records.index_scopes(connection, index, "a", None, 9)
         records.read_frames(connection, stream, (0, 0), (9, 9), 9)
         for topics in (None, both):
             records.read_entries(connection, topics, 0, 9)

@@ -21,7 +21,7 @@ C = TypeVar("C", bound=Command[Any])
 R = TypeVar("R")
 
 
-class Rule(msgspec.Struct, frozen=True, kw_only=True):
+class Rule(msgspec.Struct, kw_only=True):
     """A command type with the function that decides it; see ``rule``."""
 
     name: str
