@@ -32,7 +32,6 @@ class Rule(msgspec.Struct, kw_only=True):
     reads: Callable[[Any], tuple[Key, ...]]
     creates: Callable[[Any], tuple[Key, ...]]
     is_query: bool
-    idempotent: bool
     compact: Callable[[Any], Any]
     expand: Callable[[Work, Any, Any], Any]
 
@@ -124,7 +123,6 @@ def rule(
             reads=reads,
             creates=creates,
             is_query=query,
-            idempotent=idempotent,
             compact=compact,
             expand=expand,
         )

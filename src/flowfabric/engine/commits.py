@@ -8,7 +8,7 @@ import msgspec
 
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
 from flowfabric.core.indexes import index_rows
-from flowfabric.core.records import Execution, Key, LastRequest, Payload, Record, decoder_of
+from flowfabric.core.records import Execution, Key, LastRequest, Payload, Record
 from flowfabric.core.registry import NOT_IDEMPOTENT
 from flowfabric.stores.base import Change, Commit
 
@@ -35,7 +35,7 @@ def apply_rule(rule: Rule, command: Command[Any], key: Key | None, work: Work) -
                 and answered.operation == rule.name
                 and not _is_foreign(subject, work)
             ):
-                return rule.expand(work, command, decoder_of(rule.result_type).decode(answered.outcome))
+                return rule.expand(work, command, rule.outcome_decoder.decode(answered.outcome))
     outcome = rule.decide(work, command)
     if (subject := work.writes.get(key)) is not None:
         before = subject.last_request

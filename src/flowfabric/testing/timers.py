@@ -43,7 +43,8 @@ class Timers:
             now_ms: the time.
             running: the executions that the worker holds. Their sleeps are in no index.
         """
-        read, upcoming, has_changed = self._engine.store.read_index, {}, False
+        upcoming: dict[str, int] = {}
+        read, has_changed = self._engine.store.read_index, False
         for duty in self._duties:
             if duty.whole is not None:
                 if self._fired_at != now_ms:

@@ -97,7 +97,7 @@ class BorrowedFile:
             self._require_transaction()
             connection.run(f"SAVEPOINT {SAVEPOINT}")
             try:
-                connection.run("UPDATE main.state SET commits = commits")
+                connection.run("UPDATE main.state SET last_commit = last_commit")
             except BaseException:
                 await self.undo()
                 raise

@@ -146,7 +146,7 @@ CREATE TABLE ff_reservation (
 """
 
 _EXECUTIONS: Final = """
-ALTER TABLE state RENAME COLUMN last_commit TO commits;
+ALTER TABLE state RENAME COLUMN high_water_ms TO clock_mark_ms;
 CREATE TABLE ff_execution (
     key TEXT NOT NULL UNIQUE, version INTEGER NOT NULL, data BLOB NOT NULL, id TEXT,
     state TEXT, scope TEXT, sort INTEGER,

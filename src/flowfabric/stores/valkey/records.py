@@ -134,7 +134,7 @@ def commit_call(
     keys = [shard.state, *((shard.log, shard.topics) if logs else (shard.outbox, shard.outbox))]
     prefix = shard.record("")
     keys += [prefix + key for key in versions]
-    keys += {*plan.first_frames, *(command[1] for command in [*sets, *removals[len(gone) :]])}
+    keys += {*plan.first_frames, *(one[1] for one in sets), *(one[1] for one in removals[len(gone) :])}
     return "commit_when_full" if frees_memory(commit) else "commit", keys, [encode(plan), *data]
 
 
