@@ -47,7 +47,7 @@ class Setting(msgspec.Struct, frozen=True, kw_only=True):
     has_flag: bool = False
     may_be_empty: bool = False
     """Whether an empty text is a value, and not the same as none."""
-    must_say: bool = False
+    rejects_empty: bool = False
     """Whether an empty text is a mistake. Taken for none, it would let others in, or lose or move data."""
 
     @property
@@ -139,7 +139,7 @@ COMMON: Final = (
     Setting(
         name="url",
         variable="FF_URL",
-        must_say=True,
+        rejects_empty=True,
         read=str,
         default_shown=DEFAULT_URL,
         summary="the store, such as `sqlite:///work.db`, `postgresql://user@host/database` or "
@@ -149,7 +149,7 @@ COMMON: Final = (
     Setting(
         name="namespace",
         variable="FF_NAMESPACE",
-        must_say=True,
+        rejects_empty=True,
         read=str,
         default_shown="default",
         summary="the namespace of workers and of the command line",
@@ -170,7 +170,7 @@ COMMON: Final = (
     Setting(
         name="retention",
         variable="FF_RETENTION",
-        must_say=True,
+        rejects_empty=True,
         read=retention_ms,
         default_shown="1d",
         summary="how long ended executions and flows, and the log of events, are kept; `7d`, or `off`",
@@ -178,7 +178,7 @@ COMMON: Final = (
     Setting(
         name="failed_retention",
         variable="FF_FAILED_RETENTION",
-        must_say=True,
+        rejects_empty=True,
         read=retention_ms,
         default_shown="30d, or `FF_RETENTION` if that is set",
         summary="how long executions and flows that failed or expired are kept; `90d`, or `off`",
@@ -236,7 +236,7 @@ SERVER: Final = (
     Setting(
         name="tokens",
         variable="FF_TOKENS_FILE",
-        must_say=True,
+        rejects_empty=True,
         read=str,
         summary="a file with the tokens that are let in",
         has_flag=True,
@@ -244,7 +244,7 @@ SERVER: Final = (
     Setting(
         name="api_token",
         variable="FF_API_TOKEN",
-        must_say=True,
+        rejects_empty=True,
         read=str,
         summary="one more token, for everything; better in the environment than on a command line",
     ),
@@ -291,7 +291,7 @@ SERVER: Final = (
         variable="FF_MAX_WAITS_PER_NAMESPACE",
         default=512,
         read=whole_number,
-        summary="requests of one such party that wait or follow what happens at once",
+        summary="requests of one such tenant that wait or follow what happens at once",
     ),
     Setting(
         name="heartbeat_ms",
@@ -419,7 +419,7 @@ WORKER: Final = (
         variable="FF_DRAIN_TIMEOUT",
         read=duration_ms,
         default_shown="30s",
-        summary="how long handlers may take to finish when the worker is told to stop",
+        summary="how long handlers may take to finish when the worker is file to stop",
         has_flag=True,
     ),
 )
@@ -448,26 +448,22 @@ INTERVALS: Final = {
 """The longest pause of background duties: the variable, its unit, and the duties it sets."""
 
 
-def _duty_settings() -> tuple[Setting, ...]:
-    return tuple(
-        Setting(
-            name=variable.removeprefix("FF_").lower(),
-            variable=variable,
-            read=interval_ms(unit_ms),
-            default=UNSET,
-            default_shown="see below",
-            summary=f"the longest pause of {', '.join(f'`{duty}`' for duty in duties)}; 0 turns it off",
-        )
-        for variable, (unit_ms, duties) in INTERVALS.items()
+DUTIES: Final = tuple(
+    Setting(
+        name=variable.removeprefix("FF_").lower(),
+        variable=variable,
+        read=interval_ms(unit_ms),
+        default=UNSET,
+        default_shown="see below",
+        summary=f"the longest pause of {', '.join(f'`{duty}`' for duty in duties)}; 0 turns it off",
     )
-
-
-DUTIES: Final = _duty_settings()
+    for variable, (unit_ms, duties) in INTERVALS.items()
+)
 """How often servers look at what is due."""
 
 EVERYTHING: Final = (*COMMON, *SERVER, *WORKER, *DUTIES)
 
-MUST_SAY: Final = frozenset({"FF_CONFIG", *(one.variable for one in EVERYTHING if one.must_say)})
+MUST_SAY: Final = frozenset({"FF_CONFIG", *(one.variable for one in EVERYTHING if one.rejects_empty)})
 """Variables that must not be empty."""
 
 OTHERS: Final = {
@@ -525,67 +521,49 @@ def read_values(
     settings: Iterable[Setting],
     flags: Mapping[str, Any],
     environment: Mapping[str, str],
-    told: Mapping[str, str],
+    file: Mapping[str, str],
 ) -> dict[str, Any]:
-    """The value of every setting: of the flag, else of the variable, else of the file, else its default.
-
-    Args:
-        settings: what to look for.
-        flags: what the command line says, by the names of settings; what is no text is taken as it is.
-        environment: the variables.
-        told: what a file says; see ``read_file``.
-
-    Raises:
-        InvalidInput: a value breaks a rule; where it came from is named.
-    """
-    return {setting.name: _value_of(setting, flags, environment, told) for setting in settings}
+    """The value of every setting: its flag, else its variable, else the file, else its default."""
+    return {setting.name: _value_of(setting, flags, environment, file) for setting in settings}
 
 
 def _value_of(
-    setting: Setting, flags: Mapping[str, Any], environment: Mapping[str, str], told: Mapping[str, str]
+    setting: Setting, flags: Mapping[str, Any], environment: Mapping[str, str], file: Mapping[str, str]
 ) -> Any:
     given = flags.get(setting.name)
     if given is not None and not isinstance(given, str):
         return given
-    for source, text, must_say in (
+    for source, text, rejects_empty in (
         (setting.flag, given, True),
-        (setting.variable, environment.get(setting.variable), setting.must_say),
-        (setting.alias or "", environment.get(setting.alias or ""), setting.must_say),
-        (f"{setting.name} in the settings file", told.get(setting.name), setting.must_say),
+        (setting.variable, environment.get(setting.variable), setting.rejects_empty),
+        (setting.alias or "", environment.get(setting.alias or ""), setting.rejects_empty),
+        (f"{setting.name} in the settings file", file.get(setting.name), setting.rejects_empty),
     ):
         if text is None:
             continue
         if text.strip() or setting.may_be_empty:
-            return _read(setting, source, text.strip())
-        if must_say:
+            try:
+                return setting.read(text.strip())
+            except ValueError as error:
+                shown = None if setting.read is secret_hex else repr(text.strip())
+                raise InvalidInput(field=source, value=shown, rule=f"must be {error}") from error
+        if rejects_empty:
             raise says_nothing(source)
     return setting.default
 
 
 def says_nothing(source: str) -> InvalidInput:
     """The refusal of a setting that is there and empty."""
-    told = f"{source} is there and empty. Give it a value, or take it away."
-    return InvalidInput(told, field=source, rule="not empty")
+    message = f"{source} is there and empty. Give it a value, or take it away."
+    return InvalidInput(message, field=source, rule="not empty")
 
 
 def variable(name: str) -> str | None:
-    """What a variable of the environment says; None if it is absent, or says nothing and may do so.
-
-    Raises:
-        InvalidInput: it is empty, which cannot be meant.
-    """
+    """An environment variable, or None. Those in ``MUST_SAY`` raise ``InvalidInput`` when empty."""
     text = os.environ.get(name)
     if text is not None and not text.strip() and name in MUST_SAY:
         raise says_nothing(name)
     return None if text is None else text.strip() or None
-
-
-def _read(setting: Setting, source: str, text: str) -> Any:
-    try:
-        return setting.read(text)
-    except ValueError as error:
-        shown = None if setting.read is secret_hex else repr(text)
-        raise InvalidInput(field=source, value=shown, rule=f"must be {error}") from error
 
 
 def read_file(path: Path | None) -> dict[str, str]:
@@ -598,14 +576,14 @@ def read_file(path: Path | None) -> dict[str, str]:
         return {}
     from flowfabric.textfiles import read_toml  # noqa: PLC0415 - few programs have such a file
 
-    told = read_toml(path)
+    file = read_toml(path)
     known = {setting.name for setting in EVERYTHING}
-    unknown = sorted(told.keys() - known)
+    unknown = sorted(file.keys() - known)
     if unknown:
         meant = difflib.get_close_matches(unknown[0], known, n=1)
         hint = f"; did you mean {meant[0]}?" if meant else "; see docs/reference/configuration.md"
         raise InvalidInput(field=f"config {path}", value=unknown[0], rule=f"a setting that exists{hint}")
-    return {name: _as_text(value) for name, value in told.items()}
+    return {name: _as_text(value) for name, value in file.items()}
 
 
 def _as_text(value: object) -> str:
@@ -614,11 +592,11 @@ def _as_text(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def fill_environment(told: Mapping[str, str], environment: MutableMapping[str, str]) -> None:
-    """Let a file speak where the environment is silent, for whoever reads the environment only."""
+def fill_environment(file: Mapping[str, str], environment: MutableMapping[str, str]) -> None:
+    """Copy the file's settings into unset variables, for code that reads only the environment."""
     for setting in EVERYTHING:
-        if setting.name in told and not environment.get(setting.variable):
-            environment[setting.variable] = told[setting.name]
+        if setting.name in file and not environment.get(setting.variable):
+            environment[setting.variable] = file[setting.name]
 
 
 def require_chosen_store(environment: Mapping[str, str], url: str | None) -> None:

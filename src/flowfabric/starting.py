@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 
 from flowfabric.engine.ownership import OwnerLoop, running_loop
 from flowfabric.errors import Unavailable
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.base import Command
     from flowfabric.engine.interface import AnyEngine
+    from flowfabric.engine.layers import BatchOptions, CallOptions
     from flowfabric.engine.scanners import Scanners
 
 R = TypeVar("R")
@@ -180,26 +181,12 @@ class Engines:
         others = [one for one in list(self._started.values()) if one.owner.loop is not loop]
         return [one for one in others if one.engine is not None]
 
-    async def execute(
-        self,
-        command: Command[R],
-        *,
-        request_id: str | None = None,
-        namespace: str | None = None,
-        actor: str = "",
-    ) -> R:
+    async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
         """Carry out one command by the engine of the moment."""
-        return await self.now().execute(command, request_id=request_id, namespace=namespace, actor=actor)
+        return await self.now().execute(command, **options)
 
     async def execute_many(
-        self,
-        commands: Sequence[Command[Any]],
-        *,
-        request_ids: Sequence[str | None] | None = None,
-        namespace: str | None = None,
-        actor: str = "",
+        self, commands: Sequence[Command[Any]], **options: Unpack[BatchOptions]
     ) -> list[Any]:
         """Carry out many commands by the engine of the moment."""
-        return await self.now().execute_many(
-            commands, request_ids=request_ids, namespace=namespace, actor=actor
-        )
+        return await self.now().execute_many(commands, **options)

@@ -196,13 +196,13 @@ def apply_migrations(url: str) -> tuple[str, ...]:
     return _names(migrate(path))
 
 
-def back_up_store(url: str, file: str, told: Callable[[int, int], None]) -> None:
+def back_up_store(url: str, file: str, progress: Callable[[int, int], None]) -> None:
     """Copy a store that may be in use into a file that does not exist yet.
 
     Args:
         url: the store.
         file: the copy, which has its name only once it is complete and checked.
-        told: is called now and then with how much is left, and how much there is.
+        progress: is called now and then with how much is left, and how much there is.
 
     Raises:
         InvalidInput: the URL names no store.
@@ -232,7 +232,7 @@ def back_up_store(url: str, file: str, told: Callable[[int, int], None]) -> None
     require_store(url)
     from flowfabric.stores.sqlite import back_up
 
-    back_up(path, file, told)
+    back_up(path, file, progress)
 
 
 def _names(migrations: Sequence[SqliteMigration] | Sequence[PostgresMigration]) -> tuple[str, ...]:

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.commands import IndexExecutionArgs
 from flowfabric.core.indexes import CREATED
-from flowfabric.engine.listing import Row, load_executions, scopes_in
+from flowfabric.engine.listing import Row, load_executions, members, scopes_in
+from flowfabric.engine.operations import unwrap
 from flowfabric.errors import StoreCorrupt
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ async def is_indexed(engine: Context, namespace: str) -> bool:
     """Whether every execution of the namespace is in all indexes."""
     rows = await engine.store.read_index(CREATED, namespace, limit=1)
     try:
-        oldest = await load_executions(engine, [member for _, member in rows], namespace)
+        oldest = await load_executions(engine, members(rows), namespace)
     except StoreCorrupt:
         return False
     return len(oldest) == len(rows) and all(execution.indexed for execution in oldest)
@@ -44,14 +45,13 @@ async def backfill_indexes(engine: Context) -> int:
             # The last row may be the oldest of all, which has to wait until the others are done.
             rows = rows[:-1] or rows
             try:
-                found = await load_executions(engine, [member for _, member in rows], namespace)
+                found = await load_executions(engine, members(rows), namespace)
             except StoreCorrupt as error:  # raising would have the whole walk repeated each second
                 log.warning("searches in %r stay slow until this is repaired: %s", namespace, error)
                 break
             commands = [IndexExecutionArgs(execution_id=one.execution_id) for one in found if not one.indexed]
             for answer in await engine.execute_unbounded(commands) if commands else ():
-                if isinstance(answer, Exception):
-                    raise answer
+                unwrap(answer)
             count += len(commands)
             after = rows[-1]
     return count

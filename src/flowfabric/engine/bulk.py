@@ -29,12 +29,12 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.core import indexes
 from flowfabric.core.commands import SaveBulkArgs
 from flowfabric.core.filters import ended_or_created_at
-from flowfabric.core.records import Bulk, BulkProgress, Execution
-from flowfabric.core.rules.bulk import bulk_key, view_of
+from flowfabric.core.records import Bulk, BulkProgress, Execution, spread_identity
+from flowfabric.core.rules.bulk import view_of
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.core.vocabulary import BlockerKind
-from flowfabric.engine.listing import PLACES_PER_CALL, load_executions, load_records, newest_records
-from flowfabric.engine.operations import operation
+from flowfabric.engine.listing import PLACES_PER_CALL, load_executions, load_one, newest_records
+from flowfabric.engine.operations import decide_one, operation
 from flowfabric.engine.search import Search, summarize
 
 if TYPE_CHECKING:
@@ -69,10 +69,7 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
 @operation(StartBulkArgs)
 async def start_bulk(engine: Context, args: StartBulkArgs, envelope: Envelope) -> BulkView:
     """Record a bulk action and begin it, so that a small one is done when it is answered."""
-    [answer] = await engine.decide([(args, envelope)])
-    if isinstance(answer, Exception):
-        raise answer
-    started: BulkView = answer
+    started = await decide_one(engine, args, envelope)
     first_rounds = AdvanceBulkArgs(bulk_id=args.bulk_id, rounds=_passes(args.act))
     return await advance_bulk(engine, first_rounds, envelope) or started
 
@@ -82,8 +79,8 @@ async def advance_bulk(engine: Context, args: AdvanceBulkArgs, envelope: Envelop
     """Do rounds of a bulk action until it is over, has to wait, or somebody else is at it."""
     rounds = args.rounds
     while True:
-        [bulk] = await load_records(engine.store, [bulk_key(args)])
-        if not isinstance(bulk, Bulk) or envelope.namespace not in (None, bulk.namespace):
+        bulk = await load_one(engine.store, Bulk, spread_identity(args.bulk_id))
+        if bulk is None or envelope.namespace not in (None, bulk.namespace):
             return None
         if not rounds:
             return view_of(bulk)
@@ -138,7 +135,7 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
     request, progress = bulk.request, bulk.progress
     in_flight = tuple(
         execution.execution_id
-        for execution in await load_executions(engine, list(progress.in_flight), bulk.namespace)
+        for execution in await load_executions(engine, progress.in_flight, bulk.namespace)
         if public_state(execution) in (PublicState.WAITING, PublicState.ACTIVE)
     )
     room = min(ROUND, (request.at_once or ROUND) - len(in_flight))

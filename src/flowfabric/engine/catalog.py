@@ -1,4 +1,5 @@
 """Importing this module registers every rule and every operation."""
+# ruff: noqa: F401 - imported for their effect
 
 from flowfabric.core import rules
 from flowfabric.engine import (
@@ -25,29 +26,3 @@ from flowfabric.engine import (
     streams,
     workers,
 )
-
-__all__ = [
-    "admission",
-    "backend",
-    "bulk",
-    "children",
-    "claiming",
-    "counts",
-    "creating",
-    "explaining",
-    "feeds",
-    "flows",
-    "forks",
-    "headroom",
-    "inbox",
-    "journal",
-    "listing",
-    "quotas",
-    "retention",
-    "rules",
-    "schedules",
-    "search",
-    "spending",
-    "streams",
-    "workers",
-]

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 from flowfabric import errors
 from flowfabric.contracts.children import ChildInfo, ChildrenPage, ListChildrenArgs
 from flowfabric.core.indexes import CHILDREN
-from flowfabric.core.records import ExecutionCost, key_for
+from flowfabric.core.records import ExecutionCost
 from flowfabric.core.state import is_terminal, public_state
-from flowfabric.engine.listing import load_executions, load_records
+from flowfabric.engine.listing import load_all, load_executions
 from flowfabric.engine.operations import operation
 
 if TYPE_CHECKING:
@@ -34,8 +34,7 @@ async def list_children(engine: Context, args: ListChildrenArgs, envelope: Envel
     rows = await engine.store.read_index(CHILDREN, args.execution_id, after=after, limit=args.limit + 1)
     ids = [member for _, member in rows[: args.limit]]
     children = await load_executions(engine, ids, found[0].namespace)
-    costs = await load_records(engine.store, [key_for(ExecutionCost, one) for one in ids])
-    spent = {cost.execution_id: cost.tree for cost in costs if isinstance(cost, ExecutionCost)}
+    spent = {cost.execution_id: cost.tree for cost in await load_all(engine.store, ExecutionCost, ids)}
     return ChildrenPage(
         parent_id=found[0].parent_id,
         total=await engine.store.count_index(CHILDREN, args.execution_id),

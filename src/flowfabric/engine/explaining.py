@@ -32,7 +32,7 @@ from flowfabric.core.rules.joins import IMPOSSIBLE, PENDING
 from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.rules.mailbox import mailbox_identity
 from flowfabric.core.vocabulary import BlockerKind, Continuation
-from flowfabric.engine.listing import load_executions, load_records
+from flowfabric.engine.listing import load_all, load_executions, load_one, load_records, members
 from flowfabric.engine.operations import operation
 from flowfabric.engine.reach import QueueMatcher
 
@@ -65,9 +65,19 @@ async def explain_execution(
     workers = await live_workers(engine, execution, now)
     ahead, ahead_is_all = await _ahead(engine, execution, workers)
     blocked = any(blocker.kind is BlockerKind.DEPENDENCIES for blocker in execution.blockers)
-    edges = await _incoming_edges(engine, execution) if blocked else ()
-    flow, group, suspension, mailbox, lane = await _records_beside(engine, execution)
+    edges = await _incoming_edges(engine, execution) if blocked else []
+    store, own = engine.store, execution.execution_id
+    keys = [
+        key_for(Flow, flow_identity(execution.flow_id) if execution.flow_id else own),
+        key_for(EdgeGroup, own),
+        key_for(Suspension, f"{own}/{execution.suspension_id}"),
+        key_for(Waitpoint, mailbox_identity(own, execution.journal_generation)),
+        key_for(Lane, lane_identity(execution.namespace, execution.lane_id)),
+    ]
+    flow, group, suspension, mailbox, lane = await load_records(store, keys)
     lane = lane if isinstance(lane, Lane) else None
+    waitpoints = await load_all(store, Waitpoint, [f"{own}/{one}" for one in execution.open_waitpoint_ids])
+    child_groups = await load_all(store, ChildGroup, [f"{own}/{one}" for one in execution.awaited_groups])
     return explain(
         Facts(
             execution=under_lane(execution, lane),
@@ -77,10 +87,10 @@ async def explain_execution(
             group=group if isinstance(group, EdgeGroup) else None,
             suspension=suspension if isinstance(suspension, Suspension) else None,
             mailbox=mailbox if isinstance(mailbox, Waitpoint) else None,
-            waitpoints=await _open_waitpoints(engine, execution),
+            waitpoints=tuple(waitpoints),
             open_edges=tuple(edge for edge in edges if edge.state == PENDING),
             cause=await _cause(engine, execution),
-            child_groups=await _awaited_groups(engine, execution),
+            child_groups=tuple(child_groups),
             quota=await _quota_of_key(engine, execution),
             next_try=await _next_try(engine, execution, suspension),
             workers=workers,
@@ -88,31 +98,6 @@ async def explain_execution(
             ahead_is_all=ahead_is_all,
         )
     )
-
-
-async def _records_beside(engine: Context, execution: Execution) -> list[Record | None]:
-    """The flow, the join, the open suspension and the mailbox of an execution, and its lane."""
-    return await load_records(
-        engine.store,
-        [
-            key_for(Flow, flow_identity(execution.flow_id) if execution.flow_id else execution.execution_id),
-            key_for(EdgeGroup, execution.execution_id),
-            key_for(Suspension, f"{execution.execution_id}/{execution.suspension_id}"),
-            key_for(Waitpoint, mailbox_identity(execution.execution_id, execution.journal_generation)),
-            key_for(Lane, lane_identity(execution.namespace, execution.lane_id)),
-        ],
-    )
-
-
-async def _awaited_groups(engine: Context, execution: Execution) -> tuple[ChildGroup, ...]:
-    keys = [key_for(ChildGroup, f"{execution.execution_id}/{group}") for group in execution.awaited_groups]
-    found = await load_records(engine.store, keys) if keys else []
-    return tuple(group for group in found if isinstance(group, ChildGroup))
-
-
-async def _open_waitpoints(engine: Context, execution: Execution) -> tuple[Waitpoint, ...]:
-    keys = [key_for(Waitpoint, f"{execution.execution_id}/{one}") for one in execution.open_waitpoint_ids]
-    return tuple(one for one in await load_records(engine.store, keys) if isinstance(one, Waitpoint))
 
 
 async def _quota_of_key(engine: Context, execution: Execution) -> QuotaPolicyLimits | None:
@@ -133,11 +118,8 @@ async def _next_try(engine: Context, execution: Execution, suspension: Record | 
         return None
     scope = scope_of(execution.execution_id, str(execution.journal_generation))
     rows = await engine.store.read_index(indexes.JOURNAL, scope, limit=ENTRIES_MAX, descending=True)
-    keys = [key_for(JournalRecord, member) for _, member in rows if member.endswith(TRY)]
-    for entry in await load_records(engine.store, keys):
-        if isinstance(entry, JournalRecord) and entry.failed_try and entry.wake_at in instants:
-            return entry
-    return None
+    tries = await load_all(engine.store, JournalRecord, [one for one in members(rows) if one.endswith(TRY)])
+    return next((entry for entry in tries if entry.failed_try and entry.wake_at in instants), None)
 
 
 async def _cause(engine: Context, execution: Execution) -> Execution | None:
@@ -147,23 +129,15 @@ async def _cause(engine: Context, execution: Execution) -> Execution | None:
         if upstream is None or upstream.outcome is not TerminalOutcome.SKIPPED:
             break
         edges = await _incoming_edges(engine, upstream)
-        lost = [key_for(Execution, edge.upstream_execution_id) for edge in edges if edge.state == IMPOSSIBLE]
-        found = [one for one in await load_records(engine.store, lost[:1]) if isinstance(one, Execution)]
-        upstream = found[0] if found else None
+        lost = [edge.upstream_execution_id for edge in edges if edge.state == IMPOSSIBLE]
+        upstream = await load_one(engine.store, Execution, lost[0]) if lost else None
     return None if upstream is execution else upstream
 
 
-async def _incoming_edges(engine: Context, execution: Execution) -> tuple[Edge, ...]:
-    if execution.flow_id is None:
-        return ()
-    [node] = await load_records(engine.store, [key_for(FlowNode, execution.execution_id)])
-    if not isinstance(node, FlowNode):
-        return ()
-    identity = flow_identity(execution.flow_id)
-    edges = await load_records(
-        engine.store, [key_for(Edge, f"{identity}/{link.edge_id}") for link in node.incoming]
-    )
-    return tuple(edge for edge in edges if isinstance(edge, Edge))
+async def _incoming_edges(engine: Context, execution: Execution) -> list[Edge]:
+    node = await load_one(engine.store, FlowNode, execution.execution_id) if execution.flow_id else None
+    ids = [f"{flow_identity(node.flow_id)}/{link.edge_id}" for link in node.incoming] if node else []
+    return await load_all(engine.store, Edge, ids)
 
 
 async def live_workers(engine: Context, execution: Execution, now: int) -> tuple[WorkerRegistration, ...]:
@@ -172,10 +146,8 @@ async def live_workers(engine: Context, execution: Execution, now: int) -> tuple
         return ()
     scope = scope_of(execution.namespace, execution.lane_id)
     rows = await engine.store.read_index(indexes.WORKER_LANES, scope, limit=WORKERS_MAX, descending=True)
-    workers = await load_records(engine.store, [key_for(WorkerRegistration, member) for _, member in rows])
-    return tuple(
-        worker for worker in workers if isinstance(worker, WorkerRegistration) and worker.expires_at > now
-    )
+    workers = await load_all(engine.store, WorkerRegistration, members(rows))
+    return tuple(worker for worker in workers if worker.expires_at > now)
 
 
 async def _ahead(
@@ -191,11 +163,11 @@ async def _ahead(
     prefix = scope_of(execution.namespace, execution.lane_id, "")
     scopes = await engine.store.index_scopes(indexes.ELIGIBLE, prefix, limit=SCOPES_MAX)
     offers = {(worker.capabilities, worker.kinds, tuple(worker.versions.items())) for worker in workers}
-    reaches = [QueueMatcher(execution.namespace, [execution.lane_id], *offer) for offer in offers]
-    capable = [reach for reach in reaches if reach.serves(eligible_scope(execution))]
+    matchers = [QueueMatcher(execution.namespace, [execution.lane_id], *offer) for offer in offers]
+    capable = [matcher for matcher in matchers if matcher.serves(eligible_scope(execution))]
     count = 0
     for scope in scopes:
-        if not any(reach.serves(scope) for reach in capable):
+        if not any(matcher.serves(scope) for matcher in capable):
             continue
         rows = await engine.store.read_index(
             indexes.ELIGIBLE, scope, upto=own[0], limit=AHEAD_MAX + 1 - count

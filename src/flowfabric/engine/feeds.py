@@ -1,12 +1,8 @@
-"""Feeds: the log of events, read from a cursor on, filtered and typed.
+"""Feeds: the event log, read from a cursor on, filtered and typed.
 
-The rules this module keeps:
-
-- A reader holds a place in the log and nothing else. The engine keeps nothing for it: no queue, no
-  task. A slow reader reads later, and a reader that goes away is gone.
-- A place never moves past an event that the reader might want: the end of the log is looked up
-  before the page is read, and whether the log was trimmed after it.
-- Wake-ups only say «look again». A look every ``block_ms`` finds what no wake-up told of.
+- A reader holds only a position in the log. The engine keeps no queue or task for it.
+- A position never skips an event: the end of the log is read before the page, and the trim mark after it.
+- Notifications only trigger a read. Polling every ``block_ms`` covers those that are lost.
 """
 
 from __future__ import annotations
@@ -41,13 +37,11 @@ from flowfabric.contracts.signals import SignalEffect
 from flowfabric.core.events import SPARED
 from flowfabric.engine.cursors import format_event_cursor, parse_event_cursor
 from flowfabric.engine.layers import EntryPoint
-from flowfabric.engine.listing import load_executions
+from flowfabric.engine.listing import require_execution
 from flowfabric.engine.operations import operation
 from flowfabric.engine.topics import EVENTS, execution_topic, feed_topic
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from flowfabric.core.events import StoredEvent
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
@@ -105,7 +99,7 @@ class Feed(Generic[E]):
     while nothing happens, so that keeping it protects against the trimming of the log."""
 
     async def __aenter__(self) -> Self:
-        await self._turn_page(block_ms=0)
+        await self._fetch_page(block_ms=0)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -118,12 +112,12 @@ class Feed(Generic[E]):
         while not self._page:
             if self._engine.notifier.closed:
                 raise StopAsyncIteration
-            await self._turn_page(block_ms=TAIL_BLOCK_MS_MAX)
+            await self._fetch_page(block_ms=TAIL_BLOCK_MS_MAX)
         event: E = self._page.popleft()
         self.cursor = event.cursor if self._page else self._behind_page
         return event
 
-    async def _turn_page(self, *, block_ms: int) -> None:
+    async def _fetch_page(self, *, block_ms: int) -> None:
         asked = replace(self._asked, after=self._behind_page, block_ms=block_ms)
         page = await self._engine.execute(asked, namespace=self._namespace)
         self._page.extend(page.events)
@@ -179,9 +173,6 @@ class Subscribing:
         return Feed(self, TailEventsArgs(families=frozenset({Family.TAG}), **options), namespace)
 
 
-# Reading
-
-
 @operation(TailEventsArgs)
 async def tail_events(engine: Context, args: TailEventsArgs, envelope: Envelope) -> EventsPage:
     """What follows a cursor; waits for it if there is nothing yet.
@@ -190,13 +181,25 @@ async def tail_events(engine: Context, args: TailEventsArgs, envelope: Envelope)
         InvalidEventCursor: the cursor is damaged, or of another store.
         EventsTrimmed: what follows it was removed before it was read.
     """
-    loop = asyncio.get_running_loop()
+    loop, store, spared = asyncio.get_running_loop(), engine.store, args.families <= SPARED
     deadline = loop.time() + args.block_ms / 1_000
     with engine.notifier.subscribe(*_topics(args, envelope.namespace)) as changes:
-        place = await _place_of(engine, args.after, envelope, spared=args.families <= SPARED)
+        place = await _position_of(engine, args.after, envelope, spared=spared)
         while True:
-            page, place = await _look(engine, args, envelope.namespace, place)
-            events = tuple(typed_event(stored, envelope) for stored in page if _is_meant(stored, args))
+            end = await store.last_event()
+            page = await store.read_events(
+                place,
+                families=args.families,
+                namespace=envelope.namespace,
+                execution_id=args.execution_id,
+                limit=args.limit,
+            )
+            if not spared and (trimmed := await store.trimmed_events()) > place:
+                raise errors.EventsTrimmed(place=place, trimmed_upto=trimmed)
+            place = page[-1].sequence if page else max(place, end)
+            if engine.observer is not None:
+                engine.observer.tailed(max(0, end - place))
+            events = tuple(typed_event(stored, envelope) for stored in page if _matches(stored, args))
             remaining_ms = (deadline - loop.time()) * 1_000
             if events or remaining_ms <= 0 or engine.notifier.closed:
                 cursor = format_event_cursor(envelope.backend, place)
@@ -206,7 +209,7 @@ async def tail_events(engine: Context, args: TailEventsArgs, envelope: Envelope)
 
 
 def _topics(args: TailEventsArgs, namespace: str | None) -> list[str]:
-    """Whose wake-ups concern the reader: the narrower, the fewer looks in vain."""
+    """The narrowest topics that cover the reader's filter, so that it is seldom woken in vain."""
     if args.execution_id is not None:
         return [execution_topic(args.execution_id)]
     if namespace is None:
@@ -214,8 +217,8 @@ def _topics(args: TailEventsArgs, namespace: str | None) -> list[str]:
     return [feed_topic(family, namespace) for family in args.families]
 
 
-async def _place_of(engine: Context, cursor: str, envelope: Envelope, *, spared: bool) -> int:
-    """The place in the log that a cursor stands for; what is ``spared`` begins before the log."""
+async def _position_of(engine: Context, cursor: str, envelope: Envelope, *, spared: bool) -> int:
+    """The log position of a cursor. Families that trimming has ``spared`` start at 0."""
     if cursor == FROM_NOW:
         return await engine.store.last_event()
     if cursor == FROM_START:
@@ -228,29 +231,7 @@ async def _place_of(engine: Context, cursor: str, envelope: Envelope, *, spared:
     return place
 
 
-async def _look(
-    engine: Context, args: TailEventsArgs, namespace: str | None, place: int
-) -> tuple[list[StoredEvent], int]:
-    """The next page, and the place behind all that was looked at."""
-    store = engine.store
-    end = await store.last_event()
-    page = await store.read_events(
-        place,
-        families=args.families,
-        namespace=namespace,
-        execution_id=args.execution_id,
-        limit=args.limit,
-    )
-    trimmed = 0 if args.families <= SPARED else await store.trimmed_events()
-    if trimmed > place:
-        raise errors.EventsTrimmed(place=place, trimmed_upto=trimmed)
-    behind_page = page[-1].sequence if page else max(place, end)
-    if engine.observer is not None:
-        engine.observer.tailed(max(0, end - behind_page))
-    return page, behind_page
-
-
-def _is_meant(stored: StoredEvent, args: TailEventsArgs) -> bool:
+def _matches(stored: StoredEvent, args: TailEventsArgs) -> bool:
     event = stored.event
     if args.flow_id is not None and event.flow_id != args.flow_id:
         return False
@@ -266,10 +247,7 @@ async def list_events(engine: Context, args: ListEventsArgs, envelope: Envelope)
         InvalidEventCursor: the cursor is damaged, or of another store.
     """
     store = engine.store
-    found = await load_executions(engine, [args.execution_id], envelope.namespace)
-    if not found:
-        raise errors.ExecutionNotFound(execution_id=args.execution_id)
-    [execution] = found
+    execution = await require_execution(engine, args.execution_id, envelope.namespace)
     place = parse_event_cursor(args.cursor, envelope.backend) if args.cursor else 0
     stored_events = await store.read_events(
         place, families=args.families, execution_id=args.execution_id, limit=args.limit + 1
@@ -284,13 +262,10 @@ async def list_events(engine: Context, args: ListEventsArgs, envelope: Envelope)
     )
 
 
-# Typing
-
-
 def typed_event(stored: StoredEvent, envelope: Envelope) -> AnyEvent:
-    """An event of the log in the words of the contracts."""
+    """Convert a stored event to its contract type."""
     event = stored.event
-    common = {
+    common: dict[str, Any] = {
         "cursor": format_event_cursor(envelope.backend, stored.sequence),
         "at_ms": event.at_ms,
         "namespace": event.namespace,
@@ -298,40 +273,15 @@ def typed_event(stored: StoredEvent, envelope: Envelope) -> AnyEvent:
         "flow_id": event.flow_id,
         "tags": event.tags,
     }
-    make = _TYPED.get(event.family, _history_event)
-    return make(stored, common)
-
-
-def _completion_event(stored: StoredEvent, common: dict[str, Any]) -> CompletionEvent:
-    told = {**common, **stored.event.data, "outcome": stored.event.name}
-    return msgspec.convert(told, CompletionEvent)
-
-
-def _lease_event(stored: StoredEvent, common: dict[str, Any]) -> LeaseEvent:
-    told = {**common, **stored.event.data, "change": stored.event.name}
-    return msgspec.convert(told, LeaseEvent)
-
-
-def _signal_event(stored: StoredEvent, common: dict[str, Any]) -> SignalEvent:
-    effect = SignalEffect(str(stored.event.data["effect"]))
-    told = {**stored.event.data, "effect": RESULT_OF_EFFECT.get(effect, SignalResult.IGNORED)}
-    return msgspec.convert({**common, **told}, SignalEvent)
-
-
-def _tag_event(stored: StoredEvent, common: dict[str, Any]) -> TagEvent:
-    told = {**common, "change": stored.event.name, "changed": stored.event.data}
-    return msgspec.convert(told, TagEvent)
-
-
-def _history_event(stored: StoredEvent, common: dict[str, Any]) -> HistoryEvent:
-    event = stored.event
-    return HistoryEvent(**common, family=event.family, name=event.name, data=event.data)
-
-
-_TYPED: Final[dict[Family, Callable[[StoredEvent, dict[str, Any]], AnyEvent]]] = {
-    Family.COMPLETION: _completion_event,
-    Family.LEASE: _lease_event,
-    Family.SIGNAL: _signal_event,
-    Family.TAG: _tag_event,
-}
-"""Events of all other families tell their own story."""
+    match event.family:
+        case Family.COMPLETION:
+            return msgspec.convert({**common, **event.data, "outcome": event.name}, CompletionEvent)
+        case Family.LEASE:
+            return msgspec.convert({**common, **event.data, "change": event.name}, LeaseEvent)
+        case Family.SIGNAL:
+            effect = RESULT_OF_EFFECT.get(SignalEffect(str(event.data["effect"])), SignalResult.IGNORED)
+            return msgspec.convert({**common, **event.data, "effect": effect}, SignalEvent)
+        case Family.TAG:
+            return msgspec.convert({**common, "change": event.name, "changed": event.data}, TagEvent)
+        case _:
+            return HistoryEvent(**common, family=event.family, name=event.name, data=event.data)

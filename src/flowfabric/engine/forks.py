@@ -14,7 +14,7 @@ from flowfabric.core.filters import failure_step_of
 from flowfabric.core.indexes import JOURNAL, scope_of
 from flowfabric.core.records import Execution, JournalRecord, key_for
 from flowfabric.core.rules.journal import journal_entry, published_waitpoint_id
-from flowfabric.engine.listing import load_executions
+from flowfabric.engine.listing import require_execution
 from flowfabric.engine.operations import operation
 from flowfabric.stores.base import split_tag
 
@@ -36,10 +36,7 @@ async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Env
         InvalidInput: it has used no such step.
         ReplayNotAllowed: a rollback has undone what came before the step.
     """
-    found = await load_executions(engine, [args.execution_id], envelope.namespace)
-    if not found:
-        raise errors.ExecutionNotFound(execution_id=args.execution_id)
-    [original] = found
+    original = await require_execution(engine, args.execution_id, envelope.namespace)
     entries = _entries_before(args.step, await _journal_in_order(engine, original), failure_step_of(original))
     if original.rollback is not None and any(entry.compensation for entry in entries):
         raise errors.ReplayNotAllowed(

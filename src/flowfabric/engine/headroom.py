@@ -1,15 +1,13 @@
-"""What a budget or a quota policy owes to others: letting go those that wait, cancelling, tidying.
+"""Background work for budgets and quotas: unblocking waiters, cancelling, pruning and reconciling.
 
-Everything goes in pages of bounded size, and the record says what is left to do, so a crash in
-between loses nothing and a second process that does the same does no harm.
+Everything goes in bounded pages, and the record says what is left to do. So a crash loses nothing, and
+two processes may do the same work.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
-
-import msgspec
-from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.budgets import BudgetReconciled, ReconcileBudgetCountersArgs
@@ -39,13 +37,14 @@ from flowfabric.core.records import (
     BudgetUsage,
     Execution,
     QuotaPolicy,
+    Record,
     budget_identity,
     key_for,
     kind_of,
     quota_identity,
 )
-from flowfabric.engine.listing import load_records
-from flowfabric.engine.operations import operation
+from flowfabric.engine.listing import Row, load_all, load_one, load_records, members
+from flowfabric.engine.operations import decide_one, operation, unwrap
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
@@ -56,11 +55,11 @@ if TYPE_CHECKING:
 
 PAGE: Final = 100
 STEPS_MAX: Final = 10
-"""How often others are looked for who take the room that some could not."""
+"""How many more pages are tried when some waiters cannot be unblocked."""
 LEDGER_PAGES_MAX: Final = 100
-"""How many pages of ledgers one look removes. With fewer, many spenders would outrun it."""
+"""How many pages of ledgers one sweep removes. With fewer, many spenders would outrun it."""
 COUNTS_MAX: Final = 3
-"""How often counters are added up that change meanwhile."""
+"""How often a reconciliation starts over because the counters changed."""
 
 ACTOR: Final = "headroom"
 
@@ -68,7 +67,7 @@ ACTOR: Final = "headroom"
 async def release_blocked_work(
     engine: OutboxContext, args: ReleaseBlockedWorkArgs, _envelope: Envelope
 ) -> HeadroomSettled:
-    """Let those go that wait, page by page, as long as there is room for them."""
+    """Unblock the waiters of a budget or quota, page by page, while there is room."""
     look = _release_for_budget if kind_of(args.subject) == Budget.KIND else _release_for_quota
     for _ in range(args.pages):
         if not await look(engine, args.subject.partition("/")[2]):
@@ -76,94 +75,60 @@ async def release_blocked_work(
     return HeadroomSettled(action="more")
 
 
-operation(ReleaseBlockedWorkArgs)(release_blocked_work)
-
-
-class Page(msgspec.Struct, frozen=True):
-    """What became of a page of executions."""
-
-    failed: bool
-    """Whether some have still to be seen to, which could not be done now."""
-    last: bool
-    """Whether there were no others behind it."""
-
-    @property
-    def is_done(self) -> bool:
-        """Whether nothing is left to do."""
-        return self.last and not self.failed
-
-
-NOTHING_TO_DO: Final = Page(failed=False, last=True)
+operation(ReleaseBlockedWorkArgs)(release_blocked_work)  # as a decorator it would demand a whole Context
 
 
 async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:
-    """Cancel a page, or let a page go. Returns whether to look again at once."""
-    [budget] = await load_records(engine.store, [key_for(Budget, identity)])
-    if not isinstance(budget, Budget) or (budget.cancelling_at is None and budget.waking_at is None):
+    """Cancel a page of attached work and unblock a page of waiters. Returns whether to go on at once."""
+    store = engine.store
+    budget = await load_one(store, Budget, identity)
+    if budget is None or (budget.cancelling_at is None and budget.waking_at is None):
         return False
-    cancelled, woken = await _cancel_page(engine, budget), await _wake_page(engine, budget)
+    budget_id, cancelled, woken = budget.budget_id, [], []
+    if budget.cancelling_at is not None:
+        rows = await store.read_index(ATTACHED, budget_id, upto=budget.cancelling_at, limit=PAGE)
+        commands = [CancelForBudgetArgs(execution_id=one, budget_id=budget_id) for one in members(rows)]
+        cancelled = await engine.execute_unbounded(commands, actor=ACTOR)
+    if budget.waking_at is not None and budget.closed_at is None:
+        rows = await store.read_index(WAITING, budget_id, limit=PAGE)
+        usage = await load_one(store, BudgetUsage, identity) if budget.largest_wanted else None
+        for dimension in budget.largest_wanted:
+            limit, used = budget.hard_limits.get(dimension), usage.usage.get(dimension, 0) if usage else 0
+            room = max(0, limit - used) if limit else None
+            rows += await store.read_index(WANTED, scope_of(budget_id, dimension), upto=room, limit=PAGE)
+        woken = await _unblock(engine, rows, budget_id)
     settling = SettleBudgetHeadroomArgs(
         budget_identity=identity,
         turn=budget.turn,
-        woken=budget.waking_at is not None and woken.is_done,
-        cancelled=budget.cancelling_at is not None and cancelled.is_done,
+        woken=budget.waking_at is not None and len(woken) < PAGE and not _any_failed(woken),
+        cancelled=budget.cancelling_at is not None and len(cancelled) < PAGE and not _any_failed(cancelled),
     )
     if settling.woken or settling.cancelled:
-        await _run(engine, [settling])
-    return not (cancelled.failed or woken.failed)
-
-
-async def _cancel_page(engine: OutboxContext, budget: Budget) -> Page:
-    """Cancel a page of what the breached budget is attached to."""
-    if budget.cancelling_at is None:
-        return NOTHING_TO_DO
-    rows = await engine.store.read_index(ATTACHED, budget.budget_id, upto=budget.cancelling_at, limit=PAGE)
-    commands = [CancelForBudgetArgs(execution_id=member, budget_id=budget.budget_id) for _, member in rows]
-    return Page(failed=_any_failed(await _run(engine, commands)), last=len(rows) < PAGE)
-
-
-async def _wake_page(engine: OutboxContext, budget: Budget) -> Page:
-    """Let a page of those go that wait for the budget. While it is closed there is nobody to let go."""
-    if budget.waking_at is None or budget.closed_at is not None:
-        return NOTHING_TO_DO
-    rows = await engine.store.read_index(WAITING, budget.budget_id, limit=PAGE)
-    if budget.largest_wanted:
-        [usage] = await load_records(engine.store, [key_for(BudgetUsage, budget.identity)])
-        used = usage.usage if isinstance(usage, BudgetUsage) else {}
-        for dimension in budget.largest_wanted:
-            limit, scope = budget.hard_limits.get(dimension), scope_of(budget.budget_id, dimension)
-            room = max(0, limit - used.get(dimension, 0)) if limit else None
-            rows += await engine.store.read_index(WANTED, scope, upto=room, limit=PAGE)
-    return Page(failed=_any_failed(await _unblock(engine, rows, budget.budget_id)), last=len(rows) < PAGE)
+        await _run(engine, settling)
+    return not _any_failed(cancelled + woken)
 
 
 async def _release_for_quota(engine: OutboxContext, identity: str) -> bool:
-    """Let go as many as there is room for. Returns whether to look again at once."""
-    [left] = await _run(engine, [ReadRoomArgs(quota_identity=identity, page=PAGE)])
-    if isinstance(left, Exception):
-        raise left
+    """Unblock as many waiters as there is room for. Returns whether to go on at once."""
+    left = unwrap(await _run(engine, ReadRoomArgs(quota_identity=identity, page=PAGE)))
     if not left.due:
         return False
     quota_id, room, resumed, others = identity.partition("}:")[2], left.room, 0, False
     if left.room_to_resume is not None:
-        resumed, others = await _let_some_go(engine, quota_id + RESUMING, left.room_to_resume)
+        resumed, others = await _fill_room(engine, quota_id + RESUMING, left.room_to_resume)
         room = min(room, left.room_to_resume - resumed)
-    begun, more = await _let_some_go(engine, quota_id, room)
-    unblocked, others = resumed + begun, others or more
-    [settled] = await _run(
-        engine,
-        [SettleQuotaHeadroomArgs(quota_identity=identity, turn=left.turn, unblocked=unblocked, more=others)],
+    begun, more = await _fill_room(engine, quota_id, room)
+    settling = SettleQuotaHeadroomArgs(
+        quota_identity=identity, turn=left.turn, unblocked=resumed + begun, more=others or more
     )
+    settled = await _run(engine, settling)
     return isinstance(settled, HeadroomSettled) and settled.action != "done"
 
 
-async def _let_some_go(engine: OutboxContext, scope: str, room: int) -> tuple[int, bool]:
-    """Let go as many as there is room for, the most urgent first.
+async def _fill_room(engine: OutboxContext, scope: str, room: int) -> tuple[int, bool]:
+    """Unblock up to ``room`` waiters, the most urgent first; one that cannot be unblocked takes no room.
 
-    One that cannot be let go takes no room from those behind it.
-
-    Returns:
-        How many were let go, and whether others may still wait.
+    Returns how many were unblocked, and whether others may still wait.
     """
     unblocked, any_failed = 0, False
     after: tuple[int, str] | None = None
@@ -171,9 +136,7 @@ async def _let_some_go(engine: OutboxContext, scope: str, room: int) -> tuple[in
         wanted = room - unblocked
         rows = await engine.store.read_index(WAITING, scope, after=after, limit=wanted + 1)
         answers = await _unblock(engine, rows[:wanted], scope.removesuffix(RESUMING))
-        unblocked += sum(
-            isinstance(answer, WaiterUnblocked) and answer.action == "unblocked" for answer in answers
-        )
+        unblocked += answers.count(WaiterUnblocked(action="unblocked"))
         any_failed |= _any_failed(answers)
         if len(rows) <= wanted:
             return unblocked, any_failed
@@ -183,18 +146,17 @@ async def _let_some_go(engine: OutboxContext, scope: str, room: int) -> tuple[in
     return unblocked, True
 
 
-async def _unblock(engine: OutboxContext, rows: Sequence[tuple[int, str]], waits_for: str) -> list[Any]:
-    return await _run(
-        engine, [UnblockWaiterArgs(execution_id=member, waits_for=waits_for) for _, member in rows]
-    )
+async def _unblock(engine: OutboxContext, rows: Sequence[Row], waits_for: str) -> list[Any]:
+    commands = [UnblockWaiterArgs(execution_id=one, waits_for=waits_for) for one in members(rows)]
+    return await engine.execute_unbounded(commands, actor=ACTOR)
 
 
 def _any_failed(answers: Sequence[Any]) -> bool:
     return any(isinstance(answer, Exception) for answer in answers)
 
 
-async def _run(engine: OutboxContext, commands: Sequence[Command[Any]]) -> list[Any]:
-    return await engine.execute_unbounded(commands, actor=ACTOR)
+async def _run(engine: OutboxContext, command: Command[Any]) -> Any:
+    return (await engine.execute_unbounded([command], actor=ACTOR))[0]
 
 
 # Ledgers and counters
@@ -202,62 +164,29 @@ async def _run(engine: OutboxContext, commands: Sequence[Command[Any]]) -> list[
 
 @operation(PruneLedgersArgs)
 async def prune_ledgers(engine: Context, args: PruneLedgersArgs, _envelope: Envelope) -> LedgersForgotten:
-    """Remove the ledgers of periods that are over, page by page; then join those of what is gone."""
+    """Remove the ledgers of past periods; then, if it is due, merge those of removed executions."""
+    store, identity = engine.store, args.budget_identity
+
+    async def forget(period: int, ids: list[str], *, last: bool) -> None:
+        command = ForgetLedgersArgs(budget_identity=identity, period=period, ledger_ids=tuple(ids), last=last)
+        unwrap(await _run(engine, command))
+
     for _ in range(LEDGER_PAGES_MAX):
-        forgotten = await _prune_page(engine, args.budget_identity)
-        if forgotten.action == "done":
-            await _join_forgotten(engine, args.budget_identity)
-            return forgotten
-    return LedgersForgotten(action="more")
-
-
-async def _prune_page(engine: Context, identity: str) -> LedgersForgotten:
-    """Remove a page of the ledgers of the oldest period that is over."""
-    [budget] = await load_records(engine.store, [key_for(Budget, identity)])
-    if not isinstance(budget, Budget) or budget.oldest_period >= budget.period:
-        return LedgersForgotten(action="done")
-    prefix = f"{key_for(BudgetLedger, identity)}/{budget.oldest_period}/"
-    keys = await engine.store.list_keys(prefix, limit=PAGE)
-    forgetting = ForgetLedgersArgs(
-        budget_identity=identity,
-        period=budget.oldest_period,
-        ledger_ids=tuple(key.partition("/")[2] for key in keys),
-        last=len(keys) < PAGE,
-    )
-    return await _forget(engine, forgetting)
-
-
-async def _join_forgotten(engine: Context, identity: str) -> None:
-    """Join the ledgers of the current period whose executions are gone, if it is time for that."""
-    loaded = await engine.store.load([key_for(Budget, identity)])
-    budget = loaded.rows[0][2]
-    if not isinstance(budget, Budget) or budget.joining_at is None or budget.joining_at > loaded.now:
-        return
-    forgetting = ForgetLedgersArgs(budget_identity=identity, period=budget.period, ledger_ids=(), last=False)
-    async for keys in _pages(engine, f"{key_for(BudgetLedger, identity)}/{budget.period}/"):
-        ledger_ids = await _of_forgotten(engine, keys)
-        await _forget(engine, replace(forgetting, ledger_ids=ledger_ids))
-    await _forget(engine, replace(forgetting, last=True))
-
-
-async def _of_forgotten(engine: Context, keys: list[str]) -> tuple[str, ...]:
-    """Which of some ledgers belong to executions that are gone."""
-    found = [one for one in await load_records(engine.store, keys) if isinstance(one, BudgetLedger)]
-    ledgers = {one.spender: one.identity for one in found if one.spender not in (ADMIN, FORGOTTEN)}
-    executions = await load_records(engine.store, [key_for(Execution, spender) for spender in ledgers])
-    return tuple(
-        ledger_id
-        for ledger_id, execution in zip(ledgers.values(), executions, strict=True)
-        if execution is None
-    )
-
-
-async def _forget(engine: Context, forgetting: ForgetLedgersArgs) -> LedgersForgotten:
-    [answer] = await _run(engine, [forgetting])
-    if isinstance(answer, Exception):
-        raise answer
-    forgotten: LedgersForgotten = answer
-    return forgotten
+        budget = await load_one(store, Budget, identity)
+        if budget is None or budget.oldest_period >= budget.period:
+            break
+        keys = await store.list_keys(key_for(BudgetLedger, f"{identity}/{budget.oldest_period}/"), limit=PAGE)
+        await forget(budget.oldest_period, [key.partition("/")[2] for key in keys], last=len(keys) < PAGE)
+    else:
+        return LedgersForgotten(action="more")
+    if budget is not None and budget.joining_at is not None and budget.joining_at <= await store.now():
+        async for ids in _pages(engine, BudgetLedger, f"{identity}/{budget.period}"):
+            ledgers = {one.spender: one.identity for one in await load_all(store, BudgetLedger, ids)}
+            spenders = ledgers.keys() - {ADMIN, FORGOTTEN}
+            gone = spenders - {one.execution_id for one in await load_all(store, Execution, spenders)}
+            await forget(budget.period, [ledgers[one] for one in ledgers if one in gone], last=False)
+        await forget(budget.period, [], last=True)
+    return LedgersForgotten(action="done")
 
 
 @operation(ReconcileBudgetCountersArgs)
@@ -270,7 +199,6 @@ async def reconcile_budget_counters(
         BudgetNotFound: there is no such budget.
     """
     identity = budget_identity(args.budget_id)
-    total: dict[str, int] = {}
     for _ in range(COUNTS_MAX):
         budget, usage = await load_records(
             engine.store, [key_for(Budget, identity), key_for(BudgetUsage, identity)]
@@ -279,26 +207,17 @@ async def reconcile_budget_counters(
             raise errors.BudgetNotFound(budget_id=args.budget_id)
         if not isinstance(usage, BudgetUsage):
             raise errors.StoreCorrupt(record=key_for(BudgetUsage, identity))
-        total = await _sum_of_ledgers(engine, budget)
+        total = Counter[str]()
+        async for ids in _pages(engine, BudgetLedger, f"{identity}/{budget.period}"):
+            for ledger in await load_all(engine.store, BudgetLedger, ids):
+                total.update(ledger.spent)
         correction = CorrectBudgetUsageArgs(
-            budget_id=args.budget_id, period=budget.period, revision=usage.revision, usage=total
+            budget_id=args.budget_id, period=budget.period, revision=usage.revision, usage=dict(total)
         )
-        [answer] = await engine.decide([(correction, envelope)])
-        if isinstance(answer, Exception):
-            raise answer
+        answer = await decide_one(engine, correction, envelope)
         if answer.action != "busy":
-            return BudgetReconciled(action=answer.action, usage=total)
-    return BudgetReconciled(action="busy", usage=total)
-
-
-async def _sum_of_ledgers(engine: Context, budget: Budget) -> dict[str, int]:
-    total: dict[str, int] = {}
-    async for keys in _pages(engine, f"{key_for(BudgetLedger, budget.identity)}/{budget.period}/"):
-        for ledger in await load_records(engine.store, keys):
-            if isinstance(ledger, BudgetLedger):
-                for name, amount in ledger.spent.items():
-                    total[name] = total.get(name, 0) + amount
-    return total
+            break
+    return BudgetReconciled(action=answer.action, usage=dict(total))
 
 
 @operation(ReconcileQuotaCountersArgs)
@@ -311,25 +230,23 @@ async def reconcile_quota_counters(
         QuotaPolicyNotFound: there is no such policy.
     """
     identity = quota_identity(args.quota_policy_id)
-    active = 0
     for _ in range(COUNTS_MAX):
-        [quota] = await load_records(engine.store, [key_for(QuotaPolicy, identity)])
-        if not isinstance(quota, QuotaPolicy) or envelope.namespace not in (None, quota.namespace):
+        quota = await load_one(engine.store, QuotaPolicy, identity)
+        if quota is None or envelope.namespace not in (None, quota.namespace):
             raise errors.QuotaPolicyNotFound(quota_policy_id=args.quota_policy_id)
-        active = sum([len(keys) async for keys in _pages(engine, f"{key_for(Admission, identity)}/")])
+        active = sum([len(keys) async for keys in _pages(engine, Admission, identity)])
         correction = CorrectQuotaCounterArgs(
             quota_policy_id=args.quota_policy_id, revision=quota.revision, active=active
         )
-        [answer] = await engine.decide([(correction, envelope)])
-        if isinstance(answer, Exception):
-            raise answer
+        answer = await decide_one(engine, correction, envelope)
         if answer.action != "busy":
-            return QuotaReconciled(action=answer.action, active=active)
-    return QuotaReconciled(action="busy", active=active)
+            break
+    return QuotaReconciled(action=answer.action, active=active)
 
 
-async def _pages(engine: Context, prefix: str) -> AsyncIterator[list[str]]:
+async def _pages(engine: Context, kind: type[Record], owner: str) -> AsyncIterator[list[str]]:
+    """The identities of the records of one type below an owner."""
     after: str | None = None
-    while keys := await engine.store.list_keys(prefix, after=after, limit=PAGE):
-        yield keys
+    while keys := await engine.store.list_keys(key_for(kind, f"{owner}/"), after=after, limit=PAGE):
+        yield [key.partition("/")[2] for key in keys]
         after = keys[-1]

@@ -10,7 +10,15 @@ from flowfabric.core.indexes import ANYBODY, ASKED, QUESTIONS, question_order, s
 from flowfabric.core.questions import is_overdue, open_question, people_asked, people_missing, waits_for
 from flowfabric.core.records import Execution, Payload, Signal, Waitpoint, key_for
 from flowfabric.engine.cursors import format_cursor, parse_cursor
-from flowfabric.engine.listing import fill_page, load_executions, merged, scopes_in
+from flowfabric.engine.listing import (
+    fill_page,
+    load_all,
+    load_executions,
+    load_records,
+    members,
+    merged,
+    namespaces_in,
+)
 from flowfabric.engine.operations import operation
 
 if TYPE_CHECKING:
@@ -29,19 +37,21 @@ async def list_questions(engine: Context, args: ListQuestionsArgs, envelope: Env
     after, now = parse_cursor(args.cursor), await engine.store.now()
 
     async def wanted(identities: Iterable[str]) -> list[tuple[Waitpoint, Question]]:
-        records = await _load(engine, (key_for(Waitpoint, identity) for identity in identities))
         return [
             (waitpoint, question)
-            for waitpoint in records.values()
-            if isinstance(waitpoint, Waitpoint) and args.waitpoint_id in (None, waitpoint.waitpoint_id)
+            for waitpoint in await load_all(engine.store, Waitpoint, dict.fromkeys(identities))
+            if args.waitpoint_id in (None, waitpoint.waitpoint_id)
             if (question := open_question(waitpoint)) is not None and not is_overdue(question, now)
             if question.terms is not None or not args.approvals_only
             if args.of is None or waits_for(question, args.of, now)
         ]
 
     if args.execution_id is None:
-        read = merged(engine, await _scopes(engine, envelope.namespace, args.of))
-        page, more = await fill_page(read, lambda rows: wanted(row[1] for row in rows), after, args.limit)
+        scopes = [(QUESTIONS, one) for one in await namespaces_in(engine, QUESTIONS, envelope.namespace)]
+        if args.of is not None:
+            scopes = [(ASKED, scope_of(one, asked)) for _, one in scopes for asked in (args.of, ANYBODY)]
+        read = merged(engine, scopes)
+        page, more, _ = await fill_page(read, lambda rows: wanted(members(rows)), after, args.limit)
     else:
         executions = await load_executions(engine, [args.execution_id], envelope.namespace)
         found = await wanted(f"{one.identity}/{own}" for one in executions for own in one.open_waitpoint_ids)
@@ -50,25 +60,11 @@ async def list_questions(engine: Context, args: ListQuestionsArgs, envelope: Env
 
     keys = [key_for(kind, waitpoint.execution_id) for waitpoint, _ in page for kind in (Execution, Payload)]
     keys += [_answer_key(waitpoint, vote.sequence) for waitpoint, question in page for vote in question.votes]
-    records = await _load(engine, keys)
+    records = {one.key: one for one in await load_records(engine.store, list(set(keys))) if one}
     return QuestionsPage(
         questions=tuple(_describe(waitpoint, question, records, now) for waitpoint, question in page),
         next_cursor=format_cursor(_row(page[-1])) if more and page else None,
     )
-
-
-async def _scopes(engine: Context, namespace: str | None, person: str | None) -> list[tuple[str, str]]:
-    namespaces = await scopes_in(engine, QUESTIONS, None) if namespace is None else [namespace]
-    if person is None:
-        return [(QUESTIONS, one) for one in namespaces]
-    return [(ASKED, scope_of(one, asked)) for one in namespaces for asked in (person, ANYBODY)]
-
-
-async def _load(engine: Context, keys: Iterable[Key]) -> dict[Key, Record | None]:
-    records: dict[Key, Record | None] = dict.fromkeys(keys)
-    if records:
-        records.update((key, record) for key, _, record in (await engine.store.load(list(records))).rows)
-    return records
 
 
 def _row(asked: tuple[Waitpoint, Question]) -> tuple[int, str]:
@@ -80,10 +76,8 @@ def _answer_key(waitpoint: Waitpoint, sequence: int) -> Key:
     return key_for(Signal, f"{waitpoint.execution_id}/{sequence}")
 
 
-def _describe(
-    waitpoint: Waitpoint, question: Question, records: dict[Key, Record | None], now: int
-) -> QuestionInfo:
-    execution, payload = (records[key_for(kind, waitpoint.execution_id)] for kind in (Execution, Payload))
+def _describe(waitpoint: Waitpoint, question: Question, records: dict[Key, Record], now: int) -> QuestionInfo:
+    execution, payload = (records.get(key_for(kind, waitpoint.execution_id)) for kind in (Execution, Payload))
     preview = beginning_of(payload.data, PREVIEW_BYTES) if isinstance(payload, Payload) else ""
     return QuestionInfo(
         namespace=question.namespace,
@@ -109,6 +103,6 @@ def _describe(
                 payload=(signal.payload or b"").decode(errors="replace"),
             )
             for vote in question.votes
-            if isinstance(signal := records[_answer_key(waitpoint, vote.sequence)], Signal)
+            if isinstance(signal := records.get(_answer_key(waitpoint, vote.sequence)), Signal)
         ),
     )

@@ -1,11 +1,7 @@
-"""The same rules inside a transaction that somebody else began and will end.
+"""The same rules, inside a transaction that the user began and will end.
 
-There are no batches here, nobody is woken, and what a commit owes to other records is left to the
-duties of the scanners: none of it is true before that transaction commits. Layers are left out for
-the same reason. Nothing here waits for anything but the store, so over a connection that blocks
-all of it runs to its end without an event loop.
-
-The rule this module keeps: an act takes place as a whole, or it leaves the transaction as it was.
+Nothing here is true before that transaction commits, so there are no batches, notifications or layers, and
+the outbox is left to the scanners. Only the store is awaited, so a blocking connection needs no event loop.
 """
 
 from __future__ import annotations
@@ -13,7 +9,7 @@ from __future__ import annotations
 import random
 import secrets
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from flowfabric import errors
 from flowfabric.contracts.check import check
@@ -22,6 +18,7 @@ from flowfabric.core.work import Envelope, WorkingSet
 from flowfabric.engine.batch import Request, decide
 from flowfabric.engine.commits import build_commit
 from flowfabric.engine.creating import create_once, has_key
+from flowfabric.engine.operations import unwrap
 from flowfabric.engine.sizes import batch_size
 from flowfabric.stores.base import Conflict
 
@@ -37,12 +34,7 @@ _OUTDATED: Final = "the store was changed from outside its lock. Roll the transa
 
 
 class InlineEngine:
-    """Carries out commands that rules alone answer, and creations.
-
-    Args:
-        store: the store, inside the transaction.
-        namespace: the only namespace that the commands may see or change.
-    """
+    """Carries out creations, and commands that a rule alone answers, in one namespace."""
 
     def __init__(self, store: Borrowed, namespace: str) -> None:
         self.store = store
@@ -50,11 +42,7 @@ class InlineEngine:
 
     @asynccontextmanager
     async def act(self) -> AsyncIterator[None]:
-        """What is carried out inside takes place as a whole, or not at all.
-
-        Raises:
-            FlowFabricError: see ``Borrowed.begin``.
-        """
+        """A savepoint: the commands inside take effect together or not at all. See ``Borrowed.begin``."""
         await self.store.begin()
         try:
             yield
@@ -65,46 +53,24 @@ class InlineEngine:
         await self.store.keep()
 
     async def execute(self, command: Command[R], *, namespace: str | None = None) -> R:
-        """Carry out one command inside ``act``.
-
-        Raises:
-            FlowFabricError: the refusal of the command's rule, or a fault of the store.
-        """
-        envelope = self._envelope()
-        answer: Any
+        """Carry out one command inside ``act``. A refusal is raised."""
         if isinstance(command, CreateExecutionArgs) and has_key(command):
             check(command)
-            answer = await create_once(self, command, envelope)
-        else:
-            [answer] = await self.decide([(command, envelope)])
-        if isinstance(answer, Exception):
-            raise answer
-        outcome: R = answer
-        return outcome
+            return cast("R", await create_once(self, command, self._envelope()))
+        return (await self.execute_many([command]))[0]
 
     async def execute_many(self, commands: Sequence[Command[R]]) -> list[R]:
-        """Carry out many commands inside ``act``.
-
-        Raises:
-            FlowFabricError: the first refusal, or a fault of the store.
-        """
+        """Carry out many commands inside ``act``. The first refusal is raised."""
         if any(isinstance(command, CreateExecutionArgs) and has_key(command) for command in commands):
             return [await self.execute(command) for command in commands]
         answers: list[R] = []
         while rest := commands[len(answers) :]:
             batch = rest[: batch_size(rest)]
-            for answer in await self.decide([(command, self._envelope()) for command in batch]):
-                if isinstance(answer, Exception):
-                    raise answer
-                answers.append(answer)
+            answers += map(unwrap, await self.decide([(command, self._envelope()) for command in batch]))
         return answers
 
     async def decide(self, asked: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
-        """Have the rules decide some commands, and write what they changed.
-
-        Returns:
-            For each command its outcome, or the exception that refused it.
-        """
+        """Run the rules and write their changes. Each command gets its outcome or its refusal."""
         batch = [Request(command, envelope) for command, envelope in asked]
         working_set = WorkingSet()
         await decide(self.store, batch, working_set)

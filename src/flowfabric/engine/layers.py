@@ -15,7 +15,7 @@ import re
 import time
 from contextlib import contextmanager
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypedDict, TypeVar, Unpack
 
 import msgspec
 
@@ -34,6 +34,22 @@ FAULTS_MAX: Final = 5
 COOL_DOWN_S: Final = 30.0
 
 _HUMP: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
+
+
+class CallOptions(TypedDict, total=False):
+    """The keywords of ``execute``, for those who pass them on."""
+
+    request_id: str | None
+    namespace: str | None
+    actor: str
+
+
+class BatchOptions(TypedDict, total=False):
+    """The keywords of ``execute_many``, for those who pass them on."""
+
+    request_ids: Sequence[str | None] | None
+    namespace: str | None
+    actor: str
 
 
 class EntryPoint(Protocol):
@@ -108,45 +124,27 @@ class Traced:
         self._inner = inner
         self._tracer = tracer
 
-    async def execute(
-        self,
-        command: Command[R],
-        *,
-        request_id: str | None = None,
-        namespace: str | None = None,
-        actor: str = "",
-    ) -> R:
+    async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
         """Carry out one command inside a span."""
-        with self._tracer.span(f"ff.{operation_name(type(command))}", _attributes(command, namespace)):
-            return await self._inner.execute(command, request_id=request_id, namespace=namespace, actor=actor)
+        values = {shown: getattr(command, name, None) for name, shown in _TRACED.items()}
+        if (fence := getattr(command, "fence", None)) is not None:
+            values.update({name: getattr(fence, name) for name in _FENCED})
+        values["namespace"] = options.get("namespace")
+        attributes = {name: value for name, value in values.items() if value is not None}
+        with self._tracer.span(f"ff.{operation_name(type(command))}", attributes):
+            return await self._inner.execute(command, **options)
 
     async def execute_many(
-        self,
-        commands: Sequence[Command[R]],
-        *,
-        request_ids: Sequence[str | None] | None = None,
-        namespace: str | None = None,
-        actor: str = "",
+        self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
     ) -> list[R | Exception]:
         """Carry out many commands inside one span, which is named after them if they are alike."""
         names = {operation_name(type(command)) for command in commands}
         name = names.pop() if len(names) == 1 else "execute_many"
         attributes: dict[str, str | int] = {"count": len(commands)}
-        if namespace is not None:
+        if (namespace := options.get("namespace")) is not None:
             attributes["namespace"] = namespace
         with self._tracer.span(f"ff.{name}", attributes):
-            return await self._inner.execute_many(
-                commands, request_ids=request_ids, namespace=namespace, actor=actor
-            )
-
-
-def _attributes(command: Command[Any], namespace: str | None) -> dict[str, str | int]:
-    values: dict[str, Any] = {shown: getattr(command, name, None) for name, shown in _TRACED.items()}
-    fence = getattr(command, "fence", None)
-    if fence is not None:
-        values.update({name: getattr(fence, name) for name in _FENCED})
-    values["namespace"] = namespace
-    return {name: value for name, value in values.items() if value is not None}
+            return await self._inner.execute_many(commands, **options)
 
 
 # Metrics
@@ -169,20 +167,11 @@ class Metered:
         self._sink = sink
         self._clock = clock
 
-    async def execute(
-        self,
-        command: Command[R],
-        *,
-        request_id: str | None = None,
-        namespace: str | None = None,
-        actor: str = "",
-    ) -> R:
+    async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
         """Carry out one command and report it."""
         began = self._clock()
         try:
-            answer = await self._inner.execute(
-                command, request_id=request_id, namespace=namespace, actor=actor
-            )
+            answer = await self._inner.execute(command, **options)
         except BaseException as error:
             self.report(command, error, self._clock() - began)
             raise
@@ -190,18 +179,11 @@ class Metered:
         return answer
 
     async def execute_many(
-        self,
-        commands: Sequence[Command[R]],
-        *,
-        request_ids: Sequence[str | None] | None = None,
-        namespace: str | None = None,
-        actor: str = "",
+        self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
     ) -> list[R | Exception]:
         """Carry out many commands and report each."""
         began = self._clock()
-        answers = await self._inner.execute_many(
-            commands, request_ids=request_ids, namespace=namespace, actor=actor
-        )
+        answers = await self._inner.execute_many(commands, **options)
         elapsed_s = self._clock() - began
         for command, answer in zip(commands, answers, strict=True):
             self.report(command, answer, elapsed_s)
@@ -260,14 +242,7 @@ class RateLimited:
         self._clock = clock
         self._buckets = {operation: _Bucket(rate, clock()) for operation, rate in limits.items()}
 
-    async def execute(
-        self,
-        command: Command[R],
-        *,
-        request_id: str | None = None,
-        namespace: str | None = None,
-        actor: str = "",
-    ) -> R:
+    async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
         """Carry out one command.
 
         Raises:
@@ -276,30 +251,18 @@ class RateLimited:
         refusal = self._refusal(command)
         if refusal is not None:
             raise refusal
-        return await self._inner.execute(command, request_id=request_id, namespace=namespace, actor=actor)
+        return await self._inner.execute(command, **options)
 
     async def execute_many(
-        self,
-        commands: Sequence[Command[R]],
-        *,
-        request_ids: Sequence[str | None] | None = None,
-        namespace: str | None = None,
-        actor: str = "",
+        self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
     ) -> list[R | Exception]:
         """Carry out those of the commands that are within their rate; the others are refused."""
-        ids = request_ids if request_ids is not None else [None] * len(commands)
         refusals = [self._refusal(command) for command in commands]
         admitted = [place for place, refusal in enumerate(refusals) if refusal is None]
-        answers: list[R | Exception] = [refusal or errors.RateLimitExceeded() for refusal in refusals]
-        carried_out = await self._inner.execute_many(
-            [commands[place] for place in admitted],
-            request_ids=[ids[place] for place in admitted],
-            namespace=namespace,
-            actor=actor,
-        )
-        for place, answer in zip(admitted, carried_out, strict=True):
-            answers[place] = answer
-        return answers
+        if (ids := options.get("request_ids")) is not None:
+            options["request_ids"] = [ids[place] for place in admitted]
+        answers = iter(await self._inner.execute_many([commands[place] for place in admitted], **options))
+        return [refusal or next(answers) for refusal in refusals]
 
     def _refusal(self, command: Command[Any]) -> errors.RateLimitExceeded | None:
         operation = operation_name(type(command))
@@ -352,14 +315,7 @@ class CircuitBreaker:
             return "closed"
         return "open" if self._clock() - self._opened_at < self._cool_down_s else "half_open"
 
-    async def execute(
-        self,
-        command: Command[R],
-        *,
-        request_id: str | None = None,
-        namespace: str | None = None,
-        actor: str = "",
-    ) -> R:
+    async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
         """Carry out one command.
 
         Raises:
@@ -367,9 +323,7 @@ class CircuitBreaker:
         """
         with self._guarded():
             try:
-                answer = await self._inner.execute(
-                    command, request_id=request_id, namespace=namespace, actor=actor
-                )
+                answer = await self._inner.execute(command, **options)
             except errors.FlowFabricError as error:
                 self._judge(error)
                 raise
@@ -377,12 +331,7 @@ class CircuitBreaker:
             return answer
 
     async def execute_many(
-        self,
-        commands: Sequence[Command[R]],
-        *,
-        request_ids: Sequence[str | None] | None = None,
-        namespace: str | None = None,
-        actor: str = "",
+        self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
     ) -> list[R | Exception]:
         """Carry out many commands; together they count once.
 
@@ -390,9 +339,7 @@ class CircuitBreaker:
             StoreUnreachable: the circuit is open; nothing was sent.
         """
         with self._guarded():
-            answers = await self._inner.execute_many(
-                commands, request_ids=request_ids, namespace=namespace, actor=actor
-            )
+            answers = await self._inner.execute_many(commands, **options)
             faults = [answer for answer in answers if isinstance(answer, errors.StoreError)]
             if faults:
                 self._judge(faults[0])

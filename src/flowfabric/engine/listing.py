@@ -34,7 +34,7 @@ from flowfabric.core.rules.lanes import GIVES_NO_WORK, lane_info
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
 from flowfabric.engine.cursors import format_cursor, parse_cursor
 from flowfabric.engine.operations import operation
-from flowfabric.errors import InvalidInput
+from flowfabric.errors import ExecutionNotFound, InvalidInput
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -97,15 +97,33 @@ async def load_records(store: RecordStore, keys: list[str]) -> list[Record | Non
     return [found[key] for key in keys]
 
 
-async def load_executions(engine: Context, ids: list[str], namespace: str | None) -> list[Execution]:
+async def load_all(store: RecordStore, kind: type[AnyRecord], identities: Iterable[str]) -> list[AnyRecord]:
+    """The records of one type that exist, in order."""
+    records = await load_records(store, [key_for(kind, identity) for identity in identities])
+    return [record for record in records if isinstance(record, kind)]
+
+
+async def load_one(store: RecordStore, kind: type[AnyRecord], identity: str) -> AnyRecord | None:
+    """One record, if it exists."""
+    return next(iter(await load_all(store, kind, [identity])), None)
+
+
+async def load_executions(engine: Context, ids: Iterable[str], namespace: str | None) -> list[Execution]:
     """The executions with these ids that exist in the namespace, in order."""
-    records = await load_records(engine.store, [key_for(Execution, execution_id) for execution_id in ids])
-    return [
-        record
-        for record in records
-        if isinstance(record, Execution) and record.removing_since is None
-        if namespace in (None, record.namespace)
-    ]
+    found = await load_all(engine.store, Execution, ids)
+    return [one for one in found if one.removing_since is None and namespace in (None, one.namespace)]
+
+
+async def require_execution(engine: Context, execution_id: str, namespace: str | None) -> Execution:
+    """One execution of the namespace, or ``ExecutionNotFound``."""
+    if found := await load_executions(engine, [execution_id], namespace):
+        return found[0]
+    raise ExecutionNotFound(execution_id=execution_id)
+
+
+def members(rows: Iterable[Row]) -> list[str]:
+    """The identities that index rows name."""
+    return [member for _, member in rows]
 
 
 @operation(ListExecutionsArgs)
@@ -127,8 +145,8 @@ async def list_executions(
         executions = await load_executions(engine, ids, envelope.namespace)
         return [execution.execution_id for execution in executions]
 
-    page, more = await fill_page(read, keep, after, args.limit)
-    return ListExecutionsPage(executions=tuple(page), next_cursor=page[-1] if more and page else None)
+    page, more, _ = await fill_page(read, keep, after, args.limit)
+    return ListExecutionsPage(executions=tuple(page), next_cursor=page[-1] if more else None)
 
 
 def may_hold(index: str, scope: str, state: PublicState, closed: frozenset[Group]) -> bool:
@@ -162,49 +180,37 @@ async def list_suspended(engine: Context, args: ListSuspendedArgs, envelope: Env
         return [row for row in rows if row[1].startswith(tag)]
 
     read = merged(engine, [(indexes.SUSPENDED, scope) for scope in scopes])
-    page, more = await fill_page(read, keep, after, args.limit)
-    reasons = await _suspension_reasons(engine, [member for _, member in page])
+    page, more, _ = await fill_page(read, keep, after, args.limit)
+    executions = await load_executions(engine, members(page), None)
+    current = [f"{one.execution_id}/{one.suspension_id}" for one in executions if one.suspension_id]
+    reasons = {one.execution_id: one.reason_code for one in await load_all(engine.store, Suspension, current)}
     entries = tuple(
         SuspendedExecutionEntry(execution_id=member, suspended_at_ms=sort, reason=reasons.get(member, ""))
         for sort, member in page
     )
-    return ListSuspendedPage(
-        entries=entries, next_cursor=entries[-1].execution_id if more and entries else None
-    )
+    return ListSuspendedPage(entries=entries, next_cursor=entries[-1].execution_id if more else None)
 
 
 async def _suspended_row(engine: Context, cursor: str, namespace: str | None) -> Row:
     """Where a cursor's execution stands, or stood, in the order of deadlines."""
     for execution in await load_executions(engine, [cursor], namespace):
-        for suspension in await load_records(engine.store, _keys_of_suspensions(execution)):
-            if isinstance(suspension, Suspension):
-                return suspension.timeout_at or indexes.FOREVER, cursor
+        # The latest first. Only the attempt names a suspension that a cancellation or a deadline ended.
+        of_attempt = execution.attempt and execution.attempt.suspension_id
+        ids = filter(None, (execution.suspension_id, of_attempt, execution.resumed_suspension_id))
+        if found := await load_all(engine.store, Suspension, [f"{cursor}/{one}" for one in ids]):
+            return found[0].timeout_at or indexes.FOREVER, cursor
     rule = "an execution that is or was suspended; begin again without a cursor"
     raise InvalidInput(field="cursor", value=cursor, rule=rule)
-
-
-def _keys_of_suspensions(execution: Execution) -> list[Key]:
-    """Where the latest suspension may be, the latest place first.
-
-    One that a cancellation or a deadline has ended is known by its attempt only.
-    """
-    put_aside_for = "" if execution.attempt is None else execution.attempt.suspension_id
-    ids = (execution.suspension_id, put_aside_for, execution.resumed_suspension_id)
-    return [key_for(Suspension, f"{execution.execution_id}/{found}") for found in ids if found]
-
-
-async def _suspension_reasons(engine: Context, ids: list[str]) -> dict[str, str]:
-    executions = await load_executions(engine, ids, None)
-    open_ones = [f"{found.execution_id}/{found.suspension_id}" for found in executions if found.suspension_id]
-    suspensions = await load_records(engine.store, [key_for(Suspension, identity) for identity in open_ones])
-    return {found.execution_id: found.reason_code for found in suspensions if isinstance(found, Suspension)}
 
 
 @operation(ListLanesArgs)
 async def list_lanes(engine: Context, args: ListLanesArgs, envelope: Envelope) -> ListLanesPage:
     """Every lane that has executions, ended ones included, or that an operator has set."""
     found: set[Group] = set()
-    for namespace in await _namespaces(engine, envelope.namespace):
+    namespaces = set(await namespaces_in(engine, indexes.CREATED, envelope.namespace))
+    if envelope.namespace is None:
+        namespaces.update(_group_of(scope)[0] for scope in await scopes_in(engine, indexes.LANES, None))
+    for namespace in sorted(namespaces):
         for index in LANE_INDEXES:
             found |= await _lanes_in(engine, index, namespace, args.cursor, args.limit)
     names = sorted({name for _, name in found})
@@ -216,14 +222,6 @@ async def list_lanes(engine: Context, args: ListLanesArgs, envelope: Envelope) -
         next_cursor=page[-1] if len(names) > len(page) and page else None,
         details=tuple(lane_info(*group, lanes.get(group)) for group in groups),
     )
-
-
-async def _namespaces(engine: Context, namespace: str | None) -> list[str]:
-    """The namespace that the caller is bound to, or all that have lanes."""
-    if namespace is not None:
-        return [namespace]
-    set_by_operators = {_group_of(scope)[0] for scope in await scopes_in(engine, indexes.LANES, None)}
-    return sorted(set_by_operators | set(await scopes_in(engine, indexes.CREATED, None)))
 
 
 async def _lanes_in(
@@ -252,14 +250,12 @@ def _group_of(scope: str) -> Group:
 
 
 async def _load_lanes(engine: Context, groups: Iterable[Group]) -> dict[Group, Lane]:
-    """What operators have said about some lanes."""
-    keys = [key_for(Lane, lane_identity(*group)) for group in groups]
-    records = await load_records(engine.store, keys) if keys else []
-    return {(lane.namespace, lane.lane_id): lane for lane in records if isinstance(lane, Lane)}
+    lanes = await load_all(engine.store, Lane, [lane_identity(*group) for group in groups])
+    return {(lane.namespace, lane.lane_id): lane for lane in lanes}
 
 
 async def lanes_set(engine: Context, namespace: str | None, lane_id: str | None = None) -> dict[Group, Lane]:
-    """What operators have said about any lane, of one namespace or of all."""
+    """The lanes whose state an operator has set, in one namespace or in all."""
     scopes = await scopes_in(engine, indexes.LANES, namespace, lane_id)
     return await _load_lanes(engine, [_group_of(scope) for scope in scopes])
 
@@ -286,7 +282,7 @@ async def scan_eligible(engine: Context, args: ScanEligibleArgs, envelope: Envel
         return [found.execution_id for found in executions if found.phase is LifecyclePhase.RUNNABLE]
 
     read = merged(engine, [(indexes.ELIGIBLE, scope) for scope in scopes])
-    page, _ = await fill_page(read, keep, None, args.limit)
+    page, _, _ = await fill_page(read, keep, None, args.limit)
     return EligibleExecutions(executions=tuple(page))
 
 
@@ -309,10 +305,10 @@ async def list_expired_leases(
         return [(row, entry) for row in rows if (entry := entries.get(row[1])) is not None]
 
     # The cursor names a row of the caller's own: another one's id is not for its eyes.
-    page, more = await fill_page(read, keep, parse_cursor(args.cursor), args.limit)
+    page, more, _ = await fill_page(read, keep, parse_cursor(args.cursor), args.limit)
     return ListExpiredLeasesPage(
         entries=tuple(entry for _, entry in page),
-        next_cursor=format_cursor(page[-1][0]) if more and page else None,
+        next_cursor=format_cursor(page[-1][0]) if more else None,
     )
 
 
@@ -338,30 +334,12 @@ async def fill_page(
     keep: Callable[[list[P]], Awaitable[list[T]]],
     after: P | None,
     limit: int,
-) -> tuple[list[T], bool]:
-    """A page of what is kept of the places behind ``after``, and whether there is more.
-
-    It reads on until the page is full or nothing is left: what is not kept, such as rows of other
-    namespaces, makes no page short.
-    """
-    found, more, _ = await walk_page(read, keep, after, limit)
-    return found, more
-
-
-async def walk_page(
-    read: Callable[[P | None, int], Awaitable[list[P]]],
-    keep: Callable[[list[P]], Awaitable[list[T]]],
-    after: P | None,
-    limit: int,
     places_max: int | None = None,
 ) -> tuple[list[T], bool, P | None]:
-    """Like ``fill_page``, but looks at no more than so many places.
-
-    What is kept seldom is looked for in ever larger steps.
+    """Read behind ``after``, in growing steps, until ``keep`` has let a full page through.
 
     Returns:
-        What was kept, whether there is more for certain, and the place behind which to go on if the
-        page is not full because the bound was reached.
+        The page, whether more follows for certain, and where to go on if ``places_max`` cut the page short.
     """
     found: list[T] = []
     step, looked_at = limit + 1, 0
@@ -375,7 +353,7 @@ async def walk_page(
         if places_max is not None and looked_at >= places_max and len(found) <= limit:
             return found, False, after
         step = min(2 * step, max(PLACES_PER_READ, limit + 1))
-    return found[:limit], len(found) > limit, None
+    return found[:limit], len(found) > limit > 0, None
 
 
 def merged(
@@ -406,12 +384,11 @@ async def newest_records(
     since: int | None = None,
 ) -> tuple[list[AnyRecord], str | None]:
     """A page of the records in an index by time that has a scope for each namespace, and the next cursor."""
-    scopes = await scopes_in(engine, index, None) if namespace is None else [namespace]
+    scopes = await namespaces_in(engine, index, namespace)
     read = merged(engine, [(index, scope) for scope in scopes], descending=True, upto=since)
     rows = await read(parse_cursor(cursor), limit + 1)
-    records = await load_records(engine.store, [key_for(record_type, member) for _, member in rows[:limit]])
     next_cursor = format_cursor(rows[limit - 1]) if len(rows) > limit else None
-    return [record for record in records if isinstance(record, record_type)], next_cursor
+    return await load_all(engine.store, record_type, members(rows[:limit])), next_cursor
 
 
 async def scopes_in(
@@ -427,3 +404,8 @@ async def scopes_in(
         if len(scopes) < SCOPES_PER_READ:
             # A prefix that ends in a lane's name also begins the names of other lanes.
             return [scope for scope in found if lane_id is None or scope.split(SEPARATOR)[1] == lane_id]
+
+
+async def namespaces_in(engine: Context, index: str, namespace: str | None) -> list[str]:
+    """The caller's namespace or, for an unrestricted caller, all that are scopes of the index."""
+    return await scopes_in(engine, index, None) if namespace is None else [namespace]

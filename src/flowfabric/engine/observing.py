@@ -1,8 +1,6 @@
-"""What an engine tells whoever watches it: its commits, its sweeps, how far its readers are behind.
+"""The hook for metrics about commits, sweeps and feed lag.
 
-The rule this module keeps: an observer only counts. It is called on the event loop, between two
-steps of the engine, so it must be quick, must not wait and must not raise. Where nobody observes,
-nothing is measured.
+An observer is called on the event loop, so it must be quick and must not raise. Without one nothing is timed.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ An operation is registered for a command type and is carried out instead of a ru
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
@@ -17,23 +17,20 @@ if TYPE_CHECKING:
 C = TypeVar("C")
 R = TypeVar("R")
 
-CarryOut: TypeAlias = "Callable[[Context, Any, Envelope], Awaitable[Any]]"
+CarryOut: TypeAlias = "Callable[[Context, C, Envelope], Awaitable[R]]"
 
 
-class Operation:
+class Operation(NamedTuple):
     """How a command type is carried out."""
 
-    __slots__ = ("applies", "carry_out")
-
-    def __init__(self, carry_out: CarryOut, applies: Callable[[Any], bool] | None) -> None:
-        self.carry_out = carry_out
-        self.applies = applies
+    carry_out: CarryOut[Any, Any]
+    applies: Callable[[Any], bool] | None
 
 
 OPERATIONS: Final[dict[type[Command[Any]], Operation]] = {}
 
 
-def operation_for(command: Command[Any]) -> CarryOut | None:
+def operation_for(command: Command[Any]) -> CarryOut[Any, Any] | None:
     """The operation that carries this command out, or None if its rule does."""
     found = OPERATIONS.get(type(command))
     if found is None or (found.applies is not None and not found.applies(command)):
@@ -43,20 +40,25 @@ def operation_for(command: Command[Any]) -> CarryOut | None:
 
 def operation(
     command_type: type[C], *, applies: Callable[[C], bool] | None = None
-) -> Callable[
-    [Callable[[Context, C, Envelope], Awaitable[R]]],
-    Callable[[Context, C, Envelope], Awaitable[R]],
-]:
-    """Register the decorated coroutine function as the way to carry out ``command_type``.
+) -> Callable[[CarryOut[C, R]], CarryOut[C, R]]:
+    """Register a coroutine function that gets the engine, the checked command and its envelope."""
 
-    It gets the engine, the checked command, and the envelope (request id, namespace, actor).
-    """
-
-    def register(
-        carry_out: Callable[[Context, C, Envelope], Awaitable[R]],
-    ) -> Callable[[Context, C, Envelope], Awaitable[R]]:
+    def register(carry_out: CarryOut[C, R]) -> CarryOut[C, R]:
         assert command_type not in OPERATIONS, f"{command_type.__name__} already has an operation"
         OPERATIONS[command_type] = Operation(carry_out, applies)  # type: ignore[index]
         return carry_out
 
     return register
+
+
+async def decide_one(engine: Context, command: Command[R], envelope: Envelope) -> R:
+    """Run the rule of a command, bypassing its operation. A refusal is raised."""
+    answers: list[R | Exception] = await engine.decide([(command, envelope)])
+    return unwrap(answers[0])
+
+
+def unwrap(answer: R | Exception) -> R:
+    """Return an outcome, or raise the exception that stands in its place."""
+    if isinstance(answer, Exception):
+        raise answer
+    return answer

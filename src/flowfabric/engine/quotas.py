@@ -16,10 +16,10 @@ from flowfabric.contracts.quotas import (
 )
 from flowfabric.core.commands import UnblockWaiterArgs
 from flowfabric.core.indexes import QUOTA_KEYS, RESUMING, WAITING, quota_queue_row
-from flowfabric.core.records import Execution, QuotaPolicy, key_for
+from flowfabric.core.records import Execution, QuotaPolicy
 from flowfabric.core.state import is_eligible
-from flowfabric.engine.listing import load_executions, load_records
-from flowfabric.engine.operations import operation
+from flowfabric.engine.listing import load_all, load_executions, members
+from flowfabric.engine.operations import operation, unwrap
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
@@ -38,9 +38,6 @@ async def admit_in_order(
     """Ask for the admission of an execution after asking for those before it in the queue of its key.
 
     Workers meet work in no strict order. This way the room goes to the first of the queue whichever is met.
-
-    Raises:
-        FlowFabricError: see the rule.
     """
     quota_id = quota_key_id_of(args.quota_policy_id, args.quota_key)
     ahead = [one for one in await _ahead(engine, args, envelope) if one.quota_id in (None, quota_id)]
@@ -56,9 +53,7 @@ async def admit_in_order(
         )
         for one in ahead
     ]
-    answer: CheckAdmissionResult | Exception = (await engine.decide([*first, (args, envelope)]))[-1]
-    if isinstance(answer, Exception):
-        raise answer
+    answer: CheckAdmissionResult = unwrap((await engine.decide([*first, (args, envelope)]))[-1])
     return answer
 
 
@@ -78,8 +73,8 @@ async def list_quota_keys(engine: Context, args: ListQuotaKeysArgs, envelope: En
     """The busiest keys of a quota policy; none if there is no such policy."""
     store, keys = engine.store, []
     rows = await store.read_index(QUOTA_KEYS, args.quota_policy_id, limit=args.limit, descending=True)
-    for quota in await load_records(store, [key_for(QuotaPolicy, member) for _, member in rows]):
-        if isinstance(quota, QuotaPolicy) and envelope.namespace in (None, quota.namespace):
+    for quota in await load_all(store, QuotaPolicy, members(rows)):
+        if envelope.namespace in (None, quota.namespace):
             scopes = (quota.quota_policy_id, quota.quota_policy_id + RESUMING) if quota.waiting else ()
             waiting = sum([await store.count_index(WAITING, scope, limit=WAITING_MAX) for scope in scopes])
             keys.append(

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 from flowfabric.contracts.schedules import ListSchedulesArgs, SchedulesPage
 from flowfabric.core.indexes import EVERYWHERE, SCHEDULES
-from flowfabric.core.records import Schedule, key_for
+from flowfabric.core.records import Schedule
 from flowfabric.core.rules.schedules import schedule_info
 from flowfabric.engine.cursors import format_cursor, parse_cursor
-from flowfabric.engine.listing import load_records
+from flowfabric.engine.listing import load_all
 from flowfabric.engine.operations import operation
 
 if TYPE_CHECKING:
@@ -27,10 +27,8 @@ async def list_schedules(engine: Context, args: ListSchedulesArgs, envelope: Env
         SCHEDULES, scope, after=parse_cursor(args.cursor), limit=args.limit + 1
     )
     page = rows[: args.limit]
-    found = await load_records(
-        engine.store, [key_for(Schedule, member.rpartition(" ")[2]) for _, member in page]
-    )
+    found = await load_all(engine.store, Schedule, [member.rpartition(" ")[2] for _, member in page])
     return SchedulesPage(
-        schedules=tuple(schedule_info(one) for one in found if isinstance(one, Schedule) and not one.ended),
+        schedules=tuple(schedule_info(one) for one in found if not one.ended),
         next_cursor=format_cursor(page[-1]) if len(rows) > args.limit else None,
     )

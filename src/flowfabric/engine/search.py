@@ -15,14 +15,23 @@ from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, L
 from flowfabric.contracts.states import PublicState
 from flowfabric.core import filters, indexes
 from flowfabric.core.indexes import SEPARATOR, scope_of
-from flowfabric.core.records import Execution, Flow, FlowMember, Lane, Payload, flow_identity, key_for
+from flowfabric.core.records import Execution, Flow, FlowMember, Lane, Payload, flow_identity
 from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.state import blocking_detail, public_state
 from flowfabric.core.vocabulary import LeaseState
 from flowfabric.engine import listing
 from flowfabric.engine.backfill import is_indexed
 from flowfabric.engine.cursors import format_cursor, parse_cursor
-from flowfabric.engine.listing import INDEXES_OF_STATE, Group, Row, Scope, load_executions, load_records
+from flowfabric.engine.listing import (
+    INDEXES_OF_STATE,
+    Group,
+    Row,
+    Scope,
+    load_all,
+    load_executions,
+    load_one,
+    members,
+)
 from flowfabric.engine.operations import operation
 from flowfabric.errors import InvalidInput
 
@@ -100,7 +109,7 @@ class Search:
     @classmethod
     async def begin(cls, engine: Context, namespace: str | None) -> Search:
         """Prepare searches in one namespace, or in all."""
-        seen = await listing.scopes_in(engine, indexes.CREATED, None) if namespace is None else [namespace]
+        seen = await listing.namespaces_in(engine, indexes.CREATED, namespace)
         return cls(engine, namespace, seen, await listing.lanes_set(engine, namespace))
 
     async def page(
@@ -128,7 +137,7 @@ class Search:
         read_from = {index for index, _ in plan.scopes}
 
         async def keep(rows: list[Row]) -> list[tuple[Row, Execution]]:
-            loaded = await load_executions(self.engine, list({row[1] for row in rows}), self._namespace)
+            loaded = await load_executions(self.engine, set(members(rows)), self._namespace)
             seen = (under_lane(one, self._lanes.get((one.namespace, one.lane_id))) for one in loaded)
             fitting = {one.execution_id: one for one in seen if filters.matches(one, wanted)}
             return [
@@ -137,10 +146,10 @@ class Search:
                 if row[1] in fitting and not _is_second_row(row, fitting[row[1]], read_from, plan.since)
             ]
 
-        page, more, stopped_at = await listing.walk_page(
+        page, more, stopped_at = await listing.fill_page(
             read, keep, row_of(cursor), limit, rows_max or listing.PLACES_PER_CALL
         )
-        last = page[-1][0] if more and page else stopped_at
+        last = page[-1][0] if more else stopped_at
         return Found(
             [execution for _, execution in page],
             next_cursor=None if last is None else plan.order + format_cursor(last),
@@ -256,7 +265,7 @@ class Search:
         return count
 
     async def _sorted_by_submission(self, rows: list[Row]) -> Read:
-        loaded = await load_executions(self.engine, list({row[1] for row in rows}), self._namespace)
+        loaded = await load_executions(self.engine, set(members(rows)), self._namespace)
         ordered = sorted(((one.created_at, one.execution_id) for one in loaded), reverse=True)
 
         async def read(after: Row | None, limit: int) -> list[Row]:
@@ -269,12 +278,12 @@ class Search:
         store, identity = self.engine.store, flow_identity(flow_id)
 
         async def read(after: Row | None, limit: int) -> list[Row]:
-            [flow] = await load_records(store, [key_for(Flow, identity)])
-            if not isinstance(flow, Flow) or flow.namespace not in self.namespaces:
+            flow = await load_one(store, Flow, identity)
+            if flow is None or flow.namespace not in self.namespaces:
                 return []
             positions = range(0 if after is None else after[0] + 1, flow.node_count)[:limit]
-            members = await load_records(store, [key_for(FlowMember, f"{identity}/{at}") for at in positions])
-            return [(one.position, one.execution_id) for one in members if isinstance(one, FlowMember)]
+            found = await load_all(store, FlowMember, [f"{identity}/{at}" for at in positions])
+            return [(one.position, one.execution_id) for one in found]
 
         return read
 
@@ -305,11 +314,10 @@ async def summarize(
 ) -> tuple[ExecutionSummary, ...]:
     """What a list shows of some executions."""
     previews: dict[str, str] = {}
-    keys = [key_for(Payload, one.execution_id) for one in executions] if with_input else []
-    for start in range(0, len(keys), PAYLOADS_PER_LOAD):
-        for payload in await load_records(engine.store, keys[start : start + PAYLOADS_PER_LOAD]):
-            if isinstance(payload, Payload):
-                previews[payload.execution_id] = filters.beginning_of(payload.data, PREVIEW_BYTES)
+    ids = [one.execution_id for one in executions] if with_input else []
+    for start in range(0, len(ids), PAYLOADS_PER_LOAD):
+        for payload in await load_all(engine.store, Payload, ids[start : start + PAYLOADS_PER_LOAD]):
+            previews[payload.execution_id] = filters.beginning_of(payload.data, PREVIEW_BYTES)
     return tuple(
         ExecutionSummary(
             execution_id=execution.execution_id,

@@ -24,7 +24,7 @@ from flowfabric.core.records import (
     budget_identity,
     key_for,
 )
-from flowfabric.engine.listing import load_executions, load_records
+from flowfabric.engine.listing import load_all, load_executions, load_records, members
 from flowfabric.engine.operations import operation
 
 if TYPE_CHECKING:
@@ -46,11 +46,11 @@ async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelop
     if envelope.namespace not in (None, namespace):
         raise errors.InvalidInput(field="namespace", value=namespace, rule=f"must be {envelope.namespace!r}")
     after = "" if args.after is None else budget_identity(args.after)
-    keys = [key_for(Budget, identity) for identity in await _budget_identities(engine) if identity > after]
+    ids = [identity for identity in await _budget_identities(engine) if identity > after]
     found: list[Budget] = []
-    for start in range(0, len(keys), PAGE):
-        records = await load_records(engine.store, keys[start : start + PAGE])
-        found += [one for one in records if isinstance(one, Budget) and namespace in (None, one.namespace)]
+    for start in range(0, len(ids), PAGE):
+        records = await load_all(engine.store, Budget, ids[start : start + PAGE])
+        found += [one for one in records if namespace in (None, one.namespace)]
         if len(found) > args.limit:
             break
     budgets = sorted(found[: args.limit], key=lambda budget: (budget.namespace, budget.name))
@@ -115,8 +115,7 @@ async def list_top_spenders(engine: Context, args: ListTopSpendersArgs, envelope
     )
     scope = scope_of(budget.budget_id, str(budget.period), dimension)
     rows = await engine.store.read_index(SPENDERS, scope, limit=args.limit, descending=True)
-    records = await load_records(engine.store, [key_for(BudgetLedger, member) for _, member in rows])
-    ledgers = [one for one in records if isinstance(one, BudgetLedger)]
+    ledgers = await load_all(engine.store, BudgetLedger, members(rows))
     ids = [one.spender for one in ledgers if one.spender not in (ADMIN, FORGOTTEN)]
     kinds = {
         one.execution_id: one.execution_kind for one in await load_executions(engine, ids, budget.namespace)

@@ -7,7 +7,7 @@ crash left.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.workers import (
     ListWorkersArgs,
@@ -31,20 +31,29 @@ from flowfabric.core.commands import (
     WorkerLeaseSettled,
 )
 from flowfabric.core.indexes import scope_of
-from flowfabric.core.records import WorkerDeath, WorkerRegistration, key_for, worker_identity
+from flowfabric.core.records import WorkerDeath, WorkerRegistration, worker_identity
 from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.engine.cursors import format_cursor, parse_cursor
-from flowfabric.engine.listing import Row, fill_page, load_executions, load_records, merged, scopes_in
-from flowfabric.engine.operations import operation
+from flowfabric.engine.listing import (
+    Row,
+    fill_page,
+    load_all,
+    load_executions,
+    load_one,
+    members,
+    merged,
+    namespaces_in,
+    scopes_in,
+)
+from flowfabric.engine.operations import decide_one, operation
 
 if TYPE_CHECKING:
-    from flowfabric.contracts.ids import LaneId
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
 PAGE: Final = 100
 HELD_BACK_MAX: Final = 1_000
-"""How much of a lane's work one new worker lets go that others have held back."""
+"""How much held-back work a new worker retries in each lane. The rest waits for its backoff."""
 PAGES_MAX: Final = 100
 """How many pages of leases are revoked at once; the duty goes on with what is left."""
 
@@ -53,34 +62,19 @@ PAGES_MAX: Final = 100
 async def register_worker(
     engine: Context, args: RegisterWorkerArgs, envelope: Envelope
 ) -> RegisterWorkerResult:
-    """Put a worker on record. If it is new, and so may be its code, it tries what others have held back.
-
-    Raises:
-        InvalidInput, InstanceIdReassigned: see the rule.
-    """
-    [answer] = await engine.decide([(args, envelope)])
-    if isinstance(answer, Exception):
-        raise answer
+    """Register a worker. A new one retries the work that workers of other releases have held back."""
+    answer = await decide_one(engine, args, envelope)
     if isinstance(answer, WorkerRegistered) and args.release:
         for lane_id in args.lanes:
-            await _retry_held_back(engine, args, lane_id)
-    outcome: RegisterWorkerResult = answer
-    return outcome
-
-
-async def _retry_held_back(engine: Context, worker: RegisterWorkerArgs, lane_id: LaneId) -> None:
-    """Let a lane's work go that other releases have held back. What is beyond a page waits for its time."""
-    scope = scope_of(worker.namespace, lane_id, BlockerKind.ROUTE)
-    rows = await engine.store.read_index(indexes.BLOCKED, scope, limit=HELD_BACK_MAX)
-    found = await load_executions(engine, [execution_id for _, execution_id in rows], worker.namespace)
-    await engine.execute_unbounded(
-        [
-            RetryHeldBackArgs(execution_id=execution.execution_id, release=worker.release)
-            for execution in found
-            if execution.held_back_by != worker.release
-            if not worker.kinds or execution.execution_kind in worker.kinds
-        ]
-    )
+            scope = scope_of(args.namespace, lane_id, BlockerKind.ROUTE)
+            rows = await engine.store.read_index(indexes.BLOCKED, scope, limit=HELD_BACK_MAX)
+            retries = [
+                RetryHeldBackArgs(execution_id=one.execution_id, release=args.release)
+                for one in await load_executions(engine, members(rows), args.namespace)
+                if one.held_back_by != args.release and (not args.kinds or one.execution_kind in args.kinds)
+            ]
+            await engine.execute_unbounded(retries)
+    return answer
 
 
 @operation(MarkWorkerDeadArgs)
@@ -92,10 +86,7 @@ async def mark_worker_dead(
     Raises:
         InvalidInput: the namespace is not the caller's.
     """
-    [answer] = await engine.decide([(args, envelope)])
-    if isinstance(answer, Exception):
-        raise answer
-    if not isinstance(answer, WorkerMarkedDead):
+    if not isinstance(await decide_one(engine, args, envelope), WorkerMarkedDead):
         return WorkerNotRegistered()
     revoked = 0
     identity = worker_identity(args.namespace, args.worker_instance_id)
@@ -115,15 +106,15 @@ async def settle_worker_death(
 
 async def _settle(engine: Context, death_id: str) -> int:
     """Revoke the leases of a dead worker. Its death is forgotten once none is left to look at."""
-    [death] = await load_records(engine.store, [key_for(WorkerDeath, death_id)])
-    if not isinstance(death, WorkerDeath):
+    death = await load_one(engine.store, WorkerDeath, death_id)
+    if death is None:
         return 0
     revoked, failed, after = 0, False, None
     scope = scope_of(death.namespace, death.worker_instance_id)
     for _ in range(PAGES_MAX):
         page = await engine.store.read_index(indexes.WORKER_LEASES, scope, after=after, limit=PAGE)
         answers = await engine.execute_unbounded([_revocation(death, member) for _, member in page])
-        revoked += sum(_is_revoked(answer) for answer in answers)
+        revoked += answers.count(WorkerLeaseSettled(action="revoked"))
         failed = failed or any(isinstance(answer, Exception) for answer in answers)
         if len(page) < PAGE:
             break
@@ -145,53 +136,30 @@ def _revocation(death: WorkerDeath, execution_id: str) -> RevokeDeadWorkersLease
     )
 
 
-def _is_revoked(answer: Any) -> bool:
-    return isinstance(answer, WorkerLeaseSettled) and answer.action == "revoked"
-
-
 @operation(ListWorkersArgs)
 async def list_workers(engine: Context, args: ListWorkersArgs, envelope: Envelope) -> ListWorkersPage:
-    """The workers on record, those that registered first come first."""
-    scopes = await _scopes(engine, args, envelope.namespace)
-    read = merged(engine, scopes)
+    """The registered workers, the oldest registration first."""
+    store, index, after = engine.store, indexes.WORKERS, parse_cursor(args.cursor)
+    namespace = args.namespace if envelope.namespace is None else envelope.namespace
+    if args.namespace not in (None, namespace):
+        return ListWorkersPage(workers=())
+    if args.lane_id is None:
+        scopes = await namespaces_in(engine, index, namespace)
+    else:
+        index = indexes.WORKER_LANES
+        scopes = await scopes_in(engine, index, namespace, args.lane_id)
 
     async def keep(rows: list[Row]) -> list[tuple[Row, WorkerRegistration]]:
-        workers = await load_records(
-            engine.store, [key_for(WorkerRegistration, member) for _, member in rows]
-        )
-        return [
-            (row, worker)
-            for row, worker in zip(rows, workers, strict=True)
-            if isinstance(worker, WorkerRegistration)
-        ]
+        found = {one.identity: one for one in await load_all(store, WorkerRegistration, members(rows))}
+        return [(row, found[row[1]]) for row in rows if row[1] in found]
 
-    page, more = await fill_page(read, keep, parse_cursor(args.cursor), args.limit)
-    now = await engine.store.now()
-    counts = [await _held_leases(engine, worker) if args.count_leases else None for _, worker in page]
-    return ListWorkersPage(
-        workers=tuple(
-            worker_info(worker, now, count) for (_, worker), count in zip(page, counts, strict=True)
-        ),
-        next_cursor=format_cursor(page[-1][0]) if more and page else None,
-    )
-
-
-async def _scopes(engine: Context, args: ListWorkersArgs, bound: str | None) -> list[tuple[str, str]]:
-    """Where the workers stand that are asked for, and that the caller may see."""
-    if bound is not None and args.namespace not in (None, bound):
-        return []
-    namespace = args.namespace if bound is None else bound
-    if args.lane_id is not None:
-        scopes = await scopes_in(engine, indexes.WORKER_LANES, namespace, args.lane_id)
-        return [(indexes.WORKER_LANES, scope) for scope in scopes]
-    if namespace is not None:
-        return [(indexes.WORKERS, namespace)]
-    return [(indexes.WORKERS, scope) for scope in await scopes_in(engine, indexes.WORKERS, None)]
-
-
-async def _held_leases(engine: Context, worker: WorkerRegistration) -> int:
-    scope = scope_of(worker.namespace, worker.worker_instance_id)
-    return await engine.store.count_index(indexes.WORKER_LEASES, scope)
+    page, more, _ = await fill_page(merged(engine, [(index, one) for one in scopes]), keep, after, args.limit)
+    now, workers = await store.now(), []
+    for _, worker in page:
+        scope = scope_of(worker.namespace, worker.worker_instance_id)
+        held = await store.count_index(indexes.WORKER_LEASES, scope) if args.count_leases else None
+        workers.append(worker_info(worker, now, held))
+    return ListWorkersPage(workers=tuple(workers), next_cursor=format_cursor(page[-1][0]) if more else None)
 
 
 def worker_info(worker: WorkerRegistration, now: int, held_leases: int | None = None) -> WorkerInfo:

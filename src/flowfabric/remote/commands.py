@@ -78,12 +78,7 @@ class RequestTracing(Protocol):
 
 
 class Commands:
-    """Sends commands to a server.
-
-    Args:
-        connection: the way there.
-        tracing: opens spans for requests.
-    """
+    """Batches commands and sends them to a server."""
 
     def __init__(self, connection: Connection, tracing: RequestTracing | None) -> None:
         self._connection = connection
@@ -108,13 +103,9 @@ class Commands:
             FlowFabricError: the server's refusal, or that no answer came.
         """
         kind = type(command)
-        result = {"operation": operation_name(kind), "command": command, "request_id": request_id}
+        body = {"operation": operation_name(kind), "command": command, "request_id": request_id}
         sent = Sent(
-            kind,
-            pack(result, MSGPACK),
-            namespace,
-            asyncio.get_running_loop().create_future(),
-            self._caller(),
+            kind, pack(body, MSGPACK), namespace, asyncio.get_running_loop().create_future(), self._caller()
         )
         self._queue.append(sent)
         if len(self._senders) < REQUESTS_MAX:
@@ -126,8 +117,8 @@ class Commands:
     async def send_alone(self, command: Command[Any], request_id: str, namespace: str | None) -> Any:
         """Send a command that the server may answer late, in a request of its own."""
         kind = type(command)
-        path, result = f"/v1/commands/{operation_name(kind)}", {"Idempotency-Key": request_id}
-        data = await self._post(path, pack(command, MSGPACK), result, namespace, [self._caller()], waits=True)
+        path, key = f"/v1/commands/{operation_name(kind)}", {"Idempotency-Key": request_id}
+        data = await self._post(path, pack(command, MSGPACK), key, namespace, [self._caller()], waits=True)
         return read_answer(data, result_type_of(kind))
 
     async def _send_queued(self) -> None:
@@ -174,7 +165,6 @@ class Commands:
         *,
         waits: bool = False,
     ) -> bytes:
-        result = {"Content-Type": MSGPACK, **headers, **bounds(namespace)}
         tracing, server = self._tracing, self._connection.url
         span = nullcontext({}) if tracing is None else tracing.asking("POST", path, callers, server=server)
         with span as carried:
@@ -184,7 +174,7 @@ class Commands:
                 is_closing=lambda: self._is_closing,
                 on_answer=None if tracing is None else tracing.answered,
                 content=body,
-                headers={**result, **carried},
+                headers={"Content-Type": MSGPACK, **headers, **bounds(namespace), **carried},
             )
 
     def _caller(self) -> Any:

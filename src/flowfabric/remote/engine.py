@@ -9,7 +9,7 @@ import asyncio
 import itertools
 import logging
 import secrets
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack
 
 from flowfabric import errors
 from flowfabric.contracts.check import check
@@ -18,6 +18,7 @@ from flowfabric.contracts.flows import CancelFlowArgs
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.streams import TailFramesArgs
 from flowfabric.engine.feeds import Subscribing
+from flowfabric.engine.layers import BatchOptions, CallOptions
 from flowfabric.engine.notifier import Notifier
 from flowfabric.engine.ownership import Owned, OwnerLoop
 from flowfabric.remote.commands import Commands, bounds
@@ -51,31 +52,21 @@ class CoreHandler:
     def __init__(self, engine: HttpEngine) -> None:
         self._engine = engine
 
-    async def execute(
-        self,
-        command: Command[R],
-        *,
-        request_id: str | None = None,
-        namespace: str | None = None,
-        actor: str = "",
-    ) -> R:
+    async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
         """Send one command. The server knows the actor by the token."""
         check(command)
-        return await self._engine.send(command, request_id, namespace)
+        return await self._engine.send(command, options.get("request_id"), options.get("namespace"))
 
     async def execute_many(
-        self,
-        commands: Sequence[Command[R]],
-        *,
-        request_ids: Sequence[str | None] | None = None,
-        namespace: str | None = None,
-        actor: str = "",
+        self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
     ) -> list[R | Exception]:
         """Send many commands."""
-        ids = request_ids if request_ids is not None else [None] * len(commands)
+        ids, namespace = options.get("request_ids"), options.get("namespace")
         tasks = [
             self.execute(command, request_id=request_id, namespace=namespace)
-            for command, request_id in zip(commands, ids, strict=True)
+            for command, request_id in zip(
+                commands, [None] * len(commands) if ids is None else ids, strict=True
+            )
         ]
         answers: list[Any] = await asyncio.gather(*tasks, return_exceptions=True)
         for answer in answers:
@@ -131,13 +122,13 @@ class HttpEngine(Subscribing, Owned):
         """
         self._connection.open()
         try:
-            told = await self._connection.get("/v1/server", "durability", "store")
+            reply = await self._connection.get("/v1/server", "durability", "store")
         except BaseException:
             await self._connection.close()
             raise
         self._owner = OwnerLoop()
         self._request_prefix = secrets.token_hex(8)
-        self.durability = Durability(level=str(told["durability"]), store=str(told["store"]), settings={})
+        self.durability = Durability(level=str(reply["durability"]), store=str(reply["store"]), settings={})
         self._commands.open()
         self.notifier.open()
         self._watch = asyncio.create_task(self._watch_server(), name="flowfabric watch")
@@ -239,7 +230,7 @@ class HttpEngine(Subscribing, Owned):
         while True:
             asked_at = loop.time()
             try:
-                told = await self._connection.get(
+                reply = await self._connection.get(
                     "/v1/changes", "mark", waits=True, after=mark, wait_ms=WATCH_MS
                 )
             except errors.FlowFabricError as error:
@@ -249,8 +240,8 @@ class HttpEngine(Subscribing, Owned):
                 self.notifier.publish_foreign_change()
                 continue
             pause_s = PAUSE_S
-            if told["mark"] != mark:
-                mark = str(told["mark"])
+            if reply["mark"] != mark:
+                mark = str(reply["mark"])
                 self.notifier.publish_foreign_change()
             elif loop.time() - asked_at < PAUSE_S:  # something in between answers for the server
                 await asyncio.sleep(PAUSE_S)
