@@ -11,7 +11,7 @@ import itertools
 import logging
 import random
 import secrets
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
@@ -29,7 +29,7 @@ from flowfabric.engine.completions import CompletionWaiters
 from flowfabric.engine.feeds import Subscribing
 from flowfabric.engine.notifier import Notifier
 from flowfabric.engine.operations import operation_for
-from flowfabric.engine.ownership import Owned, OwnerLoop
+from flowfabric.engine.ownership import BaseEngine, OwnerLoop
 from flowfabric.engine.queries import Queries
 from flowfabric.engine.tallies import Tallies
 from flowfabric.engine.watches import watch_durability, watch_store
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from flowfabric.contracts.base import Command
-    from flowfabric.engine.layers import EntryPoint, Layer
+    from flowfabric.engine.layers import Layer
     from flowfabric.engine.observing import Observer
     from flowfabric.stores.base import Commit, Durability, Store
 
@@ -83,7 +83,7 @@ class CoreHandler:
         return await self._engine.carry_out_many(list(zip(commands, envelopes, strict=True)))
 
 
-class Engine(Subscribing, Owned):
+class Engine(Subscribing, BaseEngine):
     """Executes commands against one store.
 
     Args:
@@ -107,9 +107,7 @@ class Engine(Subscribing, Owned):
         self.actor = actor
         self.namespace = namespace
         self.observer = observer
-        self._entry_point: EntryPoint = CoreHandler(self)
-        for layer in layers:
-            self._entry_point = layer(self._entry_point)
+        super().__init__(CoreHandler(self), layers)
         self.notifier = Notifier()
         self.tallies = Tallies(lambda saving: self._batcher.submit(saving, self._unbounded_envelope("")))
         self.completions = CompletionWaiters(store, self.notifier)
@@ -204,64 +202,6 @@ class Engine(Subscribing, Owned):
         if (elsewhere := self._owner_elsewhere()) is not None:
             return await elsewhere.carry(self.now)
         return await self.store.now()
-
-    async def __aenter__(self) -> Self:
-        await self.start()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.stop()
-
-    async def execute(
-        self,
-        command: Command[R],
-        *,
-        request_id: str | None = None,
-        namespace: str | None = None,
-        actor: str = "",
-    ) -> R:
-        """Carry out one command and return its outcome.
-
-        Args:
-            command: what to do.
-            request_id: repeat it to ask again after a lost answer; minted when absent.
-            namespace: the only namespace the command may see or change.
-            actor: who asks, for the record.
-
-        Raises:
-            InvalidInput: a field, the request id or the actor breaks a rule; nothing was changed.
-            FlowFabricError: the refusal of the command's rule; nothing was changed.
-            Contention: other writers kept changing the same records; try again.
-            StoreError: the store failed. Ask again with the same ``request_id``.
-        """
-        if (elsewhere := self._owner_elsewhere()) is not None:
-            return await elsewhere.carry(
-                lambda: self.execute(command, request_id=request_id, namespace=namespace, actor=actor)
-            )
-        return await self._entry_point.execute(
-            command, request_id=request_id, namespace=namespace, actor=actor
-        )
-
-    async def execute_many(
-        self,
-        commands: Sequence[Command[R]],
-        *,
-        request_ids: Sequence[str | None] | None = None,
-        namespace: str | None = None,
-        actor: str = "",
-    ) -> list[R | Exception]:
-        """Carry out many commands; each has its own outcome, or the exception that refused it.
-
-        Raises:
-            InvalidInput: a request id or the actor breaks a rule; nothing was sent.
-        """
-        if (elsewhere := self._owner_elsewhere()) is not None:
-            return await elsewhere.carry(
-                lambda: self.execute_many(commands, request_ids=request_ids, namespace=namespace, actor=actor)
-            )
-        return await self._entry_point.execute_many(
-            commands, request_ids=request_ids, namespace=namespace, actor=actor
-        )
 
     async def carry_out(self, command: Command[R], envelope: Envelope) -> R:
         """Carry out one command behind all layers."""

@@ -12,12 +12,16 @@ import asyncio
 import concurrent.futures
 import os
 import time
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from flowfabric.errors import Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable, Coroutine, Iterable, Sequence
+
+    from flowfabric.contracts.base import Command
+    from flowfabric.engine.layers import EntryPoint, Layer
 
 T = TypeVar("T")
 
@@ -116,17 +120,6 @@ class OwnerLoop:
             call.future.cancel()
 
 
-class Owned:
-    """What works in the event loop that started it, and is called from others as well."""
-
-    _owner: OwnerLoop | None = None
-
-    def _owner_elsewhere(self) -> OwnerLoop | None:
-        """The loop to which a call has to be carried; None if it is the running one."""
-        owner = self._owner
-        return None if owner is None or owner.loop is asyncio.get_running_loop() else owner
-
-
 class _Call(Generic[T]):
     """A coroutine on its way into a loop."""
 
@@ -161,3 +154,84 @@ class _Call(Generic[T]):
         if not self._has_begun and time.monotonic() > self._patience_ends:
             self._is_given_up = True
             raise Unavailable(CUT_OFF if self._has_begun else BLOCKED)
+
+
+class BaseEngine(ABC):
+    """What local and remote engines share: a call enters the owning event loop, then the layers."""
+
+    def __init__(self, core: EntryPoint, layers: Iterable[Layer]) -> None:
+        self._owner: OwnerLoop | None = None
+        self._entry_point = core
+        for layer in layers:
+            self._entry_point = layer(self._entry_point)
+
+    @abstractmethod
+    async def start(self) -> object:
+        """Begin to work in the running event loop."""
+
+    @abstractmethod
+    async def stop(self) -> None:
+        """Finish what is in flight."""
+
+    def _owner_elsewhere(self) -> OwnerLoop | None:
+        """The loop to which a call has to be carried; None if it is the running one."""
+        owner = self._owner
+        return None if owner is None or owner.loop is asyncio.get_running_loop() else owner
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
+    async def execute(
+        self,
+        command: Command[T],
+        *,
+        request_id: str | None = None,
+        namespace: str | None = None,
+        actor: str = "",
+    ) -> T:
+        """Carry out one command and return its outcome.
+
+        Args:
+            command: what to do.
+            request_id: repeat it to ask again after a lost answer; minted when absent.
+            namespace: the only namespace the command may see or change.
+            actor: who asks, for the record.
+
+        Raises:
+            InvalidInput: a field, the request id or the actor breaks a rule; nothing was changed.
+            FlowFabricError: the refusal of the command's rule; nothing was changed.
+            Contention: other writers kept changing the same records; try again.
+            StoreError: the store failed. Ask again with the same ``request_id``.
+        """
+        if (elsewhere := self._owner_elsewhere()) is not None:
+            return await elsewhere.carry(
+                lambda: self.execute(command, request_id=request_id, namespace=namespace, actor=actor)
+            )
+        return await self._entry_point.execute(
+            command, request_id=request_id, namespace=namespace, actor=actor
+        )
+
+    async def execute_many(
+        self,
+        commands: Sequence[Command[T]],
+        *,
+        request_ids: Sequence[str | None] | None = None,
+        namespace: str | None = None,
+        actor: str = "",
+    ) -> list[T | Exception]:
+        """Carry out many commands; each has its own outcome, or the exception that refused it.
+
+        Raises:
+            InvalidInput: a request id or the actor breaks a rule; nothing was sent.
+        """
+        if (elsewhere := self._owner_elsewhere()) is not None:
+            return await elsewhere.carry(
+                lambda: self.execute_many(commands, request_ids=request_ids, namespace=namespace, actor=actor)
+            )
+        return await self._entry_point.execute_many(
+            commands, request_ids=request_ids, namespace=namespace, actor=actor
+        )

@@ -9,7 +9,7 @@ import asyncio
 import itertools
 import logging
 import secrets
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 
 from flowfabric import errors
 from flowfabric.contracts.check import check
@@ -20,7 +20,7 @@ from flowfabric.contracts.streams import TailFramesArgs
 from flowfabric.engine.feeds import Subscribing
 from flowfabric.engine.layers import BatchOptions, CallOptions
 from flowfabric.engine.notifier import Notifier
-from flowfabric.engine.ownership import Owned, OwnerLoop
+from flowfabric.engine.ownership import BaseEngine, OwnerLoop
 from flowfabric.remote.commands import Commands, bounds
 from flowfabric.remote.connection import Connection
 from flowfabric.stores.base import Durability
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     import httpx
 
     from flowfabric.contracts.base import Command
-    from flowfabric.engine.layers import EntryPoint, Layer
+    from flowfabric.engine.layers import Layer
     from flowfabric.remote.commands import RequestTracing
 
 R = TypeVar("R")
@@ -75,8 +75,8 @@ class CoreHandler:
         return answers
 
 
-class HttpEngine(Subscribing, Owned):
-    """Executes commands through a server.
+class HttpEngine(Subscribing, BaseEngine):
+    """Executes commands through a server. What the token does not allow raises ``Unauthorized``.
 
     Args:
         url: where the server is, such as ``http://localhost:9090``.
@@ -109,9 +109,7 @@ class HttpEngine(Subscribing, Owned):
         self._watch: asyncio.Task[None] | None = None
         self._request_prefix = ""
         self._request_numbers = itertools.count()
-        self._entry_point: EntryPoint = CoreHandler(self)
-        for layer in layers:
-            self._entry_point = layer(self._entry_point)
+        super().__init__(CoreHandler(self), layers)
 
     async def start(self) -> Durability:
         """Greet the server. Returns what an acknowledged command survives there.
@@ -150,54 +148,6 @@ class HttpEngine(Subscribing, Owned):
     async def now(self) -> int:
         """The clock of the server's store, in milliseconds."""
         return (await self.execute(ServerTimeArgs())).now_ms
-
-    async def __aenter__(self) -> Self:
-        await self.start()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.stop()
-
-    async def execute(
-        self,
-        command: Command[R],
-        *,
-        request_id: str | None = None,
-        namespace: str | None = None,
-        actor: str = "",
-    ) -> R:
-        """What ``Engine.execute`` does, by the server.
-
-        Raises:
-            InvalidInput: a field breaks a rule; nothing was changed.
-            Unauthorized: the token does not allow this.
-            FlowFabricError: the refusal of the command's rule; nothing was changed.
-            StoreError: no answer came. Ask again with the same ``request_id``.
-        """
-        if (elsewhere := self._owner_elsewhere()) is not None:
-            return await elsewhere.carry(
-                lambda: self.execute(command, request_id=request_id, namespace=namespace, actor=actor)
-            )
-        return await self._entry_point.execute(
-            command, request_id=request_id, namespace=namespace, actor=actor
-        )
-
-    async def execute_many(
-        self,
-        commands: Sequence[Command[R]],
-        *,
-        request_ids: Sequence[str | None] | None = None,
-        namespace: str | None = None,
-        actor: str = "",
-    ) -> list[R | Exception]:
-        """What ``Engine.execute_many`` does, by the server."""
-        if (elsewhere := self._owner_elsewhere()) is not None:
-            return await elsewhere.carry(
-                lambda: self.execute_many(commands, request_ids=request_ids, namespace=namespace, actor=actor)
-            )
-        return await self._entry_point.execute_many(
-            commands, request_ids=request_ids, namespace=namespace, actor=actor
-        )
 
     async def ask(self, path: str) -> bytes:
         """Have the server do something that no command stands for. It may take as long as it needs.
