@@ -19,7 +19,7 @@ from flowfabric.contracts.partitions import FLOW_PARTITIONS, PartitionIndex
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
 
 PARTITIONS_MAX: Final = 65_535
 ELEVATED_FROM_PERCENT: Final = 5
@@ -85,7 +85,11 @@ def report_collisions(lanes: Iterable[str], partitions: int = FLOW_PARTITIONS) -
     housed: dict[int, list[LaneId]] = defaultdict(list)
     for lane in sorted(set(lanes)):
         housed[lane_partition(parse_lane_id(lane), partitions)].append(lane)
-    places = tuple(place for partition in sorted(housed) for place in _places(partition, housed[partition]))
+    places = tuple(
+        LanePlace(lane_id=lane, partition=partition, shared_with=tuple(one for one in shared if one != lane))
+        for partition, shared in sorted(housed.items())
+        for lane in shared
+    )
     colliding = sum(bool(place.shared_with) for place in places)
     return CollisionReport(
         partitions=partitions,
@@ -93,12 +97,6 @@ def report_collisions(lanes: Iterable[str], partitions: int = FLOW_PARTITIONS) -
         colliding=colliding,
         severity=_severity(colliding, len(places)),
     )
-
-
-def _places(partition: int, lanes: list[LaneId]) -> Iterator[LanePlace]:
-    for lane in lanes:
-        others = tuple(other for other in lanes if other != lane)
-        yield LanePlace(lane_id=lane, partition=partition, shared_with=others)
 
 
 def _severity(colliding: int, lanes: int) -> CollisionSeverity:

@@ -1,7 +1,6 @@
-"""Why an execution does not run, told from what is on record about it.
+"""Why an execution does not run: the first reason that applies, and what would change it.
 
-The rule this module keeps: there is one reason, the one that comes first, and with it what would
-change it. Everything here is a pure function of facts; who gathers them is no matter.
+Everything here is a pure function of facts that ``engine.explaining`` gathers.
 """
 
 from __future__ import annotations
@@ -192,18 +191,10 @@ def _active(facts: Facts) -> Reason:
         }
         sentence = f"It runs on {lease.worker_instance_id}, whose lease ends at {ends} unless it is renewed."
         return Reason(WaitingReason.RUNNING, sentence, "", details)
-    return _lapsed(facts)
-
-
-def _lapsed(facts: Facts) -> Reason:
-    lease = facts.execution.lease
-    assert lease is not None
-    fate = {
-        LeaseState.HELD: f"ran out at {shown_time(lease.expires_at)}",
-        LeaseState.EXPIRED: f"ran out at {shown_time(lease.expires_at)}",
-        LeaseState.REVOKED: f"was revoked: {lease.revoke_reason or 'no reason was given'}",
-    }[lease.state]
-    details: dict[str, Detail] = {
+    fate = f"ran out at {shown_time(lease.expires_at)}"
+    if lease.state is LeaseState.REVOKED:
+        fate = f"was revoked: {lease.revoke_reason or 'no reason was given'}"
+    details = {
         "lease_state": lease.state,
         "worker_instance_id": lease.worker_instance_id,
         "lease_expired_at": lease.expires_at,
@@ -243,8 +234,14 @@ def _suspended(facts: Facts) -> Reason:
     condition = resume_condition(suspension)
     unmet = tuple(unmet_nodes(condition, suspension.satisfiers))
     asked = [question for one in facts.waitpoints if (question := questions.open_question(one))]
+    details: dict[str, Detail] = {
+        "suspension_id": suspension.suspension_id,
+        "reason_code": suspension.reason_code,
+        "waitpoints": suspension.waitpoint_keys,
+        "waitpoint_ids": suspension.waitpoint_ids,
+    }
     if asked:
-        return _asking(facts, suspension, asked)
+        return _asking(facts, asked, details)
     if isinstance(condition, TimeoutOnly):
         wanted = "its deadline"
     elif isinstance(condition, OperatorOnly) or not unmet:
@@ -257,16 +254,14 @@ def _suspended(facts: Facts) -> Reason:
     others = ", ".join(map(repr, dict.fromkeys(kept[:NAMES_SHOWN_MAX])))
     came = f" What has come is not waited for: {others}." if others else ""
     deadline = suspension.timeout_at
+    who = "The signals that are missing, or an operator" if unmet else "An operator"
     strikes = "" if deadline is None else f" At {shown_time(deadline)}: {suspension.timeout_behavior}."
     return Reason(
         WaitingReason.SUSPENDED,
         f"It is suspended ({suspension.reason_code}) and waits for {wanted}.{came}{strikes}",
-        _resuming(unmet, deadline),
+        f"{who} who resumes it{'' if deadline is None else ', or its deadline'}.",
         {
-            "suspension_id": suspension.suspension_id,
-            "reason_code": suspension.reason_code,
-            "waitpoints": suspension.waitpoint_keys,
-            "waitpoint_ids": suspension.waitpoint_ids,
+            **details,
             "missing": tuple(map(_unmet_words, unmet[:NAMES_SHOWN_MAX])),
             "kept_signals": kept[:NAMES_SHOWN_MAX],
             "timeout_at": deadline,
@@ -275,7 +270,7 @@ def _suspended(facts: Facts) -> Reason:
     )
 
 
-def _asking(facts: Facts, suspension: Suspension, asked: list[Question]) -> Reason:
+def _asking(facts: Facts, asked: list[Question], details: dict[str, Detail]) -> Reason:
     """A wait for people. The timeout of its suspension may be a mere reminder, so it is not shown."""
     missing = [questions.in_words(question, facts.now) for question in asked]
     for waitpoint in facts.waitpoints:
@@ -287,27 +282,12 @@ def _asking(facts: Facts, suspension: Suspension, asked: list[Question]) -> Reas
         WaitingReason.SUSPENDED,
         f"It waits for {'; and for '.join(missing[:NAMES_SHOWN_MAX])}.{ends}",
         "An answer: in the inbox, by a link, or with `flowfabric approve`, `refuse` or `signal`.",
-        {
-            "suspension_id": suspension.suspension_id,
-            "reason_code": suspension.reason_code,
-            "waitpoints": suspension.waitpoint_keys,
-            "waitpoint_ids": suspension.waitpoint_ids,
-            "missing": tuple(missing[:NAMES_SHOWN_MAX]),
-            "timeout_at": deadline,
-        },
+        {**details, "missing": tuple(missing[:NAMES_SHOWN_MAX]), "timeout_at": deadline},
     )
 
 
 def _unmet_words(node: Unmet) -> str:
     return f"{node.in_words()} at {', '.join(map(repr, node.waitpoint_keys))}"
-
-
-def _resuming(unmet: tuple[Unmet, ...], deadline: int | None) -> str:
-    ways = ["The signals that are missing"] if unmet else []
-    ways.append("an operator who resumes it" if ways else "An operator who resumes it")
-    if deadline is not None:
-        ways.append("its deadline")
-    return f"{', or '.join(ways)}."
 
 
 # Runnable
@@ -325,7 +305,7 @@ def _runnable(facts: Facts) -> Reason:
         )
     blocker = first_blocker(execution)
     if blocker is not None:
-        return _BLOCKERS[blocker.kind](facts, blocker)
+        return _blocked(facts, blocker)
     grant = execution.grant
     if grant is not None and grant.expires_at > facts.now:
         ends = shown_time(grant.expires_at)
@@ -335,10 +315,6 @@ def _runnable(facts: Facts) -> Reason:
             "That worker claims it, or the grant runs out.",
             {"worker_instance_id": grant.worker_instance_id, "grant_expires_at": grant.expires_at},
         )
-    return _queued(facts)
-
-
-def _queued(facts: Facts) -> Reason:
     if not _capable(facts):
         return _unserved(facts)
     details: dict[str, Detail] = {
@@ -429,27 +405,53 @@ UNBLOCK_IT: Final = "An operator unblocks it."
 """What takes a reason away that was set by hand."""
 
 
-def _by_operator(facts: Facts, blocker: Blocker) -> Reason:
-    said = f": {blocker.detail}" if blocker.detail else ""
-    return Reason(
-        WaitingReason.PAUSED_BY_OPERATOR,
-        f"An operator has paused it{said}.",
-        UNBLOCK_IT,
-        _blocker_details(facts, blocker),
-    )
+def _blocked(facts: Facts, blocker: Blocker) -> Reason:
+    execution, until = facts.execution, blocker.until_ms
+    said, change = f": {blocker.detail}" if blocker.detail else "", UNBLOCK_IT
+    details: dict[str, Detail] = {
+        "detail": blocker.detail or None,
+        "since": execution.last_transition_at,
+        "all_blockers": tuple(str(other.kind) for other in execution.blockers),
+    }
+    match blocker.kind:
+        case BlockerKind.OPERATOR:
+            code, sentence = WaitingReason.PAUSED_BY_OPERATOR, f"An operator has paused it{said}."
+        case BlockerKind.LANE:
+            code, details = WaitingReason.LANE_NOT_OPEN, {"lane_id": execution.lane_id, **details}
+            sentence = f"Its lane {execution.lane_id!r} gives nothing out{said}."
+            change = "The lane is opened again." if _lane_is_shut(facts) else UNBLOCK_IT
+        case BlockerKind.DEPENDENCIES:
+            return _by_dependencies(facts)
+        case BlockerKind.CHILDREN:
+            words, details["children"] = _open_children(facts)
+            code, sentence = WaitingReason.CHILDREN_OPEN, f"It waits for {words}."
+            instant = "" if until is None else f" It goes on at {shown_time(until)} in any case."
+            change = f"They end; have one of them explained to see what holds it up.{instant}"
+        case BlockerKind.SIBLINGS:
+            code, sentence = WaitingReason.SIBLINGS_FIRST, f"It waits for its turn: {blocker.detail}."
+            change, details["parent_id"] = "The children before it end.", execution.parent_id
+        case BlockerKind.TIME:
+            until = until or 0
+            code, details = WaitingReason.NOT_DUE, {"until_ms": until, **details}
+            sentence = f"It is not due before {shown_time(until)} ({blocker.reason.replace('_', ' ')})."
+            overdue = "The background duty that ends delays runs; make sure that a worker or a server is up."
+            change = overdue if until <= facts.now else f"Time passes; it is due at {shown_time(until)}."
+        case BlockerKind.BUDGET:
+            code = WaitingReason.BUDGET_EXHAUSTED
+            sentence = f"A budget that it counts against is used up{said}."
+            if blocker.waits_for or execution.awaited_headroom:
+                change = "The budget is raised or reset."
+        case BlockerKind.QUOTA:
+            if quota := facts.quota:
+                said = f" ({quota.name or quota.quota_policy_id}): {_key_usage(execution, quota)}"
+            code, sentence = WaitingReason.QUOTA_EXHAUSTED, f"A quota lets no more through for now{said}."
+            change = "The window moves on, or running work ends." if blocker.waits_for else UNBLOCK_IT
+        case BlockerKind.ROUTE:
+            return _by_route(facts, blocker, details)
+    return Reason(code, sentence, change, details)
 
 
-def _by_lane(facts: Facts, blocker: Blocker) -> Reason:
-    said = f": {blocker.detail}" if blocker.detail else ""
-    return Reason(
-        WaitingReason.LANE_NOT_OPEN,
-        f"Its lane {facts.execution.lane_id!r} gives nothing out{said}.",
-        "The lane is opened again." if _lane_is_shut(facts) else UNBLOCK_IT,
-        {"lane_id": facts.execution.lane_id, **_blocker_details(facts, blocker)},
-    )
-
-
-def _by_dependencies(facts: Facts, blocker: Blocker) -> Reason:
+def _by_dependencies(facts: Facts) -> Reason:
     upstreams = tuple(dict.fromkeys(edge.upstream_execution_id for edge in facts.open_edges))
     needed = 0 if facts.group is None else open_dependencies(facts.group)
     shown = ", ".join(upstreams[:3]) + (" and others" if len(upstreams) > 3 else "")  # noqa: PLR2004
@@ -466,19 +468,6 @@ def _by_dependencies(facts: Facts, blocker: Blocker) -> Reason:
     )
 
 
-def _by_children(facts: Facts, blocker: Blocker) -> Reason:
-    words, children = _open_children(facts)
-    instant = (
-        "" if blocker.until_ms is None else f" It goes on at {shown_time(blocker.until_ms)} in any case."
-    )
-    return Reason(
-        WaitingReason.CHILDREN_OPEN,
-        f"It waits for {words}.",
-        f"They end; have one of them explained to see what holds it up.{instant}",
-        {**_blocker_details(facts, blocker), "children": children},
-    )
-
-
 def _open_children(facts: Facts) -> tuple[str, tuple[str, ...]]:
     """The children that are waited for in words, and the ids of the first ones."""
     groups = facts.child_groups
@@ -489,106 +478,30 @@ def _open_children(facts: Facts) -> tuple[str, tuple[str, ...]]:
     return f"{total - ended} of {total} children: {shown}", children
 
 
-def _by_siblings(facts: Facts, blocker: Blocker) -> Reason:
-    return Reason(
-        WaitingReason.SIBLINGS_FIRST,
-        f"It waits for its turn: {blocker.detail}.",
-        "The children before it end.",
-        {**_blocker_details(facts, blocker), "parent_id": facts.execution.parent_id},
-    )
+def _key_usage(execution: Execution, quota: QuotaPolicyLimits) -> str:
+    key, most, seconds = execution.quota_key, quota.max_requests_per_window, quota.window_seconds
+    if (next_at := quota.window_full_until) is not None and execution.counts_in_window:
+        window = _WINDOWS.get(seconds) or f"in {shown_duration(seconds * 1_000)}"
+        return f"{most} of {most} {window} for {key!r} are used; next at {shown_time(next_at)}"
+    if 0 < quota.max_concurrent <= quota.active:
+        return f"{quota.active} of {quota.max_concurrent} at once for {key!r} are running"
+    return f"earlier work for {key!r} comes first"
 
 
-def _by_time(facts: Facts, blocker: Blocker) -> Reason:
-    until = blocker.until_ms or 0
-    if until <= facts.now:
-        change = "The background duty that ends delays runs; make sure that a worker or a server is up."
-    else:
-        change = f"Time passes; it is due at {shown_time(until)}."
-    return Reason(
-        WaitingReason.NOT_DUE,
-        f"It is not due before {shown_time(until)} ({blocker.reason.replace('_', ' ')}).",
-        change,
-        {"until_ms": until, **_blocker_details(facts, blocker)},
-    )
-
-
-def _by_budget(facts: Facts, blocker: Blocker) -> Reason:
-    said = f": {blocker.detail}" if blocker.detail else ""
-    return Reason(
-        WaitingReason.BUDGET_EXHAUSTED,
-        f"A budget that it counts against is used up{said}.",
-        "The budget is raised or reset."
-        if blocker.waits_for or facts.execution.awaited_headroom
-        else UNBLOCK_IT,
-        _blocker_details(facts, blocker),
-    )
-
-
-def _by_quota(facts: Facts, blocker: Blocker) -> Reason:
-    said = f": {blocker.detail}" if blocker.detail else ""
-    if (quota := facts.quota) is not None:
-        key, most, seconds = facts.execution.quota_key, quota.max_requests_per_window, quota.window_seconds
-        said = f" ({quota.name or quota.quota_policy_id}): "
-        if quota.window_full_until is not None and facts.execution.counts_in_window:
-            window = _WINDOWS.get(seconds) or f"in {shown_duration(seconds * 1_000)}"
-            next_at = shown_time(quota.window_full_until)
-            said += f"{most} of {most} {window} for {key!r} are used; next at {next_at}"
-        elif 0 < quota.max_concurrent <= quota.active:
-            said += f"{quota.active} of {quota.max_concurrent} at once for {key!r} are running"
-        else:
-            said += f"earlier work for {key!r} comes first"
-    return Reason(
-        WaitingReason.QUOTA_EXHAUSTED,
-        f"A quota lets no more through for now{said}.",
-        "The window moves on, or running work ends." if blocker.waits_for else UNBLOCK_IT,
-        _blocker_details(facts, blocker),
-    )
-
-
-def _by_route(facts: Facts, blocker: Blocker) -> Reason:
-    if blocker.until_ms is not None:
-        return _by_code(facts, blocker, blocker.until_ms)
+def _by_route(facts: Facts, blocker: Blocker, details: dict[str, Detail]) -> Reason:
+    if (at := blocker.until_ms) is not None:
+        return Reason(
+            WaitingReason.NO_CAPABLE_WORKER,
+            f"It is held back, because the worker's code cannot go on with it: {blocker.detail}.",
+            f"A worker with other code continues it. It is tried again at {shown_time(at)}, or unblock it.",
+            {"until_ms": at, "times": facts.execution.held_back_count, **details},
+        )
     if _capable(facts):
         sentence, change = "It was put aside because no worker could run it; one can by now.", UNBLOCK_IT
     else:
-        unserved = _unserved(facts)
-        sentence, change = unserved.sentence, f"{unserved.would_change_it} Then an operator unblocks it."
-    return Reason(
-        WaitingReason.NO_CAPABLE_WORKER,
-        sentence,
-        change,
-        {**_worker_details(facts), **_blocker_details(facts, blocker)},
-    )
+        sentence, change = _unserved(facts).sentence, f"{_wanted_worker(facts)} Then an operator unblocks it."
+    return Reason(WaitingReason.NO_CAPABLE_WORKER, sentence, change, {**_worker_details(facts), **details})
 
-
-def _by_code(facts: Facts, blocker: Blocker, until_ms: int) -> Reason:
-    return Reason(
-        WaitingReason.NO_CAPABLE_WORKER,
-        f"It is held back, because the worker's code cannot go on with it: {blocker.detail}.",
-        f"A worker with other code continues it. It is tried again at {shown_time(until_ms)}, or unblock it.",
-        {"until_ms": until_ms, "times": facts.execution.held_back_count, **_blocker_details(facts, blocker)},
-    )
-
-
-def _blocker_details(facts: Facts, blocker: Blocker) -> dict[str, Detail]:
-    return {
-        "detail": blocker.detail or None,
-        "since": facts.execution.last_transition_at,
-        "all_blockers": tuple(str(other.kind) for other in facts.execution.blockers),
-    }
-
-
-_BLOCKERS: Final[dict[BlockerKind, Callable[[Facts, Blocker], Reason]]] = {
-    BlockerKind.OPERATOR: _by_operator,
-    BlockerKind.LANE: _by_lane,
-    BlockerKind.DEPENDENCIES: _by_dependencies,
-    BlockerKind.CHILDREN: _by_children,
-    BlockerKind.SIBLINGS: _by_siblings,
-    BlockerKind.TIME: _by_time,
-    BlockerKind.BUDGET: _by_budget,
-    BlockerKind.QUOTA: _by_quota,
-    BlockerKind.ROUTE: _by_route,
-}
 
 _PHASES: Final[dict[LifecyclePhase, Callable[[Facts], Reason]]] = {
     LifecyclePhase.RUNNABLE: _runnable,

@@ -13,6 +13,7 @@ The rules this module keeps:
 from __future__ import annotations
 
 from enum import StrEnum
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -191,14 +192,14 @@ class Situation(StrEnum):
     SKIPPED = "skipped"
 
 
-class Legal(msgspec.Struct, frozen=True, kw_only=True):
+class Legal(msgspec.Struct, frozen=True):
     """What the dimensions may be in one situation."""
 
     phase: LifecyclePhase
-    ownership: OwnershipState
-    eligibility: frozenset[EligibilityState]
     attempt: frozenset[AttemptState]
-    outcome: TerminalOutcome
+    ownership: OwnershipState = OwnershipState.UNOWNED
+    eligibility: frozenset[EligibilityState] = frozenset({EligibilityState.NOT_APPLICABLE})
+    outcome: TerminalOutcome = TerminalOutcome.NONE
 
 
 _PENDING: Final = frozenset(
@@ -210,38 +211,7 @@ _PENDING: Final = frozenset(
     }
 )
 _BLOCKED: Final = frozenset(ELIGIBILITY_OF_BLOCKER.values()) - {EligibilityState.NOT_ELIGIBLE_UNTIL_TIME}
-_NOT_APPLICABLE: Final = frozenset({EligibilityState.NOT_APPLICABLE})
 _INTERRUPTED: Final = frozenset({AttemptState.ATTEMPT_INTERRUPTED})
-
-
-def _runnable(eligibility: frozenset[EligibilityState]) -> Legal:
-    return Legal(
-        phase=LifecyclePhase.RUNNABLE,
-        ownership=OwnershipState.UNOWNED,
-        eligibility=eligibility,
-        attempt=_PENDING,
-        outcome=TerminalOutcome.NONE,
-    )
-
-
-def _active(ownership: OwnershipState, attempt: AttemptState) -> Legal:
-    return Legal(
-        phase=LifecyclePhase.ACTIVE,
-        ownership=ownership,
-        eligibility=_NOT_APPLICABLE,
-        attempt=frozenset({attempt}),
-        outcome=TerminalOutcome.NONE,
-    )
-
-
-def _terminal(outcome: TerminalOutcome, attempt: frozenset[AttemptState]) -> Legal:
-    return Legal(
-        phase=LifecyclePhase.TERMINAL,
-        ownership=OwnershipState.UNOWNED,
-        eligibility=_NOT_APPLICABLE,
-        attempt=attempt,
-        outcome=outcome,
-    )
 
 
 _ENDED: Final = frozenset({AttemptState.ATTEMPT_TERMINAL})
@@ -250,27 +220,23 @@ _ENDED_OR_NEVER_RUN: Final = _ENDED | {
     AttemptState.PENDING_REPLAY_ATTEMPT,
 }
 
+_runnable = partial(Legal, LifecyclePhase.RUNNABLE, _PENDING)
+_active = partial(Legal, LifecyclePhase.ACTIVE)
+_terminal = partial(Legal, LifecyclePhase.TERMINAL)
+
 SITUATIONS: Final[dict[Situation, Legal]] = {
-    Situation.ELIGIBLE: _runnable(frozenset({EligibilityState.ELIGIBLE_NOW})),
-    Situation.DELAYED: _runnable(frozenset({EligibilityState.NOT_ELIGIBLE_UNTIL_TIME})),
-    Situation.BLOCKED: _runnable(_BLOCKED),
-    Situation.RUNNING: _active(OwnershipState.LEASED, AttemptState.RUNNING_ATTEMPT),
-    Situation.LEASE_EXPIRED: _active(
-        OwnershipState.LEASE_EXPIRED_RECLAIMABLE, AttemptState.ATTEMPT_INTERRUPTED
-    ),
-    Situation.LEASE_REVOKED: _active(OwnershipState.LEASE_REVOKED, AttemptState.ATTEMPT_INTERRUPTED),
-    Situation.SUSPENDED: Legal(
-        phase=LifecyclePhase.SUSPENDED,
-        ownership=OwnershipState.UNOWNED,
-        eligibility=_NOT_APPLICABLE,
-        attempt=_INTERRUPTED,
-        outcome=TerminalOutcome.NONE,
-    ),
-    Situation.COMPLETED: _terminal(TerminalOutcome.SUCCESS, _ENDED),
-    Situation.FAILED: _terminal(TerminalOutcome.FAILED, _ENDED),
-    Situation.CANCELLED: _terminal(TerminalOutcome.CANCELLED, _ENDED_OR_NEVER_RUN),
-    Situation.EXPIRED: _terminal(TerminalOutcome.EXPIRED, _ENDED_OR_NEVER_RUN),
-    Situation.SKIPPED: _terminal(TerminalOutcome.SKIPPED, _ENDED | {AttemptState.NONE}),
+    Situation.ELIGIBLE: _runnable(eligibility=frozenset({EligibilityState.ELIGIBLE_NOW})),
+    Situation.DELAYED: _runnable(eligibility=frozenset({EligibilityState.NOT_ELIGIBLE_UNTIL_TIME})),
+    Situation.BLOCKED: _runnable(eligibility=_BLOCKED),
+    Situation.RUNNING: _active(frozenset({AttemptState.RUNNING_ATTEMPT}), OwnershipState.LEASED),
+    Situation.LEASE_EXPIRED: _active(_INTERRUPTED, OwnershipState.LEASE_EXPIRED_RECLAIMABLE),
+    Situation.LEASE_REVOKED: _active(_INTERRUPTED, OwnershipState.LEASE_REVOKED),
+    Situation.SUSPENDED: Legal(LifecyclePhase.SUSPENDED, _INTERRUPTED),
+    Situation.COMPLETED: _terminal(_ENDED, outcome=TerminalOutcome.SUCCESS),
+    Situation.FAILED: _terminal(_ENDED, outcome=TerminalOutcome.FAILED),
+    Situation.CANCELLED: _terminal(_ENDED_OR_NEVER_RUN, outcome=TerminalOutcome.CANCELLED),
+    Situation.EXPIRED: _terminal(_ENDED_OR_NEVER_RUN, outcome=TerminalOutcome.EXPIRED),
+    Situation.SKIPPED: _terminal(_ENDED | {AttemptState.NONE}, outcome=TerminalOutcome.SKIPPED),
 }
 
 _ENDINGS: Final = (Situation.CANCELLED, Situation.EXPIRED)

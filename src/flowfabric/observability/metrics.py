@@ -57,10 +57,7 @@ from flowfabric.engine.layers import Metered
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from msgspec.structs import StructConfig
-
     from flowfabric.contracts.base import Command
-    from flowfabric.contracts.flows import EdgeDependencyPolicy
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.engine.layers import EntryPoint
     from flowfabric.stores.base import Durability
@@ -155,41 +152,7 @@ class Metrics:
         self._calls: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
         self._answers: dict[tuple[str, str, int], tuple[Counter, Histogram]] = {}
         self._claims: OrderedDict[str, Claim] = OrderedDict()
-        self._meanings: dict[type[Command[Any]], Callable[[Any, Any, float], None]] = {
-            ClaimBatchArgs: self._claimed,
-            RenewLeaseArgs: self._renewed,
-            CompleteExecutionArgs: self._completed,
-            FailExecutionArgs: self._failed,
-            ExpireExecutionArgs: self._expired,
-            CancelExecutionArgs: self._cancelled,
-            ReportUsageArgs: self._spent,
-            RecordSpendArgs: self._spent,
-            CheckAdmissionArgs: self._asked_for_admission,
-            SetEdgeGroupPolicyArgs: self._joined,
-            AddEdgesArgs: self._joined_many,
-            SubmitFlowArgs: self._joined_many,
-        }
-        self._define_commands()
-        self._define_attempts()
-        self._define_engine()
-        self._define_server()
 
-    def layer(self, inner: EntryPoint) -> EntryPoint:
-        """Wrap an entry point so that what passes it is counted."""
-        return Measured(inner, self)
-
-    def observe_process(self) -> None:
-        """Also tell of the process itself: memory, processor time, open files, garbage collection."""
-        for collector in (ProcessCollector, PlatformCollector, GCCollector):
-            collector(registry=self.registry)
-
-    def render(self) -> bytes:
-        """Everything, in the text format 0.0.4."""
-        return generate_latest(self.registry)
-
-    # Definitions
-
-    def _define_commands(self) -> None:
         self._operations = self._counter(
             "ff_operation",
             "Commands, by what came of them: ok, or the code of the error.",
@@ -212,7 +175,6 @@ class Metrics:
             "ff_edge_group_policy", "Joins that were given a policy: all_of, any_of or quorum.", "policy"
         )
 
-    def _define_attempts(self) -> None:
         self._claim_time = self._histogram(
             "ff_claim_from_grant_duration_seconds",
             "How long the request took that claimed an execution, once for each execution.",
@@ -239,7 +201,6 @@ class Metrics:
             "ff_worker_at_capacity", "Times the worker had no free slot left after it had claimed."
         )
 
-    def _define_engine(self) -> None:
         self._commits = self._counter(
             "ff_commit", "Commits, by what came of them: committed or conflict.", "outcome"
         )
@@ -263,7 +224,6 @@ class Metrics:
             "store",
         )
 
-    def _define_server(self) -> None:
         self._requests = self._counter(
             "ff_http_requests", "Requests, by the template of their path.", "method", "path", "status"
         )
@@ -277,6 +237,19 @@ class Metrics:
             "ff_shutdown_timeout",
             "Ends of the server at which requests were cut off, because they took too long.",
         )
+
+    def layer(self, inner: EntryPoint) -> EntryPoint:
+        """Wrap an entry point so that what passes it is counted."""
+        return Measured(inner, self)
+
+    def observe_process(self) -> None:
+        """Also tell of the process itself: memory, processor time, open files, garbage collection."""
+        for collector in (ProcessCollector, PlatformCollector, GCCollector):
+            collector(registry=self.registry)
+
+    def render(self) -> bytes:
+        """Everything, in the text format 0.0.4."""
+        return generate_latest(self.registry)
 
     def _counter(self, name: str, meaning: str, *labels: str) -> Counter:
         self.definitions.append(Definition(f"{name}_total", "counter", labels, meaning))
@@ -306,71 +279,53 @@ class Metrics:
         self._calls[method, outcome] = found
         return found
 
-    def answered(self, command: Command[Any], answer: object, elapsed_s: float) -> None:
+    def answered(self, command: Command[Any], answer: Any, elapsed_s: float) -> None:
         """Count what the answer to a command means for attempts, budgets and flows."""
-        count = self._meanings.get(type(command))
-        if count is not None:
-            count(command, answer, elapsed_s)
+        match command, answer:
+            case RenewLeaseArgs(), _:
+                self._renewals.labels("error" if isinstance(answer, BaseException) else "ok").inc()
+            case CheckAdmissionArgs(), AdmissionRateExceeded() | errors.RateLimitExceeded():
+                self._quota_hits.labels("rate").inc()
+            case CheckAdmissionArgs(), AdmissionConcurrencyExceeded() | errors.ConcurrencyLimitExceeded():
+                self._quota_hits.labels("concurrency").inc()
+            case ReportUsageArgs() | RecordSpendArgs(), UsageSoftBreach() | UsageHardBreach():
+                self._budget_hits.labels(self._dimensions.of(answer.dimension)).inc()
+            case _, BaseException():
+                pass
+            case SetEdgeGroupPolicyArgs(policy=policy), _:
+                self._joins.labels(policy.__struct_config__.tag).inc()
+            case AddEdgesArgs(groups=groups) | SubmitFlowArgs(groups=groups), _:
+                for group in groups:
+                    self._joins.labels(group.policy.__struct_config__.tag).inc()
+            case _:
+                self._count_attempts(command, answer, elapsed_s)
 
-    def _claimed(self, command: ClaimBatchArgs, answer: Any, elapsed_s: float) -> None:
-        if isinstance(answer, BaseException):
-            return
-        for work in answer.claims:
-            lane = self._lanes.of(work.lane_id)
-            self._claim_time.labels(lane).observe(elapsed_s)
-            self._claims[work.execution_id] = Claim(lane, self._clock(), _waited_s(work))
-            if len(self._claims) > CLAIMS_MAX:
-                self._claims.popitem(last=False)
-
-    def _renewed(self, command: RenewLeaseArgs, answer: Any, elapsed_s: float) -> None:
-        self._renewals.labels("error" if isinstance(answer, BaseException) else "ok").inc()
-
-    def _completed(self, command: CompleteExecutionArgs, answer: Any, elapsed_s: float) -> None:
-        if isinstance(answer, BaseException):
-            return
-        claim = self._ended(command.execution_id, "ok")
-        if claim is None:
-            return
-        running_s = self._clock() - claim.claimed_at
-        self._running_time.labels(claim.lane).observe(running_s)
-        if claim.waited_s is not None:
-            self._whole_time.labels(claim.lane).observe(claim.waited_s + running_s)
-
-    def _failed(self, command: FailExecutionArgs, answer: Any, elapsed_s: float) -> None:
-        if not isinstance(answer, BaseException):
-            self._ended(command.execution_id, "retry" if isinstance(answer, RetryScheduled) else "error")
-
-    def _expired(self, command: ExpireExecutionArgs, answer: Any, elapsed_s: float) -> None:
-        if isinstance(answer, (ExecutionExpired, RetryScheduled)):
-            self._ended(command.execution_id, "timeout")
-
-    def _cancelled(self, command: CancelExecutionArgs, answer: Any, elapsed_s: float) -> None:
-        if not isinstance(answer, BaseException):
-            self._ended(command.execution_id, "cancelled")
+    def _count_attempts(self, command: Command[Any], answer: Any, elapsed_s: float) -> None:
+        match command:
+            case ClaimBatchArgs():
+                for work in answer.claims:
+                    lane = self._lanes.of(work.lane_id)
+                    self._claim_time.labels(lane).observe(elapsed_s)
+                    self._claims[work.execution_id] = Claim(lane, self._clock(), _waited_s(work))
+                    if len(self._claims) > CLAIMS_MAX:
+                        self._claims.popitem(last=False)
+            case CompleteExecutionArgs():
+                if claim := self._ended(command.execution_id, "ok"):
+                    running_s = self._clock() - claim.claimed_at
+                    self._running_time.labels(claim.lane).observe(running_s)
+                    if claim.waited_s is not None:
+                        self._whole_time.labels(claim.lane).observe(claim.waited_s + running_s)
+            case FailExecutionArgs():
+                self._ended(command.execution_id, "retry" if isinstance(answer, RetryScheduled) else "error")
+            case ExpireExecutionArgs() if isinstance(answer, (ExecutionExpired, RetryScheduled)):
+                self._ended(command.execution_id, "timeout")
+            case CancelExecutionArgs():
+                self._ended(command.execution_id, "cancelled")
 
     def _ended(self, execution_id: str, outcome: str) -> Claim | None:
         claim = self._claims.pop(execution_id, None)
         self._outcomes.labels(UNKNOWN if claim is None else claim.lane, outcome).inc()
         return claim
-
-    def _spent(self, command: Command[Any], answer: Any, elapsed_s: float) -> None:
-        if isinstance(answer, (UsageSoftBreach, UsageHardBreach)):
-            self._budget_hits.labels(self._dimensions.of(answer.dimension)).inc()
-
-    def _asked_for_admission(self, command: CheckAdmissionArgs, answer: Any, elapsed_s: float) -> None:
-        if isinstance(answer, (AdmissionRateExceeded, errors.RateLimitExceeded)):
-            self._quota_hits.labels("rate").inc()
-        elif isinstance(answer, (AdmissionConcurrencyExceeded, errors.ConcurrencyLimitExceeded)):
-            self._quota_hits.labels("concurrency").inc()
-
-    def _joined(self, command: SetEdgeGroupPolicyArgs, answer: Any, elapsed_s: float) -> None:
-        if not isinstance(answer, BaseException):
-            self._joins.labels(_tag_of(command.policy)).inc()
-
-    def _joined_many(self, command: AddEdgesArgs | SubmitFlowArgs, answer: Any, elapsed_s: float) -> None:
-        if not isinstance(answer, BaseException):
-            for group in command.groups:
-                self._joins.labels(_tag_of(group.policy)).inc()
 
     # The engine
 
@@ -438,9 +393,3 @@ def _waited_s(work: ClaimedWork) -> float | None:
     if made_at_ms is None:
         return None
     return max(0, work.lease_expires_at - work.lease_ttl_ms - made_at_ms) / 1_000
-
-
-def _tag_of(policy: EdgeDependencyPolicy) -> str:
-    """The word for a join policy."""
-    config: StructConfig = type(policy).__struct_config__
-    return str(config.tag)

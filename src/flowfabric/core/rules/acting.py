@@ -29,23 +29,21 @@ def log_act(
     execution: Execution | None = None,
     flow: Flow | None = None,
     namespace: str | None = None,
-    **told: str | int | None,
+    **details: str | int | None,
 ) -> None:
-    """Log an act: on an execution, on a flow, or on something else in a namespace.
+    """Log an act, named in the past tense, on an execution, a flow, or else in a namespace ("" for all).
 
-    Args:
-        work: the act's own.
-        name: what was done, as a word of the past.
-        execution: what it was done to.
-        flow: what it was done to.
-        namespace: where, if it was done to neither; empty for what concerns all namespaces.
-        told: ``old`` and ``new`` for what was changed, ``reason``, and what else names the subject.
-            What is unset is left out.
+    ``details`` has ``old``, ``new``, ``reason`` and whatever names the subject; unset values are left out.
     """
     subject = execution if execution is not None else flow
     within = namespace if subject is None else subject.namespace
     assert within is not None, "an act has a subject or a namespace"
-    said = {key: _plain(value) for key, value in told.items() if value not in (None, "")}
+    # str() turns enumerations, which stores do not know, into plain text.
+    said = {
+        key: str(value) if isinstance(value, str) else value
+        for key, value in details.items()
+        if value not in (None, "")
+    }
     work.publish(
         Event(
             family=Family.OPERATOR,
@@ -60,16 +58,11 @@ def log_act(
     )
 
 
-def _plain(value: str | int | None) -> str | int | None:
-    """The value without its enumeration, which stores do not know."""
-    return str(value) if isinstance(value, str) else value
-
-
 @rule(LogActArgs, subject=no_subject)
 def log_engine_act(work: Work, args: LogActArgs) -> ActLogged:
     """Log an act that no single commit carries out."""
-    told: dict[str, Any] = {**args.told}
-    log_act(work, args.act, namespace=args.namespace, **told)
+    details: dict[str, Any] = {**args.told}
+    log_act(work, args.act, namespace=args.namespace, **details)
     return ActLogged()
 
 

@@ -8,10 +8,8 @@ from flowfabric import errors
 from flowfabric.contracts.executions import (
     ChangePriorityArgs,
     ChangePriorityResult,
-    GetExecutionTagArgs,
     PriorityChanged,
     ProgressUpdated,
-    SetExecutionTagArgs,
     SetExecutionTagsArgs,
     SetExecutionTagsResult,
     TagsSet,
@@ -26,7 +24,6 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.acting import log_act
 from flowfabric.core.rules.creation import clamp_priority
 from flowfabric.core.rules.fencing import fenced
-from flowfabric.core.rules.reading import find
 from flowfabric.core.rules.transitions import publish_tags
 
 if TYPE_CHECKING:
@@ -84,22 +81,7 @@ def set_execution_tags(work: Work, args: SetExecutionTagsArgs) -> SetExecutionTa
         ExecutionNotFound: there is no such execution.
         InvalidInput: it would have too many tags.
     """
-    return _merge_tags(work, args.execution_id, args.tags)
-
-
-@rule(SetExecutionTagArgs, idempotent=False)
-def set_execution_tag(work: Work, args: SetExecutionTagArgs) -> SetExecutionTagsResult:
-    """Add or replace one tag.
-
-    Raises:
-        ExecutionNotFound: there is no such execution.
-        InvalidInput: it would have too many tags.
-    """
-    return _merge_tags(work, args.execution_id, {args.key: args.value})
-
-
-def _merge_tags(work: Work, execution_id: str, tags: dict[str, str]) -> TagsSet:
-    execution = work.execution(execution_id)
+    execution, tags = work.execution(args.execution_id), args.tags
     merged = in_order({**execution.tags, **tags})
     if len(merged) > TAGS_MAX:
         raise errors.InvalidInput(field="tags", value=str(len(merged)), rule=f"at most {TAGS_MAX} in all")
@@ -108,10 +90,3 @@ def _merge_tags(work: Work, execution_id: str, tags: dict[str, str]) -> TagsSet:
     execution.last_mutation_at = work.now
     publish_tags(work, execution, "attached", tags)
     return TagsSet(count=len(tags))
-
-
-@rule(GetExecutionTagArgs)
-def get_execution_tag(work: Work, args: GetExecutionTagArgs) -> str | None:
-    """One tag; None if it is not set or there is no such execution."""
-    execution = find(work, args)
-    return None if execution is None else execution.tags.get(args.key)

@@ -12,16 +12,12 @@ from flowfabric import errors
 from flowfabric.contracts.blocking import (
     BlockExecutionArgs,
     BlockExecutionResult,
-    BlockRouteArgs,
-    BlockRouteOutcome,
     ExecutionBlocked,
     ExecutionPaused,
     ExecutionUnblocked,
     ExecutionUnpaused,
     PauseExecutionArgs,
     PauseExecutionResult,
-    RouteBlocked,
-    RouteBlockRejected,
     UnblockExecutionArgs,
     UnblockExecutionResult,
     UnpauseExecutionArgs,
@@ -64,7 +60,7 @@ def block_execution(work: Work, args: BlockExecutionArgs) -> BlockExecutionResul
         runnable), InvalidBlockingReason: in this order.
     """
     before = public_state(work.execution(args.execution_id))
-    execution = _block(work, args.execution_id, args.blocking_reason, args.blocking_detail or "")
+    execution = block_for_reason(work, args.execution_id, args.blocking_reason, args.blocking_detail or "")
     log_act(
         work,
         "blocked",
@@ -77,19 +73,13 @@ def block_execution(work: Work, args: BlockExecutionArgs) -> BlockExecutionResul
     return ExecutionBlocked()
 
 
-@rule(BlockRouteArgs)
-def block_route(work: Work, args: BlockRouteArgs) -> BlockRouteOutcome:
-    """Block an execution that no worker can run. A refusal is an answer: its caller only moves on."""
-    try:
-        _block(work, args.execution_id, args.reason_code, args.reason_detail)
-    except (errors.NotFound, errors.StateRefusal, errors.InvalidBlockingReason) as refusal:
-        return RouteBlockRejected(message=refusal.code)
-    return RouteBlocked(execution_id=args.execution_id)
-
-
-def _block(work: Work, execution_id: str, reason: str, detail: str) -> Execution:
+def block_for_reason(work: Work, execution_id: str, reason: str, detail: str) -> Execution:
+    """Add the blocker of a reason that may be set by hand. Returns the changed execution."""
     execution = work.execution(execution_id)
-    _require_runnable(execution)
+    if is_terminal(execution):
+        raise not_active(execution)
+    if execution.phase is not LifecyclePhase.RUNNABLE:
+        raise errors.ExecutionNotEligible(execution_id=execution_id, lifecycle_phase=execution.phase)
     kind = _kind_of(reason)
     execution = work.edit(execution)
     same = [blocker for blocker in execution.blockers if blocker.kind is kind]
@@ -100,15 +90,6 @@ def _block(work: Work, execution_id: str, reason: str, detail: str) -> Execution
     execution.grant = None
     mark_transition(work, execution)
     return execution
-
-
-def _require_runnable(execution: Execution) -> None:
-    if is_terminal(execution):
-        raise not_active(execution)
-    if execution.phase is not LifecyclePhase.RUNNABLE:
-        raise errors.ExecutionNotEligible(
-            execution_id=execution.execution_id, lifecycle_phase=execution.phase
-        )
 
 
 def _kind_of(reason: str) -> BlockerKind:

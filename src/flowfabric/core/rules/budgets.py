@@ -1,7 +1,7 @@
 """Creating, changing, resetting and reading budgets.
 
-The rule this module keeps: a budget is closed exactly while nothing that it is attached to may be
-claimed. Whoever opens it owes those that wait for its headroom a look, in the same commit.
+While a budget is closed, no work that it is attached to is claimed. The commit that opens it also
+schedules the unblocking of its waiters.
 """
 
 from __future__ import annotations
@@ -15,14 +15,12 @@ from flowfabric.contracts.budgets import (
     BudgetLimitsChanged,
     BudgetReset,
     BudgetStatus,
-    BudgetUsageAndLimits,
     ChangeBudgetLimitsArgs,
     CreateBudgetArgs,
     CreateBudgetResult,
     EnforcementMode,
     GetBudgetStatusArgs,
     OnHardLimit,
-    ReadBudgetUsageAndLimitsArgs,
     ResetBudgetArgs,
     ResetBudgetResult,
 )
@@ -130,7 +128,7 @@ def create_budget(work: Work, args: CreateBudgetArgs) -> CreateBudgetResult:
 
 
 def _defined(work: Work, args: CreateBudgetArgs, namespace: str) -> Budget:
-    """The budget that the command describes. Those that waited for it to exist are looked after."""
+    """The budget that the command describes. Work that waited for it to exist is unblocked."""
     interval_ms = args.reset_interval_ms
     # Programs that know only one of the two words have to read the record.
     on_hard_limit = OnHardLimit.DENY if args.on_hard_limit is OnHardLimit.FAIL else args.on_hard_limit
@@ -280,8 +278,8 @@ def roll_budget(work: Work, args: RollBudgetArgs) -> BudgetRolled:
     return BudgetRolled(action="reset")
 
 
-def _log(work: Work, budget: Budget, act: str, /, **told: Any) -> None:
-    log_act(work, act, namespace=budget.namespace, budget_id=budget.budget_id, name=budget.name, **told)
+def _log(work: Work, budget: Budget, act: str, /, **details: Any) -> None:
+    log_act(work, act, namespace=budget.namespace, budget_id=budget.budget_id, name=budget.name, **details)
 
 
 def _begin_period(work: Work, budget: Budget) -> None:
@@ -337,18 +335,4 @@ def get_budget_status(work: Work, args: GetBudgetStatusArgs) -> BudgetStatus:
         created_at=budget.created_at,
         closed_at=budget.closed_at,
         reserved=usage.reserved,
-    )
-
-
-@rule(ReadBudgetUsageAndLimitsArgs, subject=budget_subject, reads=_usage_keys, query=True)
-def read_budget_usage_and_limits(work: Work, args: ReadBudgetUsageAndLimitsArgs) -> BudgetUsageAndLimits:
-    """What admission looks at.
-
-    Raises:
-        BudgetNotFound: there is no such budget.
-    """
-    budget = the_budget(work, args.budget_id)
-    usage = the_usage(work, budget).usage
-    return BudgetUsageAndLimits(
-        usage=usage, hard_limits=budget.hard_limits, has_headroom=budget.closed_at is None
     )

@@ -54,14 +54,13 @@ from flowfabric.core.vocabulary import BlockerKind, LeaseState
 
 if TYPE_CHECKING:
     from flowfabric.contracts.policy import ExecutionPolicy
-    from flowfabric.core.records import Key
     from flowfabric.core.work import Work
 
 RECLAIM_LATER_MS: Final = 15_000
 """How long a lapsed lease is not reclaimed again after there was no headroom for it."""
 
 LOOK_AGAIN_MS: Final = 5_000
-"""When to look again after some were let go. One that is cancelled before its claim takes no room,
+"""When to look again after some were unblocked. One that is cancelled before its claim takes no room,
 and nobody else would tell the others."""
 
 WINDOW_STEP_MS: Final = 20
@@ -71,16 +70,7 @@ BUDGET_BREACHED: Final = "budget_exceeded"
 
 
 def require_known(work: Work, policy: ExecutionPolicy | None, namespace: str) -> None:
-    """Refuse a policy that names what is not there, so that a typing error is noticed at once.
-
-    Args:
-        work: what the rule may read.
-        policy: as it was given, with names or ids.
-        namespace: where they have to be.
-
-    Raises:
-        BudgetNotFound, QuotaPolicyNotFound: it does not exist, or belongs to another namespace.
-    """
+    """Refuse a policy that names a budget or quota that its namespace lacks, so that typos show at once."""
     if policy is None:
         return
     ids = {name: budget_id_of(namespace, name) for name in policy.budget_ids or ()}
@@ -114,20 +104,16 @@ def require_headroom(work: Work, execution: Execution) -> None:
     if policy is None:
         return
     if policy.budget_ids and execution.rollback is None:
-        _require_open_budgets(work, execution, policy.budget_ids)
+        budgets = work.read_all(Budget, map(budget_identity, policy.budget_ids))
+        for budget_id, budget in zip(policy.budget_ids, budgets, strict=True):
+            if budget is None or budget.namespace != execution.namespace:
+                raise errors.BudgetNotFound(budget_id=budget_id)
+            if budget.closed_at is not None:
+                raise errors.BudgetExceeded(
+                    budget_id=budget_id, name=budget.name, dimension=budget.closed_dimension
+                )
     if policy.quota_policy_id is not None and execution.admitted_round is None:
         _require_admission(work, execution, policy.quota_policy_id)
-
-
-def _require_open_budgets(work: Work, execution: Execution, budget_ids: tuple[str, ...]) -> None:
-    budgets = work.read_all(Budget, map(budget_identity, budget_ids))
-    for budget_id, budget in zip(budget_ids, budgets, strict=True):
-        if budget is None or budget.namespace != execution.namespace:
-            raise errors.BudgetNotFound(budget_id=budget_id)
-        if budget.closed_at is not None:
-            raise errors.BudgetExceeded(
-                budget_id=budget_id, name=budget.name, dimension=budget.closed_dimension
-            )
 
 
 def _require_admission(work: Work, execution: Execution, quota_policy_id: str) -> None:
@@ -153,7 +139,7 @@ def _require_admission(work: Work, execution: Execution, quota_policy_id: str) -
     )
 
 
-# Holding back and letting go
+# Blocking and unblocking
 
 
 @rule(BlockForHeadroomArgs)
@@ -176,11 +162,18 @@ def block_for_headroom(work: Work, args: BlockForHeadroomArgs) -> BlockedForHead
         assert held.lease is not None
         held.lease = replace(held.lease, reclaimable_at=work.now + RECLAIM_LATER_MS)
         return BlockedForHeadroom(action="later")
-    blocker = _blocker_for(refusal)
-    add_blocker(held, blocker)
+    if waits_for := refusal.details.get("budget_id"):
+        what, kind, reason = "budget", BlockerKind.BUDGET, BlockingReason.WAITING_FOR_BUDGET
+        subject = key_for(Budget, budget_identity(waits_for))
+    else:
+        what, kind, reason = "quota policy", BlockerKind.QUOTA, BlockingReason.WAITING_FOR_QUOTA
+        waits_for = refusal.details["quota_policy_id"]
+        subject = key_for(QuotaPolicy, quota_identity(waits_for))
+    detail = _words(refusal, what, waits_for)
+    add_blocker(held, Blocker(kind=kind, reason=reason, detail=detail, waits_for=waits_for))
     held.held_back = True
     mark_transition(work, held)
-    return BlockedForHeadroom(action="blocked", subject=_subject_of(blocker))
+    return BlockedForHeadroom(action="blocked", subject=subject)
 
 
 def _refusal_of(work: Work, execution: Execution) -> errors.FlowFabricError | None:
@@ -192,31 +185,6 @@ def _refusal_of(work: Work, execution: Execution) -> errors.FlowFabricError | No
     except (errors.LimitExceeded, errors.NotFound) as refusal:
         return refusal
     return None
-
-
-def _blocker_for(refusal: errors.FlowFabricError) -> Blocker:
-    budget_id = refusal.details.get("budget_id")
-    if budget_id is not None:
-        return Blocker(
-            kind=BlockerKind.BUDGET,
-            reason=BlockingReason.WAITING_FOR_BUDGET,
-            detail=_words(refusal, "budget", budget_id),
-            waits_for=budget_id,
-        )
-    quota_policy_id = refusal.details["quota_policy_id"]
-    return Blocker(
-        kind=BlockerKind.QUOTA,
-        reason=BlockingReason.WAITING_FOR_QUOTA,
-        detail=_words(refusal, "quota policy", quota_policy_id),
-        waits_for=quota_policy_id,
-    )
-
-
-def _subject_of(blocker: Blocker) -> Key:
-    """The key of what the blocker waits for."""
-    if blocker.kind is BlockerKind.BUDGET:
-        return key_for(Budget, budget_identity(blocker.waits_for))
-    return key_for(QuotaPolicy, quota_identity(blocker.waits_for))
 
 
 def _words(refusal: errors.FlowFabricError, what: str, subject_id: str) -> str:
@@ -312,7 +280,7 @@ def read_room(work: Work, args: ReadRoomArgs) -> RoomLeft:
     reads=lambda args: (key_for(QuotaPolicy, args.quota_identity),),
 )
 def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> HeadroomSettled:
-    """Note who was let go. A policy for which nobody seems to wait is looked at once more.
+    """Note who was unblocked. A policy for which nobody seems to wait is looked at once more.
 
     From the commit that takes ``waiting`` away on nobody is held back any more, so a look after it
     cannot miss anyone.

@@ -18,9 +18,6 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.keyring import (
     ListWaitpointHmacKidsArgs,
-    RotateWaitpointHmacSecretAllArgs,
-    RotateWaitpointHmacSecretAllEntry,
-    RotateWaitpointHmacSecretAllResult,
     RotateWaitpointHmacSecretArgs,
     RotateWaitpointHmacSecretOutcome,
     SecretAlreadySeeded,
@@ -71,31 +68,6 @@ def seed_secret(work: Work, args: SeedWaitpointHmacSecretArgs) -> SeedOutcome:
     return SecretAlreadySeeded(kid=args.kid, same_secret=same)
 
 
-@rule(RotateWaitpointHmacSecretArgs, subject=keyring_subject)
-def rotate_secret(work: Work, args: RotateWaitpointHmacSecretArgs) -> RotateWaitpointHmacSecretOutcome:
-    """Sign with another key from now on. The one before verifies until its grace is over.
-
-    Raises:
-        RotationConflict: the key id belongs to another secret.
-    """
-    return _rotate(work, args.new_kid, args.new_secret_hex, args.grace_ms)
-
-
-@rule(RotateWaitpointHmacSecretAllArgs, subject=keyring_subject)
-def rotate_secret_everywhere(
-    work: Work, args: RotateWaitpointHmacSecretAllArgs
-) -> RotateWaitpointHmacSecretAllResult:
-    """Rotate every key ring there is, which is one. A refusal is in its entry."""
-    result: RotateWaitpointHmacSecretOutcome | None = None
-    error_code = None
-    try:
-        result = _rotate(work, args.new_kid, args.new_secret_hex, args.grace_ms)
-    except errors.RotationConflict as refusal:
-        error_code = refusal.code
-    entry = RotateWaitpointHmacSecretAllEntry(partition=0, result=result, error_code=error_code)
-    return RotateWaitpointHmacSecretAllResult(entries=(entry,))
-
-
 @rule(ListWaitpointHmacKidsArgs, subject=no_subject, reads=keyring_key)
 def list_kids(work: Work, args: ListWaitpointHmacKidsArgs) -> WaitpointHmacKids:
     """The current key id, and those in grace in the order in which their grace ends."""
@@ -111,8 +83,10 @@ def list_kids(work: Work, args: ListWaitpointHmacKidsArgs) -> WaitpointHmacKids:
     return WaitpointHmacKids(current_kid=ring.current_kid, verifying=tuple(verifying))
 
 
-def _rotate(work: Work, kid: str, secret_hex: str, grace_ms: int) -> RotateWaitpointHmacSecretOutcome:
-    secret = bytes.fromhex(secret_hex)
+@rule(RotateWaitpointHmacSecretArgs, subject=keyring_subject)
+def rotate_secret(work: Work, args: RotateWaitpointHmacSecretArgs) -> RotateWaitpointHmacSecretOutcome:
+    """Sign with another key from now on. The previous one verifies until its grace is over."""
+    kid, secret, grace_ms = args.new_kid, bytes.fromhex(args.new_secret_hex), args.grace_ms
     ring = keyring(work)
     if ring is None:
         work.add(_new_ring(kid, secret, work.now))
@@ -124,11 +98,19 @@ def _rotate(work: Work, kid: str, secret_hex: str, grace_ms: int) -> RotateWaitp
         return SecretUnchanged(kid=kid)
     ring = work.edit(ring)
     previous_kid = ring.current_kid
-    gc_count = _remove_expired(ring, kid, work.now)
-    _install(ring, kid, secret, work.now)
-    _put_in_grace(ring, previous_kid, min(work.now + grace_ms, SAFE_INTEGER_MAX))
+    expired = [key for key in ring.keys if key.kid != kid and not verifies(key, work.now)]
+    retired = (*ring.retired, *(RetiredKey(key.kid, _secret_digest(key.kid, key.secret)) for key in expired))
+    ring.retired = tuple(key for key in retired[-RETIRED_MAX:] if key.kid != kid)
+    current = find_key(ring, kid) or SigningKey(kid=kid, secret=secret, installed_at=work.now)
+    grace_ends = min(work.now + grace_ms, SAFE_INTEGER_MAX)
+    kept = [
+        replace(key, expires_at=grace_ends) if key.kid == previous_kid else key
+        for key in ring.keys
+        if key.kid != kid and key not in expired
+    ]
+    ring.keys, ring.current_kid = (*kept, replace(current, expires_at=None)), kid
     log_act(work, "key_rotated", namespace="", old=previous_kid, new=kid, grace_ms=grace_ms)
-    return SecretRotated(previous_kid=previous_kid, new_kid=kid, gc_count=gc_count)
+    return SecretRotated(previous_kid=previous_kid, new_kid=kid, gc_count=len(expired))
 
 
 def _new_ring(kid: str, secret: bytes, now: int) -> Keyring:
@@ -147,27 +129,3 @@ def _has_secret(ring: Keyring, kid: str, secret: bytes) -> bool | None:
 
 def _secret_digest(kid: str, secret: bytes) -> bytes:
     return hmac.new(secret, kid.encode(), hashlib.sha256).digest()
-
-
-def _remove_expired(ring: Keyring, spared_kid: str, now: int) -> int:
-    """Remove the keys whose grace is over, but for one. Returns how many."""
-    gone = [key for key in ring.keys if key.kid != spared_kid and not verifies(key, now)]
-    ring.keys = tuple(key for key in ring.keys if key not in gone)
-    retired = [RetiredKey(key.kid, _secret_digest(key.kid, key.secret)) for key in gone]
-    ring.retired = (*ring.retired, *retired)[-RETIRED_MAX:]
-    return len(gone)
-
-
-def _install(ring: Keyring, kid: str, secret: bytes, now: int) -> None:
-    """Make a key the current one: an old one again, or a new one."""
-    known = find_key(ring, kid)
-    others = tuple(key for key in ring.keys if key.kid != kid)
-    if known is None:
-        known = SigningKey(kid=kid, secret=secret, installed_at=now)
-    ring.keys = (*others, replace(known, expires_at=None))
-    ring.retired = tuple(retired for retired in ring.retired if retired.kid != kid)
-    ring.current_kid = kid
-
-
-def _put_in_grace(ring: Keyring, kid: str, expires_at: int) -> None:
-    ring.keys = tuple(replace(key, expires_at=expires_at) if key.kid == kid else key for key in ring.keys)

@@ -17,7 +17,6 @@ from flowfabric.contracts.leases import (
     LeaseMarkNotNeeded,
     LeaseRenewed,
     LeaseWasRevoked,
-    MarkLeaseExpiredArgs,
     MarkLeaseExpiredResult,
     RenewLeaseArgs,
     RenewLeaseResult,
@@ -26,7 +25,6 @@ from flowfabric.contracts.leases import (
 )
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.commands import EndReclaimGraceArgs, ExpireLeaseArgs, GraceEnded
-from flowfabric.core.records import Execution, Lease
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.acting import log_act
 from flowfabric.core.rules.fencing import fenced
@@ -55,36 +53,19 @@ def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
     return LeaseRenewed(expires_at=lease.expires_at)
 
 
-@rule(MarkLeaseExpiredArgs)
-def mark_lease_expired(work: Work, args: MarkLeaseExpiredArgs) -> MarkLeaseExpiredResult:
-    """Mark a lease that has lapsed, so that it can be reclaimed at once."""
-    return _expire(work, find(work, args), reclaim_grace_ms=0)
-
-
 @rule(ExpireLeaseArgs)
 def expire_lease(work: Work, args: ExpireLeaseArgs) -> MarkLeaseExpiredResult:
     """Mark a lease that has lapsed; it is reclaimed automatically once its grace is over."""
-    return _expire(work, find(work, args), args.reclaim_grace_ms)
-
-
-def _expire(work: Work, execution: Execution | None, reclaim_grace_ms: int) -> MarkLeaseExpiredResult:
-    reason = _why_not_due(work, execution)
-    if reason:
-        return LeaseMarkNotNeeded(reason=reason)
-    assert execution is not None
-    lapse_lease(work, work.edit(execution), LeaseState.EXPIRED, grace_ms=reclaim_grace_ms)
-    return LeaseMarkedExpired()
-
-
-def _why_not_due(work: Work, execution: Execution | None) -> str:
+    execution = find(work, args)
     if execution is None:
-        return "execution_not_found"
-    if execution.phase is not LifecyclePhase.ACTIVE:
-        return "not_active"
-    lease = _lease_of(execution)
-    if lease.state is not LeaseState.HELD:
-        return GONE[lease.state]
-    return "" if lease.expires_at <= work.now else "not_yet_expired"
+        return LeaseMarkNotNeeded(reason="execution_not_found")
+    lease = execution.lease
+    if execution.phase is not LifecyclePhase.ACTIVE or lease is None:
+        return LeaseMarkNotNeeded(reason="not_active")
+    if lease.state is not LeaseState.HELD or lease.expires_at > work.now:
+        return LeaseMarkNotNeeded(reason=GONE.get(lease.state, "not_yet_expired"))
+    lapse_lease(work, work.edit(execution), LeaseState.EXPIRED, grace_ms=args.reclaim_grace_ms)
+    return LeaseMarkedExpired()
 
 
 @rule(EndReclaimGraceArgs)
@@ -114,7 +95,14 @@ def revoke_lease(work: Work, args: RevokeLeaseArgs) -> RevokeLeaseResult:
         return LeaseAlreadyGone(reason="no_active_lease")
     if lease.state is not LeaseState.HELD:
         return LeaseAlreadyGone(reason=GONE[lease.state])
-    _require_expected(execution, lease, args)
+    other_lease = args.expected_lease_id and args.expected_lease_id != lease.lease_id
+    if other_lease or args.worker_instance_id not in (None, lease.worker_instance_id):
+        raise errors.StaleLease(
+            execution_id=execution.execution_id,
+            expected_lease_id=args.expected_lease_id or "",
+            current_lease_id=lease.lease_id,
+            current_worker_instance_id=lease.worker_instance_id,
+        )
     execution = work.edit(execution)
     if lease.expires_at <= work.now:
         lapse_lease(work, execution, LeaseState.EXPIRED)
@@ -130,20 +118,3 @@ def revoke_lease(work: Work, args: RevokeLeaseArgs) -> RevokeLeaseResult:
         lease_epoch=lease.epoch,
     )
     return LeaseWasRevoked(lease_id=lease.lease_id, lease_epoch=lease.epoch)
-
-
-def _lease_of(execution: Execution) -> Lease:
-    assert execution.lease is not None
-    return execution.lease
-
-
-def _require_expected(execution: Execution, lease: Lease, args: RevokeLeaseArgs) -> None:
-    other_lease = args.expected_lease_id and args.expected_lease_id != lease.lease_id
-    other_worker = args.worker_instance_id not in (None, lease.worker_instance_id)
-    if other_lease or other_worker:
-        raise errors.StaleLease(
-            execution_id=execution.execution_id,
-            expected_lease_id=args.expected_lease_id or "",
-            current_lease_id=lease.lease_id,
-            current_worker_instance_id=lease.worker_instance_id,
-        )

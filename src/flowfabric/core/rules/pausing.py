@@ -17,9 +17,6 @@ from flowfabric.contracts.executions import (
     ExecutionHeldBack,
     HoldBackExecutionArgs,
     HoldBackExecutionResult,
-    MovedToWaitingChildren,
-    MoveToWaitingChildrenArgs,
-    MoveToWaitingChildrenResult,
     PromoteDelayedArgs,
     PromoteDelayedResult,
 )
@@ -105,26 +102,6 @@ def hold_back_execution(work: Work, args: HoldBackExecutionArgs) -> HoldBackExec
     return outcome
 
 
-@rule(MoveToWaitingChildrenArgs)
-def move_to_waiting_children(work: Work, args: MoveToWaitingChildrenArgs) -> MoveToWaitingChildrenResult:
-    """Let running work wait for its dependencies. With none unresolved it is claimable at once.
-
-    Raises:
-        ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked,
-        StaleLease: in this order.
-    """
-    execution = work.execution(args.execution_id)
-    answered = first_answer(execution, args.fence, args)
-    if answered is not None:
-        return answered
-    lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
-    execution = work.edit(execution)
-    give_lease_up(work, execution, WAITING_CHILDREN)
-    outcome = MovedToWaitingChildren(execution_id=args.execution_id, public_state=public_state(execution))
-    remember_answer(execution, lease, attempt, args, outcome)
-    return outcome
-
-
 def give_lease_up(work: Work, execution: Execution, reason: str, blocker: Blocker | None = None) -> None:
     """Let the execution wait for its next claim, which continues the attempt."""
     release_lease(work, execution, reason)
@@ -136,10 +113,11 @@ def give_lease_up(work: Work, execution: Execution, reason: str, blocker: Blocke
 def promote_delayed(work: Work, args: PromoteDelayedArgs) -> PromoteDelayedResult:
     """Take away what blocks only until an instant that has come. Other blockers stay."""
     execution = find(work, args)
-    reason = _why_not_due(work, execution)
-    if reason:
-        return DelayedNotPromoted(reason=reason)
-    assert execution is not None
+    if execution is None or execution.phase is not LifecyclePhase.RUNNABLE:
+        return DelayedNotPromoted(reason="not_runnable" if execution else "execution_not_found")
+    instants = [blocker.until_ms for blocker in execution.blockers if blocker.until_ms is not None]
+    if not instants or min(instants) > work.now:
+        return DelayedNotPromoted(reason="not_yet_due" if instants else "not_delayed")
     execution = work.edit(execution)
     execution.blockers = tuple(
         blocker for blocker in execution.blockers if blocker.until_ms is None or blocker.until_ms > work.now
@@ -148,30 +126,16 @@ def promote_delayed(work: Work, args: PromoteDelayedArgs) -> PromoteDelayedResul
     return DelayedPromoted(execution_id=args.execution_id)
 
 
-def _why_not_due(work: Work, execution: Execution | None) -> str:
-    if execution is None:
-        return "execution_not_found"
-    if execution.phase is not LifecyclePhase.RUNNABLE:
-        return "not_runnable"
-    instants = [blocker.until_ms for blocker in execution.blockers if blocker.until_ms is not None]
-    if not instants:
-        return "not_delayed"
-    return "" if min(instants) <= work.now else "not_yet_due"
-
-
 @rule(RetryHeldBackArgs)
 def retry_held_back(work: Work, args: RetryHeldBackArgs) -> HeldBackRetried:
     """Let a worker with other code have work at once that was held back. What nobody held back stays."""
     execution = find(work, args)
     if execution is None:
         return HeldBackRetried(action="gone")
-    if execution.held_back_by == args.release or not any(map(_is_held_back, execution.blockers)):
+    is_held = any(one.kind is BlockerKind.ROUTE and one.until_ms is not None for one in execution.blockers)
+    if execution.held_back_by == args.release or not is_held:
         return HeldBackRetried(action="kept")
     execution = work.edit(execution)
     remove_blocker(execution, BlockerKind.ROUTE)
     mark_transition(work, execution)
     return HeldBackRetried(action="unblocked")
-
-
-def _is_held_back(blocker: Blocker) -> bool:
-    return blocker.kind is BlockerKind.ROUTE and blocker.until_ms is not None

@@ -256,12 +256,18 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
     """
     quota = find_quota(work, _asked_id(args)) or _copy_for_key(work, args)
     _refuse_other_limits(quota, args)
-    claim_round = round_to_admit(work, quota, args.execution_id)
+    execution = execution_under(work, quota, args.execution_id)
+    claim_round = execution.admitted_round
+    if claim_round is None:
+        lapsed = execution.lease is not None and execution.lease.state is not LeaseState.HELD
+        if not (lapsed or is_eligible(execution)):
+            raise errors.ExecutionNotEligible(execution_id=args.execution_id, lifecycle_phase=execution.phase)
+        claim_round = execution.lease_epoch + 1
     identity = admission_identity(quota.quota_policy_id, args.execution_id)
     admission = work.read(Admission, identity)
     if admission is not None and admission.round == claim_round:
         return AlreadyAdmitted()
-    counts = work.execution(args.execution_id).counts_in_window
+    counts = execution.counts_in_window
     frees_at = window_frees_at(work, quota) if counts else 0
     if frees_at > work.now:
         _expect_waiting(work, quota, frees_at)
@@ -343,18 +349,6 @@ def _refuse_other_limits(quota: QuotaPolicy, args: CheckAdmissionArgs) -> None:
             )
 
 
-def round_to_admit(work: Work, quota: QuotaPolicy, execution_id: str) -> int:
-    """Which claim of an execution is asked for: the next one, or the one that it runs under.
-
-    Raises:
-        ExecutionNotFound: there is no such execution in the namespace of the policy.
-        ExecutionNotEligible: it cannot be claimed now.
-    """
-    execution = execution_under(work, quota, execution_id)
-    _require_claimable(execution)
-    return execution.lease_epoch + 1 if execution.admitted_round is None else execution.admitted_round
-
-
 def execution_under(
     work: Work, quota: QuotaPolicy, execution_id: str, *, unchecked: bool = False
 ) -> Execution:
@@ -369,21 +363,8 @@ def execution_under(
     return execution
 
 
-def _require_claimable(execution: Execution) -> None:
-    """Refuse what no claim could use an admission for, unless it runs with one already.
-
-    Raises:
-        ExecutionNotEligible: it runs, waits for something else, or has ended.
-    """
-    lapsed = execution.lease is not None and execution.lease.state is not LeaseState.HELD
-    if execution.admitted_round is None and not (lapsed or is_eligible(execution)):
-        raise errors.ExecutionNotEligible(
-            execution_id=execution.execution_id, lifecycle_phase=execution.phase
-        )
-
-
 def _expect_waiting(work: Work, quota: QuotaPolicy, frees_at: int | None) -> None:
-    """Have those looked after that are held back from now on, when the window moves at the latest."""
+    """Mark the policy as having waiters, to be unblocked at the latest when the window moves."""
     sooner = frees_at is not None and (quota.waking_at is None or frees_at < quota.waking_at)
     if quota.waiting and not sooner:
         return
@@ -469,7 +450,9 @@ def settle_admission(work: Work, args: SettleAdmissionArgs) -> AdmissionSettled:
     if admission.settle_at > work.now:
         return AdmissionSettled(action="kept")
     execution = work.read(Execution, admission.admitted_id)
-    if execution is not None and _uses(execution, admission):
+    # The policy is compared too: an execution that ends releases only its own policy's admission.
+    held = execution and (execution.admitted_round, execution.quota_id)
+    if held == (admission.round, admission.quota_policy_id):
         work.edit(admission).settle_at = None
         return AdmissionSettled(action="confirmed")
     grant = None if execution is None else execution.grant
@@ -481,11 +464,6 @@ def settle_admission(work: Work, args: SettleAdmissionArgs) -> AdmissionSettled:
         raise errors.StoreCorrupt(record=key_for(QuotaPolicy, quota_identity(admission.quota_policy_id)))
     _remove_admission(work, quota, admission)
     return AdmissionSettled(action="released")
-
-
-def _uses(execution: Execution, admission: Admission) -> bool:
-    """Whether the execution runs with this admission. Only its own policy is told when it ends."""
-    return execution.admitted_round == admission.round and execution.quota_id == admission.quota_policy_id
 
 
 @rule(CorrectQuotaCounterArgs, subject=no_subject, reads=lambda args: (quota_subject(args),))

@@ -10,13 +10,10 @@ from flowfabric.contracts.reads import (
     ExecutionContext,
     ExecutionInfo,
     ExecutionSnapshot,
-    GetExecutionResultArgs,
     LeaseSummary,
     ReadExecutionContextArgs,
     ReadExecutionInfoArgs,
     ReadExecutionStateArgs,
-    ReadStateVectorArgs,
-    StateSummary,
 )
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import BlockingReason, PublicState
@@ -141,32 +138,13 @@ def read_execution_state(work: Work, args: ReadExecutionStateArgs) -> PublicStat
     return None if execution is None else public_state(seen_in_lane(work, execution))
 
 
-@rule(ReadStateVectorArgs, query=True)
-def read_state_vector(work: Work, args: ReadStateVectorArgs) -> StateSummary | None:
-    """The seven state words."""
-    execution = find(work, args)
-    if execution is None:
-        return None
-    return StateSummary(
-        state_vector=state_vector(seen_in_lane(work, execution)),
-        current_attempt_index=current_attempt_index(execution),
-    )
-
-
-def _first_result(args: NamesExecution) -> tuple[Key, ...]:
-    # Few executions are replayed, so the result of the first generation is loaded along.
+def first_result(args: NamesExecution) -> tuple[Key, ...]:
+    """Few executions are replayed, so the result of the first generation is loaded along."""
     return (key_for(ExecutionResult, f"{args.execution_id}/0"),)
 
 
-@rule(GetExecutionResultArgs, reads=_first_result, query=True)
-def get_execution_result(work: Work, args: GetExecutionResultArgs) -> bytes | None:
-    """The result's bytes, once there is one."""
-    execution = find(work, args)
-    result = None if execution is None else _result_of(work, execution)
-    return None if result is None else result.data
-
-
-def _result_of(work: Work, execution: Execution) -> ExecutionResult | None:
+def result_of(work: Work, execution: Execution) -> ExecutionResult | None:
+    """The result of the latest generation, if there is one."""
     if not execution.has_result:
         return None
     return work.read(ExecutionResult, f"{execution.execution_id}/{execution.replay_count}")
@@ -184,11 +162,11 @@ def read_execution_context(work: Work, args: ReadExecutionContextArgs) -> Execut
     )
 
 
-@rule(ReadRunArgs, reads=_first_result, query=True)
+@rule(ReadRunArgs, reads=first_result, query=True)
 def read_run(work: Work, args: ReadRunArgs) -> RunView:
     """How an execution stands and, once it has ended, how it ended."""
     execution = work.execution(args.execution_id)
-    result = _result_of(work, execution) if is_terminal(execution) else None
+    result = result_of(work, execution) if is_terminal(execution) else None
     payload, traceback = None, ""
     if execution.outcome in FAILURES:
         payload = work.read(Payload, args.execution_id)

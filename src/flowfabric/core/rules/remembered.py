@@ -13,8 +13,10 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+from flowfabric.core.commands import DedupForgotten, ForgetDedupArgs
 from flowfabric.core.indexes import FOREVER
-from flowfabric.core.records import Dedup
+from flowfabric.core.records import Dedup, key_for
+from flowfabric.core.registry import no_subject, rule
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -57,3 +59,15 @@ def remember(
             expires_at=FOREVER if window_ms is None else min(work.now + window_ms, SAFE_INTEGER_MAX),
         )
     )
+
+
+@rule(ForgetDedupArgs, subject=no_subject, reads=lambda args: (key_for(Dedup, args.dedup_id),))
+def forget_dedup(work: Work, args: ForgetDedupArgs) -> DedupForgotten:
+    """Remove a remembered answer once its window is over."""
+    dedup = work.read(Dedup, args.dedup_id)
+    if dedup is None:
+        return DedupForgotten(action="gone")
+    if dedup.expires_at > work.now:
+        return DedupForgotten(action="kept")
+    work.remove(dedup)
+    return DedupForgotten(action="forgotten")

@@ -25,7 +25,6 @@ from flowfabric.contracts.budgets import (
     NothingToRelease,
     OnHardLimit,
     OnSoftLimit,
-    RecordSpendArgs,
     ReleaseBudgetArgs,
     ReleaseBudgetResult,
     ReportUsageAdminArgs,
@@ -94,15 +93,11 @@ def _report_keys(args: ReportUsageArgs) -> tuple[Key, ...]:
 
 
 def _admin_keys(args: ReportUsageArgs | ReportUsageAdminArgs) -> tuple[Key, ...]:
-    return (budget_subject(args), *_dedup_keys(args.budget_id, args.dedup_key))
+    return (budget_subject(args), *dedup_keys(args.budget_id, args.dedup_key))
 
 
-def _spend_keys(args: RecordSpendArgs) -> tuple[Key, ...]:
-    keys = _dedup_keys(args.budget_id, args.idempotency_key)
-    return (budget_subject(args), execution_subject(args), *keys)
-
-
-def _dedup_keys(budget_id: str, dedup_key: str | None) -> tuple[Key, ...]:
+def dedup_keys(budget_id: str, dedup_key: str | None) -> tuple[Key, ...]:
+    """The record that remembers a report with this key."""
     return (key_for(Dedup, "/".join(remembered_as(budget_id, dedup_key, ""))),) if dedup_key else ()
 
 
@@ -142,7 +137,7 @@ def report_usage(work: Work, args: ReportUsageArgs) -> ReportUsageResult:
     if args.known_dimensions_only and not (deltas := known_amounts(budget, deltas)):
         return UsageApplied()
     report = Report(budget, args.execution_id, deltas, already_spent=args.already_spent)
-    return _count(work, report, args.dedup_key)
+    return count_report(work, report, args.dedup_key)
 
 
 @rule(ReportUsageAdminArgs, subject=usage_subject, reads=_admin_keys, idempotent=False)
@@ -153,19 +148,7 @@ def report_usage_admin(work: Work, args: ReportUsageAdminArgs) -> ReportUsageRes
         BudgetNotFound, IdempotencyConflict, InvalidInput: see ``report_usage``.
     """
     report = Report(the_budget(work, args.budget_id), ADMIN, summed(args.dimensions, args.deltas))
-    return _count(work, report, args.dedup_key)
-
-
-@rule(RecordSpendArgs, subject=usage_subject, reads=_spend_keys, idempotent=False)
-def record_spend(work: Work, args: RecordSpendArgs) -> ReportUsageResult:
-    """Count what an execution has spent, whether or not it still runs.
-
-    Raises:
-        ExecutionNotFound, BudgetNotFound, IdempotencyConflict, InvalidInput: see ``report_usage``.
-    """
-    execution = work.execution(args.execution_id, unchecked=True)
-    report = Report(budget_of(work, execution, args.budget_id), args.execution_id, args.deltas)
-    return _count(work, report, args.idempotency_key)
+    return count_report(work, report, args.dedup_key)
 
 
 def budget_of(work: Work, execution: Execution, budget_id: str) -> Budget:
@@ -188,7 +171,7 @@ def summed(dimensions: tuple[str, ...], deltas: tuple[int, ...]) -> Deltas:
     return dict(total)
 
 
-def _count(work: Work, report: Report, dedup_key: str | None) -> ReportUsageResult:
+def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsageResult:
     """Check a report against the limits, then count it. What was spent already counts beyond them, too."""
     budget, deltas = report.budget, report.deltas
     scope, key = remembered_as(budget.budget_id, dedup_key, work.envelope.request_id)
@@ -207,7 +190,8 @@ def _count(work: Work, report: Report, dedup_key: str | None) -> ReportUsageResu
         return refuse(work, report, usage, over)
     before, usage.usage = usage.usage, after
     usage.revision += 1
-    _enter_in_ledger(work, report)
+    ledger = ledger_of(work, budget, report.spender)
+    ledger.spent = added(ledger.spent, deltas)
     remember(work, scope, key, APPLIED, USAGE_DEDUP_MS, digest=digest)
     exhausted = exhausted_dimension(budget, after)
     if exhausted and budget.closed_at is None:
@@ -225,11 +209,6 @@ def _enforced_limit(report: Report, after: Deltas) -> str:
         return ""
     looked_at = {**report.deltas, **after} if report.already_spent else report.deltas
     return _first_over(report.budget.hard_limits, after, looked_at)
-
-
-def _enter_in_ledger(work: Work, report: Report) -> None:
-    ledger = ledger_of(work, report.budget, report.spender)
-    ledger.spent = added(ledger.spent, report.deltas)
 
 
 def ledger_of(work: Work, budget: Budget, spender: str) -> BudgetLedger:
@@ -312,9 +291,9 @@ def judge(work: Work, report: Report, usage: BudgetUsage, before: Deltas, after:
     if hard:
         usage.breach_count += 1
         usage.last_breach_at, usage.last_breach_dimension = work.now, hard
-        _tell_of_passed(work, report, "hard_breach", budget.hard_limits, before=before, after=after)
+        _publish_breaches(work, report, "hard_breach", budget.hard_limits, before=before, after=after)
     if budget.on_soft_limit is OnSoftLimit.WARN:
-        _tell_of_passed(work, report, "soft_breach", budget.soft_limits, before=before, after=after)
+        _publish_breaches(work, report, "soft_breach", budget.soft_limits, before=before, after=after)
     enforced = _enforced_limit(report, after)
     if enforced:
         _cancel_attached(work, budget)
@@ -327,10 +306,10 @@ def judge(work: Work, report: Report, usage: BudgetUsage, before: Deltas, after:
     return UsageSoftBreach(dimension=over, current_usage=after[over], soft_limit=limit)
 
 
-def _tell_of_passed(
+def _publish_breaches(
     work: Work, report: Report, name: str, limits: Deltas, *, before: Deltas, after: Deltas
 ) -> None:
-    """Tell of each limit that this very report has passed."""
+    """Publish an event for each limit that this very report has passed."""
     for dimension in report.deltas:
         limit = limits.get(dimension, 0)
         if limit and before.get(dimension, 0) <= limit < after[dimension]:

@@ -21,12 +21,11 @@ from flowfabric.contracts.streams import (
     DurableMode,
     FrameAppended,
     ReadSummaryArgs,
-    StreamMode,
     SummaryDocument,
     SummaryMode,
 )
 from flowfabric.core.commands import ExpireLiveFramesArgs, LiveFramesSettled
-from flowfabric.core.frames import DURABLE, LIVE, SUMMARY, Position, encode_frame, entry_id, stream_key
+from flowfabric.core.frames import DURABLE, LIVE, SUMMARY, encode_frame, entry_id, stream_key
 from flowfabric.core.merge_patch import EMPTY_DOCUMENT, patch_document
 from flowfabric.core.records import Execution, StreamMeta, StreamSummary, key_for
 from flowfabric.core.registry import no_subject, rule
@@ -56,8 +55,7 @@ class Window(NamedTuple):
     size: int | None
     slack: int = 0
     reports_removals: bool = False
-    """Whether readers are told of what it removes. Who sends a window along with a frame, or writes live
-    output, wants the newest frames only; all others expect to read what was written."""
+    """Whether readers see a gap marker. Live output and explicit windows want only the newest frames."""
 
 
 def stream_identity(execution_id: str, attempt_index: int) -> str:
@@ -90,17 +88,34 @@ def append_frame(work: Work, args: AppendFrameArgs) -> AppendFrameResult:
         StaleOwnerCannotAppend: the lease was revoked, or the attempt is not the caller's.
         InvalidInput: a summary's patch is not a JSON object, or is nested too deeply.
     """
-    _check_payload(args)
+    size, cap = (
+        len(args.payload),
+        FRAME_BYTES_MAX if args.max_payload_bytes is None else args.max_payload_bytes,
+    )
+    if size > cap:
+        raise errors.RetentionLimitExceeded(
+            field="payload", value=f"{size} bytes", rule=f"at most {cap} bytes"
+        )
     execution = work.execution(args.execution_id)
     _check_owner(work, execution, args)
-    stream = _open_stream(work, args)
-    position = _advance(work, stream, len(args.payload))
+    stream = work.edit(
+        work.read(StreamMeta, stream_identity(args.execution_id, args.attempt_index))
+        or StreamMeta(execution_id=args.execution_id, attempt_index=args.attempt_index, created_at=work.now)
+    )
+    position = max((work.now, 0), (stream.last_ms, stream.last_seq + 1))  # even if the clock went back
+    stream.last_ms, stream.last_seq = position
+    stream.frame_count += 1
+    stream.total_bytes += size
+    stream.last_frame_at = work.now
     timestamp = work.now if args.timestamp is None else args.timestamp
     fields = frame_fields(args, str(timestamp))
     version: int | None = None
     match args.mode:
+        case DurableMode() if args.retention_maxlen is not None:
+            part, window = DURABLE, Window(args.retention_maxlen or None)
         case DurableMode():
-            part, window = DURABLE, _durable_window(execution, args)
+            kept = frames_kept(execution)
+            part, window = DURABLE, Window(kept or None, slack=kept // SLACK_DIVISOR, reports_removals=True)
         case SummaryMode():
             part, window = SUMMARY, Window(SUMMARY_WINDOW)
             version = _patch_summary(work, stream, args, args.mode)
@@ -112,14 +127,6 @@ def append_frame(work: Work, args: AppendFrameArgs) -> AppendFrameResult:
     work.append(encode_frame(key, position, fields, args.payload))
     _retain(work, stream, part, window)
     return FrameAppended(entry_id=entry_id(position), frame_count=stream.frame_count, summary_version=version)
-
-
-def _check_payload(args: AppendFrameArgs) -> None:
-    cap = FRAME_BYTES_MAX if args.max_payload_bytes is None else args.max_payload_bytes
-    if len(args.payload) > cap:
-        raise errors.RetentionLimitExceeded(
-            field="payload", value=f"{len(args.payload)} bytes", rule=f"at most {cap} bytes"
-        )
 
 
 def _check_owner(work: Work, execution: Execution, args: AppendFrameArgs) -> None:
@@ -139,27 +146,6 @@ def _check_owner(work: Work, execution: Execution, args: AppendFrameArgs) -> Non
         regain_lease(work, work.edit(execution))
 
 
-def _open_stream(work: Work, args: AppendFrameArgs) -> StreamMeta:
-    """The stream's record, ready to be changed; the first frame makes it."""
-    stream = work.read(StreamMeta, stream_identity(args.execution_id, args.attempt_index))
-    if stream is not None:
-        return work.edit(stream)
-    stream = StreamMeta(execution_id=args.execution_id, attempt_index=args.attempt_index, created_at=work.now)
-    work.add(stream)
-    return stream
-
-
-def _advance(work: Work, stream: StreamMeta, payload_bytes: int) -> Position:
-    """Count one more frame and return its place, which is after all others even if the clock is not."""
-    ms = max(work.now, stream.last_ms)
-    stream.last_seq = stream.last_seq + 1 if ms == stream.last_ms else 0
-    stream.last_ms = ms
-    stream.frame_count += 1
-    stream.total_bytes += payload_bytes
-    stream.last_frame_at = work.now
-    return ms, stream.last_seq
-
-
 def frame_fields(args: AppendFrameArgs, timestamp: str) -> dict[str, str]:
     """What every frame says about itself, in text; ``timestamp`` is its instant."""
     fields = {
@@ -167,26 +153,13 @@ def frame_fields(args: AppendFrameArgs, timestamp: str) -> dict[str, str]:
         "ts": timestamp,
         "encoding": args.encoding or ENCODING,
         "source": args.source or SOURCE,
-        "mode": mode_name(args.mode),
+        "mode": str(args.mode.__struct_config__.tag),
     }
     if args.correlation_id is not None:
         fields["correlation_id"] = args.correlation_id
     if args.metadata_json:
         fields["metadata_json"] = args.metadata_json
     return fields
-
-
-def mode_name(mode: StreamMode) -> str:
-    """The word for a mode, as frames carry it."""
-    return str(type(mode).__struct_config__.tag)
-
-
-def _durable_window(execution: Execution, args: AppendFrameArgs) -> Window:
-    """What the command asks for; else what the policy says, or the default."""
-    if args.retention_maxlen is not None:
-        return Window(args.retention_maxlen or None)
-    size = frames_kept(execution)
-    return Window(size or None, slack=size // SLACK_DIVISOR, reports_removals=True)
 
 
 def frames_kept(execution: Execution) -> int:
@@ -204,21 +177,17 @@ def _live_window(work: Work, stream: StreamMeta, mode: BestEffortMode) -> Window
     if stream.live_expires_at is not None and stream.live_expires_at <= work.now:
         _expire_live(work, stream)
     horizon_ms = mode.ttl_ms * LIVE_HORIZON
-    stream.live_rate_hz = _live_rate(work, stream, mode, horizon_ms)
+    if stream.live_rate_hz is None or stream.live_last_at is None:
+        stream.live_rate_hz = mode.maxlen_floor * 1_000 / horizon_ms
+    else:  # an exponential moving average
+        sample = 1_000 / max(work.now - stream.live_last_at, 1)
+        stream.live_rate_hz = mode.ema_alpha * sample + (1 - mode.ema_alpha) * stream.live_rate_hz
     stream.live_last_at = work.now
     # A frame with a short time to live must not take those with a longer one along.
     stream.live_expires_at = max(stream.live_expires_at or 0, work.now + horizon_ms)
     wanted = stream.live_rate_hz * horizon_ms / 1_000
     size = math.ceil(min(max(wanted, mode.maxlen_floor), mode.maxlen_ceiling))
     return Window(size, slack=size // SLACK_DIVISOR)
-
-
-def _live_rate(work: Work, stream: StreamMeta, mode: BestEffortMode, horizon_ms: int) -> float:
-    """The moving average of live frames per second."""
-    if stream.live_rate_hz is None or stream.live_last_at is None:
-        return mode.maxlen_floor * 1_000 / horizon_ms
-    sample = 1_000 / max(work.now - stream.live_last_at, 1)
-    return mode.ema_alpha * sample + (1 - mode.ema_alpha) * stream.live_rate_hz
 
 
 def _patch_summary(work: Work, stream: StreamMeta, args: AppendFrameArgs, mode: SummaryMode) -> int:
@@ -244,7 +213,7 @@ def _patch_summary(work: Work, stream: StreamMeta, args: AppendFrameArgs, mode: 
 
 def _retain(work: Work, stream: StreamMeta, part: str, window: Window) -> None:
     """Count the frame that was appended to this part, and trim the part to its window."""
-    retained = _retained(stream, part) + 1
+    retained = getattr(stream, f"{part}_retained") + 1
     if window.size is not None and retained > window.size + window.slack:
         stream.removed += retained - window.size if window.reports_removals else 0
         _trim(work, stream, part, window.size)
@@ -253,22 +222,13 @@ def _retain(work: Work, stream: StreamMeta, part: str, window: Window) -> None:
         # command of this batch may have trimmed, which must not cost the frame added since.
         _trim(work, stream, part, retained)
     else:
-        _set_retained(stream, part, retained)
+        setattr(stream, f"{part}_retained", retained)
 
 
 def _trim(work: Work, stream: StreamMeta, part: str, keep: int) -> None:
     work.trim(Trim(stream_key(stream.execution_id, stream.attempt_index, part), keep))
-    _set_retained(stream, part, keep)
+    setattr(stream, f"{part}_retained", keep)
     stream.trimmed_at = work.now
-
-
-def _retained(stream: StreamMeta, part: str) -> int:
-    count: int = getattr(stream, f"{part}_retained")
-    return count
-
-
-def _set_retained(stream: StreamMeta, part: str, count: int) -> None:
-    setattr(stream, f"{part}_retained", count)
 
 
 def _expire_live(work: Work, stream: StreamMeta) -> None:

@@ -71,7 +71,7 @@ def register_worker(work: Work, args: RegisterWorkerArgs) -> RegisterWorkerResul
     """
     known = _worker(work, args.namespace, args.worker_instance_id)
     if known is not None and is_silent(work, known):
-        _bury(work, known, MISSED_HEARTBEATS, silent_ms=known.ttl_ms)
+        _record_death(work, known, MISSED_HEARTBEATS, silent_ms=known.ttl_ms)
         known = None
     if known is not None and known.worker_id != args.worker_id:
         raise errors.InstanceIdReassigned(
@@ -117,15 +117,11 @@ def heartbeat_worker(work: Work, args: HeartbeatWorkerArgs) -> HeartbeatWorkerRe
 
 @rule(MarkWorkerDeadArgs, subject=worker_subject)
 def mark_worker_dead(work: Work, args: MarkWorkerDeadArgs) -> MarkWorkerDeadResult:
-    """Take a worker off the record, and owe the revocation of its leases.
-
-    Raises:
-        InvalidInput: the namespace is not the caller's.
-    """
+    """Deregister a worker and record its death, so that its leases are revoked."""
     worker = _worker(work, args.namespace, args.worker_instance_id)
     if worker is None:
         return WorkerNotRegistered()
-    _bury(work, worker, args.reason)
+    _record_death(work, worker, args.reason)
     return WorkerMarkedDead()
 
 
@@ -155,7 +151,7 @@ def expire_worker(work: Work, args: ExpireWorkerArgs) -> WorkerSettled:
         return WorkerSettled(action="gone")
     if not is_silent(work, worker):
         return WorkerSettled(action="kept")
-    _bury(work, worker, MISSED_HEARTBEATS, silent_ms=worker.ttl_ms)
+    _record_death(work, worker, MISSED_HEARTBEATS, silent_ms=worker.ttl_ms)
     return WorkerSettled(action="expired")
 
 
@@ -165,13 +161,11 @@ def is_silent(work: Work, worker: WorkerRegistration) -> bool:
 
 
 def _worker(work: Work, namespace: str, worker_instance_id: str) -> WorkerRegistration | None:
-    bound = work.envelope.namespace
-    if bound is not None and namespace != bound:
-        raise errors.InvalidInput(field="namespace", value=namespace, rule=f"must be {bound!r}")
+    work.require_namespace(namespace)
     return work.read(WorkerRegistration, worker_identity(namespace, worker_instance_id))
 
 
-def _bury(work: Work, worker: WorkerRegistration, reason: str, silent_ms: int | None = None) -> None:
+def _record_death(work: Work, worker: WorkerRegistration, reason: str, silent_ms: int | None = None) -> None:
     """Take the worker off the record; the record of its death is the promise to revoke its leases."""
     work.remove(worker)
     death = WorkerDeath(

@@ -1,28 +1,48 @@
-"""Reading single facts of an execution."""
+"""Single facts of an execution, and narrow forms of tagging, blocking and expiring."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
+from flowfabric import errors
+from flowfabric.contracts.blocking import BlockRouteArgs, BlockRouteOutcome, RouteBlocked, RouteBlockRejected
+from flowfabric.contracts.executions import (
+    GetExecutionTagArgs,
+    MovedToWaitingChildren,
+    MoveToWaitingChildrenArgs,
+    MoveToWaitingChildrenResult,
+    SetExecutionTagArgs,
+    SetExecutionTagsArgs,
+    SetExecutionTagsResult,
+)
 from flowfabric.contracts.ids import partition_of
+from flowfabric.contracts.leases import MarkLeaseExpiredArgs, MarkLeaseExpiredResult
 from flowfabric.contracts.reads import (
     ExecCoreFields,
     GetExecutionNamespaceArgs,
+    GetExecutionResultArgs,
     ReadCurrentAttemptIndexArgs,
     ReadExecCoreFieldsArgs,
+    ReadStateVectorArgs,
     ReadTotalAttemptCountArgs,
     ResolveExecutionFlowIdArgs,
+    StateSummary,
 )
+from flowfabric.core.commands import ExpireLeaseArgs
+from flowfabric.core.records import Execution, Lease
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.reading import current_attempt_index, find, shown_detail
-from flowfabric.core.state import state_vector
+from flowfabric.core.rules.attributes import set_execution_tags
+from flowfabric.core.rules.blocking import block_for_reason
+from flowfabric.core.rules.fencing import fenced, first_answer, remember_answer
+from flowfabric.core.rules.lanes import seen_in_lane
+from flowfabric.core.rules.lapsing import expire_lease
+from flowfabric.core.rules.pausing import WAITING_CHILDREN, give_lease_up
+from flowfabric.core.rules.reading import current_attempt_index, find, first_result, result_of, shown_detail
+from flowfabric.core.state import public_state, state_vector
 from flowfabric.core.vocabulary import LeaseState
-
-if TYPE_CHECKING:
-    from flowfabric.core.records import Execution, Lease
-    from flowfabric.core.work import Work
+from flowfabric.core.work import Work
 
 
 @rule(ReadCurrentAttemptIndexArgs, query=True)
@@ -57,6 +77,74 @@ def resolve_execution_flow_id(work: Work, args: ResolveExecutionFlowIdArgs) -> s
     """The flow of an execution."""
     execution = find(work, args)
     return None if execution is None else execution.flow_id
+
+
+@rule(ReadStateVectorArgs, query=True)
+def read_state_vector(work: Work, args: ReadStateVectorArgs) -> StateSummary | None:
+    """Two fields of ``read_execution_info``."""
+    execution = find(work, args)
+    if execution is None:
+        return None
+    vector = state_vector(seen_in_lane(work, execution))
+    return StateSummary(state_vector=vector, current_attempt_index=current_attempt_index(execution))
+
+
+@rule(GetExecutionResultArgs, reads=first_result, query=True)
+def get_execution_result(work: Work, args: GetExecutionResultArgs) -> bytes | None:
+    """The result's bytes, once there is one."""
+    execution = find(work, args)
+    result = None if execution is None else result_of(work, execution)
+    return None if result is None else result.data
+
+
+@rule(GetExecutionTagArgs)
+def get_execution_tag(work: Work, args: GetExecutionTagArgs) -> str | None:
+    """One tag; None if it is not set or there is no such execution."""
+    execution = find(work, args)
+    return None if execution is None else execution.tags.get(args.key)
+
+
+@rule(SetExecutionTagArgs, idempotent=False)
+def set_execution_tag(work: Work, args: SetExecutionTagArgs) -> SetExecutionTagsResult:
+    """``set_execution_tags`` with one tag."""
+    tagging = SetExecutionTagsArgs(execution_id=args.execution_id, tags={args.key: args.value})
+    return set_execution_tags(work, tagging)
+
+
+@rule(MarkLeaseExpiredArgs)
+def mark_lease_expired(work: Work, args: MarkLeaseExpiredArgs) -> MarkLeaseExpiredResult:
+    """``expire_lease`` without a grace."""
+    return expire_lease(work, ExpireLeaseArgs(execution_id=args.execution_id))
+
+
+@rule(BlockRouteArgs)
+def block_route(work: Work, args: BlockRouteArgs) -> BlockRouteOutcome:
+    """Block an execution that no worker can run. A refusal is an answer: its caller only moves on."""
+    try:
+        block_for_reason(work, args.execution_id, args.reason_code, args.reason_detail)
+    except (errors.NotFound, errors.StateRefusal, errors.InvalidBlockingReason) as refusal:
+        return RouteBlockRejected(message=refusal.code)
+    return RouteBlocked(execution_id=args.execution_id)
+
+
+@rule(MoveToWaitingChildrenArgs)
+def move_to_waiting_children(work: Work, args: MoveToWaitingChildrenArgs) -> MoveToWaitingChildrenResult:
+    """Let running work wait for its dependencies. With none unresolved it is claimable at once.
+
+    Raises:
+        ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked,
+        StaleLease: in this order.
+    """
+    execution = work.execution(args.execution_id)
+    answered = first_answer(execution, args.fence, args)
+    if answered is not None:
+        return answered
+    lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
+    execution = work.edit(execution)
+    give_lease_up(work, execution, WAITING_CHILDREN)
+    outcome = MovedToWaitingChildren(execution_id=args.execution_id, public_state=public_state(execution))
+    remember_answer(execution, lease, attempt, args, outcome)
+    return outcome
 
 
 @rule(ReadExecCoreFieldsArgs, query=True)
@@ -130,6 +218,7 @@ OWN_FIELDS: Final = (
     "cancellation_reason",
     "cancelled_by",
 )
+
 
 RENAMED_FIELDS: Final = {
     "total_attempt_count": "attempt_count",

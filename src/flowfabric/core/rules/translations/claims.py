@@ -1,7 +1,4 @@
-"""Claims that name their execution: with a grant, or with grant and claim in one step.
-
-A claim that follows an index is in ``claiming``, which also has the steps that all claims share.
-"""
+"""Claims that name their execution, usually with a grant. Workers claim through ``claiming``."""
 
 from __future__ import annotations
 
@@ -16,9 +13,15 @@ from flowfabric.contracts.leases import (
     ClaimExecutionResult,
     ClaimResumedExecutionArgs,
     ClaimResumedExecutionResult,
+    ExecutionReclaimed,
     GrantedAndClaimed,
     IssueGrantAndClaimArgs,
     IssueGrantAndClaimResult,
+    NotReclaimable,
+    ReclaimCapExceeded,
+    ReclaimExecutionArgs,
+    ReclaimExecutionOutcome,
+    ReclaimGrantNotFound,
 )
 from flowfabric.contracts.policy import parse_policy
 from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase
@@ -27,12 +30,15 @@ from flowfabric.core.records import Attempt, Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.claiming import (
     Claimant,
+    fail_at_reclaim_cap,
+    is_given_up,
+    reclaim_attempt,
     refuse_granted,
     resume_attempt,
     start_attempt,
 )
-from flowfabric.core.rules.fencing import handle_of
-from flowfabric.core.rules.grants import require_grant
+from flowfabric.core.rules.fencing import handle_of, has_lapsed
+from flowfabric.core.rules.grants import NOT_RECLAIMABLE, PAUSED, grant_expired, has_grant, require_grant
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import Continuation, GrantKind, LeaseState
 
@@ -123,7 +129,18 @@ def issue_grant_and_claim(work: Work, args: IssueGrantAndClaimArgs) -> IssueGran
     if args.lease_id is None or args.attempt_id is None:
         raise errors.InvalidInput(field="lease_id", value="None", rule="minted with the attempt id")
     execution = work.execution(args.execution_id)
-    _require_claimable(work, execution, args.lane_id)
+    lease = execution.lease
+    if lease is not None and lease.state is LeaseState.HELD:
+        raise errors.LeaseConflict(execution_id=execution.execution_id)
+    if execution.phase is not LifecyclePhase.RUNNABLE:
+        raise errors.ExecutionNotEligible(
+            execution_id=execution.execution_id, lifecycle_phase=execution.phase
+        )
+    refuse_granted(work, execution)
+    if execution.lane_id != args.lane_id:
+        raise errors.ExecutionNotInEligibleSet(execution_id=execution.execution_id, lane_id=execution.lane_id)
+    if not is_eligible(execution):
+        raise errors.ExecutionNotEligible(execution_id=execution.execution_id)
     resumed = execution.continuation is Continuation.RESUME
     execution = work.edit(execution)
     adopt_policy(execution, parse_policy(args.attempt_policy_json))
@@ -146,7 +163,7 @@ def issue_grant_and_claim(work: Work, args: IssueGrantAndClaimArgs) -> IssueGran
 
 
 def _claimant(
-    args: ClaimExecutionArgs | ClaimResumedExecutionArgs | IssueGrantAndClaimArgs,
+    args: ClaimExecutionArgs | ClaimResumedExecutionArgs | IssueGrantAndClaimArgs | ReclaimExecutionArgs,
     lease_id: str,
     attempt_id: str,
     policy_json: str = "",
@@ -186,21 +203,6 @@ def _require_leaseable(execution: Execution, lane_id: str) -> None:
         raise errors.ActiveAttemptExists(execution_id=execution.execution_id)
 
 
-def _require_claimable(work: Work, execution: Execution, lane_id: str) -> None:
-    lease = execution.lease
-    if lease is not None and lease.state is LeaseState.HELD:
-        raise errors.LeaseConflict(execution_id=execution.execution_id)
-    if execution.phase is not LifecyclePhase.RUNNABLE:
-        raise errors.ExecutionNotEligible(
-            execution_id=execution.execution_id, lifecycle_phase=execution.phase
-        )
-    refuse_granted(work, execution)
-    if execution.lane_id != lane_id:
-        raise errors.ExecutionNotInEligibleSet(execution_id=execution.execution_id, lane_id=execution.lane_id)
-    if not is_eligible(execution):
-        raise errors.ExecutionNotEligible(execution_id=execution.execution_id)
-
-
 def _require_index(execution: Execution, expected: int, actual: int) -> None:
     """Refuse a claimant that has another attempt in mind than the one it would get."""
     if expected != actual:
@@ -211,3 +213,51 @@ def _not_leaseable(execution: Execution, **details: object) -> errors.ExecutionN
     return errors.ExecutionNotLeaseable(
         execution_id=execution.execution_id, lifecycle_phase=execution.phase, **details
     )
+
+
+@rule(ReclaimExecutionArgs)
+def reclaim_execution(work: Work, args: ReclaimExecutionArgs) -> ReclaimExecutionOutcome:
+    """Turn a reclaim grant into a lease with a new attempt.
+
+    The grant is looked at before the cap: the cap may be the caller's number, and only a worker
+    that may take the execution over may end it.
+
+    Raises:
+        ExecutionNotFound: there is no such execution; the rest are outcomes.
+    """
+    execution = work.execution(args.execution_id)
+    detail = _obstacle(work, execution, args)
+    if detail:
+        return NotReclaimable(execution_id=args.execution_id, detail=detail)
+    if not has_grant(execution, GrantKind.RECLAIM, args.worker_id) or grant_expired(work, execution):
+        return ReclaimGrantNotFound(execution_id=args.execution_id)
+    execution = work.edit(execution)
+    adopt_policy(execution, parse_policy(args.attempt_policy_json))
+    if is_given_up(execution, args.max_reclaim_count):
+        fail_at_reclaim_cap(work, execution)
+        return ReclaimCapExceeded(execution_id=args.execution_id, reclaim_count=execution.reclaim_count)
+    claimant = _claimant(args, args.lease_id, args.attempt_id, args.attempt_policy_json)
+    lease = reclaim_attempt(work, execution, claimant)
+    attempt = current_attempt(execution)
+    return ExecutionReclaimed(
+        new_attempt_index=attempt.attempt_index,
+        new_attempt_id=args.attempt_id,
+        new_lease_id=args.lease_id,
+        new_lease_epoch=lease.epoch,
+        lease_expires_at=lease.expires_at,
+        handle=handle_of(work, execution, HandleKind.RECLAIMED, lease, attempt),
+    )
+
+
+def _obstacle(work: Work, execution: Execution, args: ReclaimExecutionArgs) -> str:
+    """Why the execution is not what the caller wants to take over; empty if it is."""
+    lease = execution.lease
+    if lease is None or not has_lapsed(work, execution):
+        return NOT_RECLAIMABLE
+    if execution.pause_reason is not None:
+        return PAUSED
+    if args.lane_id != execution.lane_id:
+        return f"lane_mismatch: {execution.lane_id}"
+    if args.old_worker_instance_id not in (None, lease.worker_instance_id):
+        return f"worker_instance_mismatch: {lease.worker_instance_id}"
+    return ""
