@@ -124,11 +124,7 @@ def quorum(k: int, upstreams: Iterable[Member[Any]] | Member[Any], *, cancel_rem
 
 
 def _members_in(given: Iterable[Any]) -> tuple[Member[Any], ...]:
-    """The members that were given, one by one or in lists.
-
-    Raises:
-        TypeError: something else is among them.
-    """
+    """The members that were given, one by one or in lists."""
     found: list[Member[Any]] = []
     for one in given:
         inner = one if isinstance(one, Iterable) and not isinstance(one, (str, bytes)) else (one,)
@@ -310,11 +306,7 @@ class Flow:
 
 
 def require_flow(flow: Any) -> None:
-    """Refuse what is no flow.
-
-    Raises:
-        TypeError: it is something else.
-    """
+    """Refuse what is no flow."""
     if not isinstance(flow, Flow):
         raise TypeError(f"{flow!r} is no flow; begin one with `ff.flow(kind)` and add members to it")
 

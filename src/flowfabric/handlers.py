@@ -148,11 +148,7 @@ class Handler(Generic[P, R]):
 
 
 def require_handler(handler: Any) -> None:
-    """Refuse what is neither a handler nor the name of one.
-
-    Raises:
-        TypeError: it is something else, such as the function before it was registered.
-    """
+    """Refuse what is neither a handler nor the name of one."""
     if not isinstance(handler, (Handler, str)):
         raise TypeError(
             f"{handler!r} is no handler: write @ff.handler above its function, or give the name of its kind"

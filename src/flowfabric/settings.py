@@ -600,11 +600,7 @@ def fill_environment(file: Mapping[str, str], environment: MutableMapping[str, s
 
 
 def require_chosen_store(environment: Mapping[str, str], url: str | None) -> None:
-    """Refuse variables that mean another store than the default one, where nothing names a store.
-
-    Raises:
-        InvalidInput: there is such a variable.
-    """
+    """Refuse variables that mean another store than the default one, where nothing names a store."""
     for name in CHOOSES_THE_STORE:
         if environment.get(name) and not url:
             raise InvalidInput(field=name, rule=f"a variable that is read. {REPLACED[name]}")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flowfabric.core.commands import DedupForgotten, ForgetDedupArgs
+from flowfabric.core.commands import ForgetDedupArgs, Settled
 from flowfabric.core.records import Dedup
 from tests.core.harness import START_MS, new_execution_id
 
@@ -19,12 +19,12 @@ def dedup(book):
 def test_it_is_kept_while_its_window_is_open(book, dedup):
     book.advance(9)
     with book.unchanged():
-        assert book.run(ForgetDedupArgs(dedup_id=dedup.identity)) == DedupForgotten(action="kept")
+        assert book.run(ForgetDedupArgs(dedup_id=dedup.identity)) == Settled(action="kept")
 
 
 def test_it_is_removed_when_its_window_is_over(book, dedup):
     book.advance(10)
-    assert book.run(ForgetDedupArgs(dedup_id=dedup.identity)) == DedupForgotten(action="forgotten")
+    assert book.run(ForgetDedupArgs(dedup_id=dedup.identity)) == Settled(action="forgotten")
     assert book.find(Dedup, dedup.identity) is None
 
 
@@ -32,4 +32,4 @@ def test_one_that_is_gone_is_nobodys_fault(book, dedup):
     book.advance(10)
     book.run(ForgetDedupArgs(dedup_id=dedup.identity))
     with book.unchanged():
-        assert book.run(ForgetDedupArgs(dedup_id=dedup.identity)) == DedupForgotten(action="gone")
+        assert book.run(ForgetDedupArgs(dedup_id=dedup.identity)) == Settled(action="gone")

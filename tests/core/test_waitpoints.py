@@ -28,7 +28,7 @@ from flowfabric.contracts.suspensions import (
     UsePendingWaitpoint,
     WaitpointWasClosed,
 )
-from flowfabric.core.commands import ExpireWaitpointArgs, WaitpointSettled
+from flowfabric.core.commands import ExpireWaitpointArgs, Settled
 from flowfabric.core.records import JournalRecord, Keyring, journal_identity
 from flowfabric.core.rules.journal import journal_entry
 from flowfabric.core.rules.waitpoints import OPEN_WAITPOINTS_MAX
@@ -232,12 +232,12 @@ def test_a_pending_waitpoint_is_closed_when_its_time_is_over(book):
     created = pending(book, execution_id, fence, expires_in_ms=5_000)
     identity = f"{execution_id}/{created.waitpoint_id}"
     with book.unchanged():
-        assert book.run(ExpireWaitpointArgs(waitpoint_identity=identity)) == WaitpointSettled(action="kept")
+        assert book.run(ExpireWaitpointArgs(waitpoint_identity=identity)) == Settled(action="kept")
     book.advance(5_000)
-    assert book.run(ExpireWaitpointArgs(waitpoint_identity=identity)) == WaitpointSettled(action="expired")
+    assert book.run(ExpireWaitpointArgs(waitpoint_identity=identity)) == Settled(action="expired")
     assert waitpoint_of(book, execution_id, created.waitpoint_id).close_reason == "never_committed"
     with book.unchanged():
-        assert book.run(ExpireWaitpointArgs(waitpoint_identity=identity)) == WaitpointSettled(action="gone")
+        assert book.run(ExpireWaitpointArgs(waitpoint_identity=identity)) == Settled(action="gone")
 
 
 def test_an_active_waitpoint_is_not_expired_by_itself(book):
@@ -245,7 +245,7 @@ def test_an_active_waitpoint_is_not_expired_by_itself(book):
     book.now = 3_000_000
     identity = f"{execution_id}/{details.waitpoint_id}"
     with book.unchanged():
-        assert book.run(ExpireWaitpointArgs(waitpoint_identity=identity)) == WaitpointSettled(action="gone")
+        assert book.run(ExpireWaitpointArgs(waitpoint_identity=identity)) == Settled(action="gone")
 
 
 def test_a_pending_waitpoint_past_its_time_takes_no_signal_and_is_not_shown(book):
@@ -265,7 +265,7 @@ def test_what_has_an_accepted_answer_does_not_expire(book):
     book.advance(20_000)
     identity = f"{execution_id}/{created.waitpoint_id}"
     with book.unchanged():
-        assert book.run(ExpireWaitpointArgs(waitpoint_identity=identity)) == WaitpointSettled(action="kept")
+        assert book.run(ExpireWaitpointArgs(waitpoint_identity=identity)) == Settled(action="kept")
     assert read_token(book, execution_id, created.waitpoint_id) == created.waitpoint_token
     use = (UsePendingWaitpoint(waitpoint_id=created.waitpoint_id),)
     assert isinstance(suspend(book, execution_id, fence, waitpoints=use), SuspendAlreadySatisfied)
@@ -281,7 +281,7 @@ def test_an_answer_that_an_earlier_program_has_let_expire_still_counts(book):
     book.put(waitpoint)
     book.advance(1_000)
     args = ExpireWaitpointArgs(waitpoint_identity=waitpoint.identity)
-    assert book.run(args) == WaitpointSettled(action="kept")
+    assert book.run(args) == Settled(action="kept")
     assert "due_waitpoint" not in {row[0] for row in book.rows(execution_id)}
     use = (UsePendingWaitpoint(waitpoint_id=created.waitpoint_id),)
     assert isinstance(suspend(book, execution_id, fence, waitpoints=use), SuspendAlreadySatisfied)

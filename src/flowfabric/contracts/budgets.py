@@ -316,11 +316,7 @@ class ReconcileBudgetCountersArgs(Command[BudgetReconciled]):
 
 
 def require_parallel(dimensions: tuple[str, ...], **lists: tuple[int, ...]) -> None:
-    """Refuse lists that are not as long as the list of dimensions.
-
-    Raises:
-        InvalidInput: the list and both lengths are named.
-    """
+    """Refuse lists that are not as long as the list of dimensions."""
     for field, amounts in lists.items():
         if len(amounts) != len(dimensions):
             raise InvalidInput(
@@ -331,11 +327,7 @@ def require_parallel(dimensions: tuple[str, ...], **lists: tuple[int, ...]) -> N
 
 
 def require_distinct(dimensions: tuple[str, ...]) -> None:
-    """Refuse a dimension that is named twice, because only one of its limits could hold.
-
-    Raises:
-        InvalidInput: the dimension is named.
-    """
+    """Refuse a dimension that is named twice, because only one of its limits could hold."""
     for place, dimension in enumerate(dimensions):
         if dimension in dimensions[:place]:
             raise InvalidInput(field="dimensions", value=repr(dimension), rule="each dimension once")

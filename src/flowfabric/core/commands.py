@@ -24,6 +24,16 @@ from flowfabric.contracts.schedules import ScheduleUpdated
 from flowfabric.core.records import BulkProgress, TallyRow
 
 
+class Settled(Outcome, tag="Settled"):
+    """What a background command did: a verb such as ``expired`` or ``released``, or why it did nothing.
+
+    ``gone``: there was nothing left to do. ``kept``: it is not due. ``busy``: the record changed meanwhile.
+    Work that goes in pages answers ``more`` or ``done``.
+    """
+
+    action: str
+
+
 class KeyReserved(Outcome, tag="Reserved"):
     """The idempotency key belongs to this execution, which may or may not exist yet."""
 
@@ -40,13 +50,7 @@ class ReserveIdempotencyKeyArgs(Command[KeyReserved]):
     window_ms: int
 
 
-class ReservationSettled(Outcome, tag="Settled"):
-    """The reservation was confirmed, kept, closed, or removed."""
-
-    action: str
-
-
-class SettleReservationArgs(Command[ReservationSettled]):
+class SettleReservationArgs(Command[Settled]):
     """Confirm a reservation whose execution exists; free one that a crash left alone or that is over."""
 
     reservation_id: str
@@ -103,47 +107,23 @@ class TickScheduleArgs(Command[ScheduleUpdated]):
     schedule_identity: str
 
 
-class LiveFramesSettled(Outcome, tag="Settled"):
-    """The live frames were removed (``expired``), are not due yet (``kept``), or were gone."""
-
-    action: str
-
-
-class ExpireLiveFramesArgs(Command[LiveFramesSettled]):
+class ExpireLiveFramesArgs(Command[Settled]):
     """Remove the live frames of a stream whose time is over; the scanner's part of live output."""
 
     stream_id: str
     """The identity of the stream's record, as the index of due live frames has it."""
 
 
-class GraceEnded(Outcome, tag="Ended"):
-    """The grace after a lapsed lease is over (``ended``), is not (``kept``), or does not apply."""
-
-    action: str
-
-
-class EndReclaimGraceArgs(Command[GraceEnded]):
+class EndReclaimGraceArgs(Command[Settled]):
     """Make an execution with a lapsed lease claimable once its grace is over."""
 
     execution_id: ExecutionId
 
 
-class WaitpointSettled(Outcome, tag="Settled"):
-    """The pending waitpoint was closed (``expired``), is not due (``kept``), or is past that."""
-
-    action: str
-
-
-class ExpireWaitpointArgs(Command[WaitpointSettled]):
+class ExpireWaitpointArgs(Command[Settled]):
     """Close a pending waitpoint that no suspension has used in time."""
 
     waitpoint_identity: str
-
-
-class DedupForgotten(Outcome, tag="Settled"):
-    """The remembered answer was removed (``forgotten``), is not due (``kept``), or was gone."""
-
-    action: str
 
 
 class IndexExecutionArgs(Command[bool]):
@@ -186,7 +166,7 @@ class ForgetTallyArgs(Command[bool]):
     tally_id: Name
 
 
-class ForgetDedupArgs(Command[DedupForgotten]):
+class ForgetDedupArgs(Command[Settled]):
     """Remove a remembered answer whose window is over."""
 
     dedup_id: str
@@ -200,14 +180,8 @@ class ExpireLeaseArgs(Command[MarkLeaseExpiredResult]):
     """How long after being marked the lease is held back from automatic reclaiming."""
 
 
-class MessageDelivered(Outcome, tag="Settled"):
-    """The message was acted upon (``delivered``) or had been before (``gone``)."""
-
-    action: str
-
-
-class DeliverMessageArgs(Command[MessageDelivered]):
-    """Carry what one commit owed into the records that it is owed to."""
+class DeliverMessageArgs(Command[Settled]):
+    """Apply an outbox message to the records that it concerns."""
 
     message_id: str
 
@@ -261,37 +235,19 @@ class RemoveFlowArgs(Command[RetentionSettled]):
     last: bool = False
 
 
-class FlowMemberSettled(Outcome, tag="Settled"):
-    """The member was ``cancelled``, is ``kept`` by the flow's policy, or had ended or gone before."""
-
-    action: str
-
-
-class CancelFlowMemberArgs(Command[FlowMemberSettled]):
+class CancelFlowMemberArgs(Command[Settled]):
     """Cancel one member of a cancelled flow."""
 
     member_id: str
 
 
-class WorkerSettled(Outcome, tag="Settled"):
-    """The worker was taken off the record (``expired``), is alive (``kept``), or is not on it (``gone``)."""
-
-    action: str
-
-
-class ExpireWorkerArgs(Command[WorkerSettled]):
+class ExpireWorkerArgs(Command[Settled]):
     """Take a worker off the record that was silent for too long."""
 
     worker_identity: str
 
 
-class WorkerLeaseSettled(Outcome, tag="Settled"):
-    """The dead worker's lease was ``revoked``, is ``kept``, or was ``gone`` already."""
-
-    action: str
-
-
-class RevokeDeadWorkersLeaseArgs(Command[WorkerLeaseSettled]):
+class RevokeDeadWorkersLeaseArgs(Command[Settled]):
     """Take one lease from a worker that is dead, unless it is newer than the death."""
 
     execution_id: ExecutionId
@@ -313,7 +269,7 @@ class SettleWorkerDeathArgs(Command[WorkerDeathSettled]):
     death_id: str
 
 
-class ForgetWorkerDeathArgs(Command[WorkerSettled]):
+class ForgetWorkerDeathArgs(Command[Settled]):
     """Remove the record of a death when all leases are revoked."""
 
     death_id: str
@@ -334,25 +290,13 @@ class LogActArgs(Command[ActLogged]):
 # Budgets and quota policies
 
 
-class BudgetRolled(Outcome, tag="Settled"):
-    """A new period has begun (``reset``), it is not time yet (``kept``), or there is no schedule."""
-
-    action: str
-
-
-class RollBudgetArgs(Command[BudgetRolled]):
+class RollBudgetArgs(Command[Settled]):
     """Begin a budget's next period once it is due."""
 
     budget_identity: str
 
 
-class CountersCorrected(Outcome, tag="Settled"):
-    """A counter was ``consistent``, was ``corrected``, or has changed meanwhile (``busy``)."""
-
-    action: str
-
-
-class CorrectBudgetUsageArgs(Command[CountersCorrected]):
+class CorrectBudgetUsageArgs(Command[Settled]):
     """Set a budget's usage to what its ledgers add up to."""
 
     budget_id: BudgetId
@@ -362,7 +306,7 @@ class CorrectBudgetUsageArgs(Command[CountersCorrected]):
     usage: dict[str, int]
 
 
-class CorrectQuotaCounterArgs(Command[CountersCorrected]):
+class CorrectQuotaCounterArgs(Command[Settled]):
     """Set a quota policy's counter to the number of its admissions."""
 
     quota_policy_id: QuotaPolicyId
@@ -371,25 +315,13 @@ class CorrectQuotaCounterArgs(Command[CountersCorrected]):
     active: int
 
 
-class ReservationsLapsed(Outcome, tag="Lapsed"):
-    """What was done: ``lapsed``, ``kept`` or ``gone``."""
-
-    action: str
-
-
-class LapseReservationsArgs(Command[ReservationsLapsed]):
+class LapseReservationsArgs(Command[Settled]):
     """Look whether the lease still holds under which the reservations of a ledger were made."""
 
     ledger_id: str
 
 
-class LedgersForgotten(Outcome, tag="Settled"):
-    """Some ledgers were removed or joined, and more of past periods are left (``more``) or not (``done``)."""
-
-    action: str
-
-
-class ForgetLedgersArgs(Command[LedgersForgotten]):
+class ForgetLedgersArgs(Command[Settled]):
     """Remove some ledgers of a past period, or join some of the current one into that of ``FORGOTTEN``."""
 
     budget_identity: str
@@ -400,37 +332,31 @@ class ForgetLedgersArgs(Command[LedgersForgotten]):
     """Whether the period has no others, or none to join for now."""
 
 
-class PruneLedgersArgs(Command[LedgersForgotten]):
+class PruneLedgersArgs(Command[Settled]):
     """Remove the ledgers of a budget's past periods, and join those of executions that are gone."""
 
     budget_identity: str
 
 
-class AdmissionSettled(Outcome, tag="Settled"):
-    """What became of an admission: ``released``, ``confirmed``, ``kept``, ``forgotten`` or ``gone``."""
-
-    action: str
-
-
-class ForgetQuotaKeyArgs(Command[AdmissionSettled]):
+class ForgetQuotaKeyArgs(Command[Settled]):
     """Remove the records of a quota key that is no longer in use."""
 
     quota_identity: str
 
 
-class SettleAdmissionArgs(Command[AdmissionSettled]):
+class SettleAdmissionArgs(Command[Settled]):
     """Take back an admission that no claim has used."""
 
     admission_id: str
 
 
-class ApplyPendingReleaseArgs(Command[AdmissionSettled]):
+class ApplyPendingReleaseArgs(Command[Settled]):
     """Tell a quota policy that an execution has given up the lease it was admitted to."""
 
     release_id: str
 
 
-class ForgetPendingReleaseArgs(Command[AdmissionSettled]):
+class ForgetPendingReleaseArgs(Command[Settled]):
     """Remove the message that the quota policy knows by now."""
 
     release_id: str
@@ -452,53 +378,29 @@ class BlockForHeadroomArgs(Command[BlockedForHeadroom]):
     """The worker's own policies by execution kind, for executions that bring none."""
 
 
-class WaiterUnblocked(Outcome, tag="Settled"):
-    """The execution does not wait for this any more (``unblocked``), or it did not (``gone``)."""
-
-    action: str
-
-
-class UnblockWaiterArgs(Command[WaiterUnblocked]):
-    """Let an execution go that waits for the headroom of a budget or a quota policy."""
+class UnblockWaiterArgs(Command[Settled]):
+    """Unblock an execution that waits for a budget or a quota."""
 
     execution_id: ExecutionId
     waits_for: str
 
 
-class HeldBackRetried(Outcome, tag="Settled"):
-    """The execution is claimable again as far as this goes (``unblocked``), is ``kept``, or is ``gone``."""
-
-    action: str
-
-
-class RetryHeldBackArgs(Command[HeldBackRetried]):
-    """Let an execution go that workers of another release could not go on with."""
+class RetryHeldBackArgs(Command[Settled]):
+    """Unblock an execution that workers of another release could not continue."""
 
     execution_id: ExecutionId
     release: str = ""
 
 
-class CancelledForBudget(Outcome, tag="Settled"):
-    """The execution was ``cancelled``, or had ended or gone before (``gone``)."""
-
-    action: str
-
-
-class CancelForBudgetArgs(Command[CancelledForBudget]):
+class CancelForBudgetArgs(Command[Settled]):
     """Cancel an execution because a budget that it is attached to was breached."""
 
     execution_id: ExecutionId
     budget_id: BudgetId
 
 
-class HeadroomSettled(Outcome, tag="Settled"):
-    """Nothing is left to do (``done``), there is more (``more``), or it has changed (``busy``)."""
-
-    action: str
-
-
-class SettleBudgetHeadroomArgs(Command[HeadroomSettled]):
-    """Note that those who waited for a budget have been let go, or cancelled."""
+class SettleBudgetHeadroomArgs(Command[Settled]):
+    """Record that a budget's waiters were unblocked, or its work cancelled."""
 
     budget_identity: str
     turn: int
@@ -525,8 +427,8 @@ class ReadRoomArgs(Command[RoomLeft]):
     page: int
 
 
-class SettleQuotaHeadroomArgs(Command[HeadroomSettled]):
-    """Note how many of those who wait for a quota policy were let go, and whether others are left."""
+class SettleQuotaHeadroomArgs(Command[Settled]):
+    """Record how many waiters of a quota were unblocked, and whether others are left."""
 
     quota_identity: str
     turn: int
@@ -534,8 +436,8 @@ class SettleQuotaHeadroomArgs(Command[HeadroomSettled]):
     more: bool
 
 
-class ReleaseBlockedWorkArgs(Command[HeadroomSettled]):
-    """Let those go that wait for a budget or a quota policy, as far as there is room, page by page."""
+class ReleaseBlockedWorkArgs(Command[Settled]):
+    """Unblock the waiters of a budget or a quota, page by page, while there is room."""
 
     subject: str
     """The key of the budget or quota policy."""

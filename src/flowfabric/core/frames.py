@@ -90,11 +90,7 @@ def encode_frame(stream: str, position: Position, fields: dict[str, str], payloa
 
 
 def decode_frame(frame: Frame) -> StreamFrame:
-    """Read a frame back, its fields in the order of their names.
-
-    Raises:
-        StoreCorrupt: the bytes are not a frame.
-    """
+    """Read a frame back, its fields in the order of their names."""
     position = entry_id((frame.ms, frame.seq))
     try:
         stored = _decode(frame.data)

@@ -77,11 +77,7 @@ def verify_message(secret: bytes, kid: str, message: bytes, token: str) -> None:
 
 
 def waitpoint_mac(key: SigningKey, namespace: str, waitpoint: Waitpoint) -> str:
-    """The mac that belongs to a waitpoint under a key.
-
-    Raises:
-        InvalidSecret: the stored secret is empty.
-    """
+    """The mac that belongs to a waitpoint under a key."""
     if not key.secret:
         raise errors.InvalidSecret(kid=key.kid)
     message = token_message(
@@ -194,11 +190,7 @@ def _is_token_of(key: SigningKey, namespace: str, waitpoint: Waitpoint | None, m
 
 
 def current_key(ring: Keyring | None) -> SigningKey:
-    """The key that signs.
-
-    Raises:
-        HmacSecretNotInitialized: no key is installed.
-    """
+    """The key that signs."""
     key = None if ring is None else find_key(ring, ring.current_kid)
     if key is None:
         raise errors.HmacSecretNotInitialized

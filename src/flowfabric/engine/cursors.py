@@ -30,11 +30,7 @@ def format_cursor(row: tuple[int, str]) -> str:
 
 
 def parse_cursor(cursor: str | None) -> tuple[int, str] | None:
-    """The row behind which to continue; None and the empty cursor start at the beginning.
-
-    Raises:
-        InvalidInput: the cursor is not one that a list has returned.
-    """
+    """The row behind which to continue; None and the empty cursor start at the beginning."""
     if not cursor:
         return None
     sort, separator, member = cursor.partition("~")

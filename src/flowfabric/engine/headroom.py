@@ -17,15 +17,13 @@ from flowfabric.core.commands import (
     CorrectBudgetUsageArgs,
     CorrectQuotaCounterArgs,
     ForgetLedgersArgs,
-    HeadroomSettled,
-    LedgersForgotten,
     PruneLedgersArgs,
     ReadRoomArgs,
     ReleaseBlockedWorkArgs,
     SettleBudgetHeadroomArgs,
+    Settled,
     SettleQuotaHeadroomArgs,
     UnblockWaiterArgs,
-    WaiterUnblocked,
 )
 from flowfabric.core.indexes import ATTACHED, RESUMING, WAITING, WANTED, scope_of
 from flowfabric.core.records import (
@@ -66,13 +64,13 @@ ACTOR: Final = "headroom"
 
 async def release_blocked_work(
     engine: OutboxContext, args: ReleaseBlockedWorkArgs, _envelope: Envelope
-) -> HeadroomSettled:
+) -> Settled:
     """Unblock the waiters of a budget or quota, page by page, while there is room."""
     look = _release_for_budget if kind_of(args.subject) == Budget.KIND else _release_for_quota
     for _ in range(args.pages):
         if not await look(engine, args.subject.partition("/")[2]):
-            return HeadroomSettled(action="done")
-    return HeadroomSettled(action="more")
+            return Settled(action="done")
+    return Settled(action="more")
 
 
 operation(ReleaseBlockedWorkArgs)(release_blocked_work)  # as a decorator it would demand a whole Context
@@ -122,7 +120,7 @@ async def _release_for_quota(engine: OutboxContext, identity: str) -> bool:
         quota_identity=identity, turn=left.turn, unblocked=resumed + begun, more=others or more
     )
     settled = await _run(engine, settling)
-    return isinstance(settled, HeadroomSettled) and settled.action != "done"
+    return isinstance(settled, Settled) and settled.action != "done"
 
 
 async def _fill_room(engine: OutboxContext, scope: str, room: int) -> tuple[int, bool]:
@@ -136,7 +134,7 @@ async def _fill_room(engine: OutboxContext, scope: str, room: int) -> tuple[int,
         wanted = room - unblocked
         rows = await engine.store.read_index(WAITING, scope, after=after, limit=wanted + 1)
         answers = await _unblock(engine, rows[:wanted], scope.removesuffix(RESUMING))
-        unblocked += answers.count(WaiterUnblocked(action="unblocked"))
+        unblocked += answers.count(Settled(action="unblocked"))
         any_failed |= _any_failed(answers)
         if len(rows) <= wanted:
             return unblocked, any_failed
@@ -163,7 +161,7 @@ async def _run(engine: OutboxContext, command: Command[Any]) -> Any:
 
 
 @operation(PruneLedgersArgs)
-async def prune_ledgers(engine: Context, args: PruneLedgersArgs, _envelope: Envelope) -> LedgersForgotten:
+async def prune_ledgers(engine: Context, args: PruneLedgersArgs, _envelope: Envelope) -> Settled:
     """Remove the ledgers of past periods; then, if it is due, merge those of removed executions."""
     store, identity = engine.store, args.budget_identity
 
@@ -178,7 +176,7 @@ async def prune_ledgers(engine: Context, args: PruneLedgersArgs, _envelope: Enve
         keys = await store.list_keys(key_for(BudgetLedger, f"{identity}/{budget.oldest_period}/"), limit=PAGE)
         await forget(budget.oldest_period, [key.partition("/")[2] for key in keys], last=len(keys) < PAGE)
     else:
-        return LedgersForgotten(action="more")
+        return Settled(action="more")
     if budget is not None and budget.joining_at is not None and budget.joining_at <= await store.now():
         async for ids in _pages(engine, BudgetLedger, f"{identity}/{budget.period}"):
             ledgers = {one.spender: one.identity for one in await load_all(store, BudgetLedger, ids)}
@@ -186,18 +184,14 @@ async def prune_ledgers(engine: Context, args: PruneLedgersArgs, _envelope: Enve
             gone = spenders - {one.execution_id for one in await load_all(store, Execution, spenders)}
             await forget(budget.period, [ledgers[one] for one in ledgers if one in gone], last=False)
         await forget(budget.period, [], last=True)
-    return LedgersForgotten(action="done")
+    return Settled(action="done")
 
 
 @operation(ReconcileBudgetCountersArgs)
 async def reconcile_budget_counters(
     engine: Context, args: ReconcileBudgetCountersArgs, envelope: Envelope
 ) -> BudgetReconciled:
-    """Add the ledgers of the current period up, and correct the usage if it differs.
-
-    Raises:
-        BudgetNotFound: there is no such budget.
-    """
+    """Add the ledgers of the current period up, and correct the usage if it differs."""
     identity = budget_identity(args.budget_id)
     for _ in range(COUNTS_MAX):
         budget, usage = await load_records(
@@ -224,11 +218,7 @@ async def reconcile_budget_counters(
 async def reconcile_quota_counters(
     engine: Context, args: ReconcileQuotaCountersArgs, envelope: Envelope
 ) -> QuotaReconciled:
-    """Count the admissions, and correct the counter if it differs.
-
-    Raises:
-        QuotaPolicyNotFound: there is no such policy.
-    """
+    """Count the admissions, and correct the counter if it differs."""
     identity = quota_identity(args.quota_policy_id)
     for _ in range(COUNTS_MAX):
         quota = await load_one(engine.store, QuotaPolicy, identity)

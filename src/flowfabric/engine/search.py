@@ -289,11 +289,7 @@ class Search:
 
 
 def row_of(cursor: str | None) -> Row | None:
-    """The row behind which a search goes on.
-
-    Raises:
-        InvalidInput: no search has returned this cursor.
-    """
+    """The row behind which a search goes on."""
     if cursor == BY_SUBMISSION:
         raise InvalidInput(field="cursor", value=repr(cursor), rule="a cursor that a list has returned")
     return parse_cursor(cursor and cursor.removeprefix(BY_SUBMISSION))

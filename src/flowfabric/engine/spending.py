@@ -37,11 +37,7 @@ WAITING_COUNTED: Final = 1_000
 
 @operation(ListBudgetsArgs)
 async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelope) -> BudgetsPage:
-    """A page of budgets with their usage. Within a page they are ordered by name.
-
-    Raises:
-        InvalidInput: the namespace is not the caller's.
-    """
+    """A page of budgets with their usage. Within a page they are ordered by name."""
     namespace = args.namespace or envelope.namespace
     if envelope.namespace not in (None, namespace):
         raise errors.InvalidInput(field="namespace", value=namespace, rule=f"must be {envelope.namespace!r}")
@@ -98,11 +94,7 @@ async def _count_waiting(engine: Context, budget: Budget) -> int:
 
 @operation(ListTopSpendersArgs)
 async def list_top_spenders(engine: Context, args: ListTopSpendersArgs, envelope: Envelope) -> TopSpenders:
-    """Who has spent most of a budget in its current period.
-
-    Raises:
-        BudgetNotFound: there is no such budget.
-    """
+    """Who has spent most of a budget in its current period."""
     identity = budget_identity(args.budget_id)
     budget, usage = await load_records(
         engine.store, [key_for(Budget, identity), key_for(BudgetUsage, identity)]

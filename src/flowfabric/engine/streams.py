@@ -69,9 +69,6 @@ async def tail_frames(engine: Context, args: TailFramesArgs, envelope: Envelope)
 
     Nothing is held while waiting: the commit that appends a frame or ends the attempt wakes the
     reader, which then looks again.
-
-    Raises:
-        ExecutionNotFound: there is no such execution.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + args.block_ms / 1_000

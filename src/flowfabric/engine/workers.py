@@ -26,9 +26,9 @@ from flowfabric.core.commands import (
     ForgetWorkerDeathArgs,
     RetryHeldBackArgs,
     RevokeDeadWorkersLeaseArgs,
+    Settled,
     SettleWorkerDeathArgs,
     WorkerDeathSettled,
-    WorkerLeaseSettled,
 )
 from flowfabric.core.indexes import scope_of
 from flowfabric.core.records import WorkerDeath, WorkerRegistration, worker_identity
@@ -81,11 +81,7 @@ async def register_worker(
 async def mark_worker_dead(
     engine: Context, args: MarkWorkerDeadArgs, envelope: Envelope
 ) -> MarkWorkerDeadResult:
-    """Take a worker off the record and revoke its leases.
-
-    Raises:
-        InvalidInput: the namespace is not the caller's.
-    """
+    """Take a worker off the record and revoke its leases."""
     if not isinstance(await decide_one(engine, args, envelope), WorkerMarkedDead):
         return WorkerNotRegistered()
     revoked = 0
@@ -114,7 +110,7 @@ async def _settle(engine: Context, death_id: str) -> int:
     for _ in range(PAGES_MAX):
         page = await engine.store.read_index(indexes.WORKER_LEASES, scope, after=after, limit=PAGE)
         answers = await engine.execute_unbounded([_revocation(death, member) for _, member in page])
-        revoked += answers.count(WorkerLeaseSettled(action="revoked"))
+        revoked += answers.count(Settled(action="revoked"))
         failed = failed or any(isinstance(answer, Exception) for answer in answers)
         if len(page) < PAGE:
             break

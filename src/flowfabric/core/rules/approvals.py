@@ -131,13 +131,7 @@ def _reopen(work: Work, execution: Execution, waitpoint: Waitpoint, args: Reques
 
 
 def require_say(work: Work, waitpoint: Waitpoint, person: str, name: str) -> None:
-    """Refuse an answer that comes too late, or from somebody who is not asked.
-
-    Raises:
-        WaitpointClosed: the deadline has passed, whether or not the handler knows yet.
-        Unauthorized: the person is not asked, or was revoked.
-        InvalidInput: the signal has another name than the approval.
-    """
+    """Refuse an answer that comes too late, or from somebody who is not asked."""
     question = waitpoint.question
     assert question is not None
     if is_overdue(question, work.now):
@@ -155,11 +149,7 @@ class _Verdict(msgspec.Struct):
 
 
 def count_vote(waitpoint: Waitpoint, person: str, sequence: int, payload: bytes | None) -> SignalEffect:
-    """Count an answer in place of the person's earlier one. The waitpoint must be a copy.
-
-    Raises:
-        InvalidInput: the payload does not say whether the person approves.
-    """
+    """Count an answer in place of the person's earlier one. The waitpoint must be a copy."""
     try:
         approved = msgspec.json.decode(payload or b"", type=_Verdict).approved
     except (msgspec.DecodeError, ValueError, RecursionError):

@@ -32,12 +32,7 @@ if TYPE_CHECKING:
 
 @rule(ChangePriorityArgs, idempotent=False)
 def change_priority(work: Work, args: ChangePriorityArgs) -> ChangePriorityResult:
-    """Give waiting work another place in the queue, also while it is delayed or blocked.
-
-    Raises:
-        ExecutionNotFound: there is no such execution.
-        ExecutionNotEligible: it does not wait for a worker, or it does so in another lane.
-    """
+    """Give waiting work another place in the queue, also while it is delayed or blocked."""
     execution = work.execution(args.execution_id)
     if execution.phase is not LifecyclePhase.RUNNABLE or args.lane_id not in (None, execution.lane_id):
         raise errors.ExecutionNotEligible(
@@ -75,12 +70,7 @@ def update_progress(work: Work, args: UpdateProgressArgs) -> UpdateProgressResul
 
 @rule(SetExecutionTagsArgs, idempotent=False)
 def set_execution_tags(work: Work, args: SetExecutionTagsArgs) -> SetExecutionTagsResult:
-    """Add or replace tags. An ended execution can be tagged too.
-
-    Raises:
-        ExecutionNotFound: there is no such execution.
-        InvalidInput: it would have too many tags.
-    """
+    """Add or replace tags. An ended execution can be tagged too."""
     execution, tags = work.execution(args.execution_id), args.tags
     merged = in_order({**execution.tags, **tags})
     if len(merged) > TAGS_MAX:

@@ -162,11 +162,7 @@ def pause_execution(work: Work, args: PauseExecutionArgs) -> PauseExecutionResul
 
 @rule(UnpauseExecutionArgs, idempotent=False)
 def unpause_execution(work: Work, args: UnpauseExecutionArgs) -> UnpauseExecutionResult:
-    """End a pause. An execution that is not paused stays as it is.
-
-    Raises:
-        ExecutionNotFound: there is no such execution.
-    """
+    """End a pause. An execution that is not paused stays as it is."""
     execution = work.execution(args.execution_id)
     paused = any(blocker.kind is BlockerKind.OPERATOR for blocker in execution.blockers)
     if paused or execution.pause_reason is not None:

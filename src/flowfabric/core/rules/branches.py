@@ -177,11 +177,7 @@ def wake(work: Work, execution: Execution, cause: str) -> None:
 
 
 def child_group(work: Work, parent: Execution, first: int) -> ChildGroup:
-    """The group of children that begins with this number.
-
-    Raises:
-        InvalidInput: the parent has none.
-    """
+    """The group of children that begins with this number."""
     group = work.read(ChildGroup, f"{parent.execution_id}/{first}")
     if group is None:
         raise errors.InvalidInput(field="group", value=first, rule="a group of children of this execution")

@@ -26,7 +26,7 @@ from flowfabric.contracts.budgets import (
 )
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE, budget_id_of
 from flowfabric.contracts.limits import DIMENSIONS_MAX, LEDGERS_JOINED_EVERY_MS, SAFE_INTEGER_MAX
-from flowfabric.core.commands import BudgetRolled, RollBudgetArgs
+from flowfabric.core.commands import RollBudgetArgs, Settled
 from flowfabric.core.records import Budget, BudgetUsage, Key, budget_identity, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.acting import log_act, not_declared, spelled
@@ -65,11 +65,7 @@ def find_budget(work: Work, budget_id: str) -> Budget | None:
 
 
 def the_budget(work: Work, budget_id: str) -> Budget:
-    """The budget with this id, in the caller's namespace.
-
-    Raises:
-        BudgetNotFound: there is none, or it belongs to another namespace.
-    """
+    """The budget with this id, in the caller's namespace."""
     budget = find_budget(work, budget_id)
     if budget is None:
         raise errors.BudgetNotFound(budget_id=budget_id)
@@ -198,11 +194,7 @@ def change_budget_limits(work: Work, args: ChangeBudgetLimitsArgs) -> BudgetLimi
 
 
 def require_dimensions(amounts: dict[str, int]) -> None:
-    """Refuse more dimensions than a budget may have: every report reads and writes all of them.
-
-    Raises:
-        InvalidInput: the last one that was named is one too many.
-    """
+    """Refuse more dimensions than a budget may have: every report reads and writes all of them."""
     if len(amounts) > DIMENSIONS_MAX:
         rule_text = f"at most {DIMENSIONS_MAX} in one budget"
         raise errors.InvalidInput(field="dimensions", value=next(reversed(amounts)), rule=rule_text)
@@ -250,11 +242,7 @@ def close_budget(work: Work, budget: Budget, dimension: str) -> None:
 
 @rule(ResetBudgetArgs, subject=budget_subject, reads=_usage_keys, idempotent=False)
 def reset_budget(work: Work, args: ResetBudgetArgs) -> ResetBudgetResult:
-    """Begin a new period, because an operator wants it.
-
-    Raises:
-        BudgetNotFound: there is no such budget.
-    """
+    """Begin a new period, because an operator wants it."""
     budget = work.edit(the_budget(work, args.budget_id))
     spent = the_usage(work, budget).usage
     _begin_period(work, budget)
@@ -267,15 +255,15 @@ def reset_budget(work: Work, args: ResetBudgetArgs) -> ResetBudgetResult:
     subject=no_subject,
     reads=lambda args: (key_for(Budget, args.budget_identity), key_for(BudgetUsage, args.budget_identity)),
 )
-def roll_budget(work: Work, args: RollBudgetArgs) -> BudgetRolled:
+def roll_budget(work: Work, args: RollBudgetArgs) -> Settled:
     """Begin a new period if it is time to."""
     budget = work.read(Budget, args.budget_identity)
     if budget is None or budget.next_reset_at is None:
-        return BudgetRolled(action="gone")
+        return Settled(action="gone")
     if budget.next_reset_at > work.now:
-        return BudgetRolled(action="kept")
+        return Settled(action="kept")
     _begin_period(work, work.edit(budget))
-    return BudgetRolled(action="reset")
+    return Settled(action="reset")
 
 
 def _log(work: Work, budget: Budget, act: str, /, **details: Any) -> None:
@@ -309,11 +297,7 @@ def next_reset_at(budget: Budget, now: int) -> int | None:
 
 @rule(GetBudgetStatusArgs, subject=budget_subject, reads=_usage_keys, query=True)
 def get_budget_status(work: Work, args: GetBudgetStatusArgs) -> BudgetStatus:
-    """A budget with its counters.
-
-    Raises:
-        BudgetNotFound: there is no such budget.
-    """
+    """A budget with its counters."""
     budget = the_budget(work, args.budget_id)
     usage = the_usage(work, budget)
     return BudgetStatus(

@@ -59,11 +59,7 @@ def record_cost(work: Work, args: RecordCostArgs) -> RecordCostResult:
 
 @rule(ReadCostArgs, reads=_cost_keys, query=True)
 def read_cost(work: Work, args: ReadCostArgs) -> Cost:
-    """What an execution and its tree have cost.
-
-    Raises:
-        ExecutionNotFound: there is no such execution.
-    """
+    """What an execution and its tree have cost."""
     limits = work.execution(args.execution_id).limits
     cost = work.read(ExecutionCost, args.execution_id)
     return (

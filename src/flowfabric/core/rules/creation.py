@@ -29,8 +29,8 @@ from flowfabric.contracts.states import BlockingReason
 from flowfabric.core import records
 from flowfabric.core.commands import (
     KeyReserved,
-    ReservationSettled,
     ReserveIdempotencyKeyArgs,
+    Settled,
     SettleReservationArgs,
 )
 from flowfabric.core.events import Family
@@ -280,35 +280,35 @@ def _bound_until(work: Work, bound: Reservation) -> int:
     subject=no_subject,
     reads=lambda args: (key_for(Reservation, args.reservation_id),),
 )
-def settle_reservation(work: Work, args: SettleReservationArgs) -> ReservationSettled:
+def settle_reservation(work: Work, args: SettleReservationArgs) -> Settled:
     """Confirm or free a reservation; the scanner's half of creating with an idempotency key."""
     reservation = work.read(Reservation, args.reservation_id)
     if reservation is None:
-        return ReservationSettled(action="gone")
+        return Settled(action="gone")
     if reservation.expires_at <= work.now:
         until = _bound_until(work, reservation)
         if until <= work.now:
             work.remove(reservation)
-            return ReservationSettled(action="expired")
+            return Settled(action="expired")
         # Work that waits for long is looked at ever more rarely: what binds the key is its record.
         age_ms = work.now - reservation.created_at
         outlived = work.edit(reservation)
         outlived.expires_at = min(until, work.now + max(age_ms, IDEMPOTENCY_WINDOW_MS))
         outlived.confirmed = outlived.outlived = True
         outlived.closing_at = None
-        return ReservationSettled(action="kept")
+        return Settled(action="kept")
     if reservation.confirmed:
-        return ReservationSettled(action="kept")
+        return Settled(action="kept")
     execution = work.read(Execution, reservation.execution_id)
     if execution is not None and execution.namespace == reservation.namespace:
         settled = work.edit(reservation)
         settled.confirmed, settled.closing_at = True, None
-        return ReservationSettled(action="confirmed")
+        return Settled(action="confirmed")
     waiting_since = reservation.created_at if reservation.closing_at is None else reservation.closing_at
     if waiting_since + RESERVATION_GRACE_MS > work.now:
-        return ReservationSettled(action="kept")
+        return Settled(action="kept")
     if reservation.closing_at is None:
         work.edit(reservation).closing_at = work.now
-        return ReservationSettled(action="closed")
+        return Settled(action="closed")
     work.remove(reservation)
-    return ReservationSettled(action="freed")
+    return Settled(action="freed")

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from flowfabric.core.commands import DeliverMessageArgs, MessageDelivered
+from flowfabric.core.commands import DeliverMessageArgs, Settled
 from flowfabric.core.records import Execution, Flow, FlowMember, FlowNode, Message, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.branches import HEADROOM, has_headroom, wake
@@ -44,33 +44,33 @@ def _first_reads(command: DeliverMessageArgs) -> tuple[Key, ...]:
 
 
 @rule(DeliverMessageArgs, subject=no_subject, reads=_first_reads)
-def deliver_message(work: Work, args: DeliverMessageArgs) -> MessageDelivered:
+def deliver_message(work: Work, args: DeliverMessageArgs) -> Settled:
     """Act on what a commit owed, and remove the message."""
     message = work.read(Message, args.message_id)
     if message is None:
-        return MessageDelivered(action="gone")
+        return Settled(action="gone")
     work.remove(message)
     if message.about == "cancelled":
         _mark_members(work, message)
-        return MessageDelivered(action="delivered")
+        return Settled(action="delivered")
     if message.cancellation is not None:
         if (position := cancel_some_children(work, message)) is not None:
             _go_on(work, message, position)
-        return MessageDelivered(action="delivered")
+        return Settled(action="delivered")
     member = work.read(Execution, message.execution_id)
     if member is not None and message.about == HEADROOM:
         if any(has_headroom(work, member, wanted) for wanted in member.awaited_headroom):
             wake(work, work.edit(member), HEADROOM)
-        return MessageDelivered(action="delivered")
+        return Settled(action="delivered")
     if member is not None:
         follow_child(work, member)
     if member is None or member.flow_id is None:
-        return MessageDelivered(action="delivered")
+        return Settled(action="delivered")
     if message.about == "unneeded":
         cancel_if_unneeded(work, member)
     else:
         _pass_on(work, message, member)
-    return MessageDelivered(action="delivered")
+    return Settled(action="delivered")
 
 
 def _pass_on(work: Work, message: Message, member: Execution) -> None:

@@ -7,12 +7,10 @@ from typing import TYPE_CHECKING, Final
 from flowfabric import errors
 from flowfabric.contracts.executions import TagsSet
 from flowfabric.contracts.flows import (
-    AckCancelMemberArgs,
     AddExecutionToFlowArgs,
     AddExecutionToFlowResult,
     CancelFlowHeader,
     CancelFlowHeaderArgs,
-    CancelMemberAcknowledged,
     CreateFlowArgs,
     CreateFlowResult,
     DescribeFlowArgs,
@@ -24,18 +22,16 @@ from flowfabric.contracts.flows import (
     FlowExists,
     FlowMemberInfo,
     FlowSnapshot,
-    GetFlowTagArgs,
     ListFlowMembersArgs,
     ListFlowMembersPage,
     MemberAdded,
     MemberExists,
-    SetFlowTagArgs,
     SetFlowTagsArgs,
     SetFlowTagsResult,
 )
 from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.limits import FLOW_NODES_MAX, TAGS_MAX
-from flowfabric.core.commands import CancelFlowMemberArgs, FlowMemberSettled
+from flowfabric.core.commands import CancelFlowMemberArgs, Settled
 from flowfabric.core.events import Event, Family
 from flowfabric.core.records import (
     EdgeGroup,
@@ -216,34 +212,21 @@ def cancel_flow_header(work: Work, args: CancelFlowHeaderArgs) -> CancelFlowHead
     subject=no_subject,
     reads=lambda args: (key_for(FlowMember, args.member_id),),
 )
-def cancel_flow_member(work: Work, args: CancelFlowMemberArgs) -> FlowMemberSettled:
+def cancel_flow_member(work: Work, args: CancelFlowMemberArgs) -> Settled:
     """Cancel one member of a cancelled flow, and take it off the flow's list if it is there."""
     member = work.read(FlowMember, args.member_id)
     if member is None:
-        return FlowMemberSettled(action="gone")
+        return Settled(action="gone")
     flow = work.read(Flow, flow_identity(member.flow_id))
     execution = work.read(Execution, member.execution_id)
     if member.cancel_requested_at is not None:
         work.edit(member).cancel_requested_at = None
     if flow is None or flow.cancelled_at is None or execution is None or is_terminal(execution):
-        return FlowMemberSettled(action="gone")
+        return Settled(action="gone")
     if not cancels(flow, execution):
-        return FlowMemberSettled(action="kept")
+        return Settled(action="kept")
     cancel(work, work.edit(execution), flow.cancel_reason or "", FLOW_CASCADE)
-    return FlowMemberSettled(action="cancelled")
-
-
-@rule(AckCancelMemberArgs)
-def ack_cancel_member(work: Work, args: AckCancelMemberArgs) -> CancelMemberAcknowledged:
-    """Take one member off the list. One that is not on it, or not known, changes nothing."""
-    flow = find_flow(work, args.flow_id)
-    execution = work.read(Execution, args.execution_id)
-    if flow is None or execution is None or execution.flow_id != flow.flow_id:
-        return CancelMemberAcknowledged()
-    member = work.read(FlowMember, f"{flow.identity}/{execution.flow_position}")
-    if member is not None and member.cancel_requested_at is not None and is_terminal(execution):
-        work.edit(member).cancel_requested_at = None
-    return CancelMemberAcknowledged()
+    return Settled(action="cancelled")
 
 
 # Tags
@@ -257,22 +240,7 @@ def set_flow_tags(work: Work, args: SetFlowTagsArgs) -> SetFlowTagsResult:
         FlowNotFound: there is no such flow.
         InvalidInput: it would have too many tags.
     """
-    return _merge_tags(work, args.flow_id, args.tags)
-
-
-@rule(SetFlowTagArgs, subject=flow_subject, idempotent=False)
-def set_flow_tag(work: Work, args: SetFlowTagArgs) -> SetFlowTagsResult:
-    """Add or replace one tag.
-
-    Raises:
-        FlowNotFound: there is no such flow.
-        InvalidInput: it would have too many tags.
-    """
-    return _merge_tags(work, args.flow_id, {args.key: args.value})
-
-
-def _merge_tags(work: Work, flow_id: str, tags: dict[str, str]) -> TagsSet:
-    flow = the_flow(work, flow_id)
+    flow, tags = the_flow(work, args.flow_id), args.tags
     merged = in_order({**flow.tags, **tags})
     if len(merged) > TAGS_MAX:
         raise errors.InvalidInput(field="tags", value=str(len(merged)), rule=f"at most {TAGS_MAX} in all")
@@ -280,13 +248,6 @@ def _merge_tags(work: Work, flow_id: str, tags: dict[str, str]) -> TagsSet:
     flow.tags = merged
     flow.last_mutation_at = work.now
     return TagsSet(count=len(tags))
-
-
-@rule(GetFlowTagArgs, subject=flow_subject, query=True)
-def get_flow_tag(work: Work, args: GetFlowTagArgs) -> str | None:
-    """One tag; None if it is not set or there is no such flow."""
-    flow = find_flow(work, args.flow_id)
-    return None if flow is None else flow.tags.get(args.key)
 
 
 # Reads

@@ -22,14 +22,12 @@ from flowfabric.core.commands import (
     BlockedForHeadroom,
     BlockForHeadroomArgs,
     CancelForBudgetArgs,
-    CancelledForBudget,
-    HeadroomSettled,
     ReadRoomArgs,
     RoomLeft,
     SettleBudgetHeadroomArgs,
+    Settled,
     SettleQuotaHeadroomArgs,
     UnblockWaiterArgs,
-    WaiterUnblocked,
 )
 from flowfabric.core.policies import adopt_policy
 from flowfabric.core.records import (
@@ -144,11 +142,7 @@ def _require_admission(work: Work, execution: Execution, quota_policy_id: str) -
 
 @rule(BlockForHeadroomArgs)
 def block_for_headroom(work: Work, args: BlockForHeadroomArgs) -> BlockedForHeadroom:
-    """Block an execution until there is headroom for it, if there is none now.
-
-    Raises:
-        ExecutionNotFound: there is no such execution.
-    """
+    """Block an execution until there is headroom for it, if there is none now."""
     execution = work.execution(args.execution_id)
     held = work.edit(execution)
     adopt_policy(held, args.policies.get(held.execution_kind))
@@ -202,30 +196,30 @@ def _words(refusal: errors.FlowFabricError, what: str, subject_id: str) -> str:
 
 
 @rule(UnblockWaiterArgs)
-def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> WaiterUnblocked:
+def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> Settled:
     """Take away the blocker that waits for this headroom. Other blockers stay."""
     execution = find(work, args)
     if execution is not None and any(one.budget_id == args.waits_for for one in execution.awaited_headroom):
         wake(work, work.edit(execution), HEADROOM)
-        return WaiterUnblocked(action="unblocked")
+        return Settled(action="unblocked")
     waiting = () if execution is None else execution.blockers
     kinds = [blocker.kind for blocker in waiting if blocker.waits_for == args.waits_for]
     if execution is None or not kinds:
-        return WaiterUnblocked(action="gone")
+        return Settled(action="gone")
     execution = work.edit(execution)
     remove_blocker(execution, kinds[0])
     mark_transition(work, execution)
-    return WaiterUnblocked(action="unblocked")
+    return Settled(action="unblocked")
 
 
 @rule(CancelForBudgetArgs)
-def cancel_for_budget(work: Work, args: CancelForBudgetArgs) -> CancelledForBudget:
+def cancel_for_budget(work: Work, args: CancelForBudgetArgs) -> Settled:
     """Cancel an execution that a breached budget is attached to."""
     execution = find(work, args)
     if execution is None or is_terminal(execution):
-        return CancelledForBudget(action="gone")
+        return Settled(action="gone")
     cancel(work, work.edit(execution), f"budget {args.budget_id} is spent", BUDGET_BREACHED)
-    return CancelledForBudget(action="cancelled")
+    return Settled(action="cancelled")
 
 
 # Those that wait
@@ -234,17 +228,17 @@ def cancel_for_budget(work: Work, args: CancelForBudgetArgs) -> CancelledForBudg
 @rule(
     SettleBudgetHeadroomArgs, subject=no_subject, reads=lambda args: (key_for(Budget, args.budget_identity),)
 )
-def settle_budget_headroom(work: Work, args: SettleBudgetHeadroomArgs) -> HeadroomSettled:
+def settle_budget_headroom(work: Work, args: SettleBudgetHeadroomArgs) -> Settled:
     """Note what was done, unless there is something new to do since it was begun."""
     budget = work.read(Budget, args.budget_identity)
     if budget is None or budget.turn != args.turn:
-        return HeadroomSettled(action="busy")
+        return Settled(action="busy")
     budget = work.edit(budget)
     if args.woken:
         budget.waking_at = None
     if args.cancelled:
         budget.cancelling_at = None
-    return HeadroomSettled(action="done")
+    return Settled(action="done")
 
 
 @rule(
@@ -279,7 +273,7 @@ def read_room(work: Work, args: ReadRoomArgs) -> RoomLeft:
     subject=no_subject,
     reads=lambda args: (key_for(QuotaPolicy, args.quota_identity),),
 )
-def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> HeadroomSettled:
+def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> Settled:
     """Note who was unblocked. A policy for which nobody seems to wait is looked at once more.
 
     From the commit that takes ``waiting`` away on nobody is held back any more, so a look after it
@@ -287,18 +281,18 @@ def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> Headroom
     """
     quota = work.read(QuotaPolicy, args.quota_identity)
     if quota is None or quota.turn != args.turn:
-        return HeadroomSettled(action="busy")
+        return Settled(action="busy")
     quota = work.edit(quota)
     if args.more:
         quota.waiting = True
         quota.waking_at = _next_look(work, quota, args.unblocked)
-        return HeadroomSettled(action="done")
+        return Settled(action="done")
     if not quota.waiting:
         quota.waking_at = None
-        return HeadroomSettled(action="done")
+        return Settled(action="done")
     quota.waiting = False
     quota.waking_at = work.now
-    return HeadroomSettled(action="more")
+    return Settled(action="more")
 
 
 def _next_look(work: Work, quota: QuotaPolicy, unblocked: int) -> int | None:

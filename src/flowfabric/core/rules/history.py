@@ -22,11 +22,7 @@ if TYPE_CHECKING:
 
 @rule(ListAttemptsArgs, query=True)
 def list_attempts(work: Work, args: ListAttemptsArgs) -> ListAttemptsPage:
-    """A page of attempts, the earliest first.
-
-    Raises:
-        ExecutionNotFound: there is no such execution.
-    """
+    """A page of attempts, the earliest first."""
     execution = work.execution(args.execution_id)
     if execution.attempt is None:
         return ListAttemptsPage(attempts=())
@@ -81,11 +77,7 @@ def _attempt_info(attempt: Attempt, traceback: str) -> AttemptInfo:
 
 @rule(ListSignalsArgs, query=True)
 def list_signals(work: Work, args: ListSignalsArgs) -> ListSignalsPage:
-    """A page of signals in the order in which they arrived.
-
-    Raises:
-        ExecutionNotFound: there is no such execution.
-    """
+    """A page of signals in the order in which they arrived."""
     execution = work.execution(args.execution_id)
     first = 1 if args.cursor is None else args.cursor + 1
     last = min(execution.signal_count, first + args.limit - 1)

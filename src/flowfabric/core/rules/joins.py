@@ -19,27 +19,14 @@ from flowfabric.contracts.flows import (
     SIBLING_QUORUM_SATISFIED,
     AllOfEdges,
     ApplyDependencyToChildArgs,
-    BlockedPromoted,
-    CascadeCompletionArgs,
-    CascadeCompletionResult,
-    CompletionCascaded,
-    DependencyAlreadyResolved,
-    DependencyImpossible,
-    DependencySatisfied,
     EdgeDependencyPolicy,
     EdgeGroupState,
-    EligibilityStatus,
-    EvaluateFlowEligibilityArgs,
-    EvaluateFlowEligibilityResult,
     OnSatisfied,
     ParentResult,
     ParentResults,
-    PromoteBlockedToEligibleArgs,
-    PromoteBlockedToEligibleResult,
     QuorumOfEdges,
     ReadParentResultsArgs,
     ResolveDependencyArgs,
-    ResolveDependencyResult,
 )
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core.records import (
@@ -58,8 +45,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.ending import cancel
-from flowfabric.core.rules.graph import DROPPED, GOOD, the_edge, the_flow
-from flowfabric.core.rules.reading import find
+from flowfabric.core.rules.graph import DROPPED, GOOD
 from flowfabric.core.rules.resuming import abandon_suspension
 from flowfabric.core.rules.rollback import roll_back_first
 from flowfabric.core.rules.transitions import (
@@ -360,91 +346,9 @@ def _lets_run(policy: EdgeDependencyPolicy) -> bool:
 # Commands
 
 
-@rule(CascadeCompletionArgs)
-def cascade_completion(work: Work, args: CascadeCompletionArgs) -> CascadeCompletionResult:
-    """Resolve the outgoing edges of a member that has ended, if any were left.
-
-    Raises:
-        ExecutionNotFound, ExecutionNotTerminal: in this order.
-    """
-    execution = work.execution(args.execution_id)
-    if not is_terminal(execution):
-        raise errors.ExecutionNotTerminal(execution_id=args.execution_id, lifecycle_phase=execution.phase)
-    node = work.read(FlowNode, args.execution_id)
-    resolved, skipped = follow_upstream(work, execution, () if node is None else node.outgoing)
-    return CompletionCascaded(resolved=resolved, skipped=skipped)
-
-
 def edge_subject(command: ResolveDependencyArgs | ApplyDependencyToChildArgs) -> Key:
     """The edge that a command names."""
     return key_for(Edge, f"{flow_identity(command.flow_id)}/{command.edge_id}")
-
-
-@rule(ResolveDependencyArgs, subject=edge_subject)
-def resolve_dependency(work: Work, args: ResolveDependencyArgs) -> ResolveDependencyResult:
-    """Resolve one edge at once. Its upstream must have ended in the way that the caller says.
-
-    Raises:
-        FlowNotFound: there is no such flow.
-        InvalidDependency: there is no such edge, or its upstream has not ended so.
-    """
-    flow = the_flow(work, args.flow_id)
-    edge = the_edge(work, flow.flow_id, args.edge_id)
-    if edge is None:
-        raise errors.InvalidDependency(field="edge_id", value=args.edge_id, rule="an edge of the flow")
-    if edge.state != PENDING:
-        return DependencyAlreadyResolved()
-    upstream = work.read(Execution, edge.upstream_execution_id)
-    if upstream is None or upstream.outcome != args.upstream_outcome:
-        raise errors.InvalidDependency(
-            field="upstream_outcome", value=args.upstream_outcome, rule="the outcome of the upstream"
-        )
-    settle_edge(work, edge, upstream)
-    judge(work, edge.downstream_execution_id)
-    succeeded = upstream.outcome is TerminalOutcome.SUCCESS
-    return DependencySatisfied() if succeeded else DependencyImpossible()
-
-
-@rule(PromoteBlockedToEligibleArgs)
-def promote_blocked_to_eligible(
-    work: Work, args: PromoteBlockedToEligibleArgs
-) -> PromoteBlockedToEligibleResult:
-    """Say that nothing is open. What is satisfied has been let go in the same commit already.
-
-    Raises:
-        ExecutionNotFound, Terminal, NotRunnable, NotBlockedByDeps, DepsNotSatisfied: in this order.
-    """
-    execution = work.execution(args.execution_id)
-    if is_terminal(execution):
-        raise errors.Terminal(execution_id=args.execution_id)
-    if execution.phase is not LifecyclePhase.RUNNABLE:
-        raise errors.NotRunnable(execution_id=args.execution_id, lifecycle_phase=execution.phase)
-    if work.read(EdgeGroup, args.execution_id) is None:
-        raise errors.NotBlockedByDeps(execution_id=args.execution_id)
-    if execution.unresolved_dependencies:
-        raise errors.DepsNotSatisfied(
-            execution_id=args.execution_id, unresolved=execution.unresolved_dependencies
-        )
-    return BlockedPromoted()
-
-
-@rule(EvaluateFlowEligibilityArgs, query=True)
-def evaluate_flow_eligibility(work: Work, args: EvaluateFlowEligibilityArgs) -> EvaluateFlowEligibilityResult:
-    """Read whether dependencies hold an execution back."""
-    return EligibilityStatus(status=_eligibility(work, find(work, args)))
-
-
-def _eligibility(work: Work, execution: Execution | None) -> str:
-    if execution is None:
-        return "not_found"
-    group = work.read(EdgeGroup, execution.execution_id)
-    if group is not None and group.state is EdgeGroupState.IMPOSSIBLE:
-        return "impossible"
-    if is_terminal(execution):
-        return "terminal"
-    if execution.phase is not LifecyclePhase.RUNNABLE:
-        return "not_runnable"
-    return "blocked_by_dependencies" if execution.unresolved_dependencies else "eligible"
 
 
 @rule(ReadParentResultsArgs, query=True)

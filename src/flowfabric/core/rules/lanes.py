@@ -48,9 +48,6 @@ def set_lane_state(work: Work, args: SetLaneStateArgs) -> SetLaneStateResult:
 
     Every claim and every submission commits only if the lane is still as it was found. Once this
     has been answered, none comes through any more that the new state does not let through.
-
-    Raises:
-        InvalidInput: the namespace is not the caller's.
     """
     work.require_namespace(args.namespace)
     lane = find_lane(work, args.namespace, args.lane_id)
@@ -82,11 +79,7 @@ def set_lane_state(work: Work, args: SetLaneStateArgs) -> SetLaneStateResult:
 
 @rule(DescribeLaneArgs, subject=lane_subject, query=True)
 def describe_lane(work: Work, args: DescribeLaneArgs) -> LaneInfo:
-    """The state of a lane, active if nobody has said anything about it.
-
-    Raises:
-        InvalidInput: the namespace is not the caller's.
-    """
+    """The state of a lane, active if nobody has said anything about it."""
     work.require_namespace(args.namespace)
     return lane_info(args.namespace, args.lane_id, find_lane(work, args.namespace, args.lane_id))
 
@@ -111,11 +104,7 @@ def find_lane(work: Work, namespace: str, lane_id: str) -> Lane | None:
 
 
 def refuse_claim_in_lane(work: Work, execution: Execution) -> None:
-    """Refuse to give out work of a lane that gives none.
-
-    Raises:
-        ExecutionNotEligible: the lane is paused or disabled.
-    """
+    """Refuse to give out work of a lane that gives none."""
     lane = find_lane(work, execution.namespace, execution.lane_id)
     if lane is not None and lane.state in GIVES_NO_WORK:
         raise errors.ExecutionNotEligible(
@@ -124,11 +113,7 @@ def refuse_claim_in_lane(work: Work, execution: Execution) -> None:
 
 
 def refuse_submission_in_lane(lane: Lane | None) -> None:
-    """Refuse new work for a lane that takes none.
-
-    Raises:
-        LaneClosed: the lane is draining or disabled.
-    """
+    """Refuse new work for a lane that takes none."""
     if lane is not None and lane.state in TAKES_NO_WORK:
         raise errors.LaneClosed(lane_id=lane.lane_id, lane_state=lane.state, reason=lane.reason)
 

@@ -24,7 +24,7 @@ from flowfabric.contracts.leases import (
     RevokeLeaseResult,
 )
 from flowfabric.contracts.states import LifecyclePhase
-from flowfabric.core.commands import EndReclaimGraceArgs, ExpireLeaseArgs, GraceEnded
+from flowfabric.core.commands import EndReclaimGraceArgs, ExpireLeaseArgs, Settled
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.acting import log_act
 from flowfabric.core.rules.fencing import fenced
@@ -69,16 +69,16 @@ def expire_lease(work: Work, args: ExpireLeaseArgs) -> MarkLeaseExpiredResult:
 
 
 @rule(EndReclaimGraceArgs)
-def end_reclaim_grace(work: Work, args: EndReclaimGraceArgs) -> GraceEnded:
+def end_reclaim_grace(work: Work, args: EndReclaimGraceArgs) -> Settled:
     """Let an expired lease be reclaimed automatically from now on, if its grace is over."""
     execution = find(work, args)
     lease = None if execution is None else execution.lease
     if execution is None or lease is None or lease.reclaimable_at is None:
-        return GraceEnded(action="gone")
+        return Settled(action="gone")
     if lease.reclaimable_at > work.now:
-        return GraceEnded(action="kept")
+        return Settled(action="kept")
     work.edit(execution).lease = replace(lease, reclaimable_at=None)
-    return GraceEnded(action="ended")
+    return Settled(action="ended")
 
 
 @rule(RevokeLeaseArgs, idempotent=False)

@@ -61,11 +61,7 @@ def write_notes(work: Work, args: WriteNotesArgs) -> NotesWritten:
 
 @rule(ReadNotesArgs, reads=_notes_key, query=True)
 def read_notes(work: Work, args: ReadNotesArgs) -> NotesDocument:
-    """The notes as they are now.
-
-    Raises:
-        ExecutionNotFound: there is no such execution.
-    """
+    """The notes as they are now."""
     return NotesDocument(document=notes_of(work, work.execution(args.execution_id)) or EMPTY_DOCUMENT)
 
 

@@ -21,7 +21,7 @@ from flowfabric.contracts.executions import (
     PromoteDelayedResult,
 )
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase
-from flowfabric.core.commands import HeldBackRetried, RetryHeldBackArgs
+from flowfabric.core.commands import RetryHeldBackArgs, Settled
 from flowfabric.core.records import Blocker, Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.fencing import fenced, first_answer, remember_answer
@@ -127,15 +127,15 @@ def promote_delayed(work: Work, args: PromoteDelayedArgs) -> PromoteDelayedResul
 
 
 @rule(RetryHeldBackArgs)
-def retry_held_back(work: Work, args: RetryHeldBackArgs) -> HeldBackRetried:
+def retry_held_back(work: Work, args: RetryHeldBackArgs) -> Settled:
     """Let a worker with other code have work at once that was held back. What nobody held back stays."""
     execution = find(work, args)
     if execution is None:
-        return HeldBackRetried(action="gone")
+        return Settled(action="gone")
     is_held = any(one.kind is BlockerKind.ROUTE and one.until_ms is not None for one in execution.blockers)
     if execution.held_back_by == args.release or not is_held:
-        return HeldBackRetried(action="kept")
+        return Settled(action="kept")
     execution = work.edit(execution)
     remove_blocker(execution, BlockerKind.ROUTE)
     mark_transition(work, execution)
-    return HeldBackRetried(action="unblocked")
+    return Settled(action="unblocked")

@@ -34,13 +34,12 @@ from flowfabric.contracts.quotas import (
     ReleaseAdmissionResult,
 )
 from flowfabric.core.commands import (
-    AdmissionSettled,
     ApplyPendingReleaseArgs,
     CorrectQuotaCounterArgs,
-    CountersCorrected,
     ForgetPendingReleaseArgs,
     ForgetQuotaKeyArgs,
     SettleAdmissionArgs,
+    Settled,
 )
 from flowfabric.core.records import (
     Admission,
@@ -103,11 +102,7 @@ def find_quota(work: Work, quota_policy_id: str) -> QuotaPolicy | None:
 
 
 def the_quota(work: Work, quota_policy_id: str) -> QuotaPolicy:
-    """The quota policy with this id, in the caller's namespace.
-
-    Raises:
-        QuotaPolicyNotFound: there is none, or it belongs to another namespace.
-    """
+    """The quota policy with this id, in the caller's namespace."""
     quota = find_quota(work, quota_policy_id)
     if quota is None:
         raise errors.QuotaPolicyNotFound(quota_policy_id=quota_policy_id)
@@ -296,11 +291,7 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
 
 
 def _copy_for_key(work: Work, args: CheckAdmissionArgs) -> QuotaPolicy:
-    """The record of a key that is not in use. Limits never change, so the commit rests on no policy.
-
-    Raises:
-        QuotaPolicyNotFound: there is no such policy.
-    """
+    """The record of a key that is not in use. Limits never change, so the commit rests on no policy."""
     policy = work.read_unchecked(QuotaPolicy, quota_identity(args.quota_policy_id))
     is_taken = work.read(QuotaPolicy, quota_identity(_asked_id(args))) is not None  # in another namespace
     if policy is None or is_taken or work.envelope.namespace not in (None, policy.namespace):
@@ -320,20 +311,20 @@ def _copy_for_key(work: Work, args: CheckAdmissionArgs) -> QuotaPolicy:
 
 
 @rule(ForgetQuotaKeyArgs, subject=no_subject, reads=lambda args: (key_for(QuotaPolicy, args.quota_identity),))
-def forget_quota_key(work: Work, args: ForgetQuotaKeyArgs) -> AdmissionSettled:
+def forget_quota_key(work: Work, args: ForgetQuotaKeyArgs) -> Settled:
     """Remove a key with its window, unless it has come into use again."""
     quota = work.read(QuotaPolicy, args.quota_identity)
     if quota is None:
-        return AdmissionSettled(action="gone")
+        return Settled(action="gone")
     is_busy = quota.active or quota.waiting or quota.waking_at is not None
     if is_busy or quota.forget_at is None or quota.forget_at > work.now:
-        return AdmissionSettled(action="kept")
+        return Settled(action="kept")
     pieces = -(-min(quota.admitted, quota.requests_max) // INSTANTS_PER_PIECE)
     for window in work.read_all(QuotaWindow, [f"{quota.identity}/{piece}" for piece in range(pieces)]):
         if window is not None:
             work.remove(window)
     work.remove(quota)
-    return AdmissionSettled(action="forgotten")
+    return Settled(action="forgotten")
 
 
 def _refuse_other_limits(quota: QuotaPolicy, args: CheckAdmissionArgs) -> None:
@@ -352,11 +343,7 @@ def _refuse_other_limits(quota: QuotaPolicy, args: CheckAdmissionArgs) -> None:
 def execution_under(
     work: Work, quota: QuotaPolicy, execution_id: str, *, unchecked: bool = False
 ) -> Execution:
-    """The execution, which has to be in the namespace of the policy.
-
-    Raises:
-        ExecutionNotFound: there is none there.
-    """
+    """The execution, which has to be in the namespace of the policy."""
     execution = work.execution(execution_id, unchecked=unchecked)
     if execution.namespace != quota.namespace:
         raise errors.ExecutionNotFound(execution_id=execution_id)
@@ -380,11 +367,7 @@ def _expect_waiting(work: Work, quota: QuotaPolicy, frees_at: int | None) -> Non
 
 @rule(ReleaseAdmissionArgs, subject=quota_subject, reads=_admission_keys)
 def release_admission(work: Work, args: ReleaseAdmissionArgs) -> ReleaseAdmissionResult:
-    """Give an admission back. The place in the window stays taken: the admission has happened.
-
-    Raises:
-        QuotaPolicyNotFound, ExecutionNotFound: there is no such policy, or execution.
-    """
+    """Give an admission back. The place in the window stays taken: the admission has happened."""
     quota = the_quota(work, args.quota_policy_id)
     execution_under(work, quota, args.execution_id, unchecked=True)
     admission = work.read(Admission, admission_identity(args.quota_policy_id, args.execution_id))
@@ -410,18 +393,18 @@ def _remove_admission(work: Work, quota: QuotaPolicy, admission: Admission) -> N
     subject=no_subject,
     reads=lambda args: (key_for(PendingRelease, args.release_id),),
 )
-def apply_pending_release(work: Work, args: ApplyPendingReleaseArgs) -> AdmissionSettled:
+def apply_pending_release(work: Work, args: ApplyPendingReleaseArgs) -> Settled:
     """Carry the end of a lease to the quota policy. A newer admission of the execution stays."""
     pending_release = work.read_unchecked(PendingRelease, args.release_id)
     if pending_release is None:
-        return AdmissionSettled(action="gone")
+        return Settled(action="gone")
     quota = work.read(QuotaPolicy, quota_identity(pending_release.quota_policy_id))
     identity = admission_identity(pending_release.quota_policy_id, pending_release.execution_id)
     admission = work.read(Admission, identity)
     if quota is None or admission is None or admission.round != pending_release.round:
-        return AdmissionSettled(action="kept")
+        return Settled(action="kept")
     _remove_admission(work, quota, admission)
-    return AdmissionSettled(action="released")
+    return Settled(action="released")
 
 
 @rule(
@@ -429,54 +412,54 @@ def apply_pending_release(work: Work, args: ApplyPendingReleaseArgs) -> Admissio
     subject=no_subject,
     reads=lambda args: (key_for(PendingRelease, args.release_id),),
 )
-def forget_pending_release(work: Work, args: ForgetPendingReleaseArgs) -> AdmissionSettled:
+def forget_pending_release(work: Work, args: ForgetPendingReleaseArgs) -> Settled:
     """Remove the message once the quota policy knows what it says."""
     pending_release = work.read(PendingRelease, args.release_id)
     if pending_release is None:
-        return AdmissionSettled(action="gone")
+        return Settled(action="gone")
     work.remove(pending_release)
-    return AdmissionSettled(action="forgotten")
+    return Settled(action="forgotten")
 
 
 @rule(SettleAdmissionArgs, subject=no_subject, reads=lambda args: (key_for(Admission, args.admission_id),))
-def settle_admission(work: Work, args: SettleAdmissionArgs) -> AdmissionSettled:
+def settle_admission(work: Work, args: SettleAdmissionArgs) -> Settled:
     """See whether an admission was used, and take it back if it was not.
 
     The commit rests on the execution, so that a claim that uses the admission at this moment wins.
     """
     admission = work.read(Admission, args.admission_id)
     if admission is None or admission.settle_at is None:
-        return AdmissionSettled(action="gone")
+        return Settled(action="gone")
     if admission.settle_at > work.now:
-        return AdmissionSettled(action="kept")
+        return Settled(action="kept")
     execution = work.read(Execution, admission.admitted_id)
     # The policy is compared too: an execution that ends releases only its own policy's admission.
     held = execution and (execution.admitted_round, execution.quota_id)
     if held == (admission.round, admission.quota_policy_id):
         work.edit(admission).settle_at = None
-        return AdmissionSettled(action="confirmed")
+        return Settled(action="confirmed")
     grant = None if execution is None else execution.grant
     if grant is not None and grant.expires_at > work.now:
         work.edit(admission).settle_at = grant.expires_at
-        return AdmissionSettled(action="kept")
+        return Settled(action="kept")
     quota = work.read(QuotaPolicy, quota_identity(admission.quota_policy_id))
     if quota is None:
         raise errors.StoreCorrupt(record=key_for(QuotaPolicy, quota_identity(admission.quota_policy_id)))
     _remove_admission(work, quota, admission)
-    return AdmissionSettled(action="released")
+    return Settled(action="released")
 
 
 @rule(CorrectQuotaCounterArgs, subject=no_subject, reads=lambda args: (quota_subject(args),))
-def correct_quota_counter(work: Work, args: CorrectQuotaCounterArgs) -> CountersCorrected:
+def correct_quota_counter(work: Work, args: CorrectQuotaCounterArgs) -> Settled:
     """Set the counter to the number of admissions, unless either has changed since they were counted."""
     quota = the_quota(work, args.quota_policy_id)
     if quota.revision != args.revision:
-        return CountersCorrected(action="busy")
+        return Settled(action="busy")
     if quota.active == args.active:
-        return CountersCorrected(action="consistent")
+        return Settled(action="consistent")
     quota = work.edit(quota)
     quota.active = args.active
     quota.revision += 1
     quota.waking_at = work.now
     quota.turn += 1
-    return CountersCorrected(action="corrected")
+    return Settled(action="corrected")

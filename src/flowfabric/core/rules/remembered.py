@@ -13,7 +13,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
-from flowfabric.core.commands import DedupForgotten, ForgetDedupArgs
+from flowfabric.core.commands import ForgetDedupArgs, Settled
 from flowfabric.core.indexes import FOREVER
 from flowfabric.core.records import Dedup, key_for
 from flowfabric.core.registry import no_subject, rule
@@ -62,12 +62,12 @@ def remember(
 
 
 @rule(ForgetDedupArgs, subject=no_subject, reads=lambda args: (key_for(Dedup, args.dedup_id),))
-def forget_dedup(work: Work, args: ForgetDedupArgs) -> DedupForgotten:
+def forget_dedup(work: Work, args: ForgetDedupArgs) -> Settled:
     """Remove a remembered answer once its window is over."""
     dedup = work.read(Dedup, args.dedup_id)
     if dedup is None:
-        return DedupForgotten(action="gone")
+        return Settled(action="gone")
     if dedup.expires_at > work.now:
-        return DedupForgotten(action="kept")
+        return Settled(action="kept")
     work.remove(dedup)
-    return DedupForgotten(action="forgotten")
+    return Settled(action="forgotten")

@@ -24,7 +24,7 @@ from flowfabric.contracts.spending import (
     UsageCounted,
     UsageSettled,
 )
-from flowfabric.core.commands import LapseReservationsArgs, ReservationsLapsed
+from flowfabric.core.commands import LapseReservationsArgs, Settled
 from flowfabric.core.records import (
     Budget,
     BudgetLedger,
@@ -162,11 +162,11 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
 
 
 @rule(LapseReservationsArgs, subject=no_subject, reads=lambda args: (key_for(BudgetLedger, args.ledger_id),))
-def lapse_reservations(work: Work, args: LapseReservationsArgs) -> ReservationsLapsed:
+def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
     """Show as spent what was reserved under a lease that has ended. The usage stays as it is."""
     ledger = work.read(BudgetLedger, args.ledger_id)
     if ledger is None or not ledger.open_reservations:
-        return ReservationsLapsed(action="gone")
+        return Settled(action="gone")
     budget, execution = the_budget(work, ledger.budget_id), work.read_unchecked(Execution, ledger.spender)
     lease = None if execution is None or has_lapsed(work, execution) else execution.lease
     ledger = work.edit(ledger)
@@ -174,10 +174,10 @@ def lapse_reservations(work: Work, args: LapseReservationsArgs) -> ReservationsL
         ledger.reservations = ()
     elif lease is not None and all(one.lease_epoch == lease.epoch for one in ledger.open_reservations):
         ledger.lease_expires_at = lease.expires_at
-        return ReservationsLapsed(action="kept")
+        return Settled(action="kept")
     else:
         _lapse(work.edit(the_usage(work, budget)), ledger, but=None if lease is None else lease.epoch)
-    return ReservationsLapsed(action="lapsed")
+    return Settled(action="lapsed")
 
 
 def _refuse(work: Work, report: Report, usage: BudgetUsage, lacking: list[str]) -> OverLimit:

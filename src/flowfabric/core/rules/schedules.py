@@ -136,12 +136,7 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
 
 @rule(ChangeScheduleArgs, subject=_subject, idempotent=False)
 def change_schedule(work: Work, args: ChangeScheduleArgs) -> ScheduleUpdated:
-    """Give a schedule another timing.
-
-    Raises:
-        ScheduleNotFound: there is none.
-        InvalidInput: a handler declares it.
-    """
+    """Give a schedule another timing."""
     schedule = _the_schedule(work, args)
     if schedule.version:
         advice = "this schedule is declared in code; change schedule= at its handler"
@@ -155,11 +150,7 @@ def change_schedule(work: Work, args: ChangeScheduleArgs) -> ScheduleUpdated:
 
 @rule(PauseScheduleArgs, subject=_subject, idempotent=False)
 def pause_schedule(work: Work, args: PauseScheduleArgs) -> ScheduleUpdated:
-    """Stop a schedule and its backfill.
-
-    Raises:
-        ScheduleNotFound: there is none.
-    """
+    """Stop a schedule and its backfill."""
     schedule = _the_schedule(work, args)
     if schedule.pause_reason == args.reason and not schedule.backfill.times:
         return UNCHANGED
@@ -172,11 +163,7 @@ def pause_schedule(work: Work, args: PauseScheduleArgs) -> ScheduleUpdated:
 
 @rule(ResumeScheduleArgs, subject=_subject, idempotent=False)
 def resume_schedule(work: Work, args: ResumeScheduleArgs) -> ScheduleUpdated:
-    """End a pause.
-
-    Raises:
-        ScheduleNotFound: there is none.
-    """
+    """End a pause."""
     schedule = _the_schedule(work, args)
     if schedule.pause_reason is None:
         return UNCHANGED
@@ -253,11 +240,7 @@ def delete_schedule(work: Work, args: DeleteScheduleArgs) -> ScheduleUpdated:
 
 @rule(DescribeScheduleArgs, subject=_subject, query=True)
 def describe_schedule(work: Work, args: DescribeScheduleArgs) -> ScheduleInfo:
-    """Read one schedule.
-
-    Raises:
-        ScheduleNotFound: there is none.
-    """
+    """Read one schedule."""
     return schedule_info(_the_schedule(work, args))
 
 

@@ -39,9 +39,8 @@ from flowfabric.contracts.budgets import (
 from flowfabric.contracts.limits import LEDGERS_JOINED_EVERY_MS, SAFE_INTEGER_MAX, USAGE_DEDUP_MS
 from flowfabric.core.commands import (
     CorrectBudgetUsageArgs,
-    CountersCorrected,
     ForgetLedgersArgs,
-    LedgersForgotten,
+    Settled,
 )
 from flowfabric.core.events import Event, Family
 from flowfabric.core.records import (
@@ -152,11 +151,7 @@ def report_usage_admin(work: Work, args: ReportUsageAdminArgs) -> ReportUsageRes
 
 
 def budget_of(work: Work, execution: Execution, budget_id: str) -> Budget:
-    """The budget, which has to be in the namespace of the execution.
-
-    Raises:
-        BudgetNotFound: there is none there.
-    """
+    """The budget, which has to be in the namespace of the execution."""
     budget = the_budget(work, budget_id)
     if budget.namespace != execution.namespace:
         raise errors.BudgetNotFound(budget_id=budget_id)
@@ -340,11 +335,7 @@ def _publish(work: Work, report: Report, name: str, dimension: str, limit: int) 
 
 @rule(ReleaseBudgetArgs, subject=usage_subject, reads=lambda args: (budget_subject(args),), idempotent=False)
 def release_budget(work: Work, args: ReleaseBudgetArgs) -> ReleaseBudgetResult:
-    """Take back what an execution has spent in the current period.
-
-    Raises:
-        BudgetNotFound: there is no such budget.
-    """
+    """Take back what an execution has spent in the current period."""
     budget = the_budget(work, args.budget_id)
     ledger = work.read(BudgetLedger, ledger_identity(args.budget_id, budget.period, args.execution_id))
     if ledger is None:
@@ -366,19 +357,19 @@ def release_budget(work: Work, args: ReleaseBudgetArgs) -> ReleaseBudgetResult:
 @rule(
     CorrectBudgetUsageArgs, subject=no_subject, reads=lambda args: (budget_subject(args), usage_subject(args))
 )
-def correct_budget_usage(work: Work, args: CorrectBudgetUsageArgs) -> CountersCorrected:
+def correct_budget_usage(work: Work, args: CorrectBudgetUsageArgs) -> Settled:
     """Set the usage to the sum of the ledgers, unless either has changed since they were added up."""
     budget = the_budget(work, args.budget_id)
     usage = the_usage(work, budget)
     if usage.revision != args.revision or budget.period != args.period:
-        return CountersCorrected(action="busy")
+        return Settled(action="busy")
     if without_zeros(usage.usage) == without_zeros(args.usage):
-        return CountersCorrected(action="consistent")
+        return Settled(action="consistent")
     usage = work.edit(usage)
     usage.usage = args.usage
     usage.revision += 1
     open_or_close(work, work.edit(budget), usage)
-    return CountersCorrected(action="corrected")
+    return Settled(action="corrected")
 
 
 def without_zeros(usage: Deltas) -> Deltas:
@@ -387,11 +378,11 @@ def without_zeros(usage: Deltas) -> Deltas:
 
 
 @rule(ForgetLedgersArgs, subject=no_subject, reads=lambda args: (key_for(Budget, args.budget_identity),))
-def forget_ledgers(work: Work, args: ForgetLedgersArgs) -> LedgersForgotten:
+def forget_ledgers(work: Work, args: ForgetLedgersArgs) -> Settled:
     """Remove ledgers of a past period, which nothing refers to any more; join those of the current one."""
     budget = work.read(Budget, args.budget_identity)
     if budget is None or args.period > budget.period:
-        return LedgersForgotten(action="done")
+        return Settled(action="done")
     found = work.read_all(BudgetLedger, args.ledger_ids)
     ledgers = [one for one in found if one is not None and one.period == args.period]
     if args.period == budget.period:
@@ -405,7 +396,7 @@ def forget_ledgers(work: Work, args: ForgetLedgersArgs) -> LedgersForgotten:
             budget.joining_at = work.now + LEDGERS_JOINED_EVERY_MS
         elif args.period == budget.oldest_period:
             budget.oldest_period += 1
-    return LedgersForgotten(action="more" if budget.oldest_period < budget.period else "done")
+    return Settled(action="more" if budget.oldest_period < budget.period else "done")
 
 
 def _join(work: Work, budget: Budget, ledgers: list[BudgetLedger]) -> None:

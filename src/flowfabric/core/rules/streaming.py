@@ -24,7 +24,7 @@ from flowfabric.contracts.streams import (
     SummaryDocument,
     SummaryMode,
 )
-from flowfabric.core.commands import ExpireLiveFramesArgs, LiveFramesSettled
+from flowfabric.core.commands import ExpireLiveFramesArgs, Settled
 from flowfabric.core.frames import DURABLE, LIVE, SUMMARY, encode_frame, entry_id, stream_key
 from flowfabric.core.merge_patch import EMPTY_DOCUMENT, patch_document
 from flowfabric.core.records import Execution, StreamMeta, StreamSummary, key_for
@@ -242,15 +242,15 @@ def _expire_live(work: Work, stream: StreamMeta) -> None:
     subject=no_subject,
     reads=lambda args: (key_for(StreamMeta, args.stream_id),),
 )
-def expire_live_frames(work: Work, args: ExpireLiveFramesArgs) -> LiveFramesSettled:
+def expire_live_frames(work: Work, args: ExpireLiveFramesArgs) -> Settled:
     """Remove the live frames of a stream once their time is over. Others are not touched."""
     stream = work.read(StreamMeta, args.stream_id)
     if stream is None or stream.live_expires_at is None:
-        return LiveFramesSettled(action="gone")
+        return Settled(action="gone")
     if stream.live_expires_at > work.now:
-        return LiveFramesSettled(action="kept")
+        return Settled(action="kept")
     _expire_live(work, work.edit(stream))
-    return LiveFramesSettled(action="expired")
+    return Settled(action="expired")
 
 
 @rule(
@@ -262,11 +262,7 @@ def expire_live_frames(work: Work, args: ExpireLiveFramesArgs) -> LiveFramesSett
     ),
 )
 def read_summary(work: Work, args: ReadSummaryArgs) -> SummaryDocument | None:
-    """The summary of an attempt's stream, or None if it has none.
-
-    Raises:
-        ExecutionNotFound: there is no such execution.
-    """
+    """The summary of an attempt's stream, or None if it has none."""
     work.execution(args.execution_id)
     summary = work.read(StreamSummary, stream_identity(args.execution_id, args.attempt_index))
     if summary is None:

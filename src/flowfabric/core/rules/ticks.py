@@ -207,11 +207,7 @@ def still_running(work: Work, queue: RunQueue) -> tuple[str, ...]:
 
 
 def template_of(work: Work, schedule: Schedule) -> ScheduleTemplate:
-    """What a schedule submits.
-
-    Raises:
-        StoreCorrupt: the record is gone.
-    """
+    """What a schedule submits."""
     template = work.read(ScheduleTemplate, schedule.identity)
     if template is None:
         raise errors.StoreCorrupt(record=key_for(ScheduleTemplate, schedule.identity))

@@ -34,7 +34,7 @@ from flowfabric.contracts.suspensions import (
     WaitpointBinding,
     WaitpointWasClosed,
 )
-from flowfabric.core.commands import ExpireWaitpointArgs, WaitpointSettled
+from flowfabric.core.commands import ExpireWaitpointArgs, Settled
 from flowfabric.core.questions import is_approval, may_answer, open_question
 from flowfabric.core.records import (
     KEYRING_ID,
@@ -253,19 +253,19 @@ def close_waitpoint(work: Work, args: CloseWaitpointArgs) -> CloseWaitpointResul
     subject=no_subject,
     reads=lambda args: (key_for(Waitpoint, args.waitpoint_identity),),
 )
-def expire_waitpoint(work: Work, args: ExpireWaitpointArgs) -> WaitpointSettled:
+def expire_waitpoint(work: Work, args: ExpireWaitpointArgs) -> Settled:
     """Close a pending waitpoint whose time is over; the scanner's half of creating one."""
     waitpoint = work.read(Waitpoint, args.waitpoint_identity)
     execution = None if waitpoint is None else work.read(Execution, waitpoint.execution_id)
     if waitpoint is None or execution is None or waitpoint.state != WaitpointState.PENDING:
-        return WaitpointSettled(action="gone")
+        return Settled(action="gone")
     if not is_expired(waitpoint, work.now):
         if waitpoint.buffered and waitpoint.expires_at is not None:
             # Programs that let answers expire have left it; without it, nobody looks here again.
             work.edit(waitpoint).expires_at = None
-        return WaitpointSettled(action="kept")
+        return Settled(action="kept")
     close_waitpoints(work, work.edit(execution), (waitpoint.waitpoint_id,), NEVER_COMMITTED)
-    return WaitpointSettled(action="expired")
+    return Settled(action="expired")
 
 
 def _token_keys(args: ReadWaitpointTokenArgs) -> tuple[Key, ...]:

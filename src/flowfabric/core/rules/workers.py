@@ -36,8 +36,7 @@ from flowfabric.core.commands import (
     ExpireWorkerArgs,
     ForgetWorkerDeathArgs,
     RevokeDeadWorkersLeaseArgs,
-    WorkerLeaseSettled,
-    WorkerSettled,
+    Settled,
 )
 from flowfabric.core.records import WorkerDeath, WorkerRegistration, key_for, worker_identity
 from flowfabric.core.registry import no_subject, rule
@@ -101,11 +100,7 @@ def register_worker(work: Work, args: RegisterWorkerArgs) -> RegisterWorkerResul
 
 @rule(HeartbeatWorkerArgs, subject=worker_subject)
 def heartbeat_worker(work: Work, args: HeartbeatWorkerArgs) -> HeartbeatWorkerResult:
-    """Keep a worker on record that is still on it.
-
-    Raises:
-        InvalidInput: the namespace is not the caller's.
-    """
+    """Keep a worker on record that is still on it."""
     worker = _worker(work, args.namespace, args.worker_instance_id)
     if worker is None or is_silent(work, worker):
         return WorkerNotRegistered()
@@ -127,11 +122,7 @@ def mark_worker_dead(work: Work, args: MarkWorkerDeadArgs) -> MarkWorkerDeadResu
 
 @rule(DeregisterWorkerArgs, subject=worker_subject)
 def deregister_worker(work: Work, args: DeregisterWorkerArgs) -> DeregisterWorkerResult:
-    """Take a worker off the record and leave its leases alone.
-
-    Raises:
-        InvalidInput: the namespace is not the caller's.
-    """
+    """Take a worker off the record and leave its leases alone."""
     worker = _worker(work, args.namespace, args.worker_instance_id)
     if worker is None:
         return WorkerNotRegistered()
@@ -144,15 +135,15 @@ def deregister_worker(work: Work, args: DeregisterWorkerArgs) -> DeregisterWorke
     subject=no_subject,
     reads=lambda args: (key_for(WorkerRegistration, args.worker_identity),),
 )
-def expire_worker(work: Work, args: ExpireWorkerArgs) -> WorkerSettled:
+def expire_worker(work: Work, args: ExpireWorkerArgs) -> Settled:
     """Take a worker off the record whose heartbeats have failed to come."""
     worker = work.read(WorkerRegistration, args.worker_identity)
     if worker is None:
-        return WorkerSettled(action="gone")
+        return Settled(action="gone")
     if not is_silent(work, worker):
-        return WorkerSettled(action="kept")
+        return Settled(action="kept")
     _record_death(work, worker, MISSED_HEARTBEATS, silent_ms=worker.ttl_ms)
-    return WorkerSettled(action="expired")
+    return Settled(action="expired")
 
 
 def is_silent(work: Work, worker: WorkerRegistration) -> bool:
@@ -191,18 +182,18 @@ def _record_death(work: Work, worker: WorkerRegistration, reason: str, silent_ms
 
 
 @rule(RevokeDeadWorkersLeaseArgs)
-def revoke_dead_workers_lease(work: Work, args: RevokeDeadWorkersLeaseArgs) -> WorkerLeaseSettled:
+def revoke_dead_workers_lease(work: Work, args: RevokeDeadWorkersLeaseArgs) -> Settled:
     """Revoke one lease of a dead worker, so that the execution can be reclaimed at once."""
     execution = find(work, args)
     lease = None if execution is None else execution.lease
     if execution is None or lease is None:
-        return WorkerLeaseSettled(action="gone")
+        return Settled(action="gone")
     if lease.worker_instance_id != args.worker_instance_id or has_lapsed(work, execution):
-        return WorkerLeaseSettled(action="gone")
+        return Settled(action="gone")
     if _outlives(lease, args):
-        return WorkerLeaseSettled(action="kept")
+        return Settled(action="kept")
     lapse_lease(work, work.edit(execution), LeaseState.REVOKED, reason=f"worker dead: {args.reason}")
-    return WorkerLeaseSettled(action="revoked")
+    return Settled(action="revoked")
 
 
 def _outlives(lease: Lease, args: RevokeDeadWorkersLeaseArgs) -> bool:
@@ -218,10 +209,10 @@ def _outlives(lease: Lease, args: RevokeDeadWorkersLeaseArgs) -> bool:
     subject=no_subject,
     reads=lambda args: (key_for(WorkerDeath, args.death_id),),
 )
-def forget_worker_death(work: Work, args: ForgetWorkerDeathArgs) -> WorkerSettled:
+def forget_worker_death(work: Work, args: ForgetWorkerDeathArgs) -> Settled:
     """Remove the record of a death that has been acted upon."""
     death = work.read(WorkerDeath, args.death_id)
     if death is None:
-        return WorkerSettled(action="gone")
+        return Settled(action="gone")
     work.remove(death)
-    return WorkerSettled(action="forgotten")
+    return Settled(action="forgotten")

@@ -4,6 +4,6 @@ Each checks its own arguments, calls what the main rules call, and words the ans
 No other module depends on them, so the engine can be understood without reading them.
 """
 
-from flowfabric.core.rules.translations import administration, claims, executions
+from flowfabric.core.rules.translations import administration, claims, executions, flows
 
-__all__ = ["administration", "claims", "executions"]
+__all__ = ["administration", "claims", "executions", "flows"]

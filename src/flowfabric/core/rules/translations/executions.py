@@ -47,21 +47,13 @@ from flowfabric.core.work import Work
 
 @rule(ReadCurrentAttemptIndexArgs, query=True)
 def read_current_attempt_index(work: Work, args: ReadCurrentAttemptIndexArgs) -> int:
-    """The index of the current attempt.
-
-    Raises:
-        ExecutionNotFound: there is no such execution.
-    """
+    """The index of the current attempt."""
     return current_attempt_index(work.execution(args.execution_id))
 
 
 @rule(ReadTotalAttemptCountArgs, query=True)
 def read_total_attempt_count(work: Work, args: ReadTotalAttemptCountArgs) -> int:
-    """How many attempts there were.
-
-    Raises:
-        ExecutionNotFound: there is no such execution.
-    """
+    """How many attempts there were."""
     return work.execution(args.execution_id).attempt_count
 
 
