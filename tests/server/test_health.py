@@ -6,7 +6,7 @@ import time
 import httpx
 import pytest
 from msgspec.structs import replace
-from openapi_spec_validator import validate
+from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from flowfabric import errors
 from flowfabric.engine.engine import Engine
@@ -113,7 +113,7 @@ async def test_a_server_says_what_it_is_and_who_asks(client: httpx.AsyncClient) 
 
 @pytest.mark.slow
 async def test_the_document_keeps_the_rules_of_openapi(client: httpx.AsyncClient) -> None:
-    validate((await client.get("/openapi.json")).json())
+    OpenAPIV31SpecValidator((await client.get("/openapi.json")).json()).validate()
 
 
 async def test_every_answer_tells_browsers_to_take_it_as_it_is(client: httpx.AsyncClient) -> None:

@@ -8,7 +8,6 @@ from typing import Any
 import httpx
 import msgspec
 import pytest
-from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from flowfabric.contracts.events import EventsPage
 from flowfabric.contracts.flows import FlowStatus
@@ -34,10 +33,6 @@ async def seen(client: httpx.AsyncClient, path: str, **query: Any) -> Any:
     answer = await client.get(path, params=query)
     assert answer.status_code == 200, answer.text
     return answer.json()
-
-
-def test_the_document_is_valid_openapi() -> None:
-    OpenAPIV31SpecValidator(msgspec.json.decode(msgspec.json.encode(openapi_document()))).validate()
 
 
 def test_every_row_is_in_the_document_once_under_a_name_of_its_own() -> None:
