@@ -375,9 +375,11 @@ def server() -> Server:
 def wait_until(condition: Callable[[], bool], otherwise: str) -> None:
     """Look again and again until the condition holds."""
     deadline = time.monotonic() + START_TIMEOUT_S
+    pause_s = 0.002
     while not condition():
         assert time.monotonic() < deadline, otherwise
-        time.sleep(0.002)
+        time.sleep(pause_s)
+        pause_s = min(1.5 * pause_s, 0.05)
 
 
 def prefix_of(place: Path | str) -> str:

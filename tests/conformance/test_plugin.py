@@ -32,5 +32,5 @@ def test_the_fixtures_give_a_running_engine_and_its_clock(pytester):
     installed = {found.name for found in entry_points(group="pytest11")}
     pytester.makepyfile(TESTS)
     options = [] if "flowfabric" in installed else ["-p", "flowfabric.testing.plugin"]
-    result = pytester.runpytest_subprocess(*options, "-p", "no:cacheprovider")
+    result = pytester.runpytest_subprocess(*options, "-p", "no:cacheprovider", "-p", "no:schemathesis")
     result.assert_outcomes(passed=2)

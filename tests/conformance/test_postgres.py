@@ -4,7 +4,7 @@ from pathlib import Path
 
 from flowfabric.stores.postgres import PostgresStore
 from flowfabric.testing.conformance import StoreConformance
-from tests.postgres import server
+from tests import schemas
 
 
 class TestPostgres(StoreConformance):
@@ -12,4 +12,4 @@ class TestPostgres(StoreConformance):
     test_every_command_answers_as_the_table_says = None
 
     def make_store(self, path: Path) -> PostgresStore:
-        return server().store(path, listen=False)
+        return schemas.store(path, listen=False)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import msgspec
 import pytest
 from hypothesis import given, settings
@@ -44,15 +46,15 @@ def test_a_sample_of_every_command_passes_the_quick_half(kind):
 
 
 @pytest.mark.parametrize("kind", samples.command_types(), ids=lambda kind: kind.__name__)
-@pytest.mark.parametrize("wrong", [object(), b"\xff", "\x00", -1, 2**70, 1.5, [1], {"a": 1}, ()])
-def test_a_field_of_the_wrong_type_is_named_in_every_command(kind, wrong):
+def test_a_field_of_the_wrong_type_is_named_in_every_command(kind):
     good = samples.struct(kind, full=True)
-    for name in kind.__struct_fields__:
+    values = [object(), b"\xff", "\x00", -1, 2**70, 1.5, [1], {"a": 1}, ()]
+    for name, wrong in product(kind.__struct_fields__, values):
         bad = msgspec.structs.replace(good, **{name: wrong})
         if not passes(bad):
             with pytest.raises(InvalidInput) as caught:
                 check(bad)
-            assert caught.value.field.partition("[")[0].partition(".")[0] == name
+            assert caught.value.field.partition("[")[0].partition(".")[0] == name, wrong
 
 
 @pytest.mark.parametrize(

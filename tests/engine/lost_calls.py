@@ -27,7 +27,7 @@ from flowfabric.testing.conformance.situations import (
     suspension,
 )
 from flowfabric.testing.faults import disturbed
-from tests import postgres, valkey
+from tests import schemas, valkey
 
 DELAY_MS = 5_000
 places = itertools.count()
@@ -36,9 +36,7 @@ STORES: dict[str, Callable[[Path], ClockedStore]] = {
     "memory": lambda path: MemoryStore(),
     "sqlite": lambda path: SqliteStore(":memory:"),
     # One connection: each of them is a process of the server, which has every statement to prepare.
-    "postgres": lambda path: postgres.server().store(
-        path / str(next(places)), listen=False, connections_max=1
-    ),
+    "postgres": lambda path: schemas.store(path / str(next(places)), listen=False, connections_max=1),
     "valkey": lambda path: valkey.server().store(path / str(next(places))),
     "valkey-cluster": lambda path: valkey.cluster().store(path / str(next(places)), shards=4),
 }

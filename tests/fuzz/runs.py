@@ -64,6 +64,7 @@ def fuzz(
             *("--report", "ndjson", "--report-ndjson-path", str(folder / "report.ndjson")),
         ]
         environment = {**os.environ, "SCHEMATHESIS_HOOKS": "hooks", "PYTHONPATH": str(HERE)}
+        environment["HYPOTHESIS_STORAGE_DIRECTORY"] = str(HERE.parents[1] / ".hypothesis")  # Unicode tables
         tool = Path(sys.executable).parent / "schemathesis"
         with (folder / "fuzz.log").open("w") as log:
             subprocess.run([tool, *words], env=environment, stdout=log, stderr=log, cwd=folder, check=False)
@@ -89,12 +90,13 @@ def served(folder: Path) -> Iterator[str]:
 
 def _await_ready(address: str, process: subprocess.Popen[bytes]) -> None:
     deadline = time.monotonic() + START_S
-    while time.monotonic() < deadline and process.poll() is None:
-        try:
-            if httpx.get(f"{address}/readyz").is_success:
-                return
-        except httpx.TransportError:
-            time.sleep(0.05)
+    with httpx.Client() as client:
+        while time.monotonic() < deadline and process.poll() is None:
+            try:
+                if client.get(f"{address}/readyz").is_success:
+                    return
+            except httpx.TransportError:
+                time.sleep(0.05)
     raise TimeoutError(f"the server at {address} did not become ready")
 
 

@@ -10,7 +10,7 @@ import pytest
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.stores.sqlite.driver import ApswDriver, Driver, StandardDriver
-from tests import postgres, valkey
+from tests import schemas, valkey
 
 DRIVERS: dict[str, type[ApswDriver] | type[StandardDriver]] = {"apsw": ApswDriver, "sqlite3": StandardDriver}
 
@@ -20,8 +20,8 @@ MAKERS: dict[str, Callable[[str], Any]] = {
     "sqlite in memory": lambda path: SqliteStore(":memory:"),
     "sqlite": SqliteStore,
     "sqlite over sqlite3": lambda path: SqliteStore(path, driver=StandardDriver()),
-    "postgres": lambda path: postgres.server().store(path),
-    "postgres behind a pooler": lambda path: postgres.server().store(path, pooler=True),
+    "postgres": schemas.store,
+    "postgres behind a pooler": lambda path: schemas.store(path, pooler=True),
     "valkey": lambda path: valkey.server().store(path),
 }
 
