@@ -53,7 +53,7 @@ async def test_a_payload_that_is_large_is_loaded(beds):
     execution_id = await bed.create(input_payload=large)
     bed.store.loaded.clear()
     assert (await bed.claim(execution_id)).input_payload == large
-    assert bed.store.loaded == {key_for(Payload, execution_id)}
+    assert bed.store.loaded == {key_for(Payload, execution_id), key_for(Execution, execution_id)}
 
 
 @pytest.mark.parametrize("size", [SMALL_BYTES_MAX, SMALL_BYTES_MAX + 1])

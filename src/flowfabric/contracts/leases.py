@@ -30,6 +30,7 @@ from flowfabric.contracts.ids import (
     WorkerId,
     WorkerInstanceId,
 )
+from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.limits import (
     CLAIM_BATCH_MAX,
     GRANT_TTL_MS_MAX,
@@ -279,6 +280,8 @@ class ClaimedWork(Value):
     """How many workers in a row have fallen silent while they ran it. After two it should run alone."""
     version: Amount = 1
     """The version of the handler that ran the execution first."""
+    journal: tuple[JournalEntry, ...] | None = None
+    """All that earlier runs have recorded; None if it has to be read."""
 
     @property
     def fence(self) -> LeaseFence:
@@ -313,6 +316,8 @@ class ClaimBatchArgs(Command[ClaimBatchResult]):
     """What the worker has handlers for. It gets nothing else; without any, it gets everything."""
     versions: Versions = msgspec.field(default_factory=dict)
     """The versions of its handlers by kind; 1 where absent. It gets no work that began with a later one."""
+    with_journals: bool = False
+    """Whether resumed work may bring a short journal along."""
 
     def validate(self) -> None:
         """Check the worker's capabilities."""

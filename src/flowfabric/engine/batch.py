@@ -325,6 +325,8 @@ async def decide(
         for key in request.rule.creates(request.command):
             working_set.assume_absent(key)
     wanted = {key for request in batch for key in request.reads if not working_set.has(key)}
+    if wanted:  # whoever loads anyway does not risk a conflict over a cached subject
+        wanted |= {one.subject for one in batch if one.subject and not wanted.isdisjoint(one.reads)}
     for _ in range(LOADS_MAX):
         await _load(store, wanted, working_set, cache)
         working_set.current.clear()

@@ -36,6 +36,7 @@ from flowfabric.core.indexes import SEPARATOR
 from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.admission import NO_HEADROOM, block_for_headroom, claim_admitted, decide_admitted
 from flowfabric.engine.claims import Candidate, Row
+from flowfabric.engine.journal import read_ahead, with_journal
 from flowfabric.engine.operations import operation
 from flowfabric.engine.reach import kind_in
 from flowfabric.engine.topics import EVENTS, claimable_topic
@@ -139,11 +140,15 @@ async def _claim_page(
         commands, page = _claims_of(page[:wanted], args), page[wanted:]
         ids = {command.execution_id for command in commands}
         in_flight |= ids
+        journals = read_ahead(engine, ids) if args.with_journals else {}
         try:
             answers = await claim_admitted(engine, commands, envelope)
+            won = [answer.work for answer in answers if isinstance(answer, CandidateClaimed)]
+            claims += [await with_journal(claim, journals) for claim in won] if journals else won
         finally:
             in_flight -= ids
-        claims += [answer.work for answer in answers if isinstance(answer, CandidateClaimed)]
+            for reading in journals.values():
+                reading.cancel()
         others = [answer for answer in answers if not isinstance(answer, CandidateClaimed)]
         for answer in others:
             if isinstance(answer, CandidateEnded):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from flowfabric import errors
 from flowfabric.contracts.journal import (
     JournalEntry,
@@ -14,21 +16,29 @@ from flowfabric.contracts.journal import (
     StepInfo,
     StepsPage,
 )
+from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.core.indexes import JOURNAL, scope_of
 from flowfabric.core.records import Execution, JournalRecord, key_for
 from flowfabric.core.rules.journal import journal_entry
+from flowfabric.core.state import is_eligible
+from flowfabric.core.vocabulary import Continuation
 from flowfabric.engine.cursors import format_cursor, parse_cursor
 from flowfabric.engine.listing import load_executions
 from flowfabric.engine.operations import operation
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from flowfabric.core.records import Record
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
 PAGE_ENTRIES: Final = 256
+READ_AHEAD_ENTRIES: Final = 16
+"""Longer journals are left to their runs, so that they do not delay the claims beside them."""
+
+Journals = dict[tuple[str, str, int], asyncio.Task[tuple[JournalEntry, ...] | None]]
+"""Journals that are being read, by execution, attempt id and lease epoch of the claim that may use each."""
 
 
 @operation(ReadJournalArgs)
@@ -52,7 +62,7 @@ async def read_journal(engine: Context, args: ReadJournalArgs, envelope: Envelop
         rows = await engine.store.read_index(JOURNAL, scope, limit=PAGE_ENTRIES)
     entries: list[JournalEntry] = []
     while rows:
-        entries += await _entries(engine, rows)
+        entries += await _entries(engine, rows, {})
         if len(rows) < PAGE_ENTRIES:
             break
         rows = await engine.store.read_index(JOURNAL, scope, after=rows[-1], limit=PAGE_ENTRIES)
@@ -81,24 +91,56 @@ async def list_steps(engine: Context, args: ListStepsArgs, envelope: Envelope) -
     )
 
 
-async def _entries(engine: Context, rows: Sequence[tuple[int, str]]) -> list[JournalEntry]:
-    """The entries that some rows of the index lead to. Those that were written here need not be loaded."""
-    records = {
-        key_for(JournalRecord, identity): _remembered(engine, recorded_at, identity)
-        for recorded_at, identity in rows
-    }
-    wanted = [key for key, record in records.items() if record is None]
-    if wanted:
+def read_ahead(engine: Context, execution_ids: Iterable[str]) -> Journals:
+    """Begin to read the journals of cached executions that wait to be resumed, beside their claims.
+
+    Such an execution had no lease before the read began. If the claim gets the next epoch, nobody has had one
+    since, so no entry is missing. Children and answers write entries without a lease: such work is left out.
+    """
+    journals: Journals = {}
+    for execution_id in execution_ids:
+        _, found = engine.cache.recall(key_for(Execution, execution_id)) or (0, None)
+        if not isinstance(found, Execution) or found.attempt is None:
+            continue
+        has_other_writers = found.next_child or found.open_waitpoint_ids
+        if found.continuation is Continuation.RESUME and is_eligible(found) and not has_other_writers:
+            reading = asyncio.create_task(_short_journal(engine, found))
+            journals[execution_id, found.attempt.attempt_id, found.lease_epoch + 1] = reading
+    return journals
+
+
+async def with_journal(claim: ClaimedWork, journals: Journals) -> ClaimedWork:
+    """The claim with the journal that was read for it, if one was."""
+    reading = journals.get((claim.execution_id, claim.attempt_id, claim.lease_epoch))
+    return claim if reading is None else replace(claim, journal=await reading)
+
+
+async def _short_journal(engine: Context, execution: Execution) -> tuple[JournalEntry, ...] | None:
+    """One round trip if all entries are cached but the one that has ended the wait, else two."""
+    owner = execution.execution_id, str(execution.journal_generation)
+    latest = key_for(JournalRecord, "/".join((*owner, execution.resumed_entry)))
+    try:
+        rows, loaded = await asyncio.gather(
+            engine.store.read_index(JOURNAL, scope_of(*owner), limit=READ_AHEAD_ENTRIES + 1),
+            engine.store.load([latest] if execution.resumed_entry else []),
+        )
+        known = {key: record for key, _, record in loaded.rows}
+        return None if len(rows) > READ_AHEAD_ENTRIES else tuple(await _entries(engine, rows, known))
+    except Exception:  # noqa: BLE001 - the claim stands; its run reads again, and deals with the fault
+        return None
+
+
+async def _entries(
+    engine: Context, rows: Sequence[tuple[int, str]], known: dict[str, Record | None]
+) -> list[JournalEntry]:
+    """The entries that rows of the index lead to. Each is written once, so a copy of that instant is true."""
+    records: dict[str, Record | None] = {}
+    for recorded_at, identity in rows:
+        key = key_for(JournalRecord, identity)
+        found = known.get(key) or (engine.cache.recall(key) or (0, None))[1]
+        records[key] = (
+            found if isinstance(found, JournalRecord) and found.recorded_at == recorded_at else None
+        )
+    if wanted := [key for key, record in records.items() if record is None]:
         records.update((key, record) for key, _, record in (await engine.store.load(wanted)).rows)
     return [journal_entry(record) for record in records.values() if isinstance(record, JournalRecord)]
-
-
-def _remembered(engine: Context, recorded_at: int, identity: str) -> Record | None:
-    """An entry as it was written here; None if that is not known.
-
-    An entry is written once, and the index says when, so what is remembered is what is stored.
-    """
-    found = engine.cache.recall(key_for(JournalRecord, identity))
-    if found is None or not isinstance(found[1], JournalRecord) or found[1].recorded_at != recorded_at:
-        return None
-    return found[1]

@@ -19,7 +19,6 @@ from flowfabric.contracts.suspensions import (
 )
 from flowfabric.core.payload_schemas import payload_misfit
 from flowfabric.json_form import write_json
-from flowfabric.minting import new_waitpoint_id
 from flowfabric.signal_schemas import payload_schema
 
 if TYPE_CHECKING:
@@ -58,13 +57,11 @@ class PublishedWaitpoint(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def binding_for(
-    waitpoint: PublishedWaitpoint | None, key: str, schema: str, prompt: Prompt | None
+    waitpoint: PublishedWaitpoint | None, fresh_id: str, key: str, schema: str, prompt: Prompt | None
 ) -> tuple[FreshWaitpoint | UsePendingWaitpoint, str]:
     """How a wait binds its waitpoint, and the waitpoint's key."""
     if waitpoint is None:
-        fresh = FreshWaitpoint(
-            waitpoint_id=new_waitpoint_id(), waitpoint_key=key, payload_schema=schema, prompt=prompt
-        )
+        fresh = FreshWaitpoint(waitpoint_id=fresh_id, waitpoint_key=key, payload_schema=schema, prompt=prompt)
         return fresh, key
     published = UsePendingWaitpoint(waitpoint_id=waitpoint.waitpoint_id, payload_schema=schema, prompt=prompt)
     return published, waitpoint.waitpoint_key

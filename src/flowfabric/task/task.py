@@ -43,6 +43,7 @@ from flowfabric.contracts.suspensions import (
     UsePendingWaitpoint,
 )
 from flowfabric.core.journal_pointer import journal_pointer
+from flowfabric.core.rules.mailbox import first_wait_id
 from flowfabric.links import make_link
 from flowfabric.minting import new_suspension_id, new_waitpoint_id
 from flowfabric.signal_schemas import payload_schema
@@ -272,7 +273,10 @@ class Task(Claimed):
             entry = self._entry(full_name, place, JournalKind.WAIT)
             if entry is None:
                 await self._go_on()
-                binding, key = binding_for(waitpoint, f"{name}:{ordinal}", asked_for, prompt)
+                # Every end of a wait is journalled or ends the work, so only a replay gets here twice.
+                is_first = (full_name, place) == (name, 0) and not self._claim.replay_count
+                wait_id = first_wait_id(self.execution_id, name) if is_first else new_suspension_id()
+                binding, key = binding_for(waitpoint, wait_id, f"{name}:{ordinal}", asked_for, prompt)
                 entry = await self._suspend(
                     (full_name, place),
                     Single(waitpoint_key=key, matcher=ByName(name=name)),
@@ -280,6 +284,7 @@ class Task(Claimed):
                     timeout=timeout,
                     reason=reason,
                     instead_of=unreadable,
+                    suspension_id=wait_id,
                 )
             await receive_in_order(self, entry)
             try:
@@ -690,6 +695,7 @@ class Task(Claimed):
         timeout_behavior: TimeoutBehavior = TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL,
         resume_policy: ResumePolicy | None = None,
         instead_of: UnreadableSignal | None = None,
+        suspension_id: str = "",
     ) -> JournalEntry:
         """Suspend and leave the handler; return only if the wait is over before that."""
         name, ordinal = place
@@ -708,7 +714,7 @@ class Task(Claimed):
         await self._leave_with(
             SuspendExecutionArgs(
                 **self._leased_work,
-                suspension_id=new_suspension_id(),
+                suspension_id=suspension_id or new_suspension_id(),
                 waitpoints=waitpoints,
                 resume_condition=condition,
                 resume_policy=resume_policy or ResumePolicy(),

@@ -181,8 +181,8 @@ class Runner:
         if handler is None:
             known = ", ".join(sorted(self._handlers)) or "none"
             leased.hold_back(f"no handler for kind {claim.execution_kind!r}; there are: {known}")
-        journal: tuple[JournalEntry, ...] = ()
-        if claim.resumed or claim.attempt_index or FORKED_FROM_TAG in claim.tags:  # else none can exist
+        journal = claim.journal or ()
+        if claim.journal is None and (claim.resumed or claim.attempt_index or FORKED_FROM_TAG in claim.tags):
             journal = (await leased.execute(ReadJournalArgs(execution_id=claim.execution_id))).entries
         arguments: list[Any] = []
         if handler.takes_input and not (handler.has_default and claim.input_payload == b"null"):

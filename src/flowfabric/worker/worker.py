@@ -346,6 +346,7 @@ class Worker:
             worker_capabilities=options.capabilities,
             lease_ttl_ms=options.lease_ttl_ms,
             policies=policies,
+            with_journals=True,
             kinds=frozenset(handlers) or NO_KINDS,
             versions={kind: handler.version for kind, handler in handlers.items() if handler.version},
         )

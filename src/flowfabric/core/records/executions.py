@@ -306,6 +306,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """From when on its retention counts: its end, or later if it was looked at too early."""
     removing_since: int | None = None
     """Set once its removal has begun. From then on it does not exist for anybody."""
+    resumed_entry: str = ""
+    """Ordinal and name of the journal entry that has ended its latest wait. Only a hint for reading ahead."""
 
     def __post_init__(self) -> None:
         if self.tags:

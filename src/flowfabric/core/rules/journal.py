@@ -235,8 +235,7 @@ def journal_wait(
     identity = journal_identity(
         execution.execution_id, execution.journal_generation, pointer.name, pointer.ordinal
     )
-    sequences = sorted(suspension.satisfier_signals)
-    work.load(*(key_for(Signal, f"{suspension.execution_id}/{sequence}") for sequence in sequences))
+    execution.resumed_entry = f"{pointer.ordinal}/{pointer.name}"
     if work.read_new(JournalRecord, identity) is not None:
         return
     work.add(

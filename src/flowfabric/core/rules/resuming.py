@@ -145,14 +145,18 @@ def resume(
     reason: str,
     *,
     cause: str,
-    delay_ms: int = 0,
+    delay_ms: int | None = 0,
     closer_signal_id: str | None = None,
 ) -> None:
-    """End the suspension and let the execution wait for a worker, who continues its attempt."""
+    """End the suspension and let the execution wait for a worker, who continues its attempt.
+
+    A delay of None stands for that of the resume policy.
+    """
     suspension_id = execution.suspension_id
-    end_suspension(work, execution, reason, closer_signal_id=closer_signal_id)
+    policy = end_suspension(work, execution, reason, closer_signal_id=closer_signal_id)
+    delay_ms = policy.resume_delay_ms if delay_ms is None else delay_ms
     blocker = None
-    if delay_ms > 0:
+    if delay_ms:
         until_ms = min(work.now + delay_ms, SAFE_INTEGER_MAX)
         blocker = time_blocker(until_ms, BlockingReason.WAITING_FOR_RESUME_DELAY)
     make_runnable(work, execution, blocker)
@@ -163,8 +167,8 @@ def resume(
 
 def end_suspension(
     work: Work, execution: Execution, reason: str, *, closer_signal_id: str | None = None
-) -> None:
-    """Close the current suspension because its attempt goes on. Its resume policy is followed.
+) -> ResumePolicy:
+    """Close the current suspension because its attempt goes on. Returns the policy that was followed.
 
     The outcome goes to the journal in the same commit: whatever happens to the execution from now on,
     a later run of its handler finds the signals.
@@ -183,7 +187,8 @@ def end_suspension(
         if not policy.close_waitpoint_on_resume:
             _return_to_pending(waitpoint, suspension, policy)
             kept.add(waitpoint.waitpoint_id)
-    close_suspension(work, execution, reason, closer_signal_id=closer_signal_id, keep=frozenset(kept))
+    suspension.closer_signal_id = closer_signal_id
+    _close(work, execution, suspension, reason, kept)
     execution.resumed_suspension_id = suspension.suspension_id
     journal_wait(work, execution, suspension, is_checked=is_checked)
     execution.resumption_journalled = True
@@ -192,6 +197,7 @@ def end_suspension(
         for waitpoint_id in execution.published_waitpoint_ids
         if waitpoint_id in kept or waitpoint_id not in suspension.waitpoint_ids
     )
+    return policy
 
 
 def active_waitpoints(work: Work, suspension: Suspension) -> list[Waitpoint]:
@@ -232,37 +238,17 @@ def abandon_suspension(work: Work, execution: Execution, reason: str) -> None:
     for signal in work.read_all(Signal, identities):
         if signal is not None:
             keep_unused(work, execution, signal.waitpoint_key, (buffered_signal(signal),))
-    close_suspension(work, execution, reason)
+    _close(work, execution, work.edit(suspension), reason, set())
 
 
-def close_suspension(
-    work: Work,
-    execution: Execution,
-    reason: str,
-    *,
-    closer_signal_id: str | None = None,
-    keep: frozenset[str] = frozenset(),
-) -> None:
-    """Close the current suspension and its waitpoints; nothing happens when there is none.
-
-    Args:
-        work: the working set.
-        execution: a copy that may be changed.
-        reason: why, for the records.
-        closer_signal_id: the signal that met the condition.
-        keep: waitpoints that outlive the suspension.
-    """
-    suspension = current_suspension(work, execution)
-    if suspension is None:
-        return
-    suspension = work.edit(suspension)
+def _close(work: Work, execution: Execution, suspension: Suspension, reason: str, kept: set[str]) -> None:
+    """Close the current suspension, and those of its waitpoints that do not outlive it."""
     suspension.closed_at = work.now
     suspension.close_reason = reason
-    suspension.closer_signal_id = closer_signal_id
-    closing = tuple(found for found in suspension.waitpoint_ids if found not in keep)
-    close_waitpoints(work, execution, closing, reason)
-    execution.suspension_id = None
-    execution.waitpoint_id = None
+    close_waitpoints(
+        work, execution, tuple(one for one in suspension.waitpoint_ids if one not in kept), reason
+    )
+    execution.suspension_id = execution.waitpoint_id = None
 
 
 def current_suspension(work: Work, execution: Execution) -> Suspension | None:

@@ -61,7 +61,7 @@ from flowfabric.core.rules.approvals import count_vote, record_decision, require
 from flowfabric.core.rules.branches import wake
 from flowfabric.core.rules.fencing import check_lease, not_active
 from flowfabric.core.rules.journal import satisfying_signals
-from flowfabric.core.rules.mailbox import mailbox_identity, open_mailbox, waitpoint_for
+from flowfabric.core.rules.mailbox import first_wait_id, mailbox_identity, open_mailbox, waitpoint_for
 from flowfabric.core.rules.payloads import require_fitting, sender_key_scope
 from flowfabric.core.rules.remembered import content_digest, recall, remember
 from flowfabric.core.rules.resuming import (
@@ -72,7 +72,6 @@ from flowfabric.core.rules.resuming import (
     keeps_signals,
     resume,
     resume_condition,
-    resume_policy,
 )
 from flowfabric.core.rules.transitions import publish
 from flowfabric.core.rules.waitpoints import (
@@ -167,12 +166,13 @@ def buffer_signal(work: Work, args: BufferSignalArgs) -> BufferSignalResult:
 
 
 def _sent_keys(args: SendSignalArgs) -> tuple[Key, ...]:
-    """What remembers the key of the sender. Nearly always the journal is in its first generation."""
+    """What a signal most likely needs: the first wait for its name, and its key in the first generation."""
+    wait = f"{args.execution_id}/{first_wait_id(args.execution_id, args.signal_name)}"
+    keys = key_for(Suspension, wait), key_for(Waitpoint, wait)
     if not args.idempotency_key:
-        return ()
-    return (
-        key_for(Dedup, f"{sender_key_scope(mailbox_identity(args.execution_id, 0))}/{args.idempotency_key}"),
-    )
+        return keys
+    scope = sender_key_scope(mailbox_identity(args.execution_id, 0))
+    return *keys, key_for(Dedup, f"{scope}/{args.idempotency_key}")
 
 
 @rule(SendSignalArgs, reads=_sent_keys, creates=_own_key)
@@ -191,6 +191,8 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
         SignalLimitExceeded: the execution, or its mailbox, has its maximum.
     """
     execution = work.execution(args.execution_id)
+    if execution.suspension_id is None:  # a cached copy is likely to be older than the wait: have it loaded
+        work.read_unchecked(Execution, args.execution_id)
     work.load(*wait_keys(execution))
     incoming = _incoming(args)
     sender = mailbox_identity(args.execution_id, execution.journal_generation)
@@ -386,7 +388,14 @@ def _accept(
         if is_approval(waitpoint):
             record_decision(work, execution, waitpoint)
         else:
-            _resume(work, execution, incoming)
+            resume(
+                work,
+                execution,
+                RESUMED,
+                cause="signal",
+                delay_ms=incoming.resume_delay_ms,
+                closer_signal_id=incoming.signal_id,
+            )
     elif incoming.signal_name in execution.awaited_signals:
         wake(work, execution, "signal")
     return SignalAccepted(signal_id=incoming.signal_id, effect=effect)
@@ -479,15 +488,6 @@ def _evaluate_or_keep(
     if keeps_signals(suspension):
         waitpoint.buffered = (*waitpoint.buffered, signal)
     return apply_to_suspension(work, suspension, waitpoint, signal, resume_condition(suspension))
-
-
-def _resume(work: Work, execution: Execution, incoming: Incoming) -> None:
-    suspension = current_suspension(work, execution)
-    assert suspension is not None
-    delay_ms = incoming.resume_delay_ms
-    if delay_ms is None:
-        delay_ms = resume_policy(suspension).resume_delay_ms or 0
-    resume(work, execution, RESUMED, cause="signal", delay_ms=delay_ms, closer_signal_id=incoming.signal_id)
 
 
 def record_signal(

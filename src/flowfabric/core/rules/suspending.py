@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.conditions import Single, referenced_waitpoint_keys
-from flowfabric.contracts.handles import Handle, HandleKind, HandlePayload, encode_handle
+from flowfabric.contracts.handles import Handle, HandleKind
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX, SUSPEND_DEDUP_MS_MAX, SUSPEND_DEDUP_SLACK_MS
 from flowfabric.contracts.policy import TimeoutBehavior
@@ -50,7 +50,7 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.fencing import fenced, first_answer, remember_answer
+from flowfabric.core.rules.fencing import fenced, first_answer, handle_of, remember_answer
 from flowfabric.core.rules.mailbox import (
     find_mailbox,
     take_from_mailbox,
@@ -114,7 +114,13 @@ def _suspension_keys(args: SuspendExecutionArgs) -> tuple[Key, ...]:
     )
 
 
-@rule(SuspendExecutionArgs, reads=_suspension_keys)
+def _new_keys(args: SuspendExecutionArgs) -> tuple[Key, ...]:
+    fresh = [one.waitpoint_id for one in args.waitpoints if isinstance(one, FreshWaitpoint)]
+    suspension = key_for(Suspension, f"{args.execution_id}/{args.suspension_id}")
+    return suspension, *(key_for(Waitpoint, f"{args.execution_id}/{one}") for one in fresh)
+
+
+@rule(SuspendExecutionArgs, reads=_suspension_keys, creates=_new_keys)
 def suspend_execution(work: Work, args: SuspendExecutionArgs) -> SuspendExecutionResult:
     """Give the lease up and wait; or go on at once, if early signals meet the condition already.
 
@@ -146,7 +152,8 @@ def suspend_execution(work: Work, args: SuspendExecutionArgs) -> SuspendExecutio
     _require_fitting_keys(args, [waitpoint for waitpoint, _ in bound])
     work.add(suspension)
     execution.suspension_id = args.suspension_id
-    outcome = _wait_or_go_on(work, execution, suspension, bound)
+    handle = handle_of(work, execution, HandleKind.SUSPENDED, lease, attempt)
+    outcome = _wait_or_go_on(work, execution, suspension, bound, handle)
     _remember_under_key(work, args, suspension, outcome)
     if isinstance(outcome, ExecutionSuspended):
         remember_answer(execution, lease, attempt, args, outcome)
@@ -375,14 +382,13 @@ def _require_fitting_keys(args: SuspendExecutionArgs, waitpoints: list[Waitpoint
 
 
 def _wait_or_go_on(
-    work: Work, execution: Execution, suspension: Suspension, bound: list[Bound]
+    work: Work, execution: Execution, suspension: Suspension, bound: list[Bound], handle: Handle
 ) -> SuspendExecutionResult:
     """Evaluate what came early, then suspend unless that was enough.
 
     With a resume delay the lease is given up even then: to wait is what the caller asked for.
     """
     details = _details(suspension, bound)
-    handle = _suspended_handle(work, execution)
     delay_ms = resume_policy(suspension).resume_delay_ms or 0
     closer = apply_early_signals(work, execution, suspension, [waitpoint for waitpoint, _ in bound])
     if closer is not None and delay_ms == 0:
@@ -415,24 +421,6 @@ def _details(suspension: Suspension, bound: list[Bound]) -> SuspendOutcomeDetail
             for waitpoint, other_token in others
         ),
     )
-
-
-def _suspended_handle(work: Work, execution: Execution) -> Handle:
-    """What the worker will hold instead of its lease; it names the attempt and fences nothing."""
-    lease, attempt = execution.lease, execution.attempt
-    assert lease is not None
-    assert attempt is not None
-    payload = HandlePayload(
-        execution_id=execution.execution_id,
-        attempt_index=attempt.attempt_index,
-        attempt_id=attempt.attempt_id,
-        lease_id=lease.lease_id,
-        lease_epoch=lease.epoch,
-        lease_ttl_ms=lease.ttl_ms,
-        lane_id=execution.lane_id,
-        worker_instance_id=lease.worker_instance_id,
-    )
-    return encode_handle(work.envelope.backend, HandleKind.SUSPENDED, payload)
 
 
 # Signals and conditions
