@@ -1,4 +1,4 @@
-"""Many workers on one store: of one app, routed by capabilities, and spread over several apps."""
+"""Many workers on one store: of one app, routed by capabilities, and of as many apps as there are workers."""
 
 import asyncio
 import contextlib
@@ -7,19 +7,21 @@ import time
 from bench.scene import PAYLOAD, Figure, make_app
 
 ROUTED_WORKERS, ROUTED = 100, 1_000
-APPS, JOBS = 5, 400
+JOBS = 400
 
 
 async def measure(url: str) -> list[Figure]:
     routed = Figure(
         name=f"{ROUTED_WORKERS} workers, routed", value=await _routed(url), unit="1/s", floor=1_500
     )
-    few, many = await _drained(url, 20), await _drained(url, 200)
-    note = f"{few:.2f} -> {many:.2f} s"
-    return [
-        routed,
-        Figure(name=f"{JOBS} jobs, 200 workers against 20", value=many / few, unit="x", note=note),
-    ]
+    figures = [routed]
+    for name, is_apart in (("of one app", False), ("with an app each", True)):
+        few, many = [await _drained(url, workers, is_apart=is_apart) for workers in (20, 200)]
+        note = f"{JOBS} jobs, {few:.2f} -> {many:.2f} s"
+        figures.append(Figure(name=f"200 workers against 20, {name}", value=many / few, unit="x", note=note))
+        if not url.startswith("sqlite"):
+            break  # a server has too few connections for so many apps
+    return figures
 
 
 async def _routed(url: str) -> float:
@@ -44,11 +46,11 @@ async def _routed(url: str) -> float:
         return ROUTED / (time.perf_counter() - begun)
 
 
-async def _drained(url: str, workers: int) -> float:
+async def _drained(url: str, workers: int, *, is_apart: bool) -> float:
     async with contextlib.AsyncExitStack() as stack:
-        for _ in range(APPS):
+        for _ in range(workers if is_apart else 1):
             app = await stack.enter_async_context(make_app(url)[0])
-            for _ in range(workers // APPS):
+            for _ in range(1 if is_apart else workers):
                 await stack.enter_async_context(app.worker())
         await (await app.submit("echo", PAYLOAD)).wait()
         begun = time.perf_counter()

@@ -84,6 +84,11 @@ class Snapshot:
         self.refill: list[Take] = []
         """What a commit was last asked to take for it."""
 
+    def worth_reading(self) -> int:
+        """How far the next read goes: twice what this one gave if it was used up in time, else half."""
+        late_s = time.monotonic() - self.fresh_until
+        return min(2 * self.used if late_s < 0 else self.used // 2 * (late_s < READ_AHEAD_S), READ_AHEAD_MAX)
+
 
 class ScopePage:
     """One read of the names of queues, for all who asked before it began."""
@@ -153,8 +158,7 @@ class ClaimPlanner:
             async with plan.lock:
                 snapshot = plan.snapshot
                 if snapshot is None or not self._answers(snapshot, limit, asked):
-                    is_busy = snapshot is not None and time.monotonic() < snapshot.fresh_until
-                    ahead = min(2 * snapshot.used, READ_AHEAD_MAX) if snapshot and is_busy else 0
+                    ahead = snapshot.worth_reading() if snapshot else 0
                     if ahead < READ_AHEAD_MAX:
                         await asyncio.sleep(0)  # whoever else was woken in this turn shares the read
                     snapshot = plan.snapshot = await self._read(
@@ -180,9 +184,12 @@ class ClaimPlanner:
     def takes(self) -> list[Take]:
         """What the next commit shall read along, so that the claims after it need no read of their own."""
         snapshot, self._running_low = self._running_low, None
-        if snapshot is None or time.monotonic() >= snapshot.fresh_until:
+        if snapshot is None:
             return []
-        snapshot.refill = self._takes(snapshot.scopes, min(2 * snapshot.used, READ_AHEAD_MAX), None)
+        rows, left_s = snapshot.worth_reading(), snapshot.fresh_until - time.monotonic()
+        if snapshot.used * left_s <= rows * (READ_AHEAD_S - left_s):
+            return []  # at this pace they would be outdated before they are used: other queues may have work
+        snapshot.refill = self._takes(snapshot.scopes, rows, None)
         return snapshot.refill
 
     def note_commit(self, commit: Commit) -> None:
