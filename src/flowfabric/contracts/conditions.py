@@ -96,19 +96,19 @@ def all_of_waitpoints(waitpoint_keys: Iterable[str]) -> Composite:
 
 def referenced_waitpoint_keys(condition: ResumeCondition) -> tuple[str, ...]:
     """List the waitpoint keys that a condition names, depth first, each once."""
-    return tuple(dict.fromkeys(_keys(condition)))
+    return tuple(dict.fromkeys(key for keys, _ in _leaves(condition) for key in keys))
 
 
-def _keys(condition: ResumeCondition) -> Iterator[str]:
-    if isinstance(condition, Single):
-        yield condition.waitpoint_key
-    elif isinstance(condition, Composite):
-        body = condition.body
-        if isinstance(body, Count):
-            yield from body.waitpoints
-        else:
-            for member in body.members:
-                yield from _keys(member)
+def _leaves(condition: ResumeCondition) -> Iterator[tuple[tuple[str, ...], SignalMatcher | None]]:
+    """The waitpoint keys and the matcher of each node that signals can satisfy."""
+    match condition:
+        case Single():
+            yield (condition.waitpoint_key,), condition.matcher
+        case Composite(body=Count() as count):
+            yield count.waitpoints, count.matcher
+        case Composite(body=AllOf(members=members)):
+            for member in members:
+                yield from _leaves(member)
 
 
 def check_matchers(condition: ResumeCondition) -> None:
@@ -117,21 +117,9 @@ def check_matchers(condition: ResumeCondition) -> None:
     Raises:
         InvalidInput: the rule is ``signal_name_empty``.
     """
-    for matcher in _matchers(condition):
+    for _, matcher in _leaves(condition):
         if isinstance(matcher, ByName) and not matcher.name:
             raise InvalidInput(field="resume_condition", rule="signal_name_empty")
-
-
-def _matchers(condition: ResumeCondition) -> Iterator[SignalMatcher | None]:
-    if isinstance(condition, Single):
-        yield condition.matcher
-    elif isinstance(condition, Composite):
-        body = condition.body
-        if isinstance(body, Count):
-            yield body.matcher
-        else:
-            for member in body.members:
-                yield from _matchers(member)
 
 
 def validate_composite(condition: ResumeCondition) -> None:

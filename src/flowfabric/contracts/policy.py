@@ -44,7 +44,7 @@ from flowfabric.contracts.limits import (
 from flowfabric.contracts.words import Word
 from flowfabric.errors import CapabilityMismatch, InvalidCapabilities, InvalidPolicyJson
 
-_CONTROL_OR_WHITESPACE = re.compile(r"[\x00-\x20\x7f]")
+_NOT_IN_A_TOKEN = re.compile(r"[\x00-\x20\x7f\ud800-\udfff]")
 
 Tally: TypeAlias = Annotated[int, Meta(ge=0, le=U32_MAX)]
 
@@ -189,11 +189,11 @@ def _decoded(text: str | bytes) -> Any:
     if not text.strip():
         return None
     if len(text) > JSON_CHARS_MAX:
-        raise _policy_error("policy", "too_long")
+        raise InvalidPolicyJson(field="policy", rule="too_long")
     try:
         return msgspec.json.decode(text)
     except (msgspec.DecodeError, UnicodeError) as error:
-        raise _policy_error("policy", "malformed") from error
+        raise InvalidPolicyJson(field="policy", rule="malformed") from error
 
 
 def policy_from_builtins(raw: Any) -> ExecutionPolicy | None:
@@ -206,13 +206,17 @@ def policy_from_builtins(raw: Any) -> ExecutionPolicy | None:
     if raw is None or raw == {}:
         return None
     if not isinstance(raw, dict):
-        raise _policy_error("policy", "not_object")
+        raise InvalidPolicyJson(field="policy", rule="not_object")
     raw = _normalise_routing(raw)
-    _refuse_unknown(raw)
+    _refuse_names(raw, ExecutionPolicy, "policy")
+    for name, part in _PARTS.items():
+        inner = raw.get(name)
+        if isinstance(inner, dict):
+            _refuse_names(inner, part, f"policy.{name}")
     try:
         return msgspec.convert(raw, ExecutionPolicy)
     except msgspec.ValidationError as error:
-        raise _policy_error("policy", f"malformed: {error}") from error
+        raise InvalidPolicyJson(field="policy", rule=f"malformed: {error}") from error
 
 
 def _normalise_routing(raw: dict[str, Any]) -> dict[str, Any]:
@@ -220,7 +224,7 @@ def _normalise_routing(raw: dict[str, Any]) -> dict[str, Any]:
     if routing is None:
         return raw
     if not isinstance(routing, dict):
-        raise _policy_error("policy.routing_requirements", "routing_requirements:not_object")
+        raise InvalidPolicyJson(field="policy.routing_requirements", rule="routing_requirements:not_object")
     required = check_capabilities(routing.get("required_capabilities", ()))
     return {**raw, "routing_requirements": {**routing, "required_capabilities": required}}
 
@@ -235,27 +239,15 @@ _PARTS: dict[str, type[Value]] = {
 }
 
 
-def _refuse_unknown(raw: dict[str, Any]) -> None:
-    _refuse_names(raw, ExecutionPolicy, "policy")
-    for name, part in _PARTS.items():
-        inner = raw.get(name)
-        if isinstance(inner, dict):
-            _refuse_names(inner, part, f"policy.{name}")
-
-
 def _refuse_names(raw: dict[str, Any], known: type[Value], path: str) -> None:
     for name, value in raw.items():
         if name not in known.__struct_fields__ and not _asks_for_nothing(value):
-            raise _policy_error(f"{path}.{name}", f"{name}:not_supported")
+            raise InvalidPolicyJson(field=f"{path}.{name}", rule=f"{name}:not_supported")
 
 
 def _asks_for_nothing(value: Any) -> bool:
     """Whether there is nothing to refuse: an empty list, or an object of which all parts are empty."""
     return value in (None, []) or (isinstance(value, dict) and all(map(_asks_for_nothing, value.values())))
-
-
-def _policy_error(field: str, rule: str) -> InvalidPolicyJson:
-    return InvalidPolicyJson(field=field, rule=rule)
 
 
 def check_capabilities(tokens: Any, side: str = "required") -> tuple[str, ...]:
@@ -286,12 +278,8 @@ def _check_token(token: Any, side: str) -> None:
         raise _capability_error(side, "empty_token", "''")
     if "," in token:
         raise _capability_error(side, "comma_in_token", repr(token[:64]))
-    if _CONTROL_OR_WHITESPACE.search(token) or (not token.isascii() and _has_surrogate(token)):
+    if _NOT_IN_A_TOKEN.search(token):
         raise _capability_error(side, "control_or_whitespace", repr(token[:64]))
-
-
-def _has_surrogate(token: str) -> bool:
-    return any("\ud800" <= character <= "\udfff" for character in token)
 
 
 def _capability_error(side: str, rule: str, value: str | None = None) -> InvalidCapabilities:

@@ -69,7 +69,7 @@ class Schemas:
         plain, rules, _ = unwrap(hint)
         origin = get_origin(plain) or plain
         if origin in (Union, UnionType):
-            return self._union(get_args(plain))
+            return {"anyOf": [self.of(member) for member in get_args(plain)]}
         if origin is Literal:
             return {"enum": list(get_args(plain))}
         schema = self._plain(plain, origin)
@@ -90,9 +90,6 @@ class Schemas:
             return {"type": "string", "enum": [member.value for member in origin]}
         assert issubclass(origin, msgspec.Struct), origin
         return self._reference(origin)
-
-    def _union(self, members: tuple[Any, ...]) -> Schema:
-        return {"anyOf": [self.of(member) for member in members]}
 
     def _reference(self, kind: type[msgspec.Struct]) -> Schema:
         """A reference to the schema of a struct, which is written when it is first asked for."""

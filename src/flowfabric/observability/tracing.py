@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import os
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
@@ -64,7 +65,8 @@ class Tracing:
     def __init__(self, provider: trace.TracerProvider | None = None) -> None:
         self.backend: str | None = None
         """The kind of the store, once it is known."""
-        self._tracer = trace.get_tracer(SERVICE, installed_version(), provider)
+        start = trace.get_tracer(SERVICE, installed_version(), provider).start_as_current_span
+        self._start = partial(start, record_exception=False, set_status_on_exception=False)
 
     @classmethod
     def exporting(cls) -> Tracing:
@@ -96,18 +98,9 @@ class Tracing:
     @contextmanager
     def span(self, name: str, attributes: Mapping[str, str | int]) -> Iterator[Span]:
         """A span that is open for as long as the context is, and sees exceptions pass."""
-        told: dict[str, str | int] = dict(attributes)
-        if self.backend is not None:
-            told["backend"] = self.backend
-        with self._tracer.start_as_current_span(
-            name, attributes=told, record_exception=False, set_status_on_exception=False
-        ) as span:
-            try:
-                yield span
-            except Exception as error:
-                span.set_attribute("error.type", outcome_of(error))
-                span.set_status(Status(StatusCode.ERROR, outcome_of(error)))
-                raise
+        backend = {} if self.backend is None else {"backend": self.backend}
+        with self._start(name, attributes={**attributes, **backend}) as span, _marking_errors(span):
+            yield span
 
     # From the submitter to the handler
 
@@ -137,13 +130,11 @@ class Tracing:
             "lease_epoch": claim.lease_epoch,
             "worker_instance_id": worker_instance_id,
         }
-        with self._tracer.start_as_current_span(
+        with self._start(
             f"ff.run {claim.execution_kind}",
             context=_W3C.extract(stored),
             kind=SpanKind.CONSUMER,
             attributes=attributes,
-            record_exception=False,
-            set_status_on_exception=False,
         ) as span:
             yield lambda category: span.set_status(Status(StatusCode.ERROR, category))
 
@@ -178,21 +169,17 @@ class Tracing:
         attributes: dict[str, str | int] = {"http.request.method": method, "http.route": route}
         if server:
             attributes |= {"url.full": server.rstrip("/") + route, **_address_of(server)}
-        with self._tracer.start_as_current_span(
-            f"{method} {route}",
-            context=parent,
-            kind=SpanKind.CLIENT,
-            attributes=attributes,
-            links=[Link(caller) for caller in known[1 : LINKS_MAX + 1]],
-            record_exception=False,
-            set_status_on_exception=False,
-        ) as span:
-            try:
-                yield self.headers()
-            except Exception as error:
-                span.set_attribute("error.type", outcome_of(error))
-                span.set_status(Status(StatusCode.ERROR, outcome_of(error)))
-                raise
+        with (
+            self._start(
+                f"{method} {route}",
+                context=parent,
+                kind=SpanKind.CLIENT,
+                attributes=attributes,
+                links=[Link(caller) for caller in known[1 : LINKS_MAX + 1]],
+            ) as span,
+            _marking_errors(span),
+        ):
+            yield self.headers()
 
     def answered(self, status: int) -> None:
         """Note in the span of a request what the server has answered."""
@@ -203,18 +190,16 @@ class Tracing:
         self, method: str, headers: Iterable[tuple[bytes, bytes]]
     ) -> Iterator[Callable[[str | None, int, str], None]]:
         """The span of a request to us, in the trace of the client. Yields what to call with its end."""
-        told = {
+        carrier = {
             name.decode("latin-1"): value.decode("latin-1")
             for name, value in headers
             if name in (b"traceparent", b"tracestate", b"host")
         }
-        with self._tracer.start_as_current_span(
+        with self._start(
             method,
-            context=_W3C.extract(told),
+            context=_W3C.extract(carrier),
             kind=SpanKind.SERVER,
-            attributes={"http.request.method": method, **_address_of(f"//{told.get('host', '')}")},
-            record_exception=False,
-            set_status_on_exception=False,
+            attributes={"http.request.method": method, **_address_of(f"//{carrier.get('host', '')}")},
         ) as span:
             yield lambda route, status, request_id: _end_request(span, method, route, status, request_id)
 
@@ -255,3 +240,13 @@ def _end_request(span: Span, method: str, route: str | None, status: int, reques
     if status >= SERVER_ERRORS:
         span.set_attribute("error.type", str(status))
         span.set_status(Status(StatusCode.ERROR, str(status)))
+
+
+@contextmanager
+def _marking_errors(span: Span) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        span.set_attribute("error.type", outcome_of(error))
+        span.set_status(Status(StatusCode.ERROR, outcome_of(error)))
+        raise

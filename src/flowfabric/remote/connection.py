@@ -51,16 +51,7 @@ class Failed(msgspec.Struct):
 
 
 class Connection:
-    """The way to one server.
-
-    Args:
-        url: where it is.
-        token: what it knows us by.
-        transport: how requests are sent, for tests.
-
-    Raises:
-        InvalidInput: the address or the token cannot be meant so.
-    """
+    """The HTTP clients for one server. A malformed address or token raises ``InvalidInput``."""
 
     def __init__(self, url: str, token: str | None, transport: httpx.AsyncBaseTransport | None) -> None:
         self.url = _checked_url(url)
@@ -183,8 +174,8 @@ class Connection:
             return answer
         if answer.has_redirect_location:
             there = urlsplit(str(answer.headers["location"]))
-            told = f"{self.url} sends requests on to {there.scheme}://{there.hostname}. Use that address."
-            return Failed(errors.StoreUnusable(told), status=answer.status_code)
+            message = f"{self.url} sends requests on to {there.scheme}://{there.hostname}. Use that address."
+            return Failed(errors.StoreUnusable(message), status=answer.status_code)
         body = _document_of(answer)
         return Failed(
             error_of(answer.status_code, body),
@@ -196,11 +187,7 @@ class Connection:
 
 
 def _checked_url(text: str) -> str:
-    """The address of a server, without what stands around it in a file.
-
-    Raises:
-        InvalidInput: it is none, or has more in it than an address.
-    """
+    """The address of a server without surrounding whitespace. Credentials and queries are refused."""
     url = urlsplit(text.strip())
     shown = f"{url.scheme}://{url.netloc.rpartition('@')[2]}{url.path}"
     try:
@@ -224,11 +211,7 @@ def _checked_url(text: str) -> str:
 
 
 def _checked_token(text: str) -> str:
-    """A token, without the marks that its file begins and ends with.
-
-    Raises:
-        InvalidInput: it cannot be one. The message does not repeat it.
-    """
+    """A token without byte order mark or surrounding whitespace. The error never repeats it."""
     token = text.strip("\ufeff \t\r\n")
     if not _VISIBLE.fullmatch(token):
         raise errors.InvalidInput(

@@ -59,7 +59,7 @@ def read_answer(data: bytes, kind: Any) -> Any:
                     f"The server's answer cannot be understood ({refusal.field}: {refusal.rule}). Install "
                     "its version of flowfabric here, too."
                 ) from refusal
-            _tell_once(re.sub(r"\d+", "", refusal.field), refusal.rule)
+            _warn_once(re.sub(r"\d+", "", refusal.field), refusal.rule)
             try:
                 return unpack(pack(found, MSGPACK), kind, MSGPACK)
             except InvalidInput as error:
@@ -87,7 +87,7 @@ def _leave_out(found: Any, field: str) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _tell_once(where: str, what: str) -> None:
+def _warn_once(where: str, what: str) -> None:
     log.warning(
         "left out of the server's answers: %s (%s). Is the server newer than this client?", where, what
     )

@@ -46,30 +46,30 @@ def error_of(status: int, body: Any) -> errors.FlowFabricError:
 
     A code that only a newer server knows is told in the details, and the class is that of its family.
     """
-    told = body if isinstance(body, dict) else {}
-    code = str(told.get("code", ""))
-    details = told.get("details")
+    problem = body if isinstance(body, dict) else {}
+    code = str(problem.get("code", ""))
+    details = problem.get("details")
     named = {str(k): str(v) for k, v in details.items()} if isinstance(details, dict) else {}
-    kind = errors.error_for_code(str(told.get("fault", ""))) or errors.error_for_code(code)
+    kind = errors.error_for_code(str(problem.get("fault", ""))) or errors.error_for_code(code)
     if kind is None:
-        kind = _family_of(status, told) if code else _BY_STATUS.get(status, errors.StoreError)
+        kind = _family_of(status, problem) if code else _BY_STATUS.get(status, errors.StoreError)
         named |= {"code": code} if code else {}
     if status == HTTPStatus.UNAUTHORIZED:
         return errors.Unauthorized("The server does not know this token. Set FF_TOKEN to one that it knows.")
-    text = told.get("message") or told.get("error") or f"The server answered {status}."
+    text = problem.get("message") or problem.get("error") or f"The server answered {status}."
     return errors.rebuilt(kind, str(text), named)
 
 
-def _family_of(status: int, told: dict[str, Any]) -> type[errors.FlowFabricError]:
+def _family_of(status: int, problem: dict[str, Any]) -> type[errors.FlowFabricError]:
     """The family of an error of the engine, as the server's table of statuses has it."""
     if status == HTTPStatus.NOT_FOUND:
         return errors.NotFound
     if status == HTTPStatus.TOO_MANY_REQUESTS:
         return errors.LimitExceeded
     if status == HTTPStatus.CONFLICT:
-        if told.get("retryable") is True:
+        if problem.get("retryable") is True:
             return errors.Contention
-        return errors.Conflict if told.get("kind") == "conflict" else errors.StateRefusal
+        return errors.Conflict if problem.get("kind") == "conflict" else errors.StateRefusal
     return _BY_STATUS.get(status, errors.StoreError)
 
 

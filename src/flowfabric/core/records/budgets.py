@@ -51,7 +51,7 @@ class Budget(Record):
     cancelling_at: int | None = None
     """Executions created up to then are still to be cancelled."""
     waking_at: int | None = None
-    """Set while executions that wait for headroom are still to be let go."""
+    """Set while executions that wait for headroom are still to be unblocked."""
     largest_wanted: dict[str, int] = {}
     """The largest reservations that ever had to wait. While they fit, nobody can be waiting."""
     turn: int = 0

@@ -18,7 +18,7 @@ class ChildCancellation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Message(Record):
-    """What one commit owes to other records of its partition. It is removed when it is delivered."""
+    """An outbox message: a commit's effect on other records of its partition. Delivery removes it."""
 
     KIND = "message"
 

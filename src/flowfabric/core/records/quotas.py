@@ -37,7 +37,7 @@ class QuotaPolicy(Record):
     waiting: bool = False
     """Whether executions may be waiting. Set before the first one is held back."""
     waking_at: int | None = None
-    """When executions that wait are to be looked after."""
+    """When to unblock waiting executions."""
     turn: int = 0
     """Counts how often there was something to do for those that wait."""
 
