@@ -294,7 +294,7 @@ class _Auditor:
         )
 
     async def _by_id(self, record_type: type[Any], ids: list[str]) -> dict[str, Any]:
-        found = {}
+        found: dict[str, Any] = {}
         for start in range(0, len(ids), scan.PAGE):
             page = ids[start : start + scan.PAGE]
             try:

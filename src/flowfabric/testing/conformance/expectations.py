@@ -12,7 +12,7 @@ answers. Its output replaces the file only after someone has read the difference
 from __future__ import annotations
 
 import tomllib
-from collections import Counter
+from collections import Counter, defaultdict
 from enum import StrEnum
 from functools import cache
 from importlib.resources import files
@@ -78,16 +78,15 @@ def expected_word(cell: Cell) -> str | None:
 def render(table: Table) -> str:
     """The table as TOML. What is most common for a caller is said once, under ``otherwise``."""
     lines = ["# What each command answers: the outcome, or the code of the refusal.", ""]
-    for command in sorted({cell[0] for cell in table}):
-        lines += [f"[{command}]", *_section(command, table), ""]
+    sections: dict[str, dict[str, dict[str, str]]] = defaultdict(lambda: {one: {} for one in SITUATION_STEPS})
+    for (command, situation, caller), word in table.items():
+        sections[command][situation][caller] = word
+    for command in sorted(sections):
+        lines += [f"[{command}]", *_section(sections[command]), ""]
     return "\n".join(lines)
 
 
-def _section(command: str, table: Table) -> list[str]:
-    rows = {
-        situation: {cell[2]: word for cell, word in table.items() if cell[:2] == (command, situation)}
-        for situation in SITUATION_STEPS
-    }
+def _section(rows: dict[str, dict[str, str]]) -> list[str]:
     callers = list(dict.fromkeys(caller for row in rows.values() for caller in row))
     usual = {
         caller: Counter(row[caller] for row in rows.values() if caller in row).most_common(1)[0][0]
