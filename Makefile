@@ -2,7 +2,8 @@
 # Each sets up .venv by itself when that is missing or out of date.
 
 PYTHON ?= python3
-JOBS ?= 2
+# For two cores: the third process works while a test waits for a server, a lease or a failover.
+JOBS ?= 3
 ARGS ?=
 UPGRADE ?=
 
