@@ -38,7 +38,7 @@ RETURNED = [
 ]
 """What programs get or fill in without importing it."""
 
-SUMMARY_ONLY = {"Bed", "SyncSimulation", "SyncTask"}
+SUMMARY_ONLY = {"Bed", "EngineHarness", "SyncSimulation", "SyncTask"}
 """The methods of the first are for authors of stores, and the others repeat their async twins."""
 
 INTRODUCTION = """# Python API

@@ -288,7 +288,7 @@ class _Auditor:
             nodes=await self._by_id(FlowNode, ids),
             groups=await self._by_id(EdgeGroup, ids),
             edges={edge.edge_id: edge for edge in edges},
-            told=frozenset(
+            with_messages=frozenset(
                 [found for found in (*ids, flow.identity) if await self._has_keys("message", found)]
             ),
         )

@@ -293,16 +293,16 @@ def _one_completion(held: Held) -> Iterator[str]:
     if not held.history_is_whole:
         return
     execution = held.execution
-    told = [
+    recorded = [
         (int(event.data.get("generation") or 0), event.name) for event in _family(held, Family.COMPLETION)
     ]
-    generations = sorted(generation for generation, _ in told)
+    generations = sorted(generation for generation, _ in recorded)
     terminal = execution.phase is LifecyclePhase.TERMINAL
     expected = list(range(execution.replay_count + terminal))
     if generations != expected:
         yield f"completion events of the generations {generations}, not {expected}"
-    elif terminal and dict(told)[execution.replay_count] != execution.outcome:
-        yield f"the completion event says {dict(told)[execution.replay_count]}, not {execution.outcome}"
+    elif terminal and dict(recorded)[execution.replay_count] != execution.outcome:
+        yield f"the completion event says {dict(recorded)[execution.replay_count]}, not {execution.outcome}"
 
 
 # Waiting
@@ -413,7 +413,7 @@ class HeldFlow(msgspec.Struct, frozen=True, kw_only=True):
     nodes: dict[str, FlowNode]
     groups: dict[str, EdgeGroup]
     edges: dict[str, Edge]
-    told: frozenset[str]
+    with_messages: frozenset[str]
     """The members about which a message is on its way, and the flow if there is one about it."""
 
 
@@ -481,9 +481,9 @@ def _edges_counted_once(held: HeldFlow) -> Iterator[str]:
         states = [edge.state for edge in edges]
         skipped = sum(edge.upstream_outcome == TerminalOutcome.SKIPPED for edge in edges)
         counted = (len(edges), states.count(SATISFIED), states.count(IMPOSSIBLE) - skipped, skipped)
-        told = (group.total, group.satisfied, group.failed, group.skipped)
-        if counted != told:
-            yield f"the join of {name} counts {told}, its edges are {counted}"
+        recorded = (group.total, group.satisfied, group.failed, group.skipped)
+        if counted != recorded:
+            yield f"the join of {name} counts {recorded}, its edges are {counted}"
 
 
 def _ends_are_passed_on(held: HeldFlow) -> Iterator[str]:
@@ -491,7 +491,7 @@ def _ends_are_passed_on(held: HeldFlow) -> Iterator[str]:
     for edge in held.edges.values():
         upstream = held.executions.get(edge.upstream_execution_id)
         ended = upstream is not None and upstream.phase is LifecyclePhase.TERMINAL
-        if ended and edge.state == PENDING and edge.upstream_execution_id not in held.told:
+        if ended and edge.state == PENDING and edge.upstream_execution_id not in held.with_messages:
             yield f"edge {edge.edge_id} is pending although its upstream has ended"
 
 
@@ -527,7 +527,7 @@ def _cancelled_with_its_members(held: HeldFlow) -> Iterator[str]:
         execution = None if member is None else held.executions.get(member.execution_id)
         if held.flow.cancelled_at is None or member is None or execution is None:
             continue
-        waits = member.cancel_requested_at is not None or held.flow.identity in held.told
+        waits = member.cancel_requested_at is not None or held.flow.identity in held.with_messages
         ended = execution.phase is LifecyclePhase.TERMINAL
         if not ended and not waits and cancels(held.flow, execution):
             yield f"{execution.execution_id} is {execution.phase} and nobody cancels it"
@@ -542,7 +542,7 @@ def _members_counted_once(held: HeldFlow) -> Iterator[str]:
         yield f"its progress is not {outcomes} with {lost_sinks} lost sinks"
     for member in held.members:
         execution = None if member is None else held.executions.get(member.execution_id)
-        if member is None or execution is None or member.execution_id in held.told:
+        if member is None or execution is None or member.execution_id in held.with_messages:
             continue
         if member.counted != counted_as(execution):
             yield f"{member.execution_id} is counted as {member.counted!r}, not {counted_as(execution)!r}"
@@ -635,9 +635,9 @@ def check_stream(
     if stream.attempt_index >= owner.attempt_count:
         yield _violation("frames_match", stream, "there is no such attempt")
     for part, count in counts.items():
-        told = getattr(stream, f"{part}_retained")
-        if count != told:
-            yield _violation("frames_match", stream, f"{count} {part} frames of {told}")
+        recorded = getattr(stream, f"{part}_retained")
+        if count != recorded:
+            yield _violation("frames_match", stream, f"{count} {part} frames of {recorded}")
     if not in_order:
         yield _violation("frames_match", stream, "not in strict order, or beyond its newest entry")
 

@@ -1,11 +1,11 @@
 """For tests of programs that use FlowFabric, and for those who write a store.
 
 ``simulate`` runs an app in virtual time, and ``crash_at_each_step`` kills its worker at every place.
-``Bed`` is an engine over any store with a clock set by hand. ``FaultyStore`` fails as it is told.
+``EngineHarness`` (or ``Bed``) is an engine on any store with a manual clock. ``FaultyStore`` injects faults.
 ``flowfabric.testing.conformance`` holds the suite that every store has to pass.
 """
 
-from flowfabric.testing.bed import Bed
+from flowfabric.testing.bed import Bed, EngineHarness
 from flowfabric.testing.clock import ManualClock
 from flowfabric.testing.crash_points import Crash, crash_at_each_step
 from flowfabric.testing.dump import differences, dump
@@ -15,6 +15,7 @@ from flowfabric.testing.stores import FaultyStore, RecordingStore, StoreAround
 __all__ = [
     "Bed",
     "Crash",
+    "EngineHarness",
     "FaultyStore",
     "ManualClock",
     "RecordingStore",

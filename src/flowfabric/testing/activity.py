@@ -36,7 +36,7 @@ class Call:
 
 @dataclass(eq=False)
 class Waiter:
-    """The test, where it waits for news of an execution or a flow."""
+    """The test, where it waits for a notification of an execution or a flow."""
 
     topic: str
     subscription: Subscription
@@ -44,7 +44,7 @@ class Waiter:
     error: Exception | None = None
 
     def time_out(self, error: Exception | None = None) -> None:
-        """End the wait without news, or with an error."""
+        """End the wait without a notification, or with an error."""
         self.is_timed_out, self.error = True, error
         self.subscription.waker.set()
 
@@ -56,7 +56,7 @@ class Activity:
     """Counts what goes on at an engine.
 
     Attributes:
-        calls: those that are under way, without those that only wait for news.
+        calls: those that are under way, without those that only wait for a notification.
         moves: grows whenever a call ends that may have changed something.
         has_waiters: set when the test begins to wait.
         before_test_call: awaited before each call that no worker makes.

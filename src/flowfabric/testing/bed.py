@@ -1,6 +1,6 @@
-"""A test bed: one engine over one store, a clock set by hand, and ids that repeat from run to run.
+"""The engine harness: one engine over one store, a clock set by hand, and ids that repeat from run to run.
 
-Two beds that are driven by the same commands leave equal stores behind, whatever the stores are:
+Two harnesses that are driven by the same commands leave equal stores behind, whatever the stores are:
 ids, request ids and random numbers follow from a counter, and time only passes when it is told to.
 """
 
@@ -85,12 +85,12 @@ class SteadyEngine(Engine):
         )
 
 
-class Bed:
+class EngineHarness:
     """One engine under test. Use it as an async context manager.
 
     Args:
         store: an unopened store whose clock can be replaced.
-        clock: shared with other beds, if time is to pass for all of them.
+        clock: shared with other harnesses, if time is to pass for all of them.
         namespace: the engine's namespace.
     """
 
@@ -122,7 +122,7 @@ class Bed:
 
     @contextmanager
     def nothing_delivered(self) -> Iterator[None]:
-        """What is committed in the block does nothing of what it owes, as if the process crashed there."""
+        """Commits in the block dispatch no outbox messages, as if the process crashed there."""
         batcher = self.engine._batcher  # noqa: SLF001 - no program has a use for it
         batcher.dispatches = False
         try:
@@ -372,6 +372,10 @@ class Bed:
         """Make sure that every invariant holds."""
         report = await audit(self.engine)
         assert not report.violations, "\n".join(map(str, report.violations))
+
+
+Bed = EngineHarness
+"""The short name, after which the conformance suite calls its fixture."""
 
 
 def _fenced(claim: ClaimedWork) -> dict[str, Any]:

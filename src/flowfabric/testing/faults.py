@@ -1,6 +1,6 @@
 """Every call to the store fails once, before or after it took effect; asking again makes it right.
 
-A scenario is a short life of some executions, told by a ``Caller``: it asks again, under the same
+A scenario is a short life of some executions, driven by a ``Caller``: it asks again, under the same
 request id, until it has its answer, as a worker does, or somebody at a terminal. ``disturbed`` runs
 the scenario once for each call of the store and each way in which the call can fail. What is
 stored in the end must be what an undisturbed run leaves, of which every invariant holds.
@@ -18,7 +18,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.memory import MemoryStore
-from flowfabric.testing.bed import Bed
+from flowfabric.testing.bed import EngineHarness
 from flowfabric.testing.dump import differences, dump
 from flowfabric.testing.stores import StoreAround
 
@@ -145,7 +145,7 @@ class BreakingStore(StoreAround):
 class Caller:
     """Asks, and asks again until there is an answer."""
 
-    def __init__(self, bed: Bed, store: BreakingStore) -> None:
+    def __init__(self, bed: EngineHarness, store: BreakingStore) -> None:
         self.bed = bed
         self._store = store
         self._number = 0
@@ -222,8 +222,8 @@ async def disturbed(
             are compared; or an undisturbed run on this store leaves something else.
         FlowFabricError: the scenario was refused something that it needs.
     """
-    _, expected = await told(BreakingStore(MemoryStore()), scenario, audited=True)
-    calls, held = await told(BreakingStore(make_store()), scenario)
+    _, expected = await run_scenario(BreakingStore(MemoryStore()), scenario, audited=True)
+    calls, held = await run_scenario(BreakingStore(make_store()), scenario)
     assert held == expected, "\n".join(differences(held, expected))
     faults = list(faults_of(calls, changes_only=changes_only))
     if sample is not None:
@@ -232,7 +232,7 @@ async def disturbed(
     for fault in faults:
         store = BreakingStore(make_store(), fault)
         try:
-            _, held = await told(store, scenario)
+            _, held = await run_scenario(store, scenario)
         except Exception as error:
             error.add_note(f"The fault struck {fault}.")
             raise
@@ -250,11 +250,11 @@ def faults_of(calls: Mapping[str, int], *, changes_only: bool) -> Iterator[Fault
                 yield Fault(call=call, number=number, way=way)
 
 
-async def told(
+async def run_scenario(
     store: BreakingStore, scenario: Scenario, *, audited: bool = False
 ) -> tuple[dict[str, int], Dump]:
     """Run a scenario. Returns how often it has made each call, and what the store holds in the end."""
-    async with Bed(store) as bed:
+    async with EngineHarness(store) as bed:
         bed.store = store.inner  # what the bed looks at for itself never fails, and does not count
         caller = Caller(bed, store)
         await scenario(caller)

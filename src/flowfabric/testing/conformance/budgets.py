@@ -290,8 +290,8 @@ class BudgetConformance(StoreSuite):
         await bed.execute(reporting(budget_id, claim, 40, already_spent=True))
         breach = await bed.execute(reporting(budget_id, claim, 70, already_spent=True))
         assert breach == UsageHardBreach(dimension="tokens", current_usage=110, hard_limit=100)
-        told = await bed.store.read_events(0, families=frozenset({Family.BUDGET}))
-        assert [stored.event.name for stored in told] == ["hard_breach", "soft_breach"]
+        events = await bed.store.read_events(0, families=frozenset({Family.BUDGET}))
+        assert [stored.event.name for stored in events] == ["hard_breach", "soft_breach"]
         ledger = await bed.get(BudgetLedger, ledger_identity(budget_id, 0, claim.execution_id))
         assert ledger.spent == {"tokens": 110}
         assert await claim_some(bed) == []
@@ -336,8 +336,8 @@ class BudgetConformance(StoreSuite):
         budget_id = await new_budget(bed, hard=10, enforcement_mode=EnforcementMode.ADVISORY)
         for _ in range(3):
             await spend(bed, budget_id, 9)
-        told = await bed.store.read_events(0, families=frozenset({Family.BUDGET}))
-        assert [stored.event.name for stored in told] == ["hard_breach"]
+        events = await bed.store.read_events(0, families=frozenset({Family.BUDGET}))
+        assert [stored.event.name for stored in events] == ["hard_breach"]
 
     async def test_passing_a_soft_limit_is_told_once_in_a_period(self, bed: Bed) -> None:
         budget_id = await new_budget(bed, soft=8)
@@ -345,9 +345,9 @@ class BudgetConformance(StoreSuite):
             await spend(bed, budget_id, 5)
         await bed.execute(ResetBudgetArgs(budget_id=budget_id))
         await spend(bed, budget_id, 9)
-        told = await bed.store.read_events(0, families=frozenset({Family.BUDGET}))
-        assert [stored.event.name for stored in told] == ["soft_breach", "soft_breach"]
-        assert told[0].event.data["dimension"] == "tokens"
+        events = await bed.store.read_events(0, families=frozenset({Family.BUDGET}))
+        assert [stored.event.name for stored in events] == ["soft_breach", "soft_breach"]
+        assert events[0].event.data["dimension"] == "tokens"
 
     @pytest.mark.scenario("BUDGET-012")
     async def test_what_an_execution_has_spent_is_in_its_ledger(self, bed: Bed) -> None:
@@ -658,15 +658,17 @@ class BudgetConformance(StoreSuite):
         assert await claim_some(bed) == []
         assert not (await bed.execute(ReadBudgetUsageAndLimitsArgs(budget_id=budget_id))).has_headroom
 
-    @pytest.mark.parametrize("told", [{}, {"already_spent": True}], ids=["refused", "counted"])
-    async def test_cancelling_ends_all_work_in_whatever_state(self, bed: Bed, told: dict[str, bool]) -> None:
+    @pytest.mark.parametrize("fields", [{}, {"already_spent": True}], ids=["refused", "counted"])
+    async def test_cancelling_ends_all_work_in_whatever_state(
+        self, bed: Bed, fields: dict[str, bool]
+    ) -> None:
         budget_id = await new_budget(bed, hard=100, on_hard_limit=CANCEL)
         eligible = await attached(bed, budget_id)
         delayed = await attached(bed, budget_id, delay_until=bed.clock.now_ms + HOUR_MS)
         running = await attached(bed, budget_id)
         claim = await bed.claim(running)
         stranger = await bed.create()
-        assert isinstance(await bed.execute(reporting(budget_id, claim, 101, **told)), UsageHardBreach)
+        assert isinstance(await bed.execute(reporting(budget_id, claim, 101, **fields)), UsageHardBreach)
         for execution_id in (eligible, delayed, running):
             assert await bed.state(execution_id) is PublicState.CANCELLED
         assert await bed.situation(stranger) is Situation.ELIGIBLE

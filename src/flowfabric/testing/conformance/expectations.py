@@ -41,7 +41,7 @@ OTHERWISE: Final = "otherwise"
 READS: Final = ("read_", "get_", "list_", "describe_", "explain_", "resolve_execution_", "observe_", "tail_")
 """How the names of commands begin that never change anything."""
 
-_TELLING: Final = (
+_DETAILS: Final = (
     "code",
     "reason",
     "action",
@@ -166,9 +166,9 @@ def word_of(answer: Any) -> str:
         return "none"
     if isinstance(answer, StrEnum):
         return str(answer)
-    told = next((str(getattr(answer, name)) for name in _TELLING if hasattr(answer, name)), None)
+    detail = next((str(getattr(answer, name)) for name in _DETAILS if hasattr(answer, name)), None)
     name = type(answer).__name__
-    return name if told is None else f"{name}({told})"
+    return name if detail is None else f"{name}({detail})"
 
 
 async def table_of_memory() -> Table:

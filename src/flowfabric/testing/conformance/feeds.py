@@ -128,8 +128,8 @@ class FeedConformance(StoreSuite):
     async def test_every_way_to_end_has_its_word(self, bed: Bed) -> None:
         for situation in ("completed", "failed", "cancelled", "expired", "skipped"):
             await bring(bed, situation, 1)
-        told = {event.outcome for event in await kept(bed, "completion")}
-        assert told == set(TerminalOutcome) - {TerminalOutcome.NONE}
+        outcomes = {event.outcome for event in await kept(bed, "completion")}
+        assert outcomes == set(TerminalOutcome) - {TerminalOutcome.NONE}
 
     @pytest.mark.scenario("SUB-002")
     async def test_a_namespace_and_a_tag_hide_all_others(self, bed: Bed) -> None:
@@ -183,17 +183,17 @@ class FeedConformance(StoreSuite):
             await bed.execute(RevokeLeaseArgs(execution_id=claim.execution_id, reason="moved"))
             again = await bed.claim(claim.execution_id, worker_instance_id="worker-2")
             await bed.complete(again)
-            told = await taken(feed, 5)
-        assert [(event.change, event.lease_epoch, event.worker_instance_id) for event in told] == [
+            events = await taken(feed, 5)
+        assert [(event.change, event.lease_epoch, event.worker_instance_id) for event in events] == [
             (LeaseChange.ACQUIRED, 1, "worker-1"),
             (LeaseChange.RENEWED, 1, "worker-1"),
             (LeaseChange.REVOKED, 1, "worker-1"),
             (LeaseChange.RECLAIMED, 2, "worker-2"),
             (LeaseChange.RELEASED, 2, "worker-2"),
         ]
-        assert all(isinstance(event, LeaseEvent) for event in told)
-        assert (told[1].expires_at, told[2].reason) == (bed.clock.now_ms + TTL_MS, "moved")
-        assert (told[3].previous_epoch, told[3].previous_worker_instance_id) == (1, "worker-1")
+        assert all(isinstance(event, LeaseEvent) for event in events)
+        assert (events[1].expires_at, events[2].reason) == (bed.clock.now_ms + TTL_MS, "moved")
+        assert (events[3].previous_epoch, events[3].previous_worker_instance_id) == (1, "worker-1")
 
     async def test_signals_say_what_they_did_and_a_repeated_one_did_nothing(self, bed: Bed) -> None:
         await seed_key(bed)
@@ -202,8 +202,8 @@ class FeedConformance(StoreSuite):
             sent = signal(bed, place)
             await bed.execute(sent)
             await bed.unchanging(sent)
-        told = await kept(bed, "signal")
-        assert [(type(event), event.effect) for event in told] == [
+        events = await kept(bed, "signal")
+        assert [(type(event), event.effect) for event in events] == [
             (SignalEvent, SignalResult.BUFFERED),
             (SignalEvent, SignalResult.SATISFIED),
         ]

@@ -1,4 +1,4 @@
-"""Flows whose news come late, twice, or in the middle of building them."""
+"""Flows whose outbox messages come late, twice, or in the middle of building them."""
 
 from __future__ import annotations
 
@@ -181,4 +181,4 @@ class LateNewsScenarios(StoreSuite):
 
 
 class FlowNewsConformance(FlowEndScenarios, StagingScenarios, LateNewsScenarios):
-    """All scenarios of news about flows."""
+    """All scenarios of the outbox messages of flows."""

@@ -79,7 +79,7 @@ COMPLETED, SKIPPED = PublicState.COMPLETED, PublicState.SKIPPED
 WAITING, WAITING_CHILDREN = PublicState.WAITING, PublicState.WAITING_CHILDREN
 LET_RUN = OnSatisfied.LET_RUN
 MEMBERS_OWED = {"due_message", "due_member_cancel"}
-"""The indexes of what a cancelled flow owes to its members."""
+"""The indexes of the cancellations that a flow has yet to deliver to its members."""
 
 
 class Graph:

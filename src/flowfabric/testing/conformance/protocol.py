@@ -522,7 +522,7 @@ class EventPromises(StoreSuite):
         assert [one.sequence for one in both] == [1]
 
     async def test_the_data_of_an_event_survives(self, store: ClockedStore) -> None:
-        told = Event(
+        written = Event(
             family=Family.OPERATOR,
             name="näme",
             namespace="tenant",
@@ -531,8 +531,8 @@ class EventPromises(StoreSuite):
             flow_id="flow",
             data={"text": "\U0001f600", "number": 2**53 - 1, "none": None},
         )
-        await write(store, events=[told])
-        assert (await store.read_events(0))[0].event == told
+        await write(store, events=[written])
+        assert (await store.read_events(0))[0].event == written
 
     async def test_a_namespace_is_a_filter_as_well(self, store: ClockedStore) -> None:
         families = [Family.LEASE, Family.EXECUTION, Family.COMPLETION, Family.LEASE]

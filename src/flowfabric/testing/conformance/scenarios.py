@@ -80,7 +80,7 @@ if TYPE_CHECKING:
 
 FOREVER = 9_999_999_999_999
 
-_TOLD = ("message", "reason", "action", "status")
+_DETAILS = ("message", "reason", "action", "status")
 """The fields in which an outcome says that there was nothing to do."""
 _DONE_ALREADY = ("ExecutionAlreadyTerminal", "CancelMemberAcknowledged", "NothingToRelease", "UsageSettled")
 """Outcomes that say so by their names."""
@@ -199,11 +199,11 @@ class LifecycleScenarios(StoreSuite):
         except errors.NotFound:
             pass
         else:
-            told = str(next((getattr(answer, name, "") for name in _TOLD if hasattr(answer, name)), ""))
+            detail = str(next((getattr(answer, name, "") for name in _DETAILS if hasattr(answer, name)), ""))
             nothing = (
                 answer in (None, False, QuestionsPage(questions=(), next_cursor=None))
-                or "not_found" in told
-                or told == "gone"
+                or "not_found" in detail
+                or detail == "gone"
             )
             passed = type(answer).__name__ in _DONE_ALREADY
             assert nothing or passed, f"{command}: {answer}"
@@ -298,10 +298,10 @@ class LifecycleScenarios(StoreSuite):
         context = await bed.execute(ReadExecutionContextArgs(execution_id=execution_id))
         claim = await bed.claim(execution_id)
         assert snapshot is not None
-        told = [stored.event for stored in await bed.store.read_events(0, families=frozenset({Family.TAG}))]
-        for tags in (snapshot.tags, context.tags, claim.tags, told[-1].tags):
+        events = [stored.event for stored in await bed.store.read_events(0, families=frozenset({Family.TAG}))]
+        for tags in (snapshot.tags, context.tags, claim.tags, events[-1].tags):
             assert list(tags) == ["a.long_key", "b.b", "team.b", "z.z"]
-        assert list(told[-1].data) == ["b.b", "z.z"]
+        assert list(events[-1].data) == ["b.b", "z.z"]
 
 
 class LeaseScenarios(StoreSuite):
@@ -342,10 +342,10 @@ class LeaseScenarios(StoreSuite):
         await bed.renew(claim)
         await bed.execute(RevokeLeaseArgs(execution_id=claim.execution_id, reason="moved"))
         await bed.claim(claim.execution_id, worker_instance_id="worker-2")
-        told = await bed.store.read_events(0, families=frozenset({Family.LEASE}))
+        events = await bed.store.read_events(0, families=frozenset({Family.LEASE}))
         assert [
             (one.event.name, one.event.data["lease_epoch"], one.event.data["worker_instance_id"])
-            for one in told
+            for one in events
         ] == [
             ("acquired", 1, "worker-1"),
             ("renewed", 1, "worker-1"),

@@ -23,7 +23,7 @@ from flowfabric.core.registry import RULES
 from flowfabric.engine.operations import operation_for
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.scan import read_all
-from flowfabric.testing.bed import NAMESPACE, Bed
+from flowfabric.testing.bed import NAMESPACE, EngineHarness
 from flowfabric.testing.dump import differences, dump
 from flowfabric.testing.faults import unnumbered
 from flowfabric.testing.model.steps import Pass, Restart, Send, Step, Together, sends_of
@@ -51,7 +51,7 @@ class Side:
     def __init__(self, open_store: OpenStore) -> None:
         self._open_store = open_store
         self.store = RecordingStore(open_store())
-        self.bed = Bed(self.store, namespace=NAMESPACE)
+        self.bed = EngineHarness(self.store, namespace=NAMESPACE)
 
     async def take(self, step: Step) -> list[Any]:
         """Carry out a step. Returns the answers of its commands; a refusal is an answer."""
