@@ -18,6 +18,7 @@ import asyncio
 import hashlib
 import itertools
 import threading
+from abc import abstractmethod
 from collections.abc import Coroutine
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
@@ -216,13 +217,11 @@ class Branch:
         return branch is not None and moment < begun_at
 
 
-class BranchCoroutine(Coroutine[Any, Any, Any]):
-    """The coroutine of a branch as its asyncio task runs it."""
+class CoroutineWrapper(Coroutine[Any, Any, Any]):
+    """A coroutine whose every resumption goes through ``_resume``."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], branch: Branch) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._coroutine = coroutine
-        self._branch = branch
-        self._task: asyncio.Task[Any] | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._coroutine, name)  # so that tools see whose frames these are
@@ -238,19 +237,35 @@ class BranchCoroutine(Coroutine[Any, Any, Any]):
 
     def send(self, value: Any) -> Any:
         """Go on with a value."""
-        return self._go_on(self._coroutine.send, value)
+        return self._resume(self._coroutine.send, value)
 
     def throw(self, *error: Any) -> Any:
         """Go on with an exception."""
-        return self._go_on(self._coroutine.throw, *error)
+        return self._resume(self._coroutine.throw, *error)
 
     def close(self) -> None:
         """End the coroutine where it is."""
         self._coroutine.close()
+
+    @abstractmethod
+    def _resume(self, resume: Callable[..., Any], *values: Any) -> Any: ...
+
+
+class BranchCoroutine(CoroutineWrapper):
+    """The coroutine of a branch as its asyncio task runs it."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], branch: Branch) -> None:
+        super().__init__(coroutine)
+        self._branch = branch
+        self._task: asyncio.Task[Any] | None = None
+
+    def close(self) -> None:
+        """End the coroutine, and its branch with it."""
+        super().close()
         if self._task is not None:
             self._branch.run.remove(self._task)
 
-    def _go_on(self, resume: Callable[..., Any], *values: Any) -> Any:
+    def _resume(self, resume: Callable[..., Any], *values: Any) -> Any:
         run = self._branch.run
         run.moves += 1
         if self._task is None:  # the first time: this is its own context, and its own task

@@ -10,10 +10,12 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import sys
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.branching.branches import CoroutineWrapper
 
 if TYPE_CHECKING:
     from flowfabric.contracts.workers import RegisterWorkerArgs
@@ -90,32 +92,8 @@ def freezable_tasks() -> Iterator[None]:
         loop.set_task_factory(before)
 
 
-class _Freezable(Coroutine[Any, Any, Any]):
+class _Freezable(CoroutineWrapper):
     """A coroutine that is resumed only while its worker lives."""
-
-    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        self._coroutine = coroutine
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._coroutine, name)
-
-    def __await__(self) -> Self:
-        return self
-
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> Any:
-        return self.send(None)
-
-    def send(self, value: Any) -> Any:
-        return self._resume(self._coroutine.send, value)
-
-    def throw(self, *error: Any) -> Any:
-        return self._resume(self._coroutine.throw, *error)
-
-    def close(self) -> None:
-        self._coroutine.close()
 
     def _resume(self, resume: Callable[..., Any], *values: Any) -> Any:
         worker = current_worker.get()
