@@ -78,8 +78,6 @@ def require_options(options: SubmitOptions) -> None:
         TypeError: there is no such option.
         InvalidInput: a value is of another type, or an instant has no zone.
     """
-    if not options:
-        return
     require_known(options, SubmitOptions.__annotations__)
     for name, value in options.items():
         kind, rule = _RULES.get(name, (object, ""))
@@ -116,46 +114,46 @@ class Submissions:
             TypeError: there is no such option, or this is no handler.
             Unencodable: an input cannot be stored.
         """
-        require_options(options)
-        wait_ms = delay_ms(options.get("delay"))
-        delay_until = None if wait_ms is None else await clock.now() + wait_ms
-        return [self._creation(handler, value, options, delay_until) for value in inputs]
-
-    def _creation(
-        self, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions, delay_until: int | None
-    ) -> CreateExecutionArgs:
+        policy = delay_until = deadline = None
+        if options:
+            require_options(options)
+            policy, deadline = _policy_of(options), instant_ms(options.get("deadline"), "deadline")
+            if (wait_ms := delay_ms(options.get("delay"))) is not None:
+                delay_until = await clock.now() + wait_ms
         known = self._known(handler)
-        payload, encoding = encode_value(value) if known is None else known.encode_input(value)
-        lane, priority = options.get("lane"), options.get("priority")
-        execution_id, key = options.get("execution_id"), options.get("idempotency_key")
-        policy, quota_key = _submitted_policy(_limited_policy(options), known), options.get("quota_key")
-        if (window_ms := _key_window_ms(options)) is not None:
-            policy = replace(policy or ExecutionPolicy(), dedup_window_ms=window_ms)
-        if known is not None and quota_key is None:
-            quota_key = known.quota_key_of(payload, encoding)
-        if known is not None and quota_key and (policy is None or policy.quota_policy_id is None):
-            raise refusal("quota_key", quota_key, "given together with a quota, here or at the handler")
-        return CreateExecutionArgs(
-            execution_id=new_execution_id(quota_key=quota_key) if execution_id is None else execution_id,
-            namespace=self.namespace,
-            lane_id=(lane or (known.lane if known else "default")),
-            execution_kind=handler if isinstance(handler, str) else handler.kind,
-            input_payload=payload,
-            payload_encoding=encoding,
-            priority=priority if priority is not None else (known.priority if known else 0),
-            creator_identity=options.get("creator") or "",
-            idempotency_key=key,
-            tags=self._tags(options.get("tags") or {}),
-            policy=policy,
-            quota_key=quota_key or None,
-            delay_until=delay_until,
-            execution_deadline_at=instant_ms(options.get("deadline"), "deadline"),
-        )
+        if known is not None and known.policy is not None:
+            policy = _with_early_parts(policy, known.policy)
+        priority, execution_id = options.get("priority"), options.get("execution_id")
+        tags, carried = options.get("tags") or {}, self._carried()
+        if carried and len(tags) + len(carried) <= TAGS_MAX:
+            tags = {**carried, **tags}
 
-    def _tags(self, own: dict[str, str]) -> dict[str, str]:
-        """The submitter's tags, and what is carried along as long as there is room for it."""
-        carried = self._carried()
-        return {**carried, **own} if carried and len(own) + len(carried) <= TAGS_MAX else own
+        commands = []
+        for value in inputs:
+            payload, encoding = encode_value(value) if known is None else known.encode_input(value)
+            quota_key = options.get("quota_key")
+            if known is not None and quota_key is None:
+                quota_key = known.quota_key_of(payload, encoding)
+            if known is not None and quota_key and (policy is None or policy.quota_policy_id is None):
+                raise refusal("quota_key", quota_key, "given together with a quota, here or at the handler")
+            command = CreateExecutionArgs(
+                execution_id=new_execution_id(quota_key=quota_key) if execution_id is None else execution_id,
+                namespace=self.namespace,
+                lane_id=options.get("lane") or (known.lane if known else "default"),
+                execution_kind=handler if isinstance(handler, str) else handler.kind,
+                input_payload=payload,
+                payload_encoding=encoding,
+                priority=priority if priority is not None else (known.priority if known else 0),
+                creator_identity=options.get("creator") or "",
+                idempotency_key=options.get("idempotency_key"),
+                tags=dict(tags),
+                policy=policy,
+                quota_key=quota_key or None,
+                delay_until=delay_until,
+                execution_deadline_at=deadline,
+            )
+            commands.append(command)
+        return commands
 
     def run(
         self,
@@ -214,28 +212,22 @@ def _key_window_ms(options: SubmitOptions) -> int | None:
     return SAFE_INTEGER_MAX if window == math.inf else milliseconds(window, "key_window")
 
 
-def _limited_policy(options: SubmitOptions) -> ExecutionPolicy | None:
-    """The policy of a submission, with the budgets and the quota policy that it names."""
-    own, budgets, quota = options.get("policy"), options.get("budgets"), options.get("quota")
-    if (limits := options.get("limits")) is not None:
-        own = replace(own or ExecutionPolicy(), limits=dict(limits))
-    if budgets is None and quota is None:
-        return own
-    base = own or ExecutionPolicy()
-    return replace(
-        base,
-        budget_ids=base.budget_ids if budgets is None else names(budgets, "budgets"),
-        quota_policy_id=quota or base.quota_policy_id,
-    )
+def _policy_of(options: SubmitOptions) -> ExecutionPolicy | None:
+    """The policy of a submission, with what its other options add."""
+    own, budgets, limits = options.get("policy"), options.get("budgets"), options.get("limits")
+    parts = {
+        "limits": None if limits is None else dict(limits),
+        "budget_ids": None if budgets is None else names(budgets, "budgets"),
+        "quota_policy_id": options.get("quota") or None,
+        "dedup_window_ms": _key_window_ms(options),
+    }
+    found = {name: part for name, part in parts.items() if part is not None}
+    return replace(own or ExecutionPolicy(), **found) if found else own
 
 
-def _submitted_policy(
-    own: ExecutionPolicy | None, handler: Handler[..., Any] | None
-) -> ExecutionPolicy | None:
-    """What has to be known before the first claim: routing, deadlines, budgets and the quota policy."""
-    if handler is None or handler.policy is None:
-        return own
+def _with_early_parts(own: ExecutionPolicy | None, handlers: ExecutionPolicy) -> ExecutionPolicy | None:
+    """Add what has to be known before the first claim: routing, deadlines, budgets and the quota policy."""
     base = own or ExecutionPolicy()
-    wanted = {name: getattr(handler.policy, name) for name in EARLY if getattr(base, name) is None}
+    wanted = {name: getattr(handlers, name) for name in EARLY if getattr(base, name) is None}
     found = {name: part for name, part in wanted.items() if part is not None}
     return replace(base, **found) if found else own

@@ -223,3 +223,18 @@ def test_a_retryable_category_is_a_name(category):
     with pytest.raises(InvalidInput) as caught:
         check(create(policy=policy))
     assert caught.value.field == "policy.retry_policy.retryable_categories[0]"
+
+
+def test_a_policy_that_has_passed_does_not_vouch_for_an_equal_one():
+    good = c.ExecutionPolicy(priority=1)
+    check(create(policy=good))
+    with pytest.raises(InvalidInput, match=r"policy\.priority"):
+        check(create(policy=c.ExecutionPolicy(priority=True)))
+
+
+def test_a_policy_that_was_changed_after_it_passed_is_refused():
+    command = create(policy=c.ExecutionPolicy(limits={"tokens": 1}))
+    check(command)
+    command.policy.limits["tokens"] = -1
+    with pytest.raises(InvalidInput, match=r"policy\.limits"):
+        check(command)

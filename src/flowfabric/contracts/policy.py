@@ -124,7 +124,7 @@ class StreamPolicy(Value):
     """How long after its end the execution, and its streams with it, is kept at least."""
 
 
-class ExecutionPolicy(Value):
+class ExecutionPolicy(Value, gc=True, weakref=True):
     """How one execution is to be treated. The execution's policy wins over the handler's."""
 
     priority: Priority = 0

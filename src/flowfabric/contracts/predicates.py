@@ -9,22 +9,27 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from functools import cache
+from contextlib import suppress
 from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
+from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec import Meta
 
-from flowfabric.contracts.ids import NO_CONTROL_PATTERN, TEXT_PATTERN
+from flowfabric.contracts.ids import LANE_PATTERN, NO_CONTROL_PATTERN, TEXT_PATTERN
 from flowfabric.contracts.keyring import Secret
+from flowfabric.contracts.policy import ExecutionPolicy
 
 _RULES = ("ge", "gt", "le", "lt", "min_length", "max_length", "pattern")
+_predicates: dict[type[msgspec.Struct], Callable[[Any], bool]] = {}
+_good_policies: WeakValueDictionary[int, ExecutionPolicy] = WeakValueDictionary()
+"""By identity, since equality takes True for 1. A worker sends the same policies with every claim."""
 
 
 def passes(struct: msgspec.Struct) -> bool:
     """Say whether every field certainly keeps its limits."""
-    return _predicate(type(struct))(struct)
+    return (_predicates.get(type(struct)) or _compile(type(struct)))(struct)
 
 
 def unwrap(hint: Any) -> tuple[Any, dict[str, Any], bool]:
@@ -40,15 +45,24 @@ def unwrap(hint: Any) -> tuple[Any, dict[str, Any], bool]:
     return hint, rules, secret
 
 
-@cache
-def _predicate(struct: type[msgspec.Struct]) -> Callable[[Any], bool]:
+def _policy_passes(policy: ExecutionPolicy) -> bool:
+    if id(policy) not in _good_policies:
+        if not passes(policy):
+            return False
+        with suppress(TypeError):
+            hash(policy)  # fails if it holds a dict, which may be changed later
+            _good_policies[id(policy)] = policy
+    return True
+
+
+def _compile(struct: type[msgspec.Struct]) -> Callable[[Any], bool]:
     names: dict[str, Any] = {"passes": passes}
     hints = get_type_hints(struct, include_extras=True)
     terms = [f"({_term(hints[name], f'(v := s.{name})', 'v', names)})" for name in struct.__struct_fields__]
     source = f"lambda s: {' and '.join(terms) or 'True'}"
     # The text is made of our own annotations only; no value that a caller sends gets into it.
-    predicate: Callable[[Any], bool] = eval(source, names)  # noqa: S307
-    return predicate
+    _predicates[struct] = eval(source, names)  # noqa: S307
+    return _predicates[struct]
 
 
 def _term(hint: Any, first: str, var: str, names: dict[str, Any]) -> str:
@@ -57,7 +71,7 @@ def _term(hint: Any, first: str, var: str, names: dict[str, Any]) -> str:
     origin = get_origin(plain) or plain
     if origin in (Union, UnionType):
         return _union_term(get_args(plain), first, var, names)
-    tests = [f"type({first}) is {_named(origin, names)}"]
+    tests = [f"type({first}) " + ("in (float, int)" if origin is float else f"is {_named(origin, names)}")]
     if origin is str:
         tests += _length_tests(rules, var) + _pattern_tests(rules.get("pattern"), var, names)
     elif origin in (int, float):
@@ -68,7 +82,7 @@ def _term(hint: Any, first: str, var: str, names: dict[str, Any]) -> str:
     elif origin is dict:
         tests += [*_length_tests(rules, var), _entries_test(get_args(plain), var, names)]
     elif issubclass(origin, msgspec.Struct):
-        tests.append(f"passes({var})")
+        tests.append(f"{_named(_policy_passes if origin is ExecutionPolicy else passes, names)}({var})")
     else:
         tests += _length_tests(rules, var)
     return " and ".join(tests)
@@ -106,9 +120,11 @@ def _length_tests(rules: dict[str, Any], var: str) -> list[str]:
 def _pattern_tests(pattern: str | None, var: str, names: dict[str, Any]) -> list[str]:
     if pattern is None:
         return []
-    # Printable text has no control characters; other text is left to the slow half.
+    # Printable text has no control characters, and that is quicker to find out.
     if pattern in (NO_CONTROL_PATTERN, TEXT_PATTERN):
-        return [f"{var}.isprintable()"]
+        return [f"({var}.isprintable() or {_named(re.search, names)}({pattern!r}, {var}) is not None)"]
+    if pattern == LANE_PATTERN:
+        return [f"{var}.isascii() and {var}.isprintable()"]
     return [f"{_named(re.compile(pattern).search, names)}({var}) is not None"]
 
 

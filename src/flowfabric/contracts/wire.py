@@ -125,7 +125,7 @@ def from_wire(raw: Any, kind: Any) -> Any:
         InvalidInput: the value is not of this type; the field is named.
     """
     try:
-        return msgspec.convert(_native(raw, kind), kind)
+        return msgspec.convert(_reader(kind)(raw), kind)
     except msgspec.ValidationError as error:
         raise refusal_of(error) from error
 
@@ -207,28 +207,17 @@ def is_external(kind: _Struct) -> bool:
 
 _Reader = Callable[[Any], Any]
 
+# All ids that are uuids have the type of a flow's.
 _CANONICAL: dict[Any, Callable[[str], str]] = {
     ids.ExecutionId: ids.parse_execution_id,
     ids.FlowId: ids.parse_uuid,
-    ids.AttemptId: ids.parse_uuid,
-    ids.LeaseId: ids.parse_uuid,
-    ids.SignalId: ids.parse_uuid,
-    ids.WaitpointId: ids.parse_uuid,
-    ids.SuspensionId: ids.parse_uuid,
-    ids.EdgeId: ids.parse_uuid,
-    ids.BudgetId: ids.parse_uuid,
-    ids.QuotaPolicyId: ids.parse_uuid,
 }
-
-
-def _native(raw: Any, kind: Any) -> Any:
-    return _reader(kind)(raw)
 
 
 @cache
 def _reader(hint: Any) -> _Reader:
-    if hint in _CANONICAL:
-        return _id_reader(_CANONICAL[hint])
+    if parse := _CANONICAL.get(hint):
+        return lambda raw: parse(raw) if isinstance(raw, str) else raw
     origin = get_origin(hint) or hint
     if origin is Annotated:
         return _reader(get_args(hint)[0])
@@ -263,10 +252,6 @@ def _read_bytes(raw: Any) -> Any:
     return raw
 
 
-def _id_reader(parse: Callable[[str], str]) -> _Reader:
-    return lambda raw: parse(raw) if isinstance(raw, str) else raw
-
-
 def _tagged(kind: _Struct) -> bool:
     return kind.__struct_config__.tag is not None
 
@@ -278,7 +263,9 @@ def _union_reader(members: tuple[Any, ...]) -> _Reader:
         inner = _reader(others[0])
     else:
         inner = _variant_reader(structs) if _tagged(structs[0]) else _struct_reader(structs[0])
-    return lambda raw: None if raw is None and NoneType in members else inner(raw)
+    if inner is _read_scalar or NoneType not in members:
+        return inner
+    return lambda raw: None if raw is None else inner(raw)
 
 
 def _variant_reader(kinds: tuple[_Struct, ...]) -> _Reader:
@@ -312,29 +299,35 @@ def _struct_reader(kind: _Struct) -> _Reader:
         return _read_policy
     if kind is StreamFrame:
         return _read_frame
-    hints = get_type_hints(kind, include_extras=True)
-    digits = DIGITS.get(kind, ())
 
     def read_struct(raw: Any) -> Any:
         if not isinstance(raw, dict):
             return raw
-        native = {}
-        for name in kind.__struct_fields__:
-            if name in raw:
-                native[name] = _read_field(raw[name], hints[name], name, digits=name in digits)
+        native = {name: raw[name] for name in kind.__struct_fields__ if name in raw}
+        for name, read in _field_readers(kind):
+            try:
+                if name in raw:
+                    native[name] = read(raw[name])
+            except msgspec.ValidationError as error:
+                rule, _, path = str(error).partition(" - at `$")
+                raise msgspec.ValidationError(f"{rule} - at `$.{name}{path.rstrip('`')}`") from error
         return native
 
     return read_struct
 
 
-def _read_field(raw: Any, hint: Any, name: str, *, digits: bool) -> Any:
-    if digits and isinstance(raw, str) and raw.isascii() and raw.isdigit():
-        return int(raw)
-    try:
-        return _native(raw, hint)
-    except msgspec.ValidationError as error:
-        rule, _, path = str(error).partition(" - at `$")
-        raise msgspec.ValidationError(f"{rule} - at `$.{name}{path.rstrip('`')}`") from error
+@cache
+def _field_readers(kind: _Struct) -> list[tuple[str, _Reader]]:
+    """The fields that msgspec cannot take as they are. Made at the first read: a type may hold itself."""
+    hints, digits = get_type_hints(kind, include_extras=True), DIGITS.get(kind, ())
+    readers = [
+        (name, _read_digits if name in digits else _reader(hints[name])) for name in kind.__struct_fields__
+    ]
+    return [(name, read) for name, read in readers if read is not _read_scalar]
+
+
+def _read_digits(raw: Any) -> Any:
+    return int(raw) if isinstance(raw, str) and raw.isascii() and raw.isdigit() else raw
 
 
 def _read_policy(raw: Any) -> Any:

@@ -54,9 +54,19 @@ async def create_once(
         IdempotencyConflict: the key is bound to a request with other content.
         InvalidInput: see ``create_execution``.
     """
-    answer: Any = None
+    assert args.idempotency_key is not None
+    reserving = ReserveIdempotencyKeyArgs(
+        namespace=args.namespace,
+        idempotency_key=args.idempotency_key,
+        execution_id=args.execution_id,
+        digest=request_digest(args),
+        window_ms=idempotency_window_ms(args.policy),
+    )
     for _ in range(TRIES_MAX):
-        answer = await _reserve_and_create(engine, args, envelope)
+        reserved = await engine.execute(reserving, namespace=envelope.namespace)
+        # A reservation that an earlier request left without its execution is finished here, under
+        # the id it was made for.
+        [answer] = await engine.decide([(replace(args, execution_id=reserved.execution_id), envelope)])
         if not isinstance(answer, errors.Contention):
             break
     if isinstance(answer, Exception):
@@ -66,22 +76,3 @@ async def create_once(
 
 
 operation(CreateExecutionArgs, applies=has_key)(create_once)
-
-
-async def _reserve_and_create(engine: Decider, args: CreateExecutionArgs, envelope: Envelope) -> Any:
-    """The outcome of creating, or the exception that refused it."""
-    assert args.idempotency_key is not None
-    reserved = await engine.execute(
-        ReserveIdempotencyKeyArgs(
-            namespace=args.namespace,
-            idempotency_key=args.idempotency_key,
-            execution_id=args.execution_id,
-            digest=request_digest(args),
-            window_ms=idempotency_window_ms(args.policy),
-        ),
-        namespace=envelope.namespace,
-    )
-    # A reservation that an earlier request left without its execution is finished here, under
-    # the id it was made for.
-    [answer] = await engine.decide([(replace(args, execution_id=reserved.execution_id), envelope)])
-    return answer
