@@ -1,24 +1,19 @@
-"""The order in which paths are tried, and that it decides nothing."""
+"""How a request finds its route."""
 
-import pytest
-from starlette.routing import Match, Route
-
-from flowfabric.engine.engine import Engine
-from flowfabric.server import ServerOptions, Service, make_app
-from flowfabric.server.app import BUSY
 from flowfabric.server.routes import ROUTES
-from flowfabric.stores.memory import MemoryStore
 
 
-@pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
-def test_a_path_is_matched_by_one_route_only(route) -> None:
-    app = make_app(Service(Engine(MemoryStore()), ServerOptions()))
-    path = route.path.replace("{", "").replace("}", "")
-    scope = {"type": "http", "method": route.method, "path": path, "root_path": "", "headers": []}
-    matching = [one for one in app.routes if one.matches(scope)[0] is Match.FULL]
-    found = [one.name for one in matching if isinstance(one, Route)]
-    assert found == [route.answer.__name__]
+def test_a_path_is_matched_by_one_route_only() -> None:
+    for route in ROUTES:
+        path = route.path.replace("{", "").replace("}", "")
+        assert [one for one in ROUTES if one.method == route.method and one.pattern.fullmatch(path)] == [
+            route
+        ]
 
 
-def test_the_paths_that_are_tried_first_exist() -> None:
-    assert {route.path for route in ROUTES} >= BUSY
+async def test_a_wrong_method_is_told_the_right_ones_and_a_wrong_path_nothing(client) -> None:
+    answer = await client.delete("/v1/executions")
+    assert (answer.status_code, answer.headers["allow"]) == (405, "GET, HEAD, POST")
+    for path in ("/v1/executions/", "/openapi-json"):
+        answer = await client.get(path)
+        assert (answer.status_code, answer.content) == (404, b"")

@@ -8,7 +8,6 @@ import json
 import httpx
 import pytest
 
-from flowfabric.server.calls import ambiguity_of
 from flowfabric.server.routes import ROUTES, Route
 from tests.server.conftest import CREATION, EXECUTION, ID
 
@@ -67,9 +66,34 @@ async def test_a_body_that_says_it_is_squeezed_is_not_unpacked(client: httpx.Asy
     assert (await client.post("/v1/flows", content=bomb, headers=headers)).status_code == 400
 
 
-def test_text_that_looks_like_a_long_number_is_none() -> None:
-    assert ambiguity_of(b'{"a": "' + DIGITS + b'", "b": 12}') is None
-    assert ambiguity_of(b'{"a": {"n": 1}, "b": {"n": 1}}') is None
+@pytest.mark.parametrize("value", [DIGITS.decode(), {"a": {"n": 1}, "b": {"n": 1}}], ids=["digits", "names"])
+async def test_what_only_looks_ambiguous_is_taken(client: httpx.AsyncClient, value: object) -> None:
+    assert (await client.post("/v1/runs", json={"kind": "k", "input": value})).is_success
+
+
+@pytest.mark.parametrize(
+    ("members", "status"),
+    [
+        ('"input_payload": [104, 105]', 201),
+        ('"input_payload" :\n[104,\n105]', 201),
+        ('"other": {"input_payload": [1]}, "input_payload": [104, 105]', 201),
+        (r'"a\"input_payload": [1], "input_payload": [104, 105]', 201),
+        ('"input_payload": [1], "input_payload": [2]', 400),
+        (r'"input_paylo\u0061d": [1], "input_payload": [2]', 400),
+        ('"input_payload": [1,]', 400),
+        ('"input_payload": [1', 400),
+        *(
+            (f'"input_payload": [{item}]', 422)
+            for item in ("true", "256", "-1", "1.0", "[1]", '"]"', "9" * 30)
+        ),
+    ],
+)
+async def test_a_payload_is_one_array_of_bytes(client: httpx.AsyncClient, members: str, status: int) -> None:
+    rest = json.dumps({name: value for name, value in CREATION.items() if name != "input_payload"})
+    answer = await client.post("/v1/executions", content=f"{rest[:-1]}, {members}}}", headers=JSON_HEADERS)
+    assert answer.status_code == status
+    stored = await client.get(f"/v1/view/executions/{ID}/input")
+    assert stored.json().get("input_payload") == ("aGk=" if status == 201 else None)
 
 
 BODIES = [route for route in ROUTES if route.body_bytes_max and not route.operations]

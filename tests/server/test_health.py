@@ -126,8 +126,8 @@ async def test_every_answer_tells_browsers_to_take_it_as_it_is(client: httpx.Asy
 async def test_one_audit_is_made_at_a_time(client: httpx.AsyncClient, service: Service) -> None:
     report = (await client.post("/v1/admin/audit")).json()
     assert report["violations"] == []
-    with service.audit_permit():
-        async with service.rotation_permit():
+    with service.exclusive("audit"):
+        with service.exclusive("admin_rotate"):
             pass
         second = await client.post("/v1/admin/audit")
     assert second.status_code == 429

@@ -10,6 +10,8 @@ import asyncio
 import hashlib
 import json
 import re
+from collections import Counter
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -84,6 +86,7 @@ class Call:
         self.service = service
         self.principal = principal
         self._document: dict[str, Any] | None = None
+        self._headers: dict[bytes, bytes] = dict(reversed(list(request.scope["headers"])))
 
     @property
     def engine(self) -> Engine:
@@ -97,7 +100,7 @@ class Call:
         Raises:
             Unauthorized: it names another one than the token's.
         """
-        bound, named = self.principal.namespace, self.request.headers.get(NAMESPACE)
+        bound, named = self.principal.namespace, self.header(NAMESPACE)
         if bound is not None and named not in (None, bound):
             raise errors.Unauthorized(f"This token is for the namespace {bound!r} only.")
         return bound if named is None else named
@@ -136,7 +139,7 @@ class Call:
 
     async def masked(self, command: Command[R], outcome: R) -> R:
         """An outcome as whoever asks may see it: without waitpoint tokens, unless they may use them."""
-        knows = KNOW_TOKENS | {Role.SUBMIT} if isinstance(command, HANDED_OVER) else KNOW_TOKENS
+        knows = KNOW_TOKENS | {Role.SUBMIT} if type(command) in HANDED_OVER else KNOW_TOKENS
         if self.principal.may(knows) or not may_hold_tokens(outcome):
             return outcome
         keys = await self.engine.execute(ListWaitpointHmacKidsArgs())
@@ -150,7 +153,7 @@ class Call:
         Raises:
             InvalidInput: it has other characters than visible ones of ASCII, or too many.
         """
-        given = self.request.headers.get(REQUEST_ID)
+        given = self.header(REQUEST_ID)
         if given is not None and not _REQUEST_ID.fullmatch(given):
             raise errors.InvalidInput(field="Idempotency-Key", rule="up to 256 visible ASCII characters")
         return given
@@ -161,6 +164,11 @@ class Call:
         return f"{hashlib.sha256(given.encode()).hexdigest()}/{position}" if given else None
 
     # What the request says
+
+    def header(self, name: str) -> str | None:
+        """The first header with this lower-case name."""
+        value = self._headers.get(name.encode())
+        return None if value is None else value.decode("latin-1")
 
     def path(self, name: str) -> str:
         """A part of the path, decoded."""
@@ -205,8 +213,8 @@ class Call:
             Refused: a parameter is there twice.
         """
         _ = self.request_id
-        parameters = self.request.query_params
-        if len(parameters.multi_items()) > len(parameters):
+        parameters = self.request.query_params if self.request.scope["query_string"] else None
+        if parameters and len(parameters.multi_items()) > len(parameters):
             raise refused(400, "invalid query: each parameter at most once")
 
     async def body(self) -> bytes:
@@ -216,22 +224,23 @@ class Call:
             Refused: it is too long, too slow, or JSON that others may read differently.
         """
         data = await self._read_body()
-        doubt = ambiguity_of(data) if self.content_type() == JSON else None
-        if doubt is not None:
-            raise refused(400, "invalid JSON: Bad Request", detail=doubt)
+        if self.content_type() == JSON:
+            _require_unambiguous(data)
         return data
 
     async def _read_body(self) -> bytes:
         self.check_declared_length()
-        limit = self.route.body_bytes_max
-        parts, size = [], 0
+        parts, size, has_more = [], 0, True
         try:
             async with asyncio.timeout(self.service.options.body_timeout_ms / 1_000):
-                async for part in self.request.stream():
-                    size += len(part)
-                    if size > limit:
+                while has_more:
+                    message = await self.request.receive()
+                    if message["type"] != "http.request":
+                        raise refused(400, "the client left before its body was complete")
+                    parts.append(message.get("body", b""))
+                    size, has_more = size + len(parts[-1]), message.get("more_body", False)
+                    if size > self.route.body_bytes_max:
                         raise self._too_large()
-                    parts.append(part)
         except TimeoutError:
             raise refused(408, "request body timed out") from None
         return b"".join(parts)
@@ -242,7 +251,7 @@ class Call:
         Raises:
             Refused: it is too long.
         """
-        declared = self.request.headers.get("content-length", "0")
+        declared = self._headers.get(b"content-length", b"0")
         if not declared.isdigit() or len(declared) > _DIGITS_MAX or int(declared) > self.route.body_bytes_max:
             raise self._too_large()
 
@@ -250,30 +259,34 @@ class Call:
         limit, path = self.route.body_bytes_max, self.route.template
         return refused(413, "payload_too_large", limit_bytes=limit, route=path)
 
-    async def json(self) -> dict[str, Any]:
+    async def json(self, *, has_payload: bool = False) -> dict[str, Any]:
         """The body as a JSON object. It is read once, however often it is asked for.
+
+        Args:
+            has_payload: whether a payload that is an array of numbers may be given as bytes.
 
         Raises:
             Refused: it is no JSON, or no object.
         """
-        if self._document is None:
-            self._document = await self._read_document()
-        return self._document
-
-    async def _read_document(self) -> dict[str, Any]:
+        if self._document is not None:
+            return self._document
         if self.content_type() != JSON:
             raise refused(415, "invalid JSON: Unsupported Media Type", detail=f"send Content-Type: {JSON}")
+        data = await self._read_body()
+        data, payload = _split_payload(data) if has_payload else (data, {})
+        _require_unambiguous(data)
         try:
-            found = msgspec.json.decode(await self.body())
+            found = msgspec.json.decode(data)
         except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
             raise refused(400, "invalid JSON: Bad Request", detail=str(error)) from error
         if not isinstance(found, dict):
             raise _unprocessable("the body must be an object")
-        return found
+        self._document = found | payload
+        return self._document
 
     def content_type(self) -> str:
         """The form of the body, without its parameters."""
-        return self.request.headers.get("content-type", "").partition(";")[0].strip().lower()
+        return (self.header("content-type") or "").partition(";")[0].strip().lower()
 
     async def document(self, kind: type[T]) -> T:
         """What a body in plain JSON describes.
@@ -292,7 +305,7 @@ class Call:
         Raises:
             Refused: the body has another id than the path, or does not describe such a command.
         """
-        return read_as(kind, _merged(await self.json(), fields))
+        return read_as(kind, _merged(await self.json(has_payload=True), fields))
 
     # What the answer says
 
@@ -307,45 +320,50 @@ _DIGITS_MAX: Final = 18
 _INTEGER_DIGITS_MAX: Final = 308
 """What a floating-point number can hold, which is all that many readers of JSON have."""
 _DIGITS_AS_ZEROS: Final = bytes.maketrans(b"123456789", b"000000000")
-_PAYLOAD_NUMBERS: Final = re.compile(rb'payload": ?\[[0-9, ]*\]')
-"""Most of a body, and without names. A quote behind a letter ends a string, so this is never inside one."""
+_PAYLOAD_NAME: Final = re.compile(rb'payload": ?(?=\[)')
+_decode_numbers: Final = msgspec.json.Decoder(list[int]).decode
 
 
-class _Ambiguous(ValueError):
-    """JSON that others may read differently."""
+def _split_payload(data: bytes) -> tuple[bytes, dict[str, bytes]]:
+    """Take an array of bytes out of a JSON object, so that what is most of the body is parsed only once.
 
+    Whatever is no such array, or no member of the outermost object, stays where it is.
 
-def ambiguity_of(data: bytes) -> str | None:
-    """Why others may read this JSON differently than we do; None if they cannot, or if it is no JSON.
-
-    >>> ambiguity_of(b'{"role": "read", "role": "admin"}')
-    "the name 'role' is there twice"
+    >>> _split_payload(b'{"payload": [104, 105], "n": 1}')
+    (b'{"payload": [], "n": 1}', {'payload': b'hi'})
     """
-    read_integer = None
-    if b"0" * (_INTEGER_DIGITS_MAX + 1) in data.translate(_DIGITS_AS_ZEROS):
-        read_integer = _bounded_integer  # which is much slower
-    else:
-        data = _PAYLOAD_NUMBERS.sub(b'payload":[]', data)
-    try:
-        json.loads(data.decode(), object_pairs_hook=_require_distinct, parse_int=read_integer)
-    except _Ambiguous as doubt:
-        return str(doubt)
-    except (ValueError, RecursionError):  # whoever decodes it says what is wrong
-        return None
-    return None
+    if found := _PAYLOAD_NAME.search(data):
+        start, end = found.end(), data.find(b"]", found.end()) + 1
+        with suppress(ValueError, msgspec.DecodeError, RecursionError):
+            *_, name = msgspec.json.decode(data[:start] + b"[]}")  # fails if it is nested
+            return data[:start] + b"[]" + data[end:], {
+                name: bytes(bytearray(_decode_numbers(data[start:end])))
+            }
+    return data, {}
+
+
+def _require_unambiguous(data: bytes) -> None:
+    """Refuse JSON that others may read differently than we do."""
+    has_long_digits = b"0" * (_INTEGER_DIGITS_MAX + 1) in data.translate(_DIGITS_AS_ZEROS)
+    with suppress(ValueError, RecursionError):  # whoever decodes it says what is wrong
+        (_NAMES_AND_NUMBERS if has_long_digits else _NAMES).decode(data.decode())
 
 
 def _require_distinct(pairs: list[tuple[str, Any]]) -> None:
-    seen: set[str] = set()
-    for name, _ in pairs:
-        if name in seen:
-            raise _Ambiguous(f"the name {name[:64]!r} is there twice")
-        seen.add(name)
+    if len(dict(pairs)) < len(pairs):
+        [(name, _)] = Counter(name for name, _ in pairs).most_common(1)
+        raise refused(400, "invalid JSON: Bad Request", detail=f"the name {name[:64]!r} is there twice")
 
 
 def _bounded_integer(digits: str) -> None:
     if len(digits.lstrip("-")) > _INTEGER_DIGITS_MAX:
-        raise _Ambiguous(f"a whole number has more than {_INTEGER_DIGITS_MAX} digits")
+        detail = f"a whole number has more than {_INTEGER_DIGITS_MAX} digits"
+        raise refused(400, "invalid JSON: Bad Request", detail=detail)
+
+
+_NAMES: Final = json.JSONDecoder(object_pairs_hook=_require_distinct)
+_NAMES_AND_NUMBERS: Final = json.JSONDecoder(object_pairs_hook=_require_distinct, parse_int=_bounded_integer)
+"""Much slower."""
 
 
 def whole(text: str, most: int) -> int | None:

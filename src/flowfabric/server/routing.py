@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
@@ -45,7 +46,7 @@ class Parameter(msgspec.Struct, frozen=True):
     required: bool = False
 
 
-class Route(msgspec.Struct, frozen=True, kw_only=True):
+class Route(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """A method and a path, the role it needs, and the function that answers.
 
     One of ``roles`` is needed; there are none for the few routes that are open to everybody.
@@ -67,7 +68,13 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     """The commands of a route that names an operation in its path."""
     body_bytes_max: int = 0
 
-    @property
+    @cached_property
+    def pattern(self) -> re.Pattern[str]:
+        """What matches its paths. Only an idempotency key may have slashes."""
+        path = self.path.replace(".", r"\.").replace("{key}", "(?P<key>.*)")
+        return re.compile(PATH_FIELD.sub(r"(?P<\1>[^/]+)", path))
+
+    @cached_property
     def template(self) -> str:
         """The path as clients know it, with short names for what varies."""
         return PATH_FIELD.sub(lambda found: f"{{{_SHORT.get(found[1], found[1])}}}", self.path)

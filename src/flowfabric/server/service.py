@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import msgspec
@@ -15,7 +15,7 @@ from flowfabric.server.problems import refused
 from flowfabric.server.slots import ConcurrencyLimit, Slot, Tenant
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+    from collections.abc import Callable, Coroutine, Iterable, Iterator
     from contextlib import AbstractContextManager
     from typing import Any
 
@@ -158,8 +158,7 @@ class Service:
         )
         self._streams = ConcurrencyLimit("stream_ops calls", most=options.streams_max)
         self._live = ConcurrencyLimit("live streams", most=options.live_max)
-        self._rotating = False
-        self._auditing = False
+        self._exclusive: set[str] = set()
         self._closing = asyncio.Event()
         self._level_promised = engine.durability.level if engine.durability is not None else ""
 
@@ -223,44 +222,21 @@ class Service:
         """Wait until the server takes no more requests."""
         await self._closing.wait()
 
-    @asynccontextmanager
-    async def rotation_permit(self) -> AsyncIterator[None]:
-        """The only slot for rotating keys.
-
-        Raises:
-            Refused: a rotation is going on.
-        """
-        if self._rotating:
-            raise refused(
-                429,
-                "too many concurrent admin_rotate calls (server max: 1); retry with backoff",
-                retryable=True,
-            )
-        self._rotating = True
-        try:
-            yield
-        finally:
-            self._rotating = False
-
     @contextmanager
-    def audit_permit(self) -> Iterator[None]:
-        """The only slot for an audit, which reads a whole store.
+    def exclusive(self, what: str) -> Iterator[None]:
+        """The only slot for calls of one kind, such as audits, which read a whole store.
 
         Raises:
             Refused: one is going on.
         """
-        if self._auditing:
-            raise refused(
-                429,
-                "too many concurrent audit calls (server max: 1); retry with backoff",
-                kind="resource_exhausted",
-                retryable=True,
-            )
-        self._auditing = True
+        if what in self._exclusive:
+            message = f"too many concurrent {what} calls (server max: 1); retry with backoff"
+            raise refused(429, message, kind="resource_exhausted", retryable=True)
+        self._exclusive.add(what)
         try:
             yield
         finally:
-            self._auditing = False
+            self._exclusive.remove(what)
 
     async def until_closing(self, work: Coroutine[Any, Any, T]) -> T:
         """What the work answers, unless the server ends before.

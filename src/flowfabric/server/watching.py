@@ -7,7 +7,7 @@ logged on the way, so that a complaint about one answer leads to its lines.
 from __future__ import annotations
 
 import logging
-import secrets
+import random
 import time
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
@@ -92,4 +92,4 @@ def request_id_of(headers: list[tuple[bytes, bytes]]) -> str:
     text = given.decode("latin-1")
     if given and len(text) <= REQUEST_ID_CHARS_MAX and text.isascii() and text.isprintable():
         return str(text)
-    return secrets.token_hex(8)
+    return f"{random.getrandbits(64):016x}"  # it names, and guards nothing

@@ -81,7 +81,7 @@ async def read_server(call: Call) -> Response:
 @route("POST", "/v1/admin/audit", Role.ADMIN, statuses={200: AuditReport}, form=Form.PLAIN)
 async def audit_store(call: Call) -> Response:
     """Check the invariants of everything that is stored in the caller's namespace, or in all."""
-    with call.service.audit_permit():
+    with call.service.exclusive("audit"):
         report = await call.wait_for(audit(call.engine, namespace=call.namespace))
     return Response(msgspec.json.encode(report), media_type=JSON)
 
@@ -99,7 +99,7 @@ async def rotate_waitpoint_secret(call: Call) -> Response:
     command = await call.command(RotateWaitpointHmacSecretAllArgs, grace_ms=grace_ms)
     if not command.new_kid or ":" in command.new_kid:
         raise refused(400, "new_kid must be non-empty and must not contain ':'")
-    async with call.service.rotation_permit():
+    with call.service.exclusive("admin_rotate"):
         try:
             async with asyncio.timeout(ROTATION_S):
                 result = await call.execute(command)

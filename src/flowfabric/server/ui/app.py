@@ -72,10 +72,8 @@ class WebPage:
         return Router([StarletteRoute("/ui/static/{name:path}", serve_asset), *map(self._served, rows)])
 
     def _served(self, row: Route) -> StarletteRoute:
-        template = row.template
-
         async def endpoint(request: Request) -> Response:
-            request.scope[TEMPLATE] = template
+            request.scope[TEMPLATE] = row.template
             visit = Visit(request, row, self._service, NOBODY)
             try:
                 response = await _admit(visit)
