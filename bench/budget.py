@@ -71,8 +71,8 @@ def shown(engines: int, reports: int, seconds: float, tally: Tally, conflicts: i
             value=conflicts / reports,
             unit="",
             ceiling=CONFLICTS_MAX,
-            note=f"{tally.contended} reports were made again",
         ),
+        Figure(name=f"refused as contended, {through}", value=tally.contended, unit="", ceiling=0),
     ]
 
 

@@ -9,9 +9,13 @@ from collections import Counter
 
 import msgspec
 
-from bench.growth import BATCH, claim, create, end, suspend
+from bench.growth import BATCH, claim, create, end
 from bench.scene import Figure
 from flowfabric import FlowFabric
+from flowfabric.contracts.conditions import Single
+from flowfabric.contracts.leases import ClaimedWork
+from flowfabric.contracts.suspensions import SuspendExecutionArgs
+from flowfabric.minting import fresh_waitpoint, new_suspension_id
 from flowfabric.stores.valkey import ValkeyStore
 
 COUNT = 2_000
@@ -89,3 +93,22 @@ async def _by_kind(app: FlowFabric) -> Counter[str]:
         kind, _, rest = name.partition(":")
         kinds[f"{kind}:{rest.partition('/')[0]}" if kind in ("record", "keys") else kind] += size
     return kinds
+
+
+async def suspend(app: FlowFabric, claims: tuple[ClaimedWork, ...]) -> None:
+    """Suspend them until somebody sends a signal."""
+    commands = []
+    for held in claims:
+        waitpoint = fresh_waitpoint()
+        commands.append(
+            SuspendExecutionArgs(
+                execution_id=held.execution_id,
+                fence=held.fence,
+                attempt_index=held.attempt_index,
+                suspension_id=new_suspension_id(),
+                waitpoints=(waitpoint,),
+                resume_condition=Single(waitpoint_key=waitpoint.waitpoint_key),
+            )
+        )
+    answers = await app.engine.execute_many(commands)
+    assert not any(isinstance(answer, Exception) for answer in answers), answers[0]

@@ -13,6 +13,7 @@ EXECUTIONS = 4_000
 
 
 async def measure(url: str) -> list[Figure]:
+    """Submit, claim and complete without handlers, which no worker can outrun; then remove it all."""
     app = FlowFabric(url)
     await app.start(scanners=False)
     try:
@@ -24,22 +25,21 @@ async def measure(url: str) -> list[Figure]:
         await asyncio.sleep(0.01)
         app.engine.cache.clear()
 
-        begun, waits = time.perf_counter(), []
-        trimming = asyncio.create_task(_trim(app.engine))
-        while not trimming.done():
-            asked = time.perf_counter() + 0.02
-            await asyncio.sleep(0.02)
-            await app.submit("echo")
-            waits.append(time.perf_counter() - asked)
-        removed = EXECUTIONS / (time.perf_counter() - begun)
-        assert trimming.result()[0] == EXECUTIONS
+        figures, duties, seconds = [], retention_duties(1), 0.0
+        for name, duty in (("executions", duties[0]), ("the log", duties[-1])):
+            begun, waits = time.perf_counter(), []
+            trimming = asyncio.create_task(sweep(app.engine, duty))
+            while not trimming.done():
+                asked = time.perf_counter() + 0.02
+                await asyncio.sleep(0.02)
+                await app.submit("echo")
+                waits.append((time.perf_counter() - asked) * 1_000)
+            took = time.perf_counter() - begun
+            seconds += took
+            label, note = f"slowest submission, trimming {name}", f"{trimming.result() / took:,.0f} removed/s"
+            figures.append(Figure(name=label, value=max(waits), unit="ms", ceiling=50, note=note))
+        assert await app.runs(state="completed").count() == 0
     finally:
         await app.stop()
-    return [
-        Figure(name="executions removed, with their events", value=removed, unit="1/s", floor=ended),
-        Figure(name="slowest submission meanwhile", value=max(waits) * 1_000, unit="ms", ceiling=50),
-    ]
-
-
-async def _trim(engine) -> list[int]:
-    return [await sweep(engine, duty) for duty in retention_duties(1)]
+    label = "executions removed, with their events"
+    return [Figure(name=label, value=EXECUTIONS / seconds, unit="1/s", floor=ended), *figures]
