@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections import Counter
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from flowfabric import errors
 from flowfabric.contracts.limits import DAY_MS, OPERATOR_LOG_RETENTION_MS
@@ -40,15 +41,18 @@ from flowfabric.core.records import (
     kind_of,
 )
 from flowfabric.core.rules.retention import KEPT, LOOK_AT_TREE, REMOVING, flow_due_at
+from flowfabric.core.work import Envelope
 from flowfabric.engine.children import has_open_descendants
 from flowfabric.engine.listing import load_records
-from flowfabric.engine.operations import operation
+from flowfabric.engine.operations import decide_one, operation, unwrap
 from flowfabric.engine.outbox import apply_pending_release, forget_pending_release
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from flowfabric.contracts.base import Command
-    from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
+    from flowfabric.stores.base import Store
 
 log = logging.getLogger("flowfabric.retention")
 
@@ -56,115 +60,143 @@ RECORDS_PER_STEP: Final = 100
 LARGE_RECORDS_PER_STEP: Final = 10
 """Records with payloads are loaded before they are removed, so only few at once."""
 EVENTS_PER_STEP: Final = 500
-PAGE: Final = 20
-"""How many executions or flows are removed side by side: their first steps share one commit."""
+PAGE: Final = 1_000
+"""How many entries of what is due are read at once."""
+PIECE_MIN: Final = 16
+PIECE_MAX: Final = 128
+PIECE_S: Final = 0.015
+"""Executions are removed in pieces that share a commit, and that are sized to take about so long."""
+
+_Removal = RemoveExecutionArgs | RemoveFlowArgs
+_FLOWS_OWN: Final = (Flow.KIND, FlowProgress.KIND)
+_SCANNER: Final = Envelope(request_id="retention", actor="scanner")
+"""A removal has no subject that would remember its request id."""
 
 
-# One execution, one flow
+# Executions and flows
+
+
+async def trim_executions(engine: Context, trims: Sequence[Any], envelope: Envelope = _SCANNER) -> list[Any]:
+    """Carry out many ``TrimExecutionArgs``. Each has its outcome, or the exception that stopped it.
+
+    A piece takes one listing, one load and one commit. Only what needs more steps goes on by itself.
+    """
+    answers: list[Any] = []
+    size = PIECE_MIN
+    while piece := trims[len(answers) : len(answers) + size]:
+        began = time.perf_counter()
+        listings = await _list_owned(engine.store, [trim.execution_id for trim in piece])
+        steps = {
+            place: _next_step(_removal(trim), owned)
+            for place, (trim, owned) in enumerate(zip(piece, listings, strict=True))
+            if not _pending_releases(owned)
+        }
+        decided = await engine.decide([(step, envelope) for step in steps.values()])
+        settled = {
+            place: answer
+            for place, answer in zip(steps, decided, strict=True)
+            if isinstance(answer, Exception) or answer.action not in (REMOVING, LOOK_AT_TREE)
+        }
+        rest = {
+            place: trim_execution(engine, trim, envelope)
+            for place, trim in enumerate(piece)
+            if place not in settled
+        }
+        settled.update(zip(rest, await asyncio.gather(*rest.values(), return_exceptions=True), strict=True))
+        answers += [settled[place] for place in range(len(piece))]
+        is_quick = time.perf_counter() - began < PIECE_S
+        size = min(size + PIECE_MIN, PIECE_MAX) if is_quick else max(size * 3 // 4, PIECE_MIN)
+    return answers
 
 
 @operation(TrimExecutionArgs)
 async def trim_execution(engine: Context, args: TrimExecutionArgs, envelope: Envelope) -> RetentionSettled:
     """Remove an execution whose retention is over, with all its records and frames."""
-    asked = RemoveExecutionArgs(
-        execution_id=args.execution_id,
-        retention_ms=args.retention_ms,
-        failed_retention_ms=args.failed_retention_ms,
-    )
-    answer = await _remove_all(engine, asked, args.execution_id, (Execution,), envelope)
+    answer = await _remove_all(engine, _removal(args), args.execution_id, envelope)
     if answer.action != LOOK_AT_TREE:
         return answer
-    asked = replace(asked, is_tree_open=await has_open_descendants(engine, args.execution_id))
-    return await _remove_all(engine, asked, args.execution_id, (Execution,), envelope)
+    asked = replace(_removal(args), is_tree_open=await has_open_descendants(engine, args.execution_id))
+    return await _remove_all(engine, asked, args.execution_id, envelope)
 
 
 @operation(TrimFlowArgs)
 async def trim_flow(engine: Context, args: TrimFlowArgs, envelope: Envelope) -> RetentionSettled:
     """Remove a flow whose retention is over, with its members, edges and joins."""
     identity = args.flow_identity
-    asked = RemoveFlowArgs(
-        flow_identity=identity,
-        retention_ms=args.retention_ms,
-        failed_retention_ms=args.failed_retention_ms,
-    )
-    flow = await _loaded_flow(engine, identity)
-    kept = 0 if flow is None else await _members_kept_until(engine, flow, asked)
-    begun = await _step(engine, replace(asked, members_kept_until=kept), envelope)
-    if begun.action != REMOVING or flow is None:
+    asked = RemoveFlowArgs(**asdict(args))
+    [flow] = await load_records(engine.store, [key_for(Flow, identity)])
+    kept = await _members_kept_until(engine, flow, asked) if isinstance(flow, Flow) else 0
+    begun = await decide_one(engine, replace(asked, members_kept_until=kept), envelope)
+    if begun.action != REMOVING or not isinstance(flow, Flow):
         return begun
     executions = 0
-    for start in range(0, flow.node_count, PAGE):
+    for start in range(0, flow.node_count, PIECE_MAX):
         members = await _members(engine, flow, start)
         trims = [TrimExecutionArgs(execution_id=one, retention_ms=args.retention_ms) for one in members]
-        answers = await asyncio.gather(*(trim_execution(engine, trim, envelope) for trim in trims))
+        answers = _outcomes(await trim_executions(engine, trims, envelope))
         executions += sum(answer.executions for answer in answers)
         if any(answer.action == KEPT for answer in answers):
             # A member runs again; the next sweep looks whether it has ended.
             return replace(begun, executions=executions)
-    ended = await _remove_all(engine, asked, identity, (Flow, FlowProgress), envelope)
+    ended = await _remove_all(engine, asked, identity, envelope)
     return replace(ended, executions=executions)
 
 
+def _removal(trim: TrimExecutionArgs) -> RemoveExecutionArgs:
+    return RemoveExecutionArgs(**asdict(trim))
+
+
 async def _remove_all(
-    engine: Context,
-    asked: RemoveExecutionArgs | RemoveFlowArgs,
-    identity: str,
-    last: tuple[type[Any], ...],
-    envelope: Envelope,
+    engine: Context, asked: _Removal, identity: str, envelope: Envelope
 ) -> RetentionSettled:
-    """Remove step by step all records below an identity, those of the last kinds at the very end."""
-    core = {key_for(record_type, identity) for record_type in last}
+    """Remove step by step all records below an identity, its own at the very end.
+
+    Raises:
+        FlowFabricError: a quota policy cannot be told of a release now. The execution is kept until it can.
+    """
     while True:
-        owned = await engine.store.list_owned(identity, limit=RECORDS_PER_STEP + len(core) + 1)
-        if debts := [key for key in owned if kind_of(key) == PendingRelease.KIND]:
-            await _pay(engine, debts)
+        [owned] = await _list_owned(engine.store, [identity])
+        if releases := _pending_releases(owned):  # nobody else would tell the quota policies
+            for command in (apply_pending_release, forget_pending_release):
+                _outcomes(await engine.execute_unbounded([command(release) for release in releases]))
             continue
-        keys = _one_step([key for key in owned if key not in core])
-        step = replace(asked, keys=keys, last=len(keys) + len(core & set(owned)) == len(owned))
-        answer = await _step(engine, step, envelope)
+        answer = await decide_one(engine, _next_step(asked, owned), envelope)
         if answer.action != REMOVING:
             return answer
 
 
-async def _pay(engine: Context, debts: list[Key]) -> None:
-    """Tell the quota policies first which admissions are not needed any more; nobody else would.
-
-    Raises:
-        FlowFabricError: a policy cannot be told now. The execution is kept until it can.
-    """
-    members = [debt.partition("/")[2] for debt in debts]
-    for command in (apply_pending_release, forget_pending_release):
-        for answer in await engine.execute_unbounded([command(member) for member in members]):
-            if isinstance(answer, Exception):
-                raise answer
+async def _list_owned(store: Store, identities: list[str]) -> list[list[Key]]:
+    """The records of each: more than one step removes, if there are more."""
+    limit = RECORDS_PER_STEP + len(_FLOWS_OWN) + 1
+    if list_many := getattr(store, "list_owned_many", None):
+        return list(await list_many(identities, limit=limit))
+    return [await store.list_owned(identity, limit=limit) for identity in identities]
 
 
-def _one_step(keys: list[Key]) -> tuple[Key, ...]:
-    """As many of the keys as one commit removes."""
-    chosen: list[Key] = []
+def _pending_releases(owned: list[Key]) -> list[str]:
+    return [key.partition("/")[2] for key in owned if kind_of(key) == PendingRelease.KIND]
+
+
+def _next_step(asked: _Removal, owned: list[Key]) -> _Removal:
+    """The command that removes as many of these records as one commit should."""
+    own = _FLOWS_OWN if isinstance(asked, RemoveFlowArgs) else (Execution.KIND,)
+    keys: list[Key] = []
     large = 0
-    for key in keys[:RECORDS_PER_STEP]:
-        large += RECORD_TYPES[kind_of(key)].LARGE
-        if large > LARGE_RECORDS_PER_STEP:
-            break
-        chosen.append(key)
-    return tuple(chosen)
+    for key in owned:
+        if (kind := kind_of(key)) not in own:
+            large += RECORD_TYPES[kind].LARGE
+            if large > LARGE_RECORDS_PER_STEP or len(keys) == RECORDS_PER_STEP:
+                return replace(asked, keys=tuple(keys))
+            keys.append(key)
+    return replace(asked, keys=tuple(keys), last=True)
 
 
-async def _step(engine: Context, command: Command[RetentionSettled], envelope: Envelope) -> RetentionSettled:
-    [answer] = await engine.decide([(command, envelope)])
-    if isinstance(answer, Exception):
-        raise answer
-    settled: RetentionSettled = answer
-    return settled
+def _outcomes(answers: list[Any]) -> list[Any]:
+    """Raise the first answer that is an exception."""
+    return [unwrap(answer) for answer in answers]
 
 
 # Members
-
-
-async def _loaded_flow(engine: Context, identity: str) -> Flow | None:
-    [flow] = await load_records(engine.store, [key_for(Flow, identity)])
-    return flow if isinstance(flow, Flow) else None
 
 
 async def _members_kept_until(engine: Context, flow: Flow, asked: RemoveFlowArgs) -> int:
@@ -175,7 +207,7 @@ async def _members_kept_until(engine: Context, flow: Flow, asked: RemoveFlowArgs
     if flow.removing_since is not None or due_at is None or due_at > now:
         return 0
     latest = 0
-    for start in range(0, flow.node_count, PAGE):
+    for start in range(0, flow.node_count, PIECE_MAX):
         keys = [key_for(Execution, member) for member in await _members(engine, flow, start)]
         found = [one for one in await load_records(engine.store, keys) if isinstance(one, Execution)]
         latest = max([latest, *map(kept_until, found)])
@@ -184,7 +216,7 @@ async def _members_kept_until(engine: Context, flow: Flow, asked: RemoveFlowArgs
 
 async def _members(engine: Context, flow: Flow, start: int) -> list[str]:
     """The executions of one page of members."""
-    places = range(start, min(start + PAGE, flow.node_count))
+    places = range(start, min(start + PIECE_MAX, flow.node_count))
     keys = [key_for(FlowMember, f"{flow.identity}/{place}") for place in places]
     members = await load_records(engine.store, keys)
     return [member.execution_id for member in members if isinstance(member, FlowMember)]
@@ -224,9 +256,7 @@ async def trim_operator_log(engine: Context, retention_ms: int) -> int:
         return 0
     upto = old[-1].sequence
     told = LogActArgs(act="log_trimmed", namespace="", told={"entries": len(old), "upto": upto})
-    [answer] = await engine.execute_unbounded([told])
-    if isinstance(answer, Exception):
-        raise answer
+    _outcomes(await engine.execute_unbounded([told]))
     await store.forget_events(Family.OPERATOR, upto)
     return len(old)
 
@@ -245,9 +275,7 @@ async def trim_retention(engine: Context, args: TrimRetentionArgs, envelope: Env
         raise errors.Unauthorized("Retention concerns all namespaces. Ask without being bound to one.")
     # Logged before anything is removed: what follows are many commits, and any may be the last.
     logged = LogActArgs(act="retention_trimmed", namespace="", told={"retention_ms": args.retention_ms})
-    [answer] = await engine.execute_unbounded([logged], actor=envelope.actor)
-    if isinstance(answer, Exception):
-        raise answer
+    _outcomes(await engine.execute_unbounded([logged], actor=envelope.actor))
     counts: Counter[str] = Counter()
     for scope in RETENTION_SCOPES:
         await _trim_due(engine, scope, args, counts)
@@ -264,16 +292,20 @@ async def _trim_due(engine: Context, scope: str, args: TrimRetentionArgs, counts
     """Trim what one scope of the index says is due, until the limit of the pass is reached."""
     upto = await engine.store.now() - (0 if scope == OWN_SCOPE else args.retention_ms)
     after: tuple[int, str] | None = None
+    size = PIECE_MIN if scope == FLOW_SCOPE else PAGE
     while (left := args.limit - counts["looked"]) > 0:
         page = await engine.store.read_index(
-            RETENTION_SCOPES[scope], scope, after=after, upto=upto, limit=min(PAGE, left)
+            RETENTION_SCOPES[scope], scope, after=after, upto=upto, limit=min(size, left)
         )
         if not page:
             return
         commands = [
             trim_command(scope, member, args.retention_ms, args.failed_retention_ms) for _, member in page
         ]
-        for (_, member), answer in zip(page, await engine.execute_unbounded(commands), strict=True):
+        trimming = (
+            engine.execute_unbounded(commands) if scope == FLOW_SCOPE else trim_executions(engine, commands)
+        )
+        for (_, member), answer in zip(page, await trimming, strict=True):
             if isinstance(answer, Exception):
                 log.warning("retention: %s: %s", member, answer)
             else:

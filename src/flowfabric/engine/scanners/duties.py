@@ -36,7 +36,7 @@ from flowfabric.core.rules.creation import RESERVATION_GRACE_MS
 from flowfabric.engine.backfill import backfill_indexes
 from flowfabric.engine.outbox import apply_pending_release, cancel_member, deliver, forget_pending_release
 from flowfabric.engine.retention import PAGE as RETENTION_PAGE
-from flowfabric.engine.retention import trim_command, trim_log
+from flowfabric.engine.retention import PIECE_MIN, trim_command, trim_executions, trim_log
 from flowfabric.stores.base import split_tag
 
 if TYPE_CHECKING:
@@ -67,6 +67,8 @@ class Duty(msgspec.Struct, frozen=True, kw_only=True):
     """How long after its instant an entry is due."""
     page: int = PAGE
     """How many entries are done side by side."""
+    execute: Callable[[Engine, list[Command[Any]]], Awaitable[list[Any]]] | None = None
+    """Carries out the commands of a page, where that is cheaper than one by one."""
     whole: Callable[[Engine], Awaitable[int]] | None = None
     """Does the duty without an index of instants. Returns how much there was to do."""
     timers: tuple[Duty, ...] = ()
@@ -277,7 +279,8 @@ def retention_duties(retention_ms: int, failed_retention_ms: int | None = None) 
                 scope=scope,
                 grace_ms=grace_ms,
                 interval_ms=60_000,
-                page=RETENTION_PAGE,
+                page=PIECE_MIN if scope == indexes.FLOW_SCOPE else RETENTION_PAGE,
+                execute=None if scope == indexes.FLOW_SCOPE else trim_executions,
                 command=partial(
                     trim_command,
                     scope,

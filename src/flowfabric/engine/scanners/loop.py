@@ -138,9 +138,9 @@ async def _sweep(engine: Engine, duty: Duty, upto: int) -> Counter[str]:
         for part in duty.parts:
             if members := [member for at, name, member in entries if name == part.name and at <= upto]:
                 seen[part.name] += len(members)
-                done = await _carry_out(engine, part.name, part.command, members)
+                done = await _carry_out(engine, part, part.command, members)
                 if part.forget is not None:
-                    await _carry_out(engine, part.name, part.forget, done)
+                    await _carry_out(engine, part, part.forget, done)
         after = page[-1]
     return seen
 
@@ -161,13 +161,14 @@ async def entries_of(store: Store, duty: Duty, rows: list[tuple[int, str]]) -> l
 
 
 async def _carry_out(
-    engine: Engine, name: str, command: Callable[[str], Command[Any]], members: list[str]
+    engine: Engine, duty: Duty, command: Callable[[str], Command[Any]], members: list[str]
 ) -> list[str]:
     """Issue one command for each member. Returns the members whose command was carried out."""
-    answers = await engine.execute_unbounded([command(member) for member in members])
+    commands = [command(member) for member in members]
+    answers = await (duty.execute(engine, commands) if duty.execute else engine.execute_unbounded(commands))
     for member, answer in zip(members, answers, strict=True):
         if isinstance(answer, Exception):
-            log.warning("%s: %s: %s", name, member, answer)
+            log.warning("%s: %s: %s", duty.name, member, answer)
     return [
         member for member, answer in zip(members, answers, strict=True) if not isinstance(answer, Exception)
     ]
