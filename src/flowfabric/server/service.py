@@ -223,15 +223,19 @@ class Service:
         await self._closing.wait()
 
     @contextmanager
-    def exclusive(self, what: str) -> Iterator[None]:
+    def exclusive(self, what: str, **told: str) -> Iterator[None]:
         """The only slot for calls of one kind, such as audits, which read a whole store.
+
+        Args:
+            what: the kind of call.
+            told: further fields of the refusal.
 
         Raises:
             Refused: one is going on.
         """
         if what in self._exclusive:
             message = f"too many concurrent {what} calls (server max: 1); retry with backoff"
-            raise refused(429, message, kind="resource_exhausted", retryable=True)
+            raise refused(429, message, **told, retryable=True)
         self._exclusive.add(what)
         try:
             yield

@@ -51,7 +51,7 @@ class GuardedProtocol(HttpToolsProtocol):
         self._head_bytes = 0
         self._head_timer: asyncio.TimerHandle | None = None
         self._rest_timer: asyncio.TimerHandle | None = None
-        self._is_arriving = False
+        self._is_arriving = self._is_in_head = False
         self._expect_head()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -68,13 +68,14 @@ class GuardedProtocol(HttpToolsProtocol):
                 self._give_up("431 Request Header Fields Too Large")
                 return
         super().data_received(data)
+        if self._is_in_head:  # nearly every head comes in one piece, and needs no timer
+            self._expect_head()
 
     def on_message_begin(self) -> None:
         """A request begins."""
         super().on_message_begin()
-        self._is_arriving = True
+        self._is_arriving = self._is_in_head = True
         self.scope[ABORT] = self.transport.abort  # type: ignore[typeddict-unknown-key]
-        self._expect_head()
 
     def on_headers_complete(self) -> None:
         """The head is there.
@@ -113,7 +114,7 @@ class GuardedProtocol(HttpToolsProtocol):
             self._head_timer = self.loop.call_later(timeout, self._give_up, "408 Request Timeout")
 
     def _head_arrived(self) -> None:
-        self._head_bytes = 0
+        self._head_bytes, self._is_in_head = 0, False
         if self._head_timer is not None:
             self._head_timer.cancel()
             self._head_timer = None

@@ -81,7 +81,7 @@ async def read_server(call: Call) -> Response:
 @route("POST", "/v1/admin/audit", Role.ADMIN, statuses={200: AuditReport}, form=Form.PLAIN)
 async def audit_store(call: Call) -> Response:
     """Check the invariants of everything that is stored in the caller's namespace, or in all."""
-    with call.service.exclusive("audit"):
+    with call.service.exclusive("audit", kind="resource_exhausted"):
         report = await call.wait_for(audit(call.engine, namespace=call.namespace))
     return Response(msgspec.json.encode(report), media_type=JSON)
 
