@@ -22,6 +22,7 @@ import msgspec
 from bench.scene import Figure, fresh_place, fresh_postgres, fresh_sqlite, fresh_valkey, fsync_us, task_us
 
 NAMES = (
+    "startup",
     "core",
     "throughput",
     "latency",
@@ -122,7 +123,7 @@ def _line(figure: Figure) -> str:
     if figure.floor is not None:
         bound = f"floor {figure.floor:,.0f}"
     if figure.ceiling is not None:
-        bound = f"ceiling {figure.ceiling:,.1f}"
+        bound = f"ceiling {figure.ceiling:,g}"
     verdict = "" if not bound else ("ok" if figure.holds else "MISSED")
     return f"{figure.name:<44} {figure.value:>10,.2f} {figure.unit:<4} {bound:<16} {verdict:<7} {figure.note}"
 

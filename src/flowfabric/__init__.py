@@ -71,11 +71,11 @@ if not TYPE_CHECKING:  # or every name would seem to be there
         "dependencies",
         "run",
         "runs",
-        "task",
         "flows",
         "timing",
         "schedules",
         "app",
+        "task",
     )
 
     def __getattr__(name: str) -> object:

@@ -21,7 +21,6 @@ from flowfabric.contracts.events import FROM_START
 from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.streams import FRAMES_REMOVED, StreamFrame, TailFramesArgs
-from flowfabric.contracts.wire import to_wire
 from flowfabric.engine.topics import execution_topic
 from flowfabric.sse import END, Message, encoded, heartbeat
 
@@ -302,4 +301,6 @@ def _progress_of(view: RunView) -> dict[str, Any] | None:
 
 def frame_message(frame: StreamFrame, attempt_index: int, place: str) -> Message:
     """A frame as live routes send it."""
+    from flowfabric.contracts.wire import to_wire  # noqa: PLC0415 - it loads most contracts
+
     return Message("frame", {**to_wire(frame), "attempt_index": attempt_index}, place)

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from flowfabric.core.tokens import personal_token
 from flowfabric.errors import InvalidInput
 from flowfabric.settings import variable
 
@@ -69,6 +68,8 @@ def make_link(
         InvalidInput: nobody has said where the server is, or the link would be too long.
         TypeError: a payload has no JSON form.
     """
+    from flowfabric.core.tokens import personal_token  # noqa: PLC0415 - it loads all records
+
     base = public_url or variable("FF_PUBLIC_URL") or ""
     if not base.startswith(("http://", "https://")):
         raise InvalidInput(

@@ -19,6 +19,16 @@ ff = FlowFabric("sqlite:///never-opened.db")
 async def greet(task: Task, name: str) -> str:
     return f"hello {name}"
 """
+SUBMIT = """
+import asyncio
+from flowfabric import FlowFabric, Task
+
+async def main():
+    async with FlowFabric("memory://") as ff:
+        await ff.submit("greet")
+
+asyncio.run(main())
+"""
 HELP = """
 from flowfabric.cli import main
 
@@ -38,6 +48,19 @@ def test_declaring_handlers_loads_no_rule_no_store_and_no_driver() -> None:
     loaded = loaded_by(DECLARE)
     assert "flowfabric.handlers" in loaded
     assert [name for name in loaded if name.startswith((*ENGINE, *DRIVERS))] == []
+
+
+def test_the_app_alone_loads_nothing_that_only_handlers_or_stores_need() -> None:
+    unneeded = {"flowfabric.task", "flowfabric.core.records", "flowfabric.contracts.wire"}
+    assert loaded_by("from flowfabric import FlowFabric") & unneeded == set()
+
+
+def test_submitting_loads_no_worker_no_other_store_and_nothing_for_schedules() -> None:
+    loaded = loaded_by(SUBMIT)
+    assert "flowfabric.stores.memory" in loaded
+    assert (
+        loaded & {"flowfabric.worker", "flowfabric.server", "cronsim", "zoneinfo", "email", *DRIVERS} == set()
+    )
 
 
 def test_help_loads_nothing_but_the_command_line() -> None:

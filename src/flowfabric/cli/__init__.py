@@ -7,6 +7,7 @@ to standard output, everything else to standard error, so that output can be pip
 
 from __future__ import annotations
 
+import gc
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -31,4 +32,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     except SystemExit as stop:
         return int(stop.code or 0)
     module, _, name = arguments.carried_out_by.partition(":")
-    return run_guarded(lambda: getattr(import_module(module), name)(arguments))
+
+    def carry_out() -> int:
+        verb = getattr(import_module(module), name)
+        if argv is None:  # the process is ours: no collection, nor the one at exit, need look at our modules
+            gc.freeze()
+        return int(verb(arguments))
+
+    return run_guarded(carry_out)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import sys
-import traceback
 from io import TextIOWrapper
 from typing import TYPE_CHECKING, Any, Final
 
@@ -50,7 +49,7 @@ def run_guarded(carry_out: Callable[[], int]) -> int:
         return INTERRUPTED
     except Exception as error:  # noqa: BLE001 - the last place that can say it in words
         if os.environ.get("FF_DEBUG"):
-            traceback.print_exc()
+            sys.__excepthook__(type(error), error, error.__traceback__)
         print_failure(error)
         return exit_code_of(error)
     return code

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, tzinfo
 from typing import Annotated, Final, TypeAlias
-from zoneinfo import ZoneInfo
 
-from cronsim import CronSim, CronSimError
 from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Outcome, Value
@@ -78,6 +76,8 @@ class ScheduleTiming(Value):
         Raises:
             InvalidInput: this machine does not know it.
         """
+        from zoneinfo import ZoneInfo  # noqa: PLC0415 - few programs need it
+
         try:
             return UTC if self.tz == "UTC" else ZoneInfo(self.tz)
         except (KeyError, ValueError, OSError):
@@ -97,6 +97,8 @@ class ScheduleTiming(Value):
             return
         if self.every_ms:
             raise InvalidInput(field="every_ms", rule="a cron expression or a period, not both")
+        from cronsim import CronSim, CronSimError  # noqa: PLC0415 - few programs need it
+
         rule = "five fields (minute, hour, day of month, month, day of week), such as '30 2 * * MON-FRI'"
         if len(self.cron.split()) == _CRON_FIELDS:
             try:

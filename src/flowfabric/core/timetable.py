@@ -7,8 +7,6 @@ from datetime import datetime, timedelta, timezone
 from itertools import count, islice, takewhile
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from cronsim import CronSim
-
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
@@ -25,6 +23,8 @@ def times_after(timing: ScheduleTiming, after: int) -> Iterator[int]:
     if not timing.cron:
         yield from count(after - after % timing.every_ms + timing.every_ms, timing.every_ms)
         return
+    from cronsim import CronSim  # noqa: PLC0415 - few programs need it
+
     for moment in CronSim(timing.cron, datetime.fromtimestamp(after // 1_000, timing.zone)):
         at = round(moment.timestamp()) * 1_000
         # Asked in the second pass of a repeated hour, cronsim answers with a time of the first.

@@ -17,7 +17,6 @@ import random
 import time
 from contextlib import contextmanager, suppress
 from datetime import UTC
-from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -268,6 +267,8 @@ def _retry_after_ms(text: str, now: int) -> int | None:
     try:
         seconds = float(text)
     except ValueError:
+        from email.utils import parsedate_to_datetime  # noqa: PLC0415 - slow to load, rarely needed
+
         moment = parsedate_to_datetime(text)
         return _bounded(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1_000 - now)
     return _bounded(seconds * 1_000) if 0 <= seconds < math.inf else None
