@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from random import Random
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias
 from unittest import mock
+from uuid import UUID
 
 import msgspec
 
@@ -260,7 +261,9 @@ def _require_quiet_refusal(step: Step, answers: list[Any], commits: list[Commit]
 @contextmanager
 def same_ids(seed: int) -> Iterator[None]:
     """Let everything that is minted meanwhile follow from a number."""
-    with mock.patch.object(minting, "_draw", partial(Random(seed).randbytes, 16)):
+    random = Random(seed)
+    supply = SimpleNamespace(pop=lambda: str(UUID(bytes=random.randbytes(16), version=4)))
+    with mock.patch.object(minting, "_unused", supply):
         yield
 
 
