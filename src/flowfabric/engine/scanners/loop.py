@@ -82,33 +82,28 @@ class Scanners:
 
     async def _sweep_and_wait(self, duty: Duty, changes: Subscription) -> None:
         began = time.perf_counter()
-        upto = await self._engine.store.now() - duty.grace_ms
-        entries = await _sweep(self._engine, duty, upto)
+        store, entries, pause_ms = self._engine.store, Counter[str](), duty.interval_ms
+        if duty.whole is not None:
+            entries[duty.name] = await duty.whole(self._engine)
+        elif upcoming := await store.read_index(duty.index, duty.scope, limit=1):
+            upto = await store.now() - duty.grace_ms
+            if upcoming[0][0] <= upto:
+                entries = await _sweep(self._engine, duty, upto)
+                # What became due meanwhile counts; what the sweep has seen and left where it was does not.
+                upcoming = await store.read_index(duty.index, duty.scope, after=(upto, "\U0010ffff"), limit=1)
+                upto = await store.now() - duty.grace_ms
+            pause_ms = max(1, min(pause_ms, upcoming[0][0] - upto)) if upcoming else pause_ms
         self.cycles[duty.name] += 1
         self._swept_at[duty.name] = time.monotonic()
         if self._engine.observer is not None:
             for part in duty.parts:
                 self._engine.observer.swept(part.name, entries[part.name], time.perf_counter() - began)
-        await changes.wait(await self._until_next(duty, upto))
+        await changes.wait(pause_ms)
 
     def _report_failure(self, duty: Duty) -> None:
         if self._engine.observer is not None:
             for part in duty.parts:
                 self._engine.observer.sweep_failed(part.name)
-
-    async def _until_next(self, duty: Duty, swept_upto: int) -> int:
-        """Milliseconds until the next entry is due, at most the duty's interval.
-
-        What became due while the sweep was running counts as well; what the sweep has seen and
-        left where it was does not.
-        """
-        upcoming = await self._engine.store.read_index(
-            duty.index, duty.scope, after=(swept_upto, "\U0010ffff"), limit=1
-        )
-        if not upcoming:
-            return duty.interval_ms
-        due_at = upcoming[0][0] + duty.grace_ms
-        return max(1, min(duty.interval_ms, due_at - await self._engine.store.now()))
 
 
 async def sweep(engine: Engine, duty: Duty, *, upto: int | None = None) -> int:
@@ -121,14 +116,14 @@ async def sweep(engine: Engine, duty: Duty, *, upto: int | None = None) -> int:
         duty: what to do.
         upto: the last instant that counts, instead of now.
     """
+    if duty.whole is not None:
+        return await duty.whole(engine)
     if upto is None:
         upto = await engine.store.now() - duty.grace_ms
     return (await _sweep(engine, duty, upto)).total()
 
 
 async def _sweep(engine: Engine, duty: Duty, upto: int) -> Counter[str]:
-    if duty.whole is not None:
-        return Counter({duty.name: await duty.whole(engine)})
     seen: Counter[str] = Counter()
     after = None
     while page := await engine.store.read_index(
