@@ -1,6 +1,7 @@
 """Reading the head of a queue, on the stores that processes share."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,6 +12,7 @@ from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.testing import Bed
 from flowfabric.testing.conformance.budgets import claim_work
 from tests import postgres, valkey
+from tests.stores.builders import commit, event
 
 STORES = {
     "sqlite": lambda path: SqliteStore(str(path / "work.db")),
@@ -56,20 +58,46 @@ async def test_the_first_rows_bring_their_executions_and_small_inputs(bed):
     assert sorted(taken.records) == sorted((await bed.store.load(keys)).rows)
 
 
+@pytest.mark.parametrize("bed", ["sqlite", "postgres", "valkey"], indirect=True)
+async def test_a_commit_takes_along_what_a_take_would_give(bed):
+    taking = commit(events=[event()], takes=[Take(bed.scope, None, 3, 2, "a", reserves=True)])
+    await bed.store.commit(taking)
+    assert await take(bed, "b", reserves=False) == ([3, 4], 1)
+    assert taking.taken == await bed.store.take(taking.takes)
+
+
+@pytest.mark.parametrize("bed", ["sqlite", "postgres", "valkey"], indirect=True)
+async def test_busy_claims_get_all_work_in_order_without_reads_of_their_own(bed, monkeypatch):
+    monkeypatch.setattr("flowfabric.engine.claims.READ_AHEAD_S", 3_600)
+    await bed.engine.execute_many([bed.creation() for _ in range(94)])
+    queued = [member for _, member in await bed.store.read_index("eligible", bed.scope)]
+    monkeypatch.setattr(bed.store, "index_scopes", Mock(wraps=bed.store.index_scopes))
+    claimed = [work.execution_id for _ in range(25) for work in await claim_work(bed, limit=4)]
+    assert claimed == queued
+    assert bed.store.index_scopes.call_count == 2
+    assert not await claim_work(bed, limit=4)
+
+
+@pytest.mark.parametrize("bed", ["postgres", "valkey", "cluster"], indirect=True)
+async def test_the_records_of_many_executions_are_listed_at_once(bed):
+    found = await bed.store.list_owned_many([*bed.ids, new_execution_id()], limit=9)
+    assert found == [*([f"execution/{one}", f"payload/{one}"] for one in bed.ids), []]
+
+
 async def test_a_reservation_hides_rows_from_other_takers_only(bed):
-    assert await take(bed, "a") == ([0, 1], False)
-    assert await take(bed, "b") == ([2, 3], True)
-    assert await take(bed, "c", 3) == ([4, 5], True)
-    assert await take(bed, "d", reserves=False) == ([4, 5], True), "too few are not reserved"
-    assert await take(bed, "a") == ([0, 1], True)
-    assert await take(bed, "", 3, reserves=False) == ([0, 1, 2], False)
+    assert await take(bed, "a") == ([0, 1], 0)
+    assert await take(bed, "b") == ([2, 3], 1)
+    assert await take(bed, "c", 3) == ([4, 5], 2)
+    assert await take(bed, "d", reserves=False) == ([4, 5], 2), "too few are not reserved"
+    assert await take(bed, "a") == ([0, 1], 1)
+    assert await take(bed, "", 3, reserves=False) == ([0, 1, 2], 0)
 
 
 @pytest.mark.realtime
 async def test_a_reservation_ends_by_itself(bed, monkeypatch):
     reserve_for(monkeypatch, 1)
     await take(bed, "a")
-    assert ([0, 1], False) in [await take(bed, "b", reserves=False) for _ in range(200)]
+    assert ([0, 1], 0) in [await take(bed, "b", reserves=False) for _ in range(200)]
 
 
 async def test_reserved_work_is_claimed_last_but_is_never_withheld(bed):

@@ -41,6 +41,10 @@ READ_AHEAD_S: Final = RESERVED_MS / 1_000
 """For how long what was read ahead is used. Urgent work from other processes may be overlooked so long."""
 CONTENDED_S: Final = 5.0
 """For how long an engine reserves what it reads, after it has met another one."""
+RESERVED_FROM_ROWS: Final = 8
+"""So many are reserved as soon as other processes use the store: losing them costs more than that."""
+GIVE_WAY_S: Final = 0.01
+"""How long each of several others is given to claim what it has reserved, before that is tried too."""
 BACK_OFF_MS_MAX: Final = 100
 ROWS_MAX: Final = 512
 """How much of one queue is read for all claims that are in flight together."""
@@ -122,6 +126,7 @@ class ClaimPlanner:
 
     Attributes:
         in_flight: the executions that are being claimed, which nobody else here is offered.
+        is_shared: whether another process was seen to commit.
     """
 
     def __init__(self, store: Store, cache: RecordCache) -> None:
@@ -143,6 +148,7 @@ class ClaimPlanner:
         self._running_low: Snapshot | None = None
         self._pages: dict[tuple[str, str | None], ScopePage] = {}
         self._contended_until = 0.0
+        self.is_shared = False
 
     def plan(self, *serves: Any) -> Plan:
         """The plan of the workers with these arguments of ``QueueMatcher``, which are hashable."""
@@ -282,6 +288,8 @@ class ClaimPlanner:
                 self._contended_until = time.monotonic() + CONTENDED_S
                 enough = min(max(needed, plan.wanted) + len(self.in_flight), rows)  # for all who share it
                 if all(len(taken[scope].rows) < enough for scope in scopes):
+                    if (others := max(taken[scope].contended for scope in reserved)) > 1:
+                        await asyncio.sleep(min(others * GIVE_WAY_S, READ_AHEAD_S))
                     taken |= await self._take(reserved, rows, behind, stealing=True)
         except BaseException:
             del self._snapshots[snapshot]
@@ -309,7 +317,7 @@ class ClaimPlanner:
                 snapshot.cut_at[last.scope] = last[:2]
 
     def _takes(self, scopes: list[str], rows: int, behind: Mapping[str, Row] | None) -> list[Take]:
-        reserves = time.monotonic() < self._contended_until
+        reserves = (self.is_shared and rows >= RESERVED_FROM_ROWS) or time.monotonic() < self._contended_until
         records = -(-rows // len(scopes)) if behind is None else 0
         return [
             Take(scope, (behind or {}).get(scope), rows, records, self._name, reserves) for scope in scopes

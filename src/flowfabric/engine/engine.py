@@ -151,7 +151,7 @@ class Engine(Subscribing, BaseEngine):
         self.completions.open()
         self._watches = [
             asyncio.create_task(
-                watch_store(self.store, self.notifier, self.completions, self.replaced),
+                watch_store(self.store, self.notifier, self.completions, self.planner, self.replaced),
                 name="flowfabric watch",
             ),
             asyncio.create_task(self.completions.watch(), name="flowfabric completions"),

@@ -11,6 +11,7 @@ from flowfabric import errors
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from flowfabric.engine.claims import ClaimPlanner
     from flowfabric.engine.completions import CompletionWaiters
     from flowfabric.engine.notifier import Notifier
     from flowfabric.stores.base import Store
@@ -24,7 +25,11 @@ log = logging.getLogger("flowfabric.engine")
 
 
 async def watch_store(
-    store: Store, notifier: Notifier, completions: CompletionWaiters, replaced: asyncio.Event
+    store: Store,
+    notifier: Notifier,
+    completions: CompletionWaiters,
+    planner: ClaimPlanner,
+    replaced: asyncio.Event,
 ) -> None:
     """Wake those who wait in this process whenever another process has changed the store.
 
@@ -33,6 +38,7 @@ async def watch_store(
     while True:
         try:
             if await store.wait_for_change(WATCH_MS):
+                planner.is_shared = True
                 notifier.publish_foreign_change(sparing=completions.take_over())
         except errors.StoreReplaced:
             replaced.set()

@@ -128,8 +128,8 @@ class Taken(NamedTuple):
     rows: list[tuple[int, str]]
     records: list[tuple[Key, int, Record | None]]
     """Those that the store could send cheaply; the others are loaded."""
-    contended: bool
-    """Whether others have reservations in this queue."""
+    contended: int
+    """How many others have reservations in this queue."""
 
 
 class RecordStore(Protocol):
@@ -304,7 +304,7 @@ async def take_by_reading(store: Store, takes: list[Take]) -> list[Taken]:
     """What stands in for ``take`` where a store has none: the rows alone, and no reservations."""
     reads = [store.read_index(ELIGIBLE, take.scope, after=take.after, limit=take.limit) for take in takes]
     found = [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads)
-    return [Taken(rows, [], contended=False) for rows in found]
+    return [Taken(rows, [], contended=0) for rows in found]
 
 
 def loaded_row(key: Key, version: int = 0, data: bytes | None = None) -> tuple[Key, int, Record | None]:

@@ -137,7 +137,7 @@ BEGIN
 END
 $body$;
 
--- The head of one queue. The first row of the answer has no member, and says whether others have reservations.
+-- The head of one queue. The first row of the answer has no member, and says how many others have reservations.
 CREATE FUNCTION {schema}.take(
     queue text, after_sort bigint, after_member text, wanted integer, records integer, asker text,
     reserved_ms integer, bytes_max integer
@@ -153,11 +153,9 @@ BEGIN
     IF reserved_ms > 0 THEN
         PERFORM pg_advisory_xact_lock(1181511495, pg_typeof(NULL::{schema}.reservation)::oid::integer);
     END IF;
-    reserved := ARRAY(
-        SELECT unnest(r.members) FROM {schema}.reservation AS r
-        WHERE r.scope = queue AND asker NOT IN ('', r.taker) AND r.ends_at > clock_timestamp()
-    );
-    sort := cardinality(reserved);
+    SELECT count(*) FILTER (WHERE held.number = 1), array_agg(held.id) INTO sort, reserved
+    FROM {schema}.reservation AS r, unnest(r.members) WITH ORDINALITY AS held (id, number)
+    WHERE r.scope = queue AND asker NOT IN ('', r.taker) AND r.ends_at > clock_timestamp();
     RETURN NEXT;
     FOR sort, member, version, data, input_version, input IN
         SELECT head.sort, head.id, head.version, CASE WHEN head.is_wanted THEN head.data END, p.version, p.data

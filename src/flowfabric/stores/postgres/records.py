@@ -251,7 +251,7 @@ def taken(rows: Sequence[Any]) -> list[Taken]:
     for _, (head, *own) in groupby(rows, itemgetter(0)):
         stored = [(f"{Execution.KIND}/{row[2]}", row[3], row[4]) for row in own]
         stored += [(f"{Payload.KIND}/{row[2]}", row[5], row[6]) for row in own]
-        found.append(Taken(sorted(row[1:3] for row in own), readable_rows(stored), bool(head[1])))
+        found.append(Taken(sorted(row[1:3] for row in own), readable_rows(stored), head[1]))
     return found
 
 

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from flowfabric.core.records import Execution, Payload, key_for
+from flowfabric.core.records import Execution, Payload
 from flowfabric.stores.base import BEFORE_ALL_ROWS, RESERVED_MS, SMALL_BYTES_MAX, Take, Taken, readable_rows
 from flowfabric.stores.clock import host_clock_ms
-from flowfabric.stores.keys import stored_key
+from flowfabric.stores.keys import SEPARATOR, stored_name
 
 if TYPE_CHECKING:
     from flowfabric.stores.sqlite.driver import Connection
@@ -19,6 +19,11 @@ _ROWS: Final = (
     "SELECT sort, id FROM ff_execution WHERE state = 'eligible' AND scope = ?1 AND (sort, id) > (?4, ?5) "
     f"AND NOT EXISTS ({_OF_OTHERS} AND (sort, id) BETWEEN (first_sort, first) AND (last_sort, last)) "
     "ORDER BY sort, id LIMIT ?6"
+)
+_RECORDS: Final = (
+    "SELECT e.id, e.version, e.data, p.version, p.data FROM json_each(?) AS wanted "
+    "CROSS JOIN ff_execution AS e ON e.key = wanted.value || 'execution' "
+    "LEFT JOIN large_record AS p ON p.key = wanted.value || 'payload' AND length(p.data) <= ?"
 )
 
 
@@ -35,17 +40,15 @@ def read_rows(connection: Connection, take: Take) -> Taken:
             "REPLACE INTO ff_reservation VALUES (?, ?, ?, ?, ?, ?, ?)",
             (take.scope, take.taker, now + RESERVED_MS, *rows[0], *rows[-1]),
         )
-    return Taken(rows, [], bool(connection.rows(_OF_OTHERS, asker)))
+    return Taken(rows, [], len(connection.rows(_OF_OTHERS, asker)))
 
 
 def add_records(connection: Connection, take: Take, taken: Taken) -> Taken:
     """Add the executions and the small inputs of the first rows."""
-    for table, record_type in (("ff_execution", Execution), ("large_record", Payload)):
-        keys = [key_for(record_type, member) for _, member in taken.rows[: take.records]]
-        found = connection.rows(
-            f"SELECT wanted.key, version, data FROM json_each(?) AS wanted CROSS JOIN {table} "
-            f"ON {table}.key = wanted.value WHERE length(data) <= ?",
-            (msgspec.json.encode([stored_key(key) for key in keys]).decode(), SMALL_BYTES_MAX),
-        )
-        taken.records.extend(readable_rows((keys[at], version, data) for at, version, data in found))
+    if members := [member for _, member in taken.rows[: take.records]]:
+        names = msgspec.json.encode([stored_name(member) + SEPARATOR for member in members]).decode()
+        found = connection.rows(_RECORDS, (names, SMALL_BYTES_MAX))
+        stored = [(f"{Execution.KIND}/{row[0]}", row[1], row[2]) for row in found]
+        stored += [(f"{Payload.KIND}/{row[0]}", row[3], row[4]) for row in found]
+        taken.records.extend(readable_rows(stored))
     return taken

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 def taken(reply: list[Any]) -> Taken:
     """What the answer to ``take_call`` means."""
     contended, stored, executions, inputs = reply
-    found = Taken([row_of(row) for row in stored], [], bool(contended))
+    found = Taken([row_of(row) for row in stored], [], contended)
     for (_, member), execution, payload in zip(found.rows, executions, inputs, strict=False):
         try:
             found.records.append(loaded_row(f"{Execution.KIND}/{member}", execution))
@@ -51,7 +51,7 @@ async def take_from_shards(client: Client, shards: Shards, takes: list[Take]) ->
             calls = [(shard.slot, take_call(shard, take._replace(limit=count))) for shard, count in parts]
             reserved = _first_rows(await client.read_each(calls), take.limit)
             rows = reserved if len(reserved) == take.limit else rows  # fewer would say that there is no more
-        return Taken([row_of(row) for row in rows], [], any(reply[0] for reply in replies))
+        return Taken([row_of(row) for row in rows], [], max(reply[0] for reply in replies))
 
     return await asyncio.gather(*(merged(take._replace(records=0)) for take in takes))
 

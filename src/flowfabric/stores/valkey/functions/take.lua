@@ -5,7 +5,7 @@
 --       4 who asks, or '' to disregard reservations   5 for how many milliseconds to reserve, or 0
 --       6 of how many rows the records are wanted   7 where in a row the execution's id begins
 --       8 and 9 what the keys of executions and of inputs begin with   10 how much of an input is sent
--- Reply {1 if others have reservations, rows, executions, inputs}
+-- Reply {how many others have reservations, rows, executions, inputs}
 
 local function take(keys, arguments)
   local limit, taker, reserved_ms = tonumber(arguments[3]), arguments[4], tonumber(arguments[5])
@@ -20,7 +20,7 @@ local function take(keys, arguments)
       end
     end
   end
-  local contended, rows = math.min(#reservations, 1), {}
+  local contended, rows = #reservations, {}
   for _, row in ipairs(server.call('ZRANGE', keys[1], arguments[1], arguments[2], 'BYLEX',
     'LIMIT', 0, limit + count)) do
     if #rows < limit and not reserved[row] then
