@@ -94,9 +94,9 @@ class HandlerRun:
 
     Args:
         slot: the place that it takes on its worker.
+        task: the asyncio task that runs the handler, or waits for its thread; the current one when absent.
 
     Attributes:
-        task: the asyncio task that runs the handler, or waits for its thread.
         caller: who makes the handler's own calls: that task, or the number of the thread.
         has_branches: whether anybody else has taken part.
         waiting: all who wait for ``task`` at the moment, as callers.
@@ -108,8 +108,8 @@ class HandlerRun:
         has_left: whether it was ended because its execution waits.
     """
 
-    def __init__(self, slot: WorkerSlot) -> None:
-        task = asyncio.current_task()
+    def __init__(self, slot: WorkerSlot, task: asyncio.Task[Any] | None = None) -> None:
+        task = task or asyncio.current_task()
         assert task is not None
         self.task: asyncio.Task[Any] = task
         self.caller: object = task

@@ -48,7 +48,7 @@ def bound(**fields: str | int) -> Iterator[None]:
 
 def bind(**fields: str | int) -> None:
     """Give these fields to every line that this asyncio task, and what it starts, logs from now on."""
-    _FIELDS.set({**_FIELDS.get(), **fields})
+    _FIELDS.set({**before, **fields} if (before := _FIELDS.get()) else fields)
 
 
 def bound_fields() -> Mapping[str, str | int]:

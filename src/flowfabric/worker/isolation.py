@@ -29,11 +29,6 @@ GIVEN_BACK_MS: Final = 60_000
 LOOK_S: Final = 0.02
 
 
-def is_suspect(lease: Lease) -> bool:
-    """Whether this work may have ended the processes that ran it last."""
-    return lease.claim.lost_leases >= SUSPECT_LOSSES
-
-
 class Isolation:
     """The workers in one event loop, and the suspects among their work.
 

@@ -29,6 +29,7 @@ from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import JournalEntry, ReadJournalArgs
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.rollback import BeginRollbackArgs
+from flowfabric.core.rules.transitions import SUSPECT_LOSSES
 from flowfabric.interrupts import Interrupt
 from flowfabric.leased import LEASE_LOST, LeasedEngine
 from flowfabric.observability.logs import bind
@@ -48,7 +49,7 @@ from flowfabric.worker.failures import (
     traceback_of,
 )
 from flowfabric.worker.heartbeat import HeldLease, Stop
-from flowfabric.worker.isolation import GIVEN_BACK_MS, is_suspect, isolation_here
+from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here
 from flowfabric.worker.providers import Providers
 
 if TYPE_CHECKING:
@@ -95,6 +96,8 @@ class Runner:
         processes: int | None = None,
         dependency_overrides: Mapping[Any, Any] | None = None,
     ) -> None:
+        self.loop: asyncio.AbstractEventLoop | None = None
+        """Where it works, once that is known: on Python 3.11 finding out takes a system call."""
         self.processes = ProcessPool(processes)
         self.providers = Providers({} if dependency_overrides is None else dependency_overrides)
         self._engine = engine
@@ -136,7 +139,7 @@ class Runner:
             lane=claim.lane_id,
             worker_instance_id=self._instance_id,
         )
-        lease.run = asyncio.current_task()
+        lease.run = asyncio.current_task(self.loop)
         leased = LeasedEngine(self._engine, self._namespace, lease, self._outage)
         try:
             report = await self._call(lease, leased, slot) if lease.stopped is None else None
@@ -173,7 +176,7 @@ class Runner:
     async def _call(self, lease: HeldLease, leased: LeasedEngine, slot: Slot) -> Command[Any]:
         """Gather journal, input and dependencies, call the handler, and return what is to be reported."""
         claim = lease.claim
-        if is_suspect(lease) and not await isolation_here().begin(lease):
+        if claim.lost_leases >= SUSPECT_LOSSES and not await isolation_here().begin(lease):
             log.warning("%s cannot run alone here: others take too long to end", claim.execution_id)
             return _given_back(claim, await leased.now() + GIVEN_BACK_MS)
         await leased.confirm()
@@ -193,7 +196,13 @@ class Runner:
             except Undecodable as error:
                 leased.has_begun = bool(journal)
                 leased.hold_back(f"the input does not fit the handler's type: {error}")
-        if not handler.dependencies:
+        if handler.is_async and not (
+            handler.takes_task or handler.dependencies or handler.process or claim.rollback
+        ):
+            with BranchingRun(slot, lease.run):
+                value = handler.function(*arguments)
+                value = await value if inspect.isawaitable(value) else value
+        elif not handler.dependencies:
             value = await self._call_with(leased, slot, journal, arguments, {})
         else:
             name = f"flowfabric-handler {claim.execution_id}"
@@ -215,7 +224,7 @@ class Runner:
     ) -> Any:
         claim = leased.lease.claim
         handler = self._handlers[claim.execution_kind]
-        with BranchingRun(slot) as run:
+        with BranchingRun(slot, leased.lease.run) as run:
             if not (handler.takes_task or handler.process or claim.rollback):
                 return await _invoke(handler, arguments, provided, claim)
             task = Task(

@@ -200,7 +200,7 @@ class Worker:
 
     async def run(self) -> None:
         """Work until ``stop`` is called, then drain. Cancelling it gives everything back at once."""
-        self._loop = asyncio.get_running_loop()
+        self._loop = self._runner.loop = asyncio.get_running_loop()
         self._runner.providers.context = copy_context()
         topics = [claimable_topic(self._namespace, lane) for lane in self.options.lanes]
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
@@ -313,7 +313,8 @@ class Worker:
     def _finished(self, task: asyncio.Task[Any]) -> None:
         lease, slot = self._running.pop(task)
         self._heartbeat.let_go(lease)
-        slot.leave()  # it may have been cancelled before it began
+        if lease.run is None:  # it was cancelled before it began
+            slot.leave()
         self._wake_up()
         if not task.cancelled() and task.exception() is not None:
             log.error("the run of %s broke", lease.claim.execution_id, exc_info=task.exception())

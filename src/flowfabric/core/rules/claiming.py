@@ -115,7 +115,8 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         return CandidateLeft()
     if required := execution.capabilities:
         require_capabilities(required, args.worker_capabilities)
-    refuse_granted(work, execution)
+    if execution.grant is not None:
+        refuse_granted(work, execution)
     claimant = Claimant(
         worker_id=args.worker_id,
         worker_instance_id=args.worker_instance_id,
