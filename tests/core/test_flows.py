@@ -185,3 +185,26 @@ def test_a_whole_flow_is_one_commit(book):
     book.run(from_wire({**whole, "edges": [to_wire(edge)]}, SubmitFlowArgs))
     assert [book.situation(found) for found in ids] == [Situation.ELIGIBLE, Situation.BLOCKED]
     assert book.get(Flow, flow_identity(flow_id)).sealed_at == book.now
+
+
+@pytest.mark.parametrize("by_an_earlier_release", [False, True])
+def test_a_flow_that_is_submitted_again_is_told_from_one_with_another_input(book, by_an_earlier_release):
+    flow_id = "00000000-0000-4000-8000-000000000001"
+    member = CreateExecutionArgs(
+        execution_id=f"{{fp:{flow_partition(flow_id)}}}:{flow_id}",
+        namespace=NAMESPACE,
+        lane_id="default",
+        execution_kind="mail",
+        input_payload=b"one",
+        priority=0,
+        creator_identity="test",
+    )
+    whole = SubmitFlowArgs(flow_id=flow_id, flow_kind="dag", namespace=NAMESPACE, executions=(member,))
+    book.run(whole)
+    if by_an_earlier_release:
+        digest = bytes.fromhex("dcb522f19850edcf4ff300c0fb9214f6f1b43d105b1633ffe0c1809365c10dca")
+        book.put(replace(book.get(Flow, flow_identity(flow_id)), submission_sha256=digest))
+    with book.unchanged():
+        book.run(whole)
+    with book.refuses(errors.IdempotencyConflict):
+        book.run(replace(whole, executions=(replace(member, input_payload=b"two"),)))
