@@ -7,6 +7,7 @@ journal may put anything else there, so a text of another form is simply not a p
 from __future__ import annotations
 
 import re
+import uuid
 from typing import Final, NamedTuple
 
 from flowfabric.contracts.journal import JournalKind
@@ -49,3 +50,11 @@ def parse_journal_pointer(text: str | None) -> JournalPointer | None:
     if found is None or int(found["ordinal"]) > U32_MAX:
         return None
     return JournalPointer(JournalKind(found["kind"]), int(found["ordinal"]), found["name"])
+
+
+def first_wait_id(execution_id: str, name: str) -> str:
+    """The id of both suspension and waitpoint when a handler waits for a signal of this name the first time.
+
+    It lets a sender load the wait together with the execution. A wait with any other id costs one more load.
+    """
+    return str(uuid.uuid5(uuid.NAMESPACE_OID, f"{execution_id}/wait/{name!a}"))

@@ -9,7 +9,7 @@ import threading
 import uuid
 from contextlib import contextmanager
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -78,18 +78,14 @@ class TaskNotes:
         """Keeps the copy and the store in one order when branches write."""
 
 
-class Lazy(Generic[T]):
-    """A part of a task that is made at its first use. All threads and all copies of the task get the same."""
+def lazy(make: Callable[[Any], T]) -> T:
+    """A property that is made at its first use. All threads and all copies of a task get the same value."""
 
-    def __init__(self, make: Callable[[Any], T]) -> None:
-        self._make = make
-
-    def __get__(self, task: Claimed | None, owner: type) -> T:
-        if task is None:  # tools look at the class
-            return self  # type: ignore[return-value]
+    def get(task: Claimed) -> Any:
         parts = task._parts
-        part: T = parts[self] if self in parts else parts.setdefault(self, self._make(task))
-        return part
+        return parts[make] if make in parts else parts.setdefault(make, make(task))
+
+    return cast("T", property(get))
 
 
 class Claimed(TaskParameter):
@@ -105,17 +101,17 @@ class Claimed(TaskParameter):
         version: the version of the handler that ran the execution first.
     """
 
-    failed_steps = Lazy(lambda task: FailedSteps(task._journal, task._record_step))
-    _children = Lazy(lambda task: Children(task._entries, task._submissions))
-    _compensations = Lazy(lambda task: Compensations(task._entries, is_rollback=bool(task._claim.rollback)))
-    _frames = Lazy(lambda _: Window(EARLIER_REQUESTS_MAX))
-    _guard = Lazy(
+    failed_steps = lazy(lambda task: FailedSteps(task._journal, task._record_step))
+    _children = lazy(lambda task: Children(task._entries, task._submissions))
+    _compensations = lazy(lambda task: Compensations(task._entries, is_rollback=bool(task._claim.rollback)))
+    _frames = lazy(lambda _: Window(EARLIER_REQUESTS_MAX))
+    _guard = lazy(
         lambda task: JournalGuard(
             () if task._claim.rollback else task._entries, task._ordinals, is_strict=task._is_versioned
         )
     )
-    _notes = Lazy(lambda task: TaskNotes(task._claim.notes))
-    _waits = Lazy(
+    _notes = lazy(lambda task: TaskNotes(task._claim.notes))
+    _waits = lazy(
         lambda task: Waits(task._run, task._leased, task._leased_work, task._journal, task._record_sleep)
     )
 

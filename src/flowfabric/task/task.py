@@ -42,8 +42,7 @@ from flowfabric.contracts.suspensions import (
     UnreadableSignal,
     UsePendingWaitpoint,
 )
-from flowfabric.core.journal_pointer import journal_pointer
-from flowfabric.core.rules.mailbox import first_wait_id
+from flowfabric.core.journal_pointer import first_wait_id, journal_pointer
 from flowfabric.links import make_link
 from flowfabric.minting import new_suspension_id, new_waitpoint_id
 from flowfabric.signal_schemas import payload_schema

@@ -37,14 +37,6 @@ MAILBOX: Final = "mailbox"
 _MAILBOXES: Final = uuid.UUID("1a5c740c-172a-4f75-9b41-73efad1e4607")
 
 
-def first_wait_id(execution_id: str, name: str) -> str:
-    """The id of both suspension and waitpoint when a handler waits for a signal of this name the first time.
-
-    It lets a sender load the wait together with the execution. A wait with any other id costs one more load.
-    """
-    return str(uuid.uuid5(_MAILBOXES, f"{execution_id}/wait/{name!a}"))
-
-
 @lru_cache(1_024)
 def mailbox_identity(execution_id: str, generation: int) -> str:
     """The identity of the record that is the mailbox of one generation of the journal."""

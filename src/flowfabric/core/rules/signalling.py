@@ -40,6 +40,7 @@ from flowfabric.contracts.signals import (
 )
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.core.events import Family
+from flowfabric.core.journal_pointer import first_wait_id
 from flowfabric.core.payload_schemas import payload_misfit
 from flowfabric.core.questions import is_approval, is_for_anybody
 from flowfabric.core.records import (
@@ -61,7 +62,7 @@ from flowfabric.core.rules.approvals import count_vote, record_decision, require
 from flowfabric.core.rules.branches import wake
 from flowfabric.core.rules.fencing import check_lease, not_active
 from flowfabric.core.rules.journal import satisfying_signals
-from flowfabric.core.rules.mailbox import first_wait_id, mailbox_identity, open_mailbox, waitpoint_for
+from flowfabric.core.rules.mailbox import mailbox_identity, open_mailbox, waitpoint_for
 from flowfabric.core.rules.payloads import require_fitting, sender_key_scope
 from flowfabric.core.rules.remembered import content_digest, recall, remember
 from flowfabric.core.rules.resuming import (
