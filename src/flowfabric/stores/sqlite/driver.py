@@ -106,6 +106,8 @@ class ApswConnection:
             self._connection = apsw.Connection(path, flags=flags, statementcachesize=_STATEMENTS_CACHED)
         except apsw.Error as error:
             raise _fault_of(error, apsw_code(error), path) from error
+        # Plans do not depend on bound values. Otherwise a read with a bound limit is compiled anew each time.
+        self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
         self._cursor = self._connection.cursor()
         self._path = path
 
