@@ -43,6 +43,7 @@ async def app(place: Place) -> AsyncIterator[FlowFabric]:
     """A started app, as another process would have it: its store has connections of its own."""
     async with with_handlers(place.app()) as started:
         yield started
+        await place.close()  # a transaction that was left open would hold up the last commits of the app
 
 
 @pytest.fixture

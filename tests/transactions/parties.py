@@ -159,7 +159,8 @@ class Place:
                 return Party(app, await psycopg.AsyncConnection.connect(url), begins=True)
 
     async def close(self) -> None:
-        for party in self._parties:
+        while self._parties:
+            party = self._parties.pop(0)
             if self._pool is None:
                 await party.close()
             else:
