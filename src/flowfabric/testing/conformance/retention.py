@@ -240,6 +240,18 @@ class RetentionConformance(StoreSuite):
                     return
         raise AssertionError(f"more than {COMMITS_MAX} commits")
 
+    async def test_of_many_that_are_removed_together_each_goes_whole_or_stays_whole(
+        self, bed: Bed, small_steps: None
+    ) -> None:
+        due = [await large_execution(bed), *[await ended(bed) for _ in range(engine.PIECE_MIN + 1)]]
+        running = (await bed.start()).execution_id
+        kept = await bed.store.list_owned(running)
+        ids = [*due[:3], running, *due[3:]]
+        trims = [engine.trim_command("", execution_id, 0) for execution_id in ids]
+        answers = await engine.trim_executions(bed.engine, trims)
+        assert [answer.executions for answer in answers] == [one != running for one in ids]
+        assert [key for one in ids for key in await bed.store.list_owned(one)] == kept
+
     async def test_removing_is_done_in_small_commits(
         self, tmp_path: Path, clock: ManualClock, small_steps: None
     ) -> None:
