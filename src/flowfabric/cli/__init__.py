@@ -1,8 +1,9 @@
 """The ``flowfabric`` command: run workers, submit work, look at it, and operate it.
 
 ``parser`` states the whole surface: every verb with its options. Each verb is carried out by a
-function in the module of its group, which is imported only when its verb is asked for. Results go
-to standard output, everything else to standard error, so that output can be piped.
+function in the module of its group, which is imported only when its verb is asked for. It returns
+the exit code, and may be async. Results go to standard output, everything else to standard error,
+so that output can be piped.
 """
 
 from __future__ import annotations
@@ -37,6 +38,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         verb = getattr(import_module(module), name)
         if argv is None:  # the process is ours: no collection, nor the one at exit, need look at our modules
             gc.freeze()
-        return int(verb(arguments))
+        code = verb(arguments)
+        if isinstance(code, int):
+            return code
+        from flowfabric.cli.session import run
+
+        return int(run(code))
 
     return run_guarded(carry_out)

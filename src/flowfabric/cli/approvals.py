@@ -8,20 +8,16 @@ import msgspec
 
 from flowfabric.approvals import open_approvals
 from flowfabric.cli.exits import OK
-from flowfabric.cli.output import print_json, print_note, print_table, printable
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.output import print_json, print_note, print_result, print_table, printable
+from flowfabric.cli.session import execute, open_engine
 from flowfabric.contracts.questions import RevokeAnswerArgs
 
 if TYPE_CHECKING:
     from argparse import Namespace
 
 
-def list_approvals(arguments: Namespace) -> int:
+async def list_approvals(arguments: Namespace) -> int:
     """Carry out ``approvals``."""
-    return run(_list_approvals(arguments))
-
-
-async def _list_approvals(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         found = [one async for one in open_approvals(lambda: engine, arguments.namespace, arguments.of)]
     if arguments.json:
@@ -45,17 +41,10 @@ async def _list_approvals(arguments: Namespace) -> int:
     return OK
 
 
-def revoke(arguments: Namespace) -> int:
+async def revoke(arguments: Namespace) -> int:
     """Carry out ``approvals revoke``."""
-    return run(_revoke(arguments))
-
-
-async def _revoke(arguments: Namespace) -> int:
     named = {"execution_id": arguments.execution_id, "name": arguments.name, "person": arguments.person}
-    async with open_engine(arguments) as engine:
-        await engine.execute(RevokeAnswerArgs(**named, reason=arguments.reason or ""))
-    if arguments.json:
-        print_json(named)
-    else:
-        print(printable(f"{arguments.person} has no more say in {arguments.name!r}"))
-    return OK
+    await execute(arguments, RevokeAnswerArgs(**named, reason=arguments.reason or ""))
+    return print_result(
+        arguments, named, printable(f"{arguments.person} has no more say in {arguments.name!r}")
+    )

@@ -9,7 +9,7 @@ import msgspec
 from flowfabric.audit import AuditReport, audit
 from flowfabric.cli.exits import OK, REFUSED
 from flowfabric.cli.output import print_fields, print_json, print_note, print_table
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.session import open_engine
 from flowfabric.urls import is_server
 
 if TYPE_CHECKING:
@@ -18,12 +18,8 @@ if TYPE_CHECKING:
 AUDIT: Final = "/v1/admin/audit"
 
 
-def run_audit(arguments: Namespace) -> int:
+async def run_audit(arguments: Namespace) -> int:
     """Carry out ``audit``."""
-    return run(_audit(arguments))
-
-
-async def _audit(arguments: Namespace) -> int:
     async with open_engine(arguments, everywhere=arguments.everywhere) as engine:
         if is_server(arguments.url):
             # Only the server reaches the store; its library may be absent where no server is named.

@@ -5,9 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from flowfabric.cli.exits import OK, UsageError
-from flowfabric.cli.output import end_progress, print_json, print_progress
-from flowfabric.errors import InvalidInput
+from flowfabric.cli.exits import invalid_as_usage
+from flowfabric.cli.output import end_progress, print_progress, print_result
 from flowfabric.urls import back_up_store, store_for
 
 if TYPE_CHECKING:
@@ -16,20 +15,18 @@ if TYPE_CHECKING:
 
 def back_up(arguments: Namespace) -> int:
     """Carry out ``backup``."""
-    try:
+    with invalid_as_usage():
         store_for(arguments.url)
-    except InvalidInput as error:
-        raise UsageError(str(error)) from error
     try:
         back_up_store(arguments.url, arguments.file, _tell)
     finally:
         end_progress()
     size = Path(arguments.file).stat().st_size
-    if arguments.json:
-        print_json({"file": arguments.file, "bytes": size})
-    else:
-        print(f"{arguments.file}: {size} bytes, complete and checked")
-    return OK
+    return print_result(
+        arguments,
+        {"file": arguments.file, "bytes": size},
+        f"{arguments.file}: {size} bytes, complete and checked",
+    )
 
 
 def _tell(left: int, pages: int) -> None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import asdict
 
 from flowfabric.budgeting import Budget, Quota, budget_creation, quota_creation
 from flowfabric.cli.exits import OK, UsageError
-from flowfabric.cli.output import print_fields, print_json, print_table, shown_age
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.output import print_fields, print_json, print_result, print_table, shown_age
+from flowfabric.cli.session import execute, open_engine, run
 from flowfabric.contracts.budgets import BudgetCreated, ResetBudgetArgs
 from flowfabric.contracts.quotas import QuotaPolicyCreated
 from flowfabric.contracts.spending import BudgetSummary, ListBudgetsArgs, ListTopSpendersArgs
@@ -43,11 +43,10 @@ async def _create(arguments: Namespace) -> int:
         enforcement_mode="advisory" if arguments.advisory else "strict",
         reset_interval_ms=arguments.reset_every or 0,
     )
-    async with open_engine(arguments, create=True) as engine:
-        outcome = await engine.execute(creation)
+    outcome = await execute(arguments, creation, create=True)
     created = isinstance(outcome, BudgetCreated)
     done = "was created" if created else "existed before"
-    return _report(outcome, f"budget {arguments.name} {done}", as_json=arguments.json)
+    return print_result(arguments, outcome, f"budget {arguments.name} {done}")
 
 
 async def _show(arguments: Namespace) -> int:
@@ -137,14 +136,14 @@ async def _limit(arguments: Namespace) -> int:
             hard=dict(arguments.hard), soft=dict(arguments.soft), reason=arguments.reason
         )
         status = await budget.status()
-    return _report(status, f"the limits of {arguments.name} hold from now on", as_json=arguments.json)
+    return print_result(arguments, status, f"the limits of {arguments.name} hold from now on")
 
 
 async def _reset(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         budget = Budget(engine, arguments.namespace, arguments.name)
         outcome = await engine.execute(ResetBudgetArgs(budget_id=budget.budget_id))
-    return _report(outcome, f"a new period of {arguments.name} has begun", as_json=arguments.json)
+    return print_result(arguments, outcome, f"a new period of {arguments.name} has begun")
 
 
 def manage_quota(arguments: Namespace) -> int:
@@ -161,11 +160,10 @@ async def _create_quota(arguments: Namespace) -> int:
         max_requests=arguments.requests,
         max_concurrent=arguments.concurrent,
     )
-    async with open_engine(arguments, create=True) as engine:
-        outcome = await engine.execute(creation)
+    outcome = await execute(arguments, creation, create=True)
     created = isinstance(outcome, QuotaPolicyCreated)
     done = "was created" if created else "existed before"
-    return _report(outcome, f"quota policy {arguments.name} {done}", as_json=arguments.json)
+    return print_result(arguments, outcome, f"quota policy {arguments.name} {done}")
 
 
 async def _show_quota(arguments: Namespace) -> int:
@@ -193,11 +191,3 @@ def _print_quota(limits: QuotaPolicyLimits) -> None:
             ("active", str(limits.active)),
         ]
     )
-
-
-def _report(outcome: Any, sentence: str, *, as_json: bool) -> int:
-    if as_json:
-        print_json(outcome)
-    else:
-        print(sentence)
-    return OK

@@ -7,8 +7,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from flowfabric.cli.exits import UsageError
-from flowfabric.errors import InvalidInput
+from flowfabric.cli.exits import invalid_as_usage
 from flowfabric.settings import (
     COMMON,
     EVERYTHING,
@@ -32,10 +31,8 @@ def settings_file(arguments: Namespace) -> Path | None:
     Raises:
         UsageError: ``FF_CONFIG`` is there and empty.
     """
-    try:
+    with invalid_as_usage():
         name = arguments.config or variable("FF_CONFIG")
-    except InvalidInput as error:
-        raise UsageError(str(error)) from error
     return Path(name) if name else None
 
 
@@ -52,11 +49,9 @@ def worker_settings(arguments: Namespace) -> dict[str, Any]:
         UsageError: a value breaks a rule.
     """
     file = settings_file(arguments)
-    try:
+    with invalid_as_usage():
         told = read_file(file)
         found = read_values((*COMMON, *WORKER), settings_flags(arguments), os.environ, told)
-    except InvalidInput as error:
-        raise UsageError(str(error)) from error
     fill_environment(told, os.environ)
     return found
 

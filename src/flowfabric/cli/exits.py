@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import contextmanager
 from io import TextIOWrapper
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 OK: Final = 0
 REFUSED: Final = 1
@@ -33,6 +34,17 @@ EXIT_CODES: Final = {
 
 class UsageError(Exception):
     """The command line asks for something that cannot be. The message says what to write instead."""
+
+
+@contextmanager
+def invalid_as_usage() -> Iterator[None]:
+    """Blame the command line for a value that is refused in here."""
+    from flowfabric.errors import InvalidInput
+
+    try:
+        yield
+    except InvalidInput as error:
+        raise UsageError(str(error)) from error
 
 
 def run_guarded(carry_out: Callable[[], int]) -> int:

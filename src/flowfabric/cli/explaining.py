@@ -7,21 +7,16 @@ from typing import TYPE_CHECKING
 from flowfabric import errors
 from flowfabric.cli.exits import OK
 from flowfabric.cli.output import print_json, printable
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.session import execute
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 
 if TYPE_CHECKING:
     from argparse import Namespace
 
 
-def explain(arguments: Namespace) -> int:
+async def explain(arguments: Namespace) -> int:
     """Carry out ``explain``."""
-    return run(_explain(arguments))
-
-
-async def _explain(arguments: Namespace) -> int:
-    async with open_engine(arguments) as engine:
-        found = await engine.execute(ExplainExecutionArgs(execution_id=arguments.execution_id))
+    found = await execute(arguments, ExplainExecutionArgs(execution_id=arguments.execution_id))
     if found is None:
         raise errors.ExecutionNotFound(arguments.execution_id)
     if arguments.json:

@@ -11,11 +11,12 @@ from flowfabric.cli.output import (
     print_fields,
     print_json,
     print_note,
+    print_result,
     print_table,
     shown_age,
     table_lines,
 )
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.session import execute, open_engine, run
 from flowfabric.cli.values import json_payload
 from flowfabric.contracts.flows import (
     AnyOfEdges,
@@ -244,12 +245,12 @@ async def _cancel(arguments: Namespace) -> int:
         cancellation_policy=FlowCancellationPolicy(arguments.policy),
         wait=True,
     )
-    async with open_engine(arguments) as engine:
-        answer = await engine.execute(command)
-    if arguments.json:
-        print_json(answer)
-    else:
-        print(f"cancelled {arguments.subject} with its {len(answer.member_execution_ids)} members")
+    answer = await execute(arguments, command)
+    print_result(
+        arguments,
+        answer,
+        f"cancelled {arguments.subject} with its {len(answer.member_execution_ids)} members",
+    )
     if isinstance(answer, PartiallyCancelled):
         print_note(f"{len(answer.failed_member_execution_ids)} members could not be cancelled yet")
         return REFUSED

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from flowfabric.cli.exits import OK, UsageError
 from flowfabric.cli.output import print_json, print_note, printable
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.session import open_engine
 from flowfabric.contracts.events import (
     FROM_NOW,
     FROM_START,
@@ -37,18 +37,14 @@ AGAIN_S: Final = 1.0
 """How long a store or server that is away is left alone."""
 
 
-def events(arguments: Namespace) -> int:
-    """Carry out ``events``."""
-    return run(_events(arguments))
-
-
-def log(arguments: Namespace) -> int:
+async def log(arguments: Namespace) -> int:
     """Carry out ``log``: the events of one family, with the same options."""
     arguments.family, arguments.tag = (Family.OPERATOR,), None
-    return run(_events(arguments))
+    return await events(arguments)
 
 
-async def _events(arguments: Namespace) -> int:
+async def events(arguments: Namespace) -> int:
+    """Carry out ``events``."""
     options = _options(arguments)
     async with open_engine(arguments, everywhere=arguments.everywhere) as engine:
         if not arguments.follow:

@@ -10,8 +10,8 @@ import secrets
 from typing import TYPE_CHECKING, Any
 
 from flowfabric.cli.exits import OK
-from flowfabric.cli.output import print_json, print_note, print_table, shown_age
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.output import print_json, print_note, print_result, print_table, shown_age
+from flowfabric.cli.session import execute, open_engine, run
 from flowfabric.contracts.keyring import (
     ListWaitpointHmacKidsArgs,
     RotateWaitpointHmacSecretArgs,
@@ -56,35 +56,20 @@ def _print_kids(kids: WaitpointHmacKids, now: int) -> None:
 
 
 async def _seed(arguments: Namespace) -> int:
-    async with open_engine(arguments, create=True) as engine:
-        outcome = await engine.execute(
-            SeedWaitpointHmacSecretArgs(kid=arguments.kid or "k1", secret_hex=_secret())
-        )
-    return _report(outcome, as_json=arguments.json)
+    command = SeedWaitpointHmacSecretArgs(kid=arguments.kid or "k1", secret_hex=_secret())
+    outcome = await execute(arguments, command, create=True)
+    return print_result(arguments, outcome, _sentence(outcome))
 
 
 async def _rotate(arguments: Namespace) -> int:
-    async with open_engine(arguments) as engine:
-        outcome = await engine.execute(
-            RotateWaitpointHmacSecretArgs(
-                new_kid=arguments.kid or f"k-{secrets.token_hex(4)}",
-                new_secret_hex=_secret(),
-                grace_ms=arguments.grace,
-            )
-        )
-    return _report(outcome, as_json=arguments.json)
+    kid = arguments.kid or f"k-{secrets.token_hex(4)}"
+    command = RotateWaitpointHmacSecretArgs(new_kid=kid, new_secret_hex=_secret(), grace_ms=arguments.grace)
+    outcome = await execute(arguments, command)
+    return print_result(arguments, outcome, _sentence(outcome))
 
 
 def _secret() -> str:
     return variable("FF_WAITPOINT_HMAC_SECRET") or secrets.token_hex(32)
-
-
-def _report(outcome: Any, *, as_json: bool) -> int:
-    if as_json:
-        print_json(outcome)
-    else:
-        print(_sentence(outcome))
-    return OK
 
 
 def _sentence(outcome: Any) -> str:

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from flowfabric.cli.exits import OK, REFUSED, UsageError, failure_to_wire, print_failure
-from flowfabric.cli.output import print_json, print_note, print_table, printable, shown_age
+from flowfabric.cli.exits import OK, UsageError, invalid_as_usage
+from flowfabric.cli.output import (
+    print_json,
+    print_note,
+    print_refusal,
+    print_result,
+    print_table,
+    printable,
+    shown_age,
+)
 from flowfabric.cli.session import open_engine, run
 from flowfabric.contracts.lanes import LaneStateUnchanged, SetLaneStateArgs
 from flowfabric.contracts.reads import ListLanesArgs
 from flowfabric.contracts.states import LaneState
 from flowfabric.core.collisions import report_collisions
-from flowfabric.errors import InvalidInput, StoreError
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -77,36 +84,21 @@ async def _set(arguments: Namespace) -> int:
     ]
     async with open_engine(arguments) as engine:
         answers = await engine.execute_many(commands)
-    codes = [
-        _report(lane_id, answer, as_json=arguments.json)
-        for lane_id, answer in zip(arguments.lanes, answers, strict=True)
-    ]
-    return max(codes)
-
-
-def _report(lane_id: str, answer: Any, *, as_json: bool) -> int:
-    if isinstance(answer, StoreError):
-        raise answer
-    if isinstance(answer, Exception):
-        if as_json:
-            print_json(failure_to_wire(answer))
-        print_failure(answer, subject=lane_id)
-        return REFUSED
-    if as_json:
-        print_json(answer)
-    elif isinstance(answer, LaneStateUnchanged):
-        print(f"lane {lane_id} was {answer.state} already")
-    else:
-        print(f"lane {lane_id} is {answer.state} now; it was {answer.previous}")
-    return OK
+    code = OK
+    for lane_id, answer in zip(arguments.lanes, answers, strict=True):
+        if isinstance(answer, Exception):
+            code = print_refusal(arguments, answer, lane_id)
+        elif isinstance(answer, LaneStateUnchanged):
+            print_result(arguments, answer, f"lane {lane_id} was {answer.state} already")
+        else:
+            print_result(arguments, answer, f"lane {lane_id} is {answer.state} now; it was {answer.previous}")
+    return code
 
 
 async def _show_collisions(arguments: Namespace) -> int:
     lanes = arguments.lanes or await _all_lanes(arguments)
-    try:
+    with invalid_as_usage():
         report = report_collisions(lanes, arguments.partitions)
-    except InvalidInput as error:
-        raise UsageError(str(error)) from error
     if arguments.json:
         print_json(report)
     else:

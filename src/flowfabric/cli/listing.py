@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from flowfabric.cli.exits import OK
 from flowfabric.cli.filters import filter_of
 from flowfabric.cli.output import print_json, print_note, print_table, shown_age
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.session import open_engine
 from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, ListExecutionSummariesArgs
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_time
@@ -16,12 +16,8 @@ if TYPE_CHECKING:
     from argparse import Namespace
 
 
-def list_executions(arguments: Namespace) -> int:
+async def list_executions(arguments: Namespace) -> int:
     """Carry out ``list``."""
-    return run(_list(arguments))
-
-
-async def _list(arguments: Namespace) -> int:
     wanted, cursor, rows = filter_of(arguments), arguments.cursor, list[ExecutionSummary]()
     async with open_engine(arguments) as engine:
         now = await engine.now()

@@ -5,8 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
-from flowfabric.cli.exits import UsageError
-from flowfabric.errors import InvalidInput
+from flowfabric.cli.exits import UsageError, invalid_as_usage
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -73,8 +72,6 @@ def exposing(
     exposed = Exposed(metrics, engine, duties)
     with ExitStack() as open_until_the_end:
         if listen is not None:
-            try:
+            with invalid_as_usage():
                 open_until_the_end.enter_context(exposed_at(listen, exposed))
-            except InvalidInput as error:
-                raise UsageError(str(error)) from error
         yield exposed

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flowfabric.cli.exits import OK, REFUSED, UsageError
+from flowfabric.cli.exits import OK, REFUSED, invalid_as_usage
 from flowfabric.cli.output import print_json
-from flowfabric.errors import InvalidInput
 from flowfabric.urls import apply_migrations, pending_migrations
 
 if TYPE_CHECKING:
@@ -15,10 +14,8 @@ if TYPE_CHECKING:
 
 def migrate(arguments: Namespace) -> int:
     """Carry out ``migrate``."""
-    try:
+    with invalid_as_usage():
         found = pending_migrations(arguments.url) if arguments.check else apply_migrations(arguments.url)
-    except InvalidInput as error:
-        raise UsageError(str(error)) from error
     word = "pending" if arguments.check else "applied"
     if arguments.json:
         print_json({word: list(found)})

@@ -6,10 +6,10 @@ import asyncio
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.cli.exits import OK, REFUSED, UsageError, failure_to_wire, print_failure
+from flowfabric.cli.exits import OK, REFUSED, UsageError
 from flowfabric.cli.filters import filter_of
-from flowfabric.cli.output import print_json, print_note, printable
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.output import print_note, print_refusal, print_result, printable
+from flowfabric.cli.session import execute, open_engine, run
 from flowfabric.cli.values import json_payload
 from flowfabric.contracts.blocking import (
     ExecutionPaused,
@@ -27,10 +27,9 @@ from flowfabric.contracts.bulk import (
 )
 from flowfabric.contracts.executions import CancelExecutionArgs, ExecutionCancelled, ReplayExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter
-from flowfabric.contracts.forks import ExecutionForked, ForkExecutionArgs
+from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.instants import shown_time
-from flowfabric.errors import StoreError
 from flowfabric.minting import new_uuid4
 from flowfabric.runs import complete_bulk
 
@@ -53,81 +52,54 @@ def cancel(arguments: Namespace) -> int:
     """Carry out ``cancel``."""
     if arguments.no_rollback and not arguments.execution_ids:
         raise UsageError("--no-rollback takes ids: what it leaves in place has to be undone by hand.")
-
-    def command(execution_id: Any) -> Command[Any]:
-        return CancelExecutionArgs(
-            execution_id=execution_id, reason=arguments.reason, rollback=not arguments.no_rollback
-        )
-
-    return _operate(arguments, command)
+    return _operate(
+        arguments, CancelExecutionArgs, reason=arguments.reason, rollback=not arguments.no_rollback
+    )
 
 
 def replay(arguments: Namespace) -> int:
     """Carry out ``replay``."""
-
-    def command(execution_id: Any) -> Command[Any]:
-        return ReplayExecutionArgs(execution_id=execution_id, keep_journal=arguments.keep_journal)
-
-    return _operate(arguments, command)
+    return _operate(arguments, ReplayExecutionArgs, keep_journal=arguments.keep_journal)
 
 
 def pause(arguments: Namespace) -> int:
     """Carry out ``pause``."""
-
-    def command(execution_id: Any) -> Command[Any]:
-        return PauseExecutionArgs(execution_id=execution_id, reason=arguments.reason)
-
-    return _operate(arguments, command)
+    return _operate(arguments, PauseExecutionArgs, reason=arguments.reason)
 
 
 def unpause(arguments: Namespace) -> int:
     """Carry out ``unpause``."""
-
-    def command(execution_id: Any) -> Command[Any]:
-        return UnpauseExecutionArgs(execution_id=execution_id)
-
-    return _operate(arguments, command)
+    return _operate(arguments, UnpauseExecutionArgs)
 
 
-def fork(arguments: Namespace) -> int:
+async def fork(arguments: Namespace) -> int:
     """Carry out ``fork``."""
     data = None if arguments.input is None else json_payload(arguments.input, "the input")
     command = ForkExecutionArgs(
         execution_id=arguments.execution_id, step=arguments.step, input_payload=data, payload_encoding="json"
     )
-
-    async def send() -> ExecutionForked:
-        async with open_engine(arguments) as engine:
-            return await engine.execute(command)
-
-    forked = run(send())
-    if arguments.json:
-        print_json(forked)
-    else:
-        print(forked.execution_id)
-    return OK
+    forked = await execute(arguments, command)
+    return print_result(arguments, forked, forked.execution_id)
 
 
-def _operate(arguments: Namespace, command: Callable[[Any], Command[Any]]) -> int:
+def _operate(arguments: Namespace, kind: Callable[..., Command[Any]], **fields: Any) -> int:
     wanted = filter_of(arguments)
     if bool(arguments.execution_ids) == (wanted != ExecutionFilter()):
         raise UsageError(f"{arguments.verb} takes either ids or a filter, such as --kind invoice.")
-    return (
-        run(_execute_each(arguments, command))
-        if arguments.execution_ids
-        else _act_on_filter(arguments, wanted)
-    )
+    commands = [kind(execution_id=execution_id, **fields) for execution_id in arguments.execution_ids]
+    return run(_execute_each(arguments, commands)) if commands else _act_on_filter(arguments, wanted)
 
 
-async def _execute_each(arguments: Namespace, command: Callable[[Any], Command[Any]]) -> int:
-    ids = arguments.execution_ids
+async def _execute_each(arguments: Namespace, commands: list[Command[Any]]) -> int:
     async with open_engine(arguments) as engine:
-        answers = await engine.execute_many([command(execution_id) for execution_id in ids])
-    codes = [
-        _report(execution_id, answer, as_json=arguments.json)
-        for execution_id, answer in zip(ids, answers, strict=True)
-    ]
-    return max(codes)
+        answers = await engine.execute_many(commands)
+    code = OK
+    for execution_id, answer in zip(arguments.execution_ids, answers, strict=True):
+        if isinstance(answer, Exception):
+            code = print_refusal(arguments, answer, execution_id)
+        else:
+            print_result(arguments, answer, _sentence(execution_id, answer))
+    return code
 
 
 def _act_on_filter(arguments: Namespace, wanted: ExecutionFilter) -> int:
@@ -139,10 +111,7 @@ def _act_on_filter(arguments: Namespace, wanted: ExecutionFilter) -> int:
         return REFUSED
     bulk = run(_complete(arguments, request)) if count else None
     count = 0 if bulk is None else bulk.done
-    if arguments.json:
-        print_json({"count": count})
-    else:
-        print(f"{done} {_executions(count)}")
+    print_result(arguments, {"count": count}, f"{done} {_executions(count)}")
     if bulk is None or not (bulk.refused or bulk.state is BulkState.STOPPED):
         return OK
     for refusal in bulk.refusals:
@@ -196,26 +165,14 @@ def _executions(count: int) -> str:
     return "1 execution" if count == 1 else f"{count} executions"
 
 
-def _report(execution_id: str, answer: Any, *, as_json: bool) -> int:
-    if isinstance(answer, StoreError):
-        raise answer
-    if isinstance(answer, Exception):
-        if as_json:
-            print_json(failure_to_wire(answer))
-        print_failure(answer, subject=execution_id)
-        return REFUSED
-    if as_json:
-        print_json(answer)
-    elif isinstance(answer, ExecutionCancelled) and answer.public_state is not PublicState.CANCELLED:
-        print(f"{execution_id} is rolling back, and ends after that")
-    elif isinstance(answer, ExecutionCancelled):
-        print(
-            f"cancelled {execution_id}"
-            + (f", which was {answer.cancelled_from}" if answer.cancelled_from else "")
-        )
-    elif isinstance(answer, (ExecutionPaused, ExecutionUnpaused)):
-        done = "paused" if isinstance(answer, ExecutionPaused) else "unpaused"
-        print(f"{done} {execution_id}, which is {answer.public_state}")
-    else:
-        print(f"replayed {execution_id}, which is {answer.public_state} now")
-    return OK
+def _sentence(execution_id: str, answer: Any) -> str:
+    match answer:
+        case ExecutionCancelled(public_state=PublicState.CANCELLED, cancelled_from=before):
+            return f"cancelled {execution_id}" + (f", which was {before}" if before else "")
+        case ExecutionCancelled():
+            return f"{execution_id} is rolling back, and ends after that"
+        case ExecutionPaused():
+            return f"paused {execution_id}, which is {answer.public_state}"
+        case ExecutionUnpaused():
+            return f"unpaused {execution_id}, which is {answer.public_state}"
+    return f"replayed {execution_id}, which is {answer.public_state} now"

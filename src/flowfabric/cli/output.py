@@ -14,14 +14,40 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from flowfabric.cli.exits import OK, REFUSED, failure_to_wire, print_failure
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_duration
+from flowfabric.errors import StoreError
 
 if TYPE_CHECKING:
+    from argparse import Namespace
     from collections.abc import Iterable, Sequence
 
 GAP: Final = "  "
 COLUMN_WIDTH_MIN: Final = 8
+
+
+def print_result(arguments: Namespace, outcome: Any, text: str) -> int:
+    """Print an outcome as JSON or as this text, as the command line asks. Returns the exit code."""
+    if arguments.json:
+        print_json(outcome)
+    else:
+        print(text)
+    return OK
+
+
+def print_refusal(arguments: Namespace, refusal: Exception, subject: str = "") -> int:
+    """Print why one of many commands was refused. Returns the exit code.
+
+    Raises:
+        StoreError: it is a fault of the store, which ends the whole verb.
+    """
+    if isinstance(refusal, StoreError):
+        raise refusal
+    if arguments.json:
+        print_json(failure_to_wire(refusal))
+    print_failure(refusal, subject=subject)
+    return REFUSED
 
 
 def print_json(value: Any) -> None:

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from flowfabric.cli.exits import OK, UsageError
-from flowfabric.cli.output import print_fields, print_json, print_note, print_table, printable
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.exits import OK, UsageError, invalid_as_usage
+from flowfabric.cli.output import print_fields, print_json, print_note, print_result, print_table, printable
+from flowfabric.cli.session import execute, open_engine, run
 from flowfabric.cli.values import json_payload
 from flowfabric.contracts.schedules import DeleteScheduleArgs, DescribeScheduleArgs
-from flowfabric.errors import InvalidInput, ScheduleNotFound
+from flowfabric.errors import ScheduleNotFound
 from flowfabric.schedules import Schedule, all_schedules, schedule_creation, view_of
 from flowfabric.submissions import Submissions, SubmitOptions
 from flowfabric.timing import Cron, Every
@@ -56,8 +56,7 @@ async def _list(arguments: Namespace) -> None:
 
 
 async def _show(arguments: Namespace) -> None:
-    async with open_engine(arguments) as engine:
-        info = await engine.execute(DescribeScheduleArgs(namespace=arguments.namespace, name=arguments.name))
+    info = await execute(arguments, DescribeScheduleArgs(namespace=arguments.namespace, name=arguments.name))
     view = view_of(info, str)
     if arguments.json:
         print_json(msgspec.to_builtins(view))
@@ -144,12 +143,10 @@ def _when(arguments: Namespace, expression: str | None) -> Cron | Every:
         "catch_up": arguments.catch_up,
         "jitter": arguments.jitter / 1_000,
     }
-    try:
+    with invalid_as_usage():
         if expression is None:
             return Every(arguments.every / 1_000, **options)
         return Cron(expression, tz=arguments.tz or "UTC", **options)
-    except InvalidInput as error:
-        raise UsageError(str(error)) from error
 
 
 def _instant(text: str) -> datetime:
@@ -169,7 +166,6 @@ def _next(view: ScheduleView[str]) -> str:
 
 
 def _report(arguments: Namespace, done: str, **fields: Any) -> None:
-    if arguments.json:
-        print_json({"name": arguments.name, **fields})
-    else:
-        print(printable(f"schedule {arguments.name} {done}"))
+    print_result(
+        arguments, {"name": arguments.name, **fields}, printable(f"schedule {arguments.name} {done}")
+    )

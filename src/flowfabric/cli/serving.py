@@ -10,18 +10,18 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
-from flowfabric.app import failed_retention_ms_of, retention_ms_of
 from flowfabric.cli.configuring import settings_file, settings_flags, warn_of_unread_variables
-from flowfabric.cli.exits import INTERRUPTED, OK, UsageError
+from flowfabric.cli.exits import INTERRUPTED, OK, UsageError, invalid_as_usage
 from flowfabric.cli.measuring import exposing, make_metrics, make_tracing
 from flowfabric.cli.output import print_json
+from flowfabric.cli.retaining import configured_retention_ms
 from flowfabric.cli.session import run
 from flowfabric.cli.signals import stop_on_signals
 from flowfabric.cli.working import SURVIVES
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.scanners import Scanners
 from flowfabric.engine.scanners.duties import Duty, duties, with_intervals
-from flowfabric.errors import InvalidInput, StoreReplaced
+from flowfabric.errors import StoreReplaced
 from flowfabric.observability.logs import configure_logging
 from flowfabric.opening import seed_signing_key
 from flowfabric.settings import DEFAULT_URL, fill_environment, read_file, require_chosen_store, variable
@@ -41,10 +41,7 @@ def serve(arguments: Namespace) -> int:
     """Carry out ``server``."""
     settings = settings_of(arguments)
     configure_logging(settings.log_format, settings.log_level)
-    try:
-        kept_ms, failed_ms = retention_ms_of(None), failed_retention_ms_of()
-    except ValueError as error:
-        raise UsageError(f"FF_RETENTION or FF_FAILED_RETENTION: {error}.") from error
+    kept_ms, failed_ms = configured_retention_ms()
     chosen = duties(retention_ms=kept_ms, failed_retention_ms=failed_ms)
     try:
         run(_serve(arguments, settings, chosen))
@@ -82,12 +79,10 @@ def settings_of(arguments: Namespace) -> Settings:
     except ModuleNotFoundError as missing:
         raise UsageError(f"{missing.name} is not installed. Install flowfabric[server].") from missing
     file = settings_file(arguments)
-    try:
+    with invalid_as_usage():
         settings = read_settings(settings_flags(arguments), os.environ, file)
         fill_environment(read_file(file), os.environ)
         require_chosen_store(os.environ, arguments.url_given or variable("FF_URL"))
-    except InvalidInput as error:
-        raise UsageError(str(error)) from error
     return settings
 
 

@@ -7,9 +7,8 @@ import getpass
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from flowfabric.cli.exits import UsageError
+from flowfabric.cli.exits import invalid_as_usage
 from flowfabric.engine.engine import Engine
-from flowfabric.errors import InvalidInput
 from flowfabric.opening import server_engine
 from flowfabric.urls import is_server, require_store, store_for
 
@@ -17,8 +16,8 @@ if TYPE_CHECKING:
     from argparse import Namespace
     from collections.abc import AsyncIterator, Callable, Coroutine
 
+    from flowfabric.contracts.base import Command
     from flowfabric.engine.interface import AnyEngine
-    from flowfabric.stores.base import Store
 
 T = TypeVar("T")
 
@@ -56,14 +55,15 @@ async def open_engine(
     """
     namespace = None if everywhere else arguments.namespace
     if not is_server(arguments.url):
-        store = _named_store(arguments.url, create=create)
-        async with Engine(store, namespace=namespace, actor=_user()) as engine:
+        with invalid_as_usage():
+            if not create:
+                require_store(arguments.url)
+            store = store_for(arguments.url)
+        async with Engine(store, namespace=namespace, actor=user_name()) as engine:
             yield engine
         return
-    try:
+    with invalid_as_usage():
         remote = server_engine(arguments.url, None, namespace=namespace)
-    except InvalidInput as error:
-        raise UsageError(str(error)) from error
     await remote.start()
     try:
         yield remote
@@ -71,19 +71,16 @@ async def open_engine(
         await remote.stop()
 
 
-def _user() -> str:
+async def execute(arguments: Namespace, command: Command[T], **options: bool) -> T:
+    """Carry out the only command of a verb. The options are those of ``open_engine``."""
+    async with open_engine(arguments, **options) as engine:
+        return await engine.execute(command)
+
+
+def user_name() -> str:
     """Who sits at this machine, for the operator log; nobody where the system does not say."""
     try:
         name = getpass.getuser()
     except (KeyError, OSError, ImportError):
         return ""
     return name if name.isprintable() else ascii(name)
-
-
-def _named_store(url: str, *, create: bool) -> Store:
-    try:
-        if not create:
-            require_store(url)
-        return store_for(url)
-    except InvalidInput as error:
-        raise UsageError(str(error)) from error

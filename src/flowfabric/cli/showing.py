@@ -19,7 +19,7 @@ from flowfabric.cli.output import (
     shown_age,
     shown_payload,
 )
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.session import open_engine
 from flowfabric.cli.submitting import run_to_wire
 from flowfabric.cli.trees import Tree, read_tree
 from flowfabric.cli.values import decoded_json
@@ -73,12 +73,8 @@ class Portrait(msgspec.Struct, frozen=True, kw_only=True):
     tree: Tree
 
 
-def show(arguments: Namespace) -> int:
+async def show(arguments: Namespace) -> int:
     """Carry out ``show``."""
-    return run(_show(arguments))
-
-
-async def _show(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         portrait = await gather(engine, arguments.execution_id)
     if arguments.json:

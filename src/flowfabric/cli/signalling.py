@@ -6,7 +6,6 @@ do that. With a token nothing is looked up, so a wrong one is refused like anyon
 
 from __future__ import annotations
 
-import getpass
 from argparse import ArgumentTypeError
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
@@ -15,9 +14,9 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.cli import values
-from flowfabric.cli.exits import OK, UsageError
-from flowfabric.cli.output import print_json, print_note
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.exits import OK, UsageError, invalid_as_usage
+from flowfabric.cli.output import print_json, print_note, print_result
+from flowfabric.cli.session import open_engine, run, user_name
 from flowfabric.cli.values import json_payload
 from flowfabric.contracts.ids import ExecutionId, WaitpointId
 from flowfabric.contracts.keyring import WaitpointToken
@@ -70,7 +69,7 @@ def approve(arguments: Namespace) -> int:
 async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
     """Answer the question of that name; where none is open, send ``payload`` to a plain wait."""
     has_token = is_server(arguments.url) and variable("FF_TOKEN")
-    by = arguments.identity or ("" if has_token else _user_name())
+    by = arguments.identity or ("" if has_token else user_name())
     async with open_engine(arguments) as engine:
         with suppress(errors.WaitpointNotFound, errors.ExecutionNotActive):
             answering = AnswerQuestionArgs(
@@ -88,7 +87,7 @@ async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
                 waitpoint_id=waitpoint.waitpoint_id,
                 signal_name=arguments.signal,
                 idempotency_suffix=waitpoint.waitpoint_id,
-                source_identity=arguments.identity or _user_name(),
+                source_identity=arguments.identity or user_name(),
                 payload=payload,
                 payload_encoding="json",
             )
@@ -96,7 +95,7 @@ async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
     return _report(outcome, as_json=arguments.json)
 
 
-def send_signal(arguments: Namespace) -> int:
+async def send_signal(arguments: Namespace) -> int:
     """Carry out ``signal``."""
     if (arguments.key is None) == (arguments.name is None):
         raise UsageError("name one execution and the signal: signal ID NAME, or signal --key KEY NAME.")
@@ -105,10 +104,6 @@ def send_signal(arguments: Namespace) -> int:
             "--token needs --waitpoint: a token does not say which waitpoint it is for. Add --waitpoint ID."
         )
     payload = None if arguments.payload is None else json_payload(arguments.payload, "the payload")
-    return run(_send_signal(arguments, payload))
-
-
-async def _send_signal(arguments: Namespace, payload: bytes | None) -> int:
     try:
         execution_id = None if arguments.key else values.execution_id(arguments.execution_id)
     except ArgumentTypeError as error:
@@ -118,7 +113,7 @@ async def _send_signal(arguments: Namespace, payload: bytes | None) -> int:
         "signal_name": arguments.name or arguments.execution_id,  # with --key the only word is the name
         "signal_category": "",
         "source_type": "operator" if arguments.token is None else "external",
-        "source_identity": arguments.identity or _user_name(),
+        "source_identity": arguments.identity or user_name(),
         "payload": payload,
         "payload_encoding": None if payload is None else "json",
         "idempotency_key": arguments.idempotency_key,
@@ -140,35 +135,22 @@ async def _send_signal(arguments: Namespace, payload: bytes | None) -> int:
     return _report(outcome, as_json=arguments.json)
 
 
-def token(arguments: Namespace) -> int:
+async def token(arguments: Namespace) -> int:
     """Carry out ``token``."""
-    return run(_token(arguments))
-
-
-async def _token(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         waitpoint_id = arguments.waitpoint
         if waitpoint_id is None:
             waitpoint_id = (await find_waitpoint(engine, arguments.execution_id, None)).waitpoint_id
         held = await read_token(engine, arguments.execution_id, waitpoint_id)
-    if arguments.json:
-        print_json(
-            {"execution_id": arguments.execution_id, "waitpoint_id": waitpoint_id, "waitpoint_token": held}
-        )
-    else:
-        print(held.value)
-    return OK
+    told = {"execution_id": arguments.execution_id, "waitpoint_id": waitpoint_id, "waitpoint_token": held}
+    return print_result(arguments, told, held.value)
 
 
-def link(arguments: Namespace) -> int:
+async def link(arguments: Namespace) -> int:
     """Carry out ``link``."""
-    return run(_link(arguments))
-
-
-async def _link(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         waiting = Run[object](lambda: engine, arguments.execution_id, arguments.namespace)
-        try:
+        with invalid_as_usage():
             made = await waiting.waitpoint_link(
                 arguments.name,
                 question=arguments.question,
@@ -176,13 +158,7 @@ async def _link(arguments: Namespace) -> int:
                 person=arguments.person,
                 public_url=arguments.public_url or (arguments.url if is_server(arguments.url) else None),
             )
-        except errors.InvalidInput as error:
-            raise UsageError(str(error)) from error
-    if arguments.json:
-        print_json({"execution_id": arguments.execution_id, "link": made})
-    else:
-        print(made)
-    return OK
+    return print_result(arguments, {"execution_id": arguments.execution_id, "link": made}, made)
 
 
 async def find_waitpoint(
@@ -229,13 +205,6 @@ async def read_token(
     if held is None:
         raise errors.WaitpointNotFound(execution_id=execution_id, waitpoint_id=waitpoint_id)
     return held
-
-
-def _user_name() -> str:
-    try:
-        return getpass.getuser()
-    except (KeyError, OSError):
-        return ""
 
 
 def _report(outcome: DeliverSignalResult, *, as_json: bool) -> int:

@@ -7,13 +7,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from flowfabric.cli.exits import OK, REFUSED, UsageError, failure_to_wire, print_failure
+from flowfabric.cli.exits import OK, REFUSED, UsageError
 from flowfabric.cli.output import (
     end_progress,
     print_fields,
     print_json,
     print_note,
     print_progress,
+    print_refusal,
+    print_result,
     shown_payload,
 )
 from flowfabric.cli.session import open_engine, run
@@ -23,7 +25,6 @@ from flowfabric.contracts.ids import Namespace as NamespaceName
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.wire import to_wire
-from flowfabric.errors import StoreError
 from flowfabric.minting import new_execution_id
 from flowfabric.run import Run
 
@@ -60,12 +61,9 @@ async def _submit_one(arguments: Namespace) -> int:
             if not arguments.json:
                 print_note(f"submitted {outcome.execution_id}, waiting for its end")
             return await _wait(engine, arguments, outcome.execution_id)
-    if arguments.json:
-        print_json(outcome)
-    else:
-        _say_duplicate(outcome)
-        print(outcome.execution_id)
-    return OK
+    if isinstance(outcome, ExecutionDuplicate) and not arguments.json:
+        print_note("this was submitted before; here is the id of the first submission")
+    return print_result(arguments, outcome, outcome.execution_id)
 
 
 async def _submit_many(arguments: Namespace, payloads: list[bytes]) -> int:
@@ -77,31 +75,18 @@ async def _submit_many(arguments: Namespace, payloads: list[bytes]) -> int:
         submitted: list[str] = []
         for start in range(0, len(payloads), BATCH):
             commands = await _creations(engine, arguments, payloads[start : start + BATCH])
-            outcomes = await engine.execute_many(commands)
-            codes += [_report_one(outcome, arguments, submitted) for outcome in outcomes]
+            for outcome in await engine.execute_many(commands):
+                if isinstance(outcome, Exception):
+                    codes.append(print_refusal(arguments, outcome))
+                    continue
+                submitted.append(outcome.execution_id)
+                if not arguments.wait:  # else its end is what is printed
+                    print_result(arguments, outcome, outcome.execution_id)
             print_progress(f"submitted {len(submitted)} of {len(payloads)}")
         end_progress()
         if arguments.wait:
             codes += [await _wait(engine, arguments, execution_id) for execution_id in submitted]
     return max(codes, default=OK)
-
-
-def _report_one(outcome: Any, arguments: Namespace, submitted: list[str]) -> int:
-    """Report one line's outcome. With --wait the end is what is printed, not the submission."""
-    if isinstance(outcome, StoreError):
-        raise outcome
-    if isinstance(outcome, Exception):
-        if arguments.json:
-            print_json(failure_to_wire(outcome))
-        print_failure(outcome)
-        return REFUSED
-    submitted.append(outcome.execution_id)
-    if not arguments.wait:
-        if arguments.json:
-            print_json(outcome)
-        else:
-            print(outcome.execution_id)
-    return OK
 
 
 async def _creations(
@@ -128,11 +113,6 @@ async def _creations(
         replace(first, execution_id=new_execution_id(quota_key=quota_key), input_payload=payload)
         for payload in payloads
     ]
-
-
-def _say_duplicate(outcome: Any) -> None:
-    if isinstance(outcome, ExecutionDuplicate):
-        print_note("this was submitted before; here is the id of the first submission")
 
 
 async def _wait(engine: AnyEngine, arguments: Namespace, execution_id: str) -> int:

@@ -8,7 +8,7 @@ import msgspec
 
 from flowfabric.cli.exits import OK
 from flowfabric.cli.output import print_json, printable, shown_payload
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.session import open_engine
 from flowfabric.core.instants import shown_time
 from flowfabric.run import Run
 
@@ -19,12 +19,8 @@ if TYPE_CHECKING:
     from flowfabric.following import Update
 
 
-def tail(arguments: Namespace) -> int:
+async def tail(arguments: Namespace) -> int:
     """Carry out ``tail``."""
-    return run(_tail(arguments))
-
-
-async def _tail(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         followed = Run[Any](lambda: engine, arguments.execution_id, arguments.namespace)
         await followed.view()
