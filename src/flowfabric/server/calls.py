@@ -18,7 +18,7 @@ import msgspec
 from starlette.responses import Response
 
 from flowfabric import errors
-from flowfabric.contracts.ids import parse_uuid
+from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
 from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs
 from flowfabric.contracts.limits import U64_MAX
 from flowfabric.contracts.notes import ReadNotesArgs
@@ -35,7 +35,7 @@ from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import Problem, Refused, refused
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Coroutine
 
     from starlette.requests import Request
 
@@ -174,14 +174,14 @@ class Call:
         """A part of the path, decoded."""
         return str(self.request.path_params[name])
 
-    def path_id(self, name: str, parse: Callable[[str], str] | None = None) -> str:
-        """An id in the path, in its canonical form: a uuid, unless another parser is given.
+    def path_id(self, name: str) -> str:
+        """An id in the path, in its canonical form: that of an execution, or a uuid.
 
         Raises:
             Refused: it is no such id.
         """
         try:
-            return parse_uuid(self.path(name), name) if parse is None else parse(self.path(name))
+            return (parse_any_execution_id if name == "execution_id" else parse_uuid)(self.path(name))
         except errors.InvalidInput as error:
             label = name if name == "waitpoint_id" else f"invalid {name}"
             raise refused(400, f"{label}: {error.rule}") from error
@@ -309,11 +309,15 @@ class Call:
 
     # What the answer says
 
+    async def relay(self, **fields: Any) -> Response:
+        """Carry out the command of the route's body, with the ids of the path, and answer its outcome."""
+        ids = {name: self.path_id(name) for name in self.request.path_params}
+        return self.answer(await self.execute(await self.command(self.route.body, **ids, **fields)))
+
     def answer(self, value: Any, status: int = 200, headers: dict[str, str] | None = None) -> Response:
-        """A JSON answer in the public form of the contracts."""
-        return Response(
-            msgspec.json.encode(to_wire(value)), status_code=status, media_type=JSON, headers=headers
-        )
+        """A JSON answer in the form of the route."""
+        content = msgspec.json.encode(to_wire(value) if self.route.form is Form.PUBLIC else value)
+        return Response(content, status, headers, JSON)
 
 
 _DIGITS_MAX: Final = 18

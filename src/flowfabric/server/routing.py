@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 
 from flowfabric.contracts.schema import Form
+from flowfabric.core.registry import result_type_of
 from flowfabric.server.access import Role
 
 if TYPE_CHECKING:
@@ -98,16 +99,26 @@ def text(summary: str) -> Parameter:
 
 
 def route(
-    method: str, path: str, *roles: Role, body_bytes_max: int | None = None, **fields: Any
+    method: str,
+    path: str,
+    *roles: Role,
+    body_bytes_max: int | None = None,
+    creates: bool = False,
+    **fields: Any,
 ) -> Callable[[Answer], Answer]:
     """Register the decorated coroutine function as the answer of a route.
 
     One of the roles is needed; without any the route is open to everybody. The first line of the
-    function's docstring is the route's summary.
+    function's docstring is the route's summary. Without ``statuses`` it answers with the outcome of
+    the command in its body: with 200, or 201 if it ``creates`` something.
     """
 
     def register(answer: Answer) -> Answer:
         default = BODY_BYTES if method in ("POST", "PUT", "PATCH") else 0
+        if "statuses" not in fields:
+            fields["statuses"] = dict.fromkeys(
+                (201, 200) if creates else (200,), result_type_of(fields["body"])
+            )
         ROUTES.append(
             Route(
                 method=method,

@@ -83,7 +83,7 @@ async def audit_store(call: Call) -> Response:
     """Check the invariants of everything that is stored in the caller's namespace, or in all."""
     with call.service.exclusive("audit", kind="resource_exhausted"):
         report = await call.wait_for(audit(call.engine, namespace=call.namespace))
-    return Response(msgspec.json.encode(report), media_type=JSON)
+    return call.answer(report)
 
 
 @route(

@@ -20,7 +20,6 @@ from flowfabric.server.access import Role
 from flowfabric.server.calls import read_as
 from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import refused
-from flowfabric.server.routes.executions import execution_id_of
 from flowfabric.server.routes.links import Received, received
 from flowfabric.server.routing import SIGNAL_BODY_BYTES, route, text, whole_number
 
@@ -71,7 +70,7 @@ async def list_approvals(call: Call) -> Response:
     )
     page = await call.execute(asked)
     found = ApprovalsPage([open_approval(info) for info in page.questions], page.next_cursor)
-    return Response(msgspec.json.encode(found), media_type=JSON)
+    return call.answer(found)
 
 
 @route(
@@ -84,7 +83,7 @@ async def list_approvals(call: Call) -> Response:
 )
 async def answer_approval(call: Call) -> Response:
     """Approve or refuse, in the name of the token."""
-    execution_id, document = execution_id_of(call), await call.json()
+    execution_id, document = call.path_id("execution_id"), await call.json()
     answer = AnswerQuestionArgs(
         execution_id=execution_id,
         name=call.path("name"),
@@ -104,7 +103,7 @@ async def answer_approval(call: Call) -> Response:
 )
 async def revoke_approver(call: Call) -> Response:
     """Take a person out of an open approval, with their answer and their link."""
-    execution_id, given = execution_id_of(call), await call.command(Revocation)
+    execution_id, given = call.path_id("execution_id"), await call.command(Revocation)
     await call.execute(
         RevokeAnswerArgs(
             execution_id=execution_id, name=call.path("name"), person=given.person, reason=given.reason

@@ -9,13 +9,12 @@ from flowfabric.contracts.budgets import (
     BudgetReset,
     BudgetStatus,
     CreateBudgetArgs,
-    CreateBudgetResult,
     GetBudgetStatusArgs,
     ReportUsageAdminArgs,
     ReportUsageResult,
     ResetBudgetArgs,
 )
-from flowfabric.contracts.quotas import CreateQuotaPolicyArgs, CreateQuotaPolicyResult, QuotaPolicyCreated
+from flowfabric.contracts.quotas import CreateQuotaPolicyArgs, QuotaPolicyCreated
 from flowfabric.server.access import Role
 from flowfabric.server.calls import read_as
 from flowfabric.server.problems import refused
@@ -29,13 +28,7 @@ if TYPE_CHECKING:
 BUDGET = "/v1/budgets/{budget_id}"
 
 
-@route(
-    "POST",
-    "/v1/budgets",
-    Role.OPERATOR,
-    body=CreateBudgetArgs,
-    statuses={201: CreateBudgetResult, 200: CreateBudgetResult},
-)
+@route("POST", "/v1/budgets", Role.OPERATOR, body=CreateBudgetArgs, creates=True)
 async def create_budget(call: Call) -> Response:
     """Create a budget; repeating it answers AlreadySatisfied."""
     outcome = await call.execute(await call.command(CreateBudgetArgs))
@@ -66,13 +59,7 @@ async def reset_budget(call: Call) -> Response:
     return call.answer(await call.execute(ResetBudgetArgs(budget_id=call.path_id("budget_id"))))
 
 
-@route(
-    "POST",
-    "/v1/quotas",
-    Role.OPERATOR,
-    body=CreateQuotaPolicyArgs,
-    statuses={201: CreateQuotaPolicyResult, 200: CreateQuotaPolicyResult},
-)
+@route("POST", "/v1/quotas", Role.OPERATOR, body=CreateQuotaPolicyArgs, creates=True)
 async def create_quota_policy(call: Call) -> Response:
     """Create a quota policy; repeating it answers AlreadySatisfied."""
     outcome = await call.execute(await call.command(CreateQuotaPolicyArgs))

@@ -11,11 +11,8 @@ from flowfabric.contracts.executions import (
     CancelExecutionArgs,
     ChangePriorityArgs,
     CreateExecutionArgs,
-    CreateExecutionResult,
-    ExecutionCancelled,
     ExecutionCreated,
     ExecutionReplayed,
-    PriorityChanged,
     ReplayExecutionArgs,
 )
 from flowfabric.contracts.ids import parse_any_execution_id
@@ -36,7 +33,7 @@ from flowfabric.contracts.reads import (
     ReadExecutionInfoArgs,
     ReadExecutionStateArgs,
 )
-from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult
+from flowfabric.contracts.signals import DeliverSignalArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.suspensions import (
     ListPendingWaitpointsArgs,
@@ -53,15 +50,6 @@ if TYPE_CHECKING:
     from flowfabric.server.calls import Call
 
 EXECUTION = "/v1/executions/{execution_id}"
-
-
-def execution_id_of(call: Call) -> str:
-    """The execution that the path names.
-
-    Raises:
-        Refused: it is no execution id.
-    """
-    return call.path_id("execution_id", parse_any_execution_id)
 
 
 @route(
@@ -94,7 +82,7 @@ async def list_executions(call: Call) -> Response:
     "/v1/executions",
     Role.SUBMIT,
     body=CreateExecutionArgs,
-    statuses={201: CreateExecutionResult, 200: CreateExecutionResult},
+    creates=True,
     body_bytes_max=EXECUTION_BODY_BYTES,
 )
 async def create_execution(call: Call) -> Response:
@@ -106,7 +94,7 @@ async def create_execution(call: Call) -> Response:
 @route("GET", EXECUTION, Role.READ, statuses={200: ExecutionInfo})
 async def read_execution(call: Call) -> Response:
     """Read one execution."""
-    execution_id = execution_id_of(call)
+    execution_id = call.path_id("execution_id")
     info = await call.execute(ReadExecutionInfoArgs(execution_id=execution_id))
     if info is None:
         raise refused(404, f"execution not found: {execution_id}")
@@ -116,35 +104,25 @@ async def read_execution(call: Call) -> Response:
 @route("GET", f"{EXECUTION}/state", Role.READ, statuses={200: PublicState})
 async def read_state(call: Call) -> Response:
     """Read the one word that says how an execution stands."""
-    execution_id = execution_id_of(call)
+    execution_id = call.path_id("execution_id")
     state = await call.execute(ReadExecutionStateArgs(execution_id=execution_id))
     if state is None:
         raise refused(404, f"execution not found: {execution_id}")
     return call.answer(state)
 
 
-@route(
-    "GET",
-    f"{EXECUTION}/pending-waitpoints",
-    Role.READ,
-    statuses={200: list[PendingWaitpointInfo]},
-)
+@route("GET", f"{EXECUTION}/pending-waitpoints", Role.READ, statuses={200: list[PendingWaitpointInfo]})
 async def list_pending_waitpoints(call: Call) -> Response:
     """List what an execution waits for; the tokens themselves are not shown."""
-    page = await call.execute(ListPendingWaitpointsArgs(execution_id=execution_id_of(call)))
+    page = await call.execute(ListPendingWaitpointsArgs(execution_id=call.path_id("execution_id")))
     return call.answer(page.entries)
 
 
-@route(
-    "GET",
-    f"{EXECUTION}/waitpoints/{{waitpoint_id}}/token",
-    Role.OPERATOR,
-    statuses={200: dict[str, str]},
-)
+@route("GET", f"{EXECUTION}/waitpoints/{{waitpoint_id}}/token", Role.OPERATOR, statuses={200: dict[str, str]})
 async def read_waitpoint_token(call: Call) -> Response:
     """Fetch the token that answers a waitpoint."""
     waitpoint_id = call.path_id("waitpoint_id")
-    command = ReadWaitpointTokenArgs(execution_id=execution_id_of(call), waitpoint_id=waitpoint_id)
+    command = ReadWaitpointTokenArgs(execution_id=call.path_id("execution_id"), waitpoint_id=waitpoint_id)
     try:
         token = await call.execute(command)
     except errors.NotFound:
@@ -158,7 +136,7 @@ async def read_waitpoint_token(call: Call) -> Response:
 @route("GET", f"{EXECUTION}/result", Role.READ, statuses={200: bytes})
 async def read_result(call: Call) -> Response:
     """Read the bytes with which an execution completed."""
-    execution_id = execution_id_of(call)
+    execution_id = call.path_id("execution_id")
     try:
         result = await call.execute(GetExecutionResultArgs(execution_id=execution_id))
     except errors.NotFound:
@@ -168,73 +146,45 @@ async def read_result(call: Call) -> Response:
     return Response(result, media_type="application/octet-stream")
 
 
-@route(
-    "POST", f"{EXECUTION}/cancel", Role.SUBMIT, body=CancelExecutionArgs, statuses={200: ExecutionCancelled}
-)
+@route("POST", f"{EXECUTION}/cancel", Role.SUBMIT, body=CancelExecutionArgs)
 async def cancel_execution(call: Call) -> Response:
     """Cancel an execution; a lease holder sends its fence along."""
-    command = await call.command(CancelExecutionArgs, execution_id=execution_id_of(call))
-    return call.answer(await call.execute(command))
+    return await call.relay()
 
 
-@route(
-    "POST",
-    f"{EXECUTION}/signal",
-    Role.SIGNAL,
-    body=DeliverSignalArgs,
-    statuses={200: DeliverSignalResult},
-    body_bytes_max=SIGNAL_BODY_BYTES,
-)
+@route("POST", f"{EXECUTION}/signal", Role.SIGNAL, body=DeliverSignalArgs, body_bytes_max=SIGNAL_BODY_BYTES)
 async def deliver_signal(call: Call) -> Response:
     """Answer a waitpoint with its token."""
-    command = await call.command(DeliverSignalArgs, execution_id=execution_id_of(call))
-    return call.answer(await call.execute(command))
+    return await call.relay()
 
 
-@route(
-    "PUT", f"{EXECUTION}/priority", Role.OPERATOR, body=ChangePriorityArgs, statuses={200: PriorityChanged}
-)
+@route("PUT", f"{EXECUTION}/priority", Role.OPERATOR, body=ChangePriorityArgs)
 async def change_priority(call: Call) -> Response:
     """Change how urgent an execution is while it waits."""
-    command = await call.command(ChangePriorityArgs, execution_id=execution_id_of(call))
-    return call.answer(await call.execute(command))
+    return await call.relay()
 
 
-@route(
-    "POST",
-    f"{EXECUTION}/replay",
-    Role.OPERATOR,
-    statuses={200: ExecutionReplayed},
-)
+@route("POST", f"{EXECUTION}/replay", Role.OPERATOR, statuses={200: ExecutionReplayed})
 async def replay_execution(call: Call) -> Response:
     """Run an ended execution again."""
-    return call.answer(await call.execute(ReplayExecutionArgs(execution_id=execution_id_of(call))))
+    return call.answer(await call.execute(ReplayExecutionArgs(execution_id=call.path_id("execution_id"))))
 
 
-@route(
-    "POST",
-    f"{EXECUTION}/revoke-lease",
-    Role.OPERATOR,
-    statuses={200: RevokeLeaseResult},
-)
+@route("POST", f"{EXECUTION}/revoke-lease", Role.OPERATOR, statuses={200: RevokeLeaseResult})
 async def revoke_lease(call: Call) -> Response:
     """Take an execution away from the worker that holds it."""
-    command = RevokeLeaseArgs(execution_id=execution_id_of(call), reason="operator_revoke")
+    command = RevokeLeaseArgs(execution_id=call.path_id("execution_id"), reason="operator_revoke")
     return call.answer(await call.execute(command))
 
 
 @route(
-    "POST",
-    f"{EXECUTION}/reclaim",
-    Role.WORKER,
-    body=IssueReclaimGrantArgs,
-    statuses={200: dict[str, Any]},
+    "POST", f"{EXECUTION}/reclaim", Role.WORKER, body=IssueReclaimGrantArgs, statuses={200: dict[str, Any]}
 )
 async def issue_reclaim_grant(call: Call) -> Response:
     """Ask for permission to take over an execution whose worker is gone."""
     body = await call.json()
     _require_grant_ttl(body)
-    command = await call.command(IssueReclaimGrantArgs, execution_id=execution_id_of(call))
+    command = await call.command(IssueReclaimGrantArgs, execution_id=call.path_id("execution_id"))
     return call.answer(reclaim_grant_to_wire(await call.execute(command)))
 
 

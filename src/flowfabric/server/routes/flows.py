@@ -7,16 +7,11 @@ from typing import TYPE_CHECKING
 from flowfabric import errors
 from flowfabric.contracts.flows import (
     AddExecutionToFlowArgs,
-    AddExecutionToFlowResult,
     ApplyDependencyToChildArgs,
-    ApplyDependencyToChildResult,
     CancelFlowArgs,
-    CancelFlowResult,
     CreateFlowArgs,
-    CreateFlowResult,
     EdgeStaged,
     FlowCreated,
-    FlowReplayed,
     MemberAdded,
     ReplayFlowArgs,
     StageDependencyEdgeArgs,
@@ -33,26 +28,14 @@ if TYPE_CHECKING:
 FLOW = "/v1/flows/{flow_id}"
 
 
-@route(
-    "POST",
-    "/v1/flows",
-    Role.SUBMIT,
-    body=CreateFlowArgs,
-    statuses={201: CreateFlowResult, 200: CreateFlowResult},
-)
+@route("POST", "/v1/flows", Role.SUBMIT, body=CreateFlowArgs, creates=True)
 async def create_flow(call: Call) -> Response:
     """Open a flow; repeating it answers AlreadySatisfied."""
     outcome = await call.execute(await call.command(CreateFlowArgs))
     return call.answer(outcome, 201 if isinstance(outcome, FlowCreated) else 200)
 
 
-@route(
-    "POST",
-    f"{FLOW}/members",
-    Role.SUBMIT,
-    body=AddExecutionToFlowArgs,
-    statuses={201: AddExecutionToFlowResult, 200: AddExecutionToFlowResult},
-)
+@route("POST", f"{FLOW}/members", Role.SUBMIT, body=AddExecutionToFlowArgs, creates=True)
 async def add_member(call: Call) -> Response:
     """Make an execution a member of a flow."""
     command = await call.command(AddExecutionToFlowArgs, flow_id=call.path_id("flow_id"))
@@ -68,14 +51,12 @@ async def add_member(call: Call) -> Response:
     f"{FLOW}/cancel",
     Role.SUBMIT,
     body=CancelFlowArgs,
-    statuses={200: CancelFlowResult},
     query={"wait": text("true or 1: answer when all members are cancelled")},
 )
 async def cancel_flow(call: Call) -> Response:
     """Cancel a flow, and its members as the policy says."""
     wait = (call.query("wait") or "").lower() in ("true", "1")
-    command = await call.command(CancelFlowArgs, flow_id=call.path_id("flow_id"), wait=wait)
-    return call.answer(await call.execute(command))
+    return await call.relay(wait=wait)
 
 
 @route("POST", f"{FLOW}/edges", Role.SUBMIT, body=StageDependencyEdgeArgs, statuses={201: EdgeStaged})
@@ -85,22 +66,13 @@ async def stage_edge(call: Call) -> Response:
     return call.answer(await call.execute(command), 201)
 
 
-@route(
-    "POST",
-    f"{FLOW}/edges/apply",
-    Role.SUBMIT,
-    body=ApplyDependencyToChildArgs,
-    statuses={200: ApplyDependencyToChildResult},
-)
+@route("POST", f"{FLOW}/edges/apply", Role.SUBMIT, body=ApplyDependencyToChildArgs)
 async def apply_edge(call: Call) -> Response:
     """Let an edge that was added decide about its child."""
-    command = await call.command(ApplyDependencyToChildArgs, flow_id=call.path_id("flow_id"))
-    return call.answer(await call.execute(command))
+    return await call.relay()
 
 
-@route("POST", f"{FLOW}/replay", Role.OPERATOR, body=ReplayFlowArgs, statuses={200: FlowReplayed})
+@route("POST", f"{FLOW}/replay", Role.OPERATOR, body=ReplayFlowArgs)
 async def replay_flow(call: Call) -> Response:
     """Replay the members of a flow that have failed, expired or were skipped."""
-    return call.answer(
-        await call.execute(await call.command(ReplayFlowArgs, flow_id=call.path_id("flow_id")))
-    )
+    return await call.relay()

@@ -15,7 +15,6 @@ from flowfabric.contracts.schema import Form
 from flowfabric.following import ExecutionPlace
 from flowfabric.server.access import Role
 from flowfabric.server.live import LiveResponse
-from flowfabric.server.routes.executions import execution_id_of
 from flowfabric.server.routes.streams import attempt_index_of
 from flowfabric.server.routing import EventText, Parameter, route, text
 from flowfabric.server.sources import (
@@ -71,7 +70,7 @@ async def follow_events(call: Call) -> Response:
 )
 async def follow_execution(call: Call) -> Response:
     """Follow an execution's life: state, progress, notes, steps, events and frames, until it ends."""
-    execution_id, families = execution_id_of(call), families_of(call)
+    execution_id, families = call.path_id("execution_id"), families_of(call)
 
     def from_place(place: str | None) -> Source:
         return ExecutionSource(call, execution_id, ExecutionPlace.parse(place or FROM_START), families)
@@ -89,7 +88,7 @@ async def follow_execution(call: Call) -> Response:
 )
 async def follow_attempt(call: Call) -> Response:
     """Follow the frames of one attempt until its stream is closed."""
-    execution_id, attempt_index = execution_id_of(call), attempt_index_of(call)
+    execution_id, attempt_index = call.path_id("execution_id"), attempt_index_of(call)
 
     def from_place(place: str | None) -> Source:
         after = BEGINNING if place in (None, FROM_START) else StreamCursor(place)

@@ -20,7 +20,6 @@ from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
 from flowfabric.contracts.flows import FlowExists
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE, DurationMs, Tags
-from flowfabric.contracts.packed import JSON as JSON_FORM
 from flowfabric.contracts.policy import policy_from_builtins
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.schema import Form
@@ -30,7 +29,6 @@ from flowfabric.flow_documents import FlowDocument, build_flow
 from flowfabric.run import ENDED, SAFETY_POLL_MS
 from flowfabric.server.access import Role
 from flowfabric.server.problems import problem_of
-from flowfabric.server.routes.executions import execution_id_of
 from flowfabric.server.routing import DATA_BODY_BYTES, route, whole_number
 from flowfabric.submissions import Submissions, SubmitOptions
 
@@ -137,13 +135,13 @@ async def submit_run(call: Call) -> Response:
     outcome = await call.execute(command)
     duplicate = isinstance(outcome, ExecutionDuplicate)
     view = await _awaited(call, outcome.execution_id)
-    return _response(_answer(view, duplicate=duplicate), 200 if duplicate else 201)
+    return call.answer(_answer(view, duplicate=duplicate), 200 if duplicate else 201)
 
 
 @route("GET", "/v1/runs/{execution_id}", Role.READ, statuses={200: RunAnswer}, form=Form.PLAIN, query=WAIT)
 async def read_run(call: Call) -> Response:
     """Read how a run stands, and wait for its end if asked to."""
-    return _response(_answer(await _awaited(call, execution_id_of(call))))
+    return call.answer(_answer(await _awaited(call, call.path_id("execution_id"))))
 
 
 @route(
@@ -162,7 +160,7 @@ async def submit_runs(call: Call) -> Response:
         raise errors.InvalidInput(field="runs", rule=f"at most {RUNS_MAX} runs")
     commands = await _commands(call, asked)
     outcomes = await call.engine.execute_many(commands, namespace=call.namespace, actor=call.principal.name)
-    return _response(ManySubmitted([_submitted(outcome) for outcome in outcomes]))
+    return call.answer(ManySubmitted([_submitted(outcome) for outcome in outcomes]))
 
 
 @route(
@@ -187,11 +185,11 @@ async def submit_graph(call: Call) -> Response:
         raise _no_document(error) from error
     if call.query_number("validate", 0, 1):
         check(command)
-        return _response(GraphAnswer("", dict.fromkeys(ids, "")))
+        return call.answer(GraphAnswer("", dict.fromkeys(ids, "")))
     outcome = await call.execute(command)
     duplicate = isinstance(outcome, FlowExists)
     answer = GraphAnswer(outcome.flow_id, ids, duplicate=duplicate)
-    return _response(answer, 200 if duplicate else 201)
+    return call.answer(answer, 200 if duplicate else 201)
 
 
 def _no_document(error: Exception) -> errors.FlowFabricError:
@@ -318,7 +316,3 @@ def _submitted(outcome: Any) -> Submitted:
         raise outcome
     duplicate = isinstance(outcome, ExecutionDuplicate)
     return Submitted(200 if duplicate else 201, outcome.execution_id, duplicate)
-
-
-def _response(answer: Any, status: int = 200) -> Response:
-    return Response(msgspec.json.encode(answer), status, media_type=JSON_FORM)

@@ -11,7 +11,6 @@ from flowfabric import errors
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE, Name, Tags, Text, TimestampMs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
-from flowfabric.contracts.packed import JSON, pack
 from flowfabric.contracts.schedules import (
     BackfillQueued,
     BackfillScheduleArgs,
@@ -31,10 +30,12 @@ from flowfabric.contracts.schedules import (
 )
 from flowfabric.contracts.schema import Form
 from flowfabric.server.access import Role
-from flowfabric.server.routing import EXECUTION_BODY_BYTES, route, text, whole_number
+from flowfabric.server.routing import EXECUTION_BODY_BYTES, Answer, route, text, whole_number
 from flowfabric.submissions import Submissions, SubmitOptions
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from flowfabric.server.calls import Call
 
 
@@ -96,7 +97,7 @@ class BackfillDocument(ScheduleReason):
 async def list_schedules(call: Call) -> Response:
     """List schedules by name."""
     limit = call.query_number("limit", 100, PAGE_ROWS_MAX)
-    return _answer(await call.execute(ListSchedulesArgs(cursor=call.query("cursor"), limit=limit)))
+    return call.answer(await call.execute(ListSchedulesArgs(cursor=call.query("cursor"), limit=limit)))
 
 
 @route(
@@ -129,13 +130,13 @@ async def create_schedule(call: Call) -> Response:
     outcome = await call.execute(
         CreateScheduleArgs(namespace=namespace, name=asked.name, timing=asked.timing(), submission=submission)
     )
-    return _answer(outcome, 201 if outcome.changed else 200)
+    return call.answer(outcome, 201 if outcome.changed else 200)
 
 
 @route("GET", SCHEDULE, Role.READ, statuses={200: ScheduleInfo}, form=Form.PLAIN)
 async def read_schedule(call: Call) -> Response:
     """Read a schedule: its next times, its last runs, and what was missed or skipped."""
-    return _answer(await call.execute(DescribeScheduleArgs(**_named(call))))
+    return call.answer(await call.execute(DescribeScheduleArgs(**_named(call))))
 
 
 @route(
@@ -148,76 +149,49 @@ async def read_schedule(call: Call) -> Response:
 )
 async def delete_schedule(call: Call) -> Response:
     """Remove a schedule; what it has submitted goes on."""
-    return _answer(await call.execute(DeleteScheduleArgs(**_named(call), reason=call.query("reason") or "")))
+    return call.answer(
+        await call.execute(DeleteScheduleArgs(**_named(call), reason=call.query("reason") or ""))
+    )
 
 
-@route(
-    "POST",
-    f"{SCHEDULE}/pause",
-    Role.OPERATOR,
-    body=ScheduleReason,
-    statuses={200: ScheduleUpdated},
-    form=Form.PLAIN,
-)
+def _verb(name: str, body: type, outcome: type) -> Callable[[Answer], Answer]:
+    return route(
+        "POST", f"{SCHEDULE}/{name}", Role.OPERATOR, body=body, statuses={200: outcome}, form=Form.PLAIN
+    )
+
+
+@_verb("pause", ScheduleReason, ScheduleUpdated)
 async def pause_schedule(call: Call) -> Response:
     """Submit nothing until the schedule is resumed."""
-    return _answer(await call.execute(PauseScheduleArgs(**_named(call), reason=await _reason(call))))
+    return call.answer(await call.execute(PauseScheduleArgs(**_named(call), reason=await _reason(call))))
 
 
-@route(
-    "POST",
-    f"{SCHEDULE}/resume",
-    Role.OPERATOR,
-    body=ScheduleReason,
-    statuses={200: ScheduleUpdated},
-    form=Form.PLAIN,
-)
+@_verb("resume", ScheduleReason, ScheduleUpdated)
 async def resume_schedule(call: Call) -> Response:
     """End the pause of a schedule."""
-    return _answer(await call.execute(ResumeScheduleArgs(**_named(call), reason=await _reason(call))))
+    return call.answer(await call.execute(ResumeScheduleArgs(**_named(call), reason=await _reason(call))))
 
 
-@route(
-    "POST",
-    f"{SCHEDULE}/trigger",
-    Role.OPERATOR,
-    body=ScheduleReason,
-    statuses={200: ScheduledRun},
-    form=Form.PLAIN,
-)
+@_verb("trigger", ScheduleReason, ScheduledRun)
 async def trigger_schedule(call: Call) -> Response:
     """Submit one run of a schedule now."""
-    return _answer(await call.execute(TriggerScheduleArgs(**_named(call), reason=await _reason(call))))
+    return call.answer(await call.execute(TriggerScheduleArgs(**_named(call), reason=await _reason(call))))
 
 
-@route(
-    "POST",
-    f"{SCHEDULE}/backfill",
-    Role.OPERATOR,
-    body=BackfillDocument,
-    statuses={200: BackfillQueued},
-    form=Form.PLAIN,
-)
+@_verb("backfill", BackfillDocument, BackfillQueued)
 async def backfill_schedule(call: Call) -> Response:
     """Run past times of a schedule that have not run, one after another."""
     span = await call.document(BackfillDocument)
     command = BackfillScheduleArgs(**_named(call), start=span.start, end=span.end, reason=span.reason)
-    return _answer(await call.execute(command))
+    return call.answer(await call.execute(command))
 
 
-@route(
-    "POST",
-    f"{SCHEDULE}/change",
-    Role.OPERATOR,
-    body=ScheduleChange,
-    statuses={200: ScheduleUpdated},
-    form=Form.PLAIN,
-)
+@_verb("change", ScheduleChange, ScheduleUpdated)
 async def change_schedule(call: Call) -> Response:
     """Give a schedule other times from now on."""
     change = await call.document(ScheduleChange)
     command = ChangeScheduleArgs(**_named(call), timing=change.timing(), reason=change.reason)
-    return _answer(await call.execute(command))
+    return call.answer(await call.execute(command))
 
 
 def _named(call: Call) -> dict[str, str]:
@@ -226,7 +200,3 @@ def _named(call: Call) -> dict[str, str]:
 
 async def _reason(call: Call) -> str:
     return (await call.document(ScheduleReason)).reason
-
-
-def _answer(value: Any, status: int = 200) -> Response:
-    return Response(pack(value, JSON), status, media_type=JSON)

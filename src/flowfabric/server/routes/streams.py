@@ -12,7 +12,7 @@ from flowfabric.contracts.wire import to_wire
 from flowfabric.server.access import Role
 from flowfabric.server.calls import unreadable, whole
 from flowfabric.server.problems import refused
-from flowfabric.server.routes.executions import EXECUTION, execution_id_of
+from flowfabric.server.routes.executions import EXECUTION
 from flowfabric.server.routing import route, text, whole_number
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ def rows_of(call: Call, default: int) -> int:
 async def read_stream(call: Call) -> Response:
     """Read frames of an attempt."""
     command = ReadFramesArgs(
-        execution_id=execution_id_of(call),
+        execution_id=call.path_id("execution_id"),
         attempt_index=attempt_index_of(call),
         from_id=cursor_of(call, "from", "start"),
         to_id=cursor_of(call, "to", "end"),
@@ -101,7 +101,7 @@ async def tail_stream(call: Call) -> Response:
     if block_ms > TAIL_BLOCK_MS_MAX:
         raise refused(400, f"block_ms must be in 0..={TAIL_BLOCK_MS_MAX}")
     command = TailFramesArgs(
-        execution_id=execution_id_of(call),
+        execution_id=call.path_id("execution_id"),
         attempt_index=attempt_index_of(call),
         after=cursor_of(call, "after", "0-0"),
         block_ms=block_ms,

@@ -36,7 +36,6 @@ from flowfabric.contracts.flows import (
     ReadParentResultsArgs,
 )
 from flowfabric.contracts.history import ListAttemptsArgs, ListSignalsArgs
-from flowfabric.contracts.ids import parse_any_execution_id
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
@@ -67,23 +66,12 @@ from flowfabric.server.routes.live import LOG_QUERY, log_asked
 from flowfabric.server.routing import PATH_FIELD, Parameter, route, text, whole_number
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from flowfabric.contracts.base import Command
     from flowfabric.server.calls import Call
 
 T = TypeVar("T")
 
 _BETWEEN_TAGS: Final = re.compile(r",(?=\w+\.[\w.]+=)")
-_PARSERS: Final[dict[str, Callable[[str], str] | None]] = {
-    "execution_id": parse_any_execution_id,
-    "budget_id": None,
-    "flow_id": None,
-    "edge_id": None,
-    "bulk_id": None,
-    "quota_policy_id": None,
-}
-"""How ids in the path are read; None stands for a uuid."""
 _LISTS: Final = (frozenset, tuple)
 PAGE_ROWS: Final = 100
 
@@ -157,7 +145,7 @@ def view(path: str, kind: type[Command[Any]], summary: str, **defaults: Any) -> 
 
 
 def _path_part(call: Call, name: str) -> str:
-    return call.path_id(name, _PARSERS[name]) if name in _PARSERS else call.path(name)
+    return call.path_id(name) if name.endswith("_id") else call.path(name)
 
 
 def _words(name: str) -> str:
@@ -287,7 +275,7 @@ view("/v1/view/keys", ListWaitpointHmacKidsArgs, "List the ids of the keys that 
 )
 async def view_edges(call: Call) -> Response:
     """List the edges before or behind a member of a flow."""
-    member, direction = call.path_id("execution_id", parse_any_execution_id), call.query("direction") or "in"
+    member, direction = call.path_id("execution_id"), call.query("direction") or "in"
     if direction not in ("in", "out"):
         raise errors.InvalidInput(field="direction", value=repr(direction[:64]), rule="in or out")
     side = IncomingEdges(to_node=member) if direction == "in" else OutgoingEdges(from_node=member)

@@ -13,7 +13,7 @@ import msgspec
 from starlette.responses import RedirectResponse, Response
 
 from flowfabric import errors
-from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid, short_execution_id
+from flowfabric.contracts.ids import parse_uuid, short_execution_id
 from flowfabric.contracts.reads import ListLanesArgs
 from flowfabric.core.instants import shown_time
 from flowfabric.engine.layers import operation_name
@@ -73,7 +73,7 @@ class Visit(Call):
     @property
     def execution_id(self) -> str:
         """The execution that the path names."""
-        return self.path_id("execution_id", parse_any_execution_id)
+        return self.path_id("execution_id")
 
     def required(self, name: str) -> str:
         """A query parameter that has to be there."""
