@@ -52,7 +52,7 @@ class TestSettings:
             await party.execute("SET LOCAL bytea_output = 'escape'")
             await party.submit("double", 7, idempotency_key="order-7")
             assert (await party.submit("double", 7, idempotency_key="order-7")).duplicate
-            await party.rollback()
+            await party.roll_back()
 
     async def test_the_transactions_own_lock_timeout_is_kept(self, place: Place, app: FlowFabric) -> None:
         party = await place.party(app)
