@@ -59,6 +59,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+PAGE: Final = 200
 LARGE_PAGE: Final = 10
 """Records with payloads come in smaller pages, so that one page fits into memory."""
 ROWS_KEPT_MAX: Final = 50_000
@@ -113,7 +114,7 @@ class _Auditor:
         return len(self.found) >= VIOLATIONS_MAX
 
     async def run(self) -> None:
-        async for rows in _pages(scan.all_rows(self.store), scan.PAGE):
+        async for rows in _pages(scan.all_rows(self.store), PAGE):
             await self._look_at_rows(rows)
             if len(self._rows_seen) < ROWS_KEPT_MAX:
                 self._rows_seen.update(rows)
@@ -295,8 +296,8 @@ class _Auditor:
 
     async def _by_id(self, record_type: type[Any], ids: list[str]) -> dict[str, Any]:
         found: dict[str, Any] = {}
-        for start in range(0, len(ids), scan.PAGE):
-            page = ids[start : start + scan.PAGE]
+        for start in range(0, len(ids), PAGE):
+            page = ids[start : start + PAGE]
             try:
                 rows = (await self.store.load([key_for(record_type, one) for one in page])).rows
                 found |= {key.partition("/")[2]: record for key, _, record in rows}
@@ -357,7 +358,7 @@ class _Auditor:
         index, scope, sort, member = row
         # Just before the member: nearly always the row itself is the first that follows.
         after = (sort, member[:-1])
-        while page := await self.store.read_index(index, scope, after=after, upto=sort, limit=scan.PAGE):
+        while page := await self.store.read_index(index, scope, after=after, upto=sort, limit=PAGE):
             if (sort, member) in page:
                 return True
             if page[-1] > (sort, member):
