@@ -349,12 +349,12 @@ class IndexPromises(StoreSuite):
     async def test_scopes_and_indexes_do_not_mix(self, store: ClockedStore) -> None:
         await write(
             store,
-            rows=[*rows_of((1, "a")), *rows_of((1, "a"), scope="other"), *rows_of((1, "a"), index="delayed")],
+            rows=[*rows_of((1, "a")), *rows_of((1, "a"), scope="other"), *rows_of((1, "a"), index="another")],
         )
         await write(store, without=rows_of((1, "a"), scope="other"))
         assert await store.read_index(INDEX, "scope") == [(1, "a")]
         assert await store.read_index(INDEX, "other") == []
-        assert await store.read_index("delayed", "scope") == [(1, "a")]
+        assert await store.read_index("another", "scope") == [(1, "a")]
 
     async def test_a_row_moves_within_one_commit(self, store: ClockedStore) -> None:
         await write(store, rows=rows_of((1, "a")))
@@ -378,7 +378,7 @@ class IndexPromises(StoreSuite):
             await write(store, rows=rows_of((1, "m"), (2, "m"), scope=scope))
         assert await store.index_scopes(INDEX, "t\x1f") == ["t\x1fa", "t\x1fa\x1fx", "t\x1fb"]
         assert await store.index_scopes(INDEX, "") == ["t\x1fa", "t\x1fa\x1fx", "t\x1fb", "tz", "u"]
-        assert await store.index_scopes("delayed", "") == []
+        assert await store.index_scopes("another", "") == []
 
     async def test_scopes_come_in_pages(self, store: ClockedStore) -> None:
         await write(store, rows=[row for scope in "abcde" for row in rows_of((1, "m"), scope=scope)])
