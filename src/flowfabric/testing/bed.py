@@ -258,11 +258,10 @@ class EngineHarness:
         target = self.clock.now_ms + milliseconds
         await self.settle()
         for _ in range(STEPS_MAX):
-            instant = await self._next_instant(target)
-            self.clock.now_ms = target if instant is None else instant
-            await self.settle()
-            if instant is None:
+            if self.clock.now_ms == target:
                 return
+            self.clock.now_ms = await self._next_instant(target)
+            await self.settle()
         raise AssertionError(f"more than {STEPS_MAX} instants in {milliseconds} ms")
 
     async def settle(self) -> None:
@@ -301,8 +300,8 @@ class EngineHarness:
             ),
         )
 
-    async def _next_instant(self, target: int) -> int | None:
-        """The next instant, later than now and not later than the target, at which a duty is due."""
+    async def _next_instant(self, target: int) -> int:
+        """The next instant after now at which a duty is due, or the target if that comes first."""
         now = self.clock.now_ms
         upcoming = await read_all(
             self.store,
@@ -318,8 +317,7 @@ class EngineHarness:
             for duty, entries in zip(INDEXED, upcoming, strict=True)
             for sort, _ in entries
         ]
-        instant = min(instants, default=target + 1)
-        return instant if instant <= target else None
+        return min([*instants, target])
 
     # Looking
 
