@@ -1,6 +1,7 @@
 """The duties: what is due is done, what stays put starves nobody, and two scanners do no harm."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -218,10 +219,12 @@ async def test_scanners_go_on_after_the_store_has_failed(monkeypatch, fault):
 
 
 async def test_what_becomes_due_during_a_sweep_is_swept_at_once(bed):
-    delay_until = bed.clock.now_ms + 10
-    await bed.create(delay_until=delay_until)
-    scanners = Scanners(bed.engine, [PROMOTER])
-    swept_upto = bed.clock.now_ms
-    bed.clock.advance(20)
-    assert await scanners._until_next(PROMOTER, swept_upto) == 1
-    assert await scanners._until_next(PROMOTER, delay_until) == PROMOTER.interval_ms
+    for delay_ms in (1, 10):
+        await bed.create(delay_until=bed.clock.now_ms + delay_ms)
+    bed.clock.advance(1)
+    bed.engine.commit_listeners.append(lambda _: bed.clock.advance(20))
+    scanners, changes = Scanners(bed.engine, [PROMOTER]), AsyncMock()
+    await scanners._sweep_and_wait(PROMOTER, changes)
+    assert changes.wait.call_args.args[0] == 1
+    await scanners._sweep_and_wait(PROMOTER, changes)
+    assert changes.wait.call_args.args[0] == PROMOTER.interval_ms

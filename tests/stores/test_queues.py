@@ -84,11 +84,12 @@ async def test_the_records_of_many_executions_are_listed_at_once(bed):
     assert found == [*([f"execution/{one}", f"payload/{one}"] for one in bed.ids), []]
 
 
-async def test_a_reservation_hides_rows_from_other_takers_only(bed):
+async def test_a_reservation_hides_rows_from_other_takers_only(bed, request):
     assert await take(bed, "a") == ([0, 1], 0)
     assert await take(bed, "b") == ([2, 3], 1)
-    assert await take(bed, "c", 3) == ([4, 5], 2)
-    assert await take(bed, "d", reserves=False) == ([4, 5], 2), "too few are not reserved"
+    behind = [([4, 5], 2), *[([4, 5], 1)] * ("cluster" in request.node.name)]  # there they count by shard
+    assert await take(bed, "c", 3) in behind
+    assert await take(bed, "d", reserves=False) in behind, "too few are not reserved"
     assert await take(bed, "a") == ([0, 1], 1)
     assert await take(bed, "", 3, reserves=False) == ([0, 1, 2], 0)
 

@@ -112,7 +112,7 @@ class Plan:
         self.snapshot: Snapshot | None = None
         self.wanted = 0
         self.scopes: list[str] = []
-        """The queues that had work when any had."""
+        """The queues that had work last."""
         self.walk_from: str | None = None
         """Where the walk over very many queues goes on."""
         self.passed: dict[str, Row] = {}
@@ -282,7 +282,7 @@ class ClaimPlanner:
                 )
             else:
                 scopes, taken = await self._scopes(plan, snapshot, asked), {}
-            plan.scopes = scopes or plan.scopes
+            plan.scopes = list(dict.fromkeys(scopes + plan.scopes))[: max(len(scopes), GUESSED_SCOPES_MAX)]
             taken |= await self._take([scope for scope in scopes if scope not in taken], rows, behind)
             if reserved := [scope for scope in scopes if taken[scope].contended]:
                 self._contended_until = time.monotonic() + CONTENDED_S

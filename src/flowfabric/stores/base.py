@@ -129,7 +129,7 @@ class Taken(NamedTuple):
     records: list[tuple[Key, int, Record | None]]
     """Those that the store could send cheaply; the others are loaded."""
     contended: int
-    """How many others have reservations in this queue."""
+    """How many others have reservations in this queue; of shards, in the one with the most."""
 
 
 class RecordStore(Protocol):

@@ -28,8 +28,8 @@ ENTRIES_MAX: Final = 128
 """How many entries are read first, and how many at once when it is known how much of them is wanted."""
 TRIMMED_AT_ONCE: Final = 1_000
 
-_COMPRESSED_BELOW: Final = b"\x80"
-"""The header of zlib is below the first byte of any list or map of msgpack."""
+_ZLIB: Final = b"\x78"
+"""Begins what is compressed, and neither a list nor a map of msgpack."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Event | list[Event | None]).decode
 
@@ -67,7 +67,7 @@ def topics_of(events: Sequence[Event | None]) -> set[str]:
 def unpack(data: bytes) -> list[Event | None]:
     """The events of an entry, with None for each that was trimmed."""
     try:
-        events = _decode(zlib.decompress(data) if data < _COMPRESSED_BELOW else data)
+        events = _decode(zlib.decompress(data) if data.startswith(_ZLIB) else data)
     except (zlib.error, msgspec.DecodeError) as error:
         raise errors.StoreCorrupt(record="an entry of the event log", reason=error) from error
     return events if isinstance(events, list) else [events]
@@ -75,10 +75,7 @@ def unpack(data: bytes) -> list[Event | None]:
 
 def _pack(events: Sequence[Event | None]) -> bytes:
     data = _encode(events)
-    if len(data) < COMPRESSED_FROM_BYTES:
-        return data
-    compressor = zlib.compressobj(1, wbits=12, memLevel=4)  # what repeats is near, and large tables are slow
-    return compressor.compress(data) + compressor.flush()
+    return data if len(data) < COMPRESSED_FROM_BYTES else zlib.compress(data, 1)
 
 
 class PackedLog(ABC):
