@@ -154,11 +154,11 @@ class Work:
         if key in self.writes:
             return self.writes[key]
         self.reads.add(key)
-        current, loaded = self._set.current, self._set.loaded
-        if key in current:
-            return current[key]
-        if key in loaded or self._set.has(key):
-            return loaded[key]
+        shared = self._set
+        if key in shared.current:
+            return shared.current[key]
+        if key in shared.loaded or shared.has(key):
+            return shared.loaded[key]
         raise Missing(key)
 
     def read(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:

@@ -143,7 +143,9 @@ class Batcher:
 
     def submit(self, command: Command[Any], envelope: Envelope) -> asyncio.Future[Any]:
         """Put a command into the next batch. The future gets its outcome, or the refusal."""
-        waiter = _enqueue(self._queue, command, envelope)
+        if self._collecting is not None and not self._collecting.done():
+            return _enqueue(self._queue, command, envelope, self._collecting.get_loop().create_future())
+        waiter = _enqueue(self._queue, command, envelope, asyncio.Future())
         self._start()
         return waiter
 
@@ -184,7 +186,7 @@ class Batcher:
                 self._held.append(request)
                 if request.subject is not None:
                     busy.add(request.subject)
-        size = batch_size(request.command for request in free)
+        size = batch_size([request.command for request in free])
         self._queue[:LOOKED_AT_MAX] = free[size:]
         return free[:size]
 
@@ -240,7 +242,7 @@ class Batcher:
         Returns:
             The deliveries that change something. What cannot be decided here is delivered after the commit.
         """
-        commands = outbox.local_deliveries((request.work for request in batch), working_set.now)
+        commands = outbox.local_deliveries([request.work for request in batch], working_set.now)
         if not commands or not self.dispatches:
             return []
         waiting = [Request(command, self._envelope(outbox.ACTOR)) for command in commands[:BATCH_MAX]]
@@ -311,7 +313,9 @@ class Batcher:
     ) -> list[Any]:
         """Run commands past the queue, which waits for the batch on whose behalf they run."""
         requests: list[Request] = []
-        waiters = [_enqueue(requests, command, self._envelope(actor)) for command in commands]
+        waiters = [
+            _enqueue(requests, command, self._envelope(actor), asyncio.Future()) for command in commands
+        ]
         for start in range(0, len(requests), BATCH_MAX):
             await self._run(requests[start : start + BATCH_MAX], backlog)
         return [waiter.result() for waiter in waiters]
@@ -362,8 +366,9 @@ def _run_rule(request: Request, working_set: WorkingSet) -> Collection[Key]:
     return () if work.changed else work.reads & working_set.unverified
 
 
-def _enqueue(queue: list[Request], command: Command[Any], envelope: Envelope) -> asyncio.Future[Any]:
-    waiter = asyncio.get_running_loop().create_future()
+def _enqueue(
+    queue: list[Request], command: Command[Any], envelope: Envelope, waiter: asyncio.Future[Any]
+) -> asyncio.Future[Any]:
     try:
         request = Request(command, envelope)
     except errors.FlowFabricError as refusal:

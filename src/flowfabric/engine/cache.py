@@ -53,7 +53,10 @@ class RecordCache:
     def recall(self, key: Key) -> tuple[int, Record | None] | None:
         """The version and the record, or None if it has to be loaded."""
         found = self._records.get(key)
-        return None if found is None or key in self.in_flight else (found[0], _detached(found[1]))
+        if found is None or key in self.in_flight:
+            return None
+        record = found[1]
+        return found if record is None or type(record) is Payload else (found[0], _detached(record))
 
     def keep(self, commit: Commit, version: int | None) -> None:
         """Keep what was committed, if the store tells the version that it has now."""
@@ -142,10 +145,10 @@ class RecordCache:
         self._shared.clear()
 
 
-def _detached(record: Record | None) -> Record | None:
+def _detached(record: Record) -> Record:
     """The record, or a copy if it has parts that whoever holds them could change in place."""
     detached = record
-    for name in _dict_fields(type(record)) if record else ():
+    for name in _dict_fields(type(record)):
         if filled := getattr(record, name):
             detached = copy.copy(detached)
             setattr(detached, name, dict(filled))

@@ -82,6 +82,7 @@ class Snapshot:
         """The last row that was read of each queue that may have more."""
         self.is_partial = False
         """Whether there are more queues than were read."""
+        self.offered: set[str] = set()
         self.gone: set[str] = set()
         self.used = 0
         self.scopes: list[str] = []
@@ -229,11 +230,11 @@ class ClaimPlanner:
         return _has_enough(snapshot, limit)
 
     def _prune(self, snapshot: Snapshot) -> None:
-        gone, in_flight = snapshot.gone, self.in_flight
-        for lane, waiting in snapshot.lanes.items():
-            snapshot.lanes[lane] = deque(
-                [one for one in waiting if one[1] not in gone and one[1] not in in_flight]
-            )
+        """Leave out what others here have claimed or changed since it was read."""
+        if taken := (snapshot.offered & snapshot.gone) | (snapshot.offered & self.in_flight):
+            snapshot.offered -= taken
+            for lane, waiting in snapshot.lanes.items():
+                snapshot.lanes[lane] = deque([one for one in waiting if one.execution_id not in taken])
 
     def _choose(self, plan: Plan, snapshot: Snapshot, limit: int) -> tuple[list[Candidate], bool]:
         self._prune(snapshot)
@@ -247,6 +248,7 @@ class ClaimPlanner:
             if not lanes[lane]:
                 del lanes[lane]
         snapshot.used += len(chosen)
+        snapshot.offered -= {one.execution_id for one in chosen}
         if not lanes:
             self._snapshots.pop(snapshot, None)
         return chosen, bool(lanes or snapshot.cut_at or snapshot.is_partial or snapshot.refill)
@@ -306,6 +308,7 @@ class ClaimPlanner:
         for scope, (found, records, _) in zip(snapshot.scopes, taken, strict=True):
             lane = _lane_of(scope)
             self._cache.add(records)
+            snapshot.offered |= {member for _, member in found}
             queues.setdefault(lane, []).append([Candidate(*row, scope, lane[1]) for row in found])
             if len(found) >= rows:
                 snapshot.cut_at[scope] = found[-1]

@@ -79,8 +79,12 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
         before, version = loaded.get(key), versions.get(key, 0)
         if before is None and record is None:
             continue
-        old, new = index_rows(before), index_rows(record)
+        new = index_rows(record)
         commit.changes.append(Change(key, version, record, new))
+        if before is None:
+            commit.rows_added += new
+            continue
+        old = index_rows(before)
         commit.rows_removed += old - new
         commit.rows_added += new - old
         # An input is written once, so an execution that is as it was submitted vouches for it.

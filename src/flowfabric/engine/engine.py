@@ -219,7 +219,7 @@ class Engine(Subscribing, BaseEngine):
 
     async def carry_out_many(self, asked: Sequence[tuple[Command[R], Envelope]]) -> list[R | Exception]:
         """Carry out many commands behind all layers."""
-        if all(operation_for(command) is None for command, _ in asked):
+        if not any(map(operation_for, [command for command, _ in asked])):
             return await self.decide(asked)
         return await asyncio.gather(*(self._attempt(command, envelope) for command, envelope in asked))
 

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeVar
 import msgspec
 
 from flowfabric import errors
-from flowfabric.stores.base import Conflict, Take, Taken
+from flowfabric.stores.base import Conflict, Loaded, Take, Taken
 from flowfabric.stores.clock import StoreClock
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.sqlite import queues, records
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from flowfabric.core.records import Key
     from flowfabric.core.work import Frame
-    from flowfabric.stores.base import Commit, Durability, Loaded
+    from flowfabric.stores.base import Commit, Durability
     from flowfabric.stores.sqlite.driver import Connection, Driver
 
 R = TypeVar("R")
@@ -185,6 +185,8 @@ class SqliteStore(PackedLog):
 
     async def load(self, keys: Iterable[Key]) -> Loaded:
         wanted = list(keys)
+        if not wanted:
+            return Loaded(now=await self.now(), rows=[])
         return await self._read(lambda connection: records.load_records(connection, wanted, self.clock))
 
     async def read_index(
