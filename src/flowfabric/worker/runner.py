@@ -224,7 +224,7 @@ class Runner:
     ) -> Any:
         claim = leased.lease.claim
         handler = self._handlers[claim.execution_kind]
-        with BranchingRun(slot, leased.lease.run) as run:
+        with BranchingRun(slot, asyncio.current_task(self.loop)) as run:
             if not (handler.takes_task or handler.process or claim.rollback):
                 return await _invoke(handler, arguments, provided, claim)
             task = Task(
