@@ -1,6 +1,6 @@
 """What an execution costs a Valkey server: bytes for each one that waits, is suspended, or has ended.
 
-Also how many keys there are for it, and what the keys of each kind take.
+Also how many keys there are for it, what the keys of each kind take, and how much was sent to the server.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ class Use(msgspec.Struct, frozen=True):
 
     bytes: int
     keys: int
+    received: int
 
 
 async def measure(url: str) -> list[Figure]:
@@ -57,9 +58,11 @@ async def _measure_one(url: str, situation: str, payload: bytes, name: str) -> l
     note = ", ".join(f"{kind} {count / COUNT:,.0f}" for kind, count in kinds.most_common(6))
     per_execution = (after.bytes - before.bytes) / COUNT
     keys = (after.keys - before.keys) / COUNT
+    sent = (after.received - before.received) / COUNT - len(payload)
     return [
         Figure(name=f"{situation}, {name} of input", value=per_execution, unit="B", note=note),
         Figure(name=f"{situation}, {name} of input, keys", value=keys, unit=""),
+        Figure(name=f"{situation}, sent beyond {name}", value=sent, unit="B"),
     ]
 
 
@@ -70,9 +73,9 @@ def _store(app: FlowFabric) -> ValkeyStore:
 
 
 async def _use(app: FlowFabric) -> Use:
-    [(_, [info, keys])] = await _store(app)._client.read_everywhere(("INFO", "memory"), ("DBSIZE",))
+    [(_, [info, keys])] = await _store(app)._client.read_everywhere(("INFO", "memory", "stats"), ("DBSIZE",))
     lines = dict(line.split(":", 1) for line in info.decode().splitlines() if ":" in line)
-    return Use(int(lines["used_memory"]), keys)
+    return Use(int(lines["used_memory"]), keys, int(lines["total_net_input_bytes"]))
 
 
 async def _by_kind(app: FlowFabric) -> Counter[str]:

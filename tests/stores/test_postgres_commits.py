@@ -10,18 +10,22 @@ import asyncpg
 import pytest
 
 from flowfabric import errors
+from flowfabric.core.indexes import eligible_scope, index_rows
 from flowfabric.core.work import Frame
-from flowfabric.stores.base import Change, Commit, Conflict
+from flowfabric.stores.base import Change, Commit, Conflict, Take
 from flowfabric.stores.postgres import PostgresStore
 from flowfabric.stores.postgres.faults import store_error
 from tests.postgres import server
 from tests.stores.builders import (
     commit,
     counter,
+    create,
     creation,
     event,
+    execution,
     execution_id,
     increment,
+    payload,
     record_of,
     version_of,
 )
@@ -137,6 +141,32 @@ class TestAtOnce:
             seen += [found.sequence for found in page]
         await writing
         assert seen == list(range(1, 4 * 60 + 1))
+
+
+async def test_tables_that_were_analysed_while_tiny_are_still_reached_by_key(open_store) -> None:
+    store = await open_store(connections_max=1)
+    schema, fetch = store.settings.schema, store._connections.fetch
+    take = Take(eligible_scope(execution()), None, 9, 9, "", reserves=False)
+
+    async def rows_read_by(number):
+        counting = "SELECT sum(idx_tup_read) FROM pg_stat_user_indexes WHERE schemaname = $1"
+        await fetch("SELECT pg_stat_force_next_flush()")
+        [[before]] = await fetch(counting, schema)
+        record = execution(number)
+        await create(store, record)
+        await store.take([take])
+        removal = Change(record.key, await version_of(store, record.key), None)
+        await store.commit(commit(changes=[removal], rows_removed=list(index_rows(record))))
+        await fetch("SELECT pg_stat_force_next_flush()")
+        return (await fetch(counting, schema))[0][0] - before
+
+    await create(store, execution(1))
+    await store.commit(creation(payload(1)))
+    await fetch(f"ANALYZE {schema}.ff_execution, {schema}.large_record, {schema}.index_row")
+    await rows_read_by(2)
+    await store.commit(creation(*(make(number) for make in (execution, payload) for number in range(9, 509))))
+    await store.commit(commit(rows_added=[("other", "", number, "") for number in range(500)]))
+    assert 0 < await rows_read_by(3) < 200
 
 
 class TestFaults:

@@ -7,16 +7,15 @@
 -- `change` has the sets of rows, see `commit_values` in records.py; where a row has bytes, it begins with their
 -- position in `bytes` and their length. Drivers are slow at every element of an array, and quick at one text.
 --
--- The settings keep the planner from scanning tables that were small when it last looked: what is wanted is
--- always reached by key.
+-- A table that was small when the planner last looked may be large now. So scans are turned off, and no table is
+-- joined, which would let it walk a whole index instead: every row is reached by its key.
 CREATE FUNCTION {schema}.write_commit(
     change jsonb, bytes bytea,
     OUT conflicts text[], OUT seen_mark_ms bigint, OUT offset_ms bigint, OUT clock_ms bigint,
     OUT commit_number bigint
 )
 LANGUAGE plpgsql VOLATILE
-SET enable_seqscan = off SET enable_bitmapscan = off SET enable_hashjoin = off SET enable_mergejoin = off
-SET enable_memoize = off SET plan_cache_mode = force_generic_plan SET jit = off
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan SET jit = off
 AS $body$
 DECLARE
     -- Whoever waits in vain learns that nothing was written, before the client gives up not knowing.
@@ -49,19 +48,15 @@ BEGIN
     END IF;
 
     IF change ? 'ff_execution' THEN
-        MERGE INTO {schema}.ff_execution AS e USING (
-            SELECT r ->> 2 AS key, substr(bytes, (r -> 0)::int, (r -> 1)::int) AS data, r ->> 3 AS id,
-                r ->> 4 AS state, r ->> 5 AS scope, (r ->> 6)::bigint AS sort, r ->> 7 AS lane,
-                r ->> 8 AS worker, (r ->> 9)::bigint AS lease_expires_at, (r ->> 10)::bigint AS due_at,
-                r ->> 11 AS retention, (r ->> 12)::bigint AS retention_from
-            FROM jsonb_array_elements(change -> 'ff_execution') AS r
-        ) AS w ON e.key = w.key
-        WHEN MATCHED THEN UPDATE SET version = commit_number, data = w.data, id = w.id, state = w.state,
-            scope = w.scope, sort = w.sort, lane = w.lane, worker = w.worker,
-            lease_expires_at = w.lease_expires_at, due_at = w.due_at, retention = w.retention,
-            retention_from = w.retention_from
-        WHEN NOT MATCHED THEN INSERT VALUES (w.key, commit_number, w.data, w.id, w.state, w.scope, w.sort,
-            w.lane, w.worker, w.lease_expires_at, w.due_at, w.retention, w.retention_from);
+        INSERT INTO {schema}.ff_execution
+        SELECT r ->> 2, commit_number, substr(bytes, (r -> 0)::int, (r -> 1)::int), r ->> 3,
+            r ->> 4, r ->> 5, (r ->> 6)::bigint, r ->> 7, r ->> 8, (r ->> 9)::bigint,
+            (r ->> 10)::bigint, r ->> 11, (r ->> 12)::bigint
+        FROM jsonb_array_elements(change -> 'ff_execution') AS r
+        ON CONFLICT (key) DO UPDATE SET (
+            key, version, data, id, state, scope, sort, lane, worker, lease_expires_at,
+            due_at, retention, retention_from
+        ) = ROW(excluded.*);
     END IF;
     IF change ? 'record' THEN
         INSERT INTO {schema}.record SELECT r ->> 2, commit_number, substr(bytes, (r -> 0)::int, (r -> 1)::int)
@@ -76,16 +71,20 @@ BEGIN
     END IF;
     IF change ? 'removed' THEN
         DELETE FROM {schema}.ff_execution
-        USING jsonb_array_elements_text(change #> '{removed,ff_execution}') AS gone WHERE key = gone;
+        WHERE key = ANY(ARRAY(SELECT jsonb_array_elements_text(change #> '{removed,ff_execution}')));
         DELETE FROM {schema}.record
-        USING jsonb_array_elements_text(change #> '{removed,record}') AS gone WHERE key = gone;
+        WHERE key = ANY(ARRAY(SELECT jsonb_array_elements_text(change #> '{removed,record}')));
         DELETE FROM {schema}.large_record
-        USING jsonb_array_elements_text(change #> '{removed,large_record}') AS gone WHERE key = gone;
+        WHERE key = ANY(ARRAY(SELECT jsonb_array_elements_text(change #> '{removed,large_record}')));
     END IF;
 
     IF change ? 'rows_removed' THEN
-        DELETE FROM {schema}.index_row USING jsonb_array_elements(change -> 'rows_removed') AS r
-        WHERE name = r ->> 0 AND scope = r ->> 1 AND sort = (r -> 2)::bigint AND member = r ->> 3;
+        DELETE FROM {schema}.index_row WHERE ctid = ANY(ARRAY(
+            SELECT (
+                SELECT ctid FROM {schema}.index_row
+                WHERE name = r ->> 0 AND scope = r ->> 1 AND sort = (r -> 2)::bigint AND member = r ->> 3
+            ) FROM jsonb_array_elements(change -> 'rows_removed') AS r
+        ));
         GET DIAGNOSTICS counted = ROW_COUNT;
         IF counted <> jsonb_array_length(change -> 'rows_removed') THEN
             RAISE 'index rows are missing' USING ERRCODE = 'data_corrupted';
@@ -143,8 +142,7 @@ CREATE FUNCTION {schema}.take(
     reserved_ms integer, bytes_max integer
 ) RETURNS TABLE (sort bigint, member text, version bigint, data bytea, input_version bigint, input bytea)
 LANGUAGE plpgsql VOLATILE
-SET enable_seqscan = off SET enable_bitmapscan = off SET enable_hashjoin = off SET enable_mergejoin = off
-SET enable_memoize = off SET plan_cache_mode = force_generic_plan SET jit = off
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan SET jit = off
 AS $body$
 DECLARE
     reserved text[];
@@ -166,9 +164,11 @@ BEGIN
                     AND e.id NOT IN (SELECT unnest(reserved))
                 ORDER BY e.sort, e.id LIMIT wanted
             ) AS rows
-        ) AS head LEFT JOIN {schema}.large_record AS p
-            ON p.key = CASE WHEN head.is_wanted THEN replace(head.key, 'execution', 'payload') END
-            AND octet_length(p.data) <= bytes_max
+        ) AS head LEFT JOIN LATERAL (
+            SELECT l.version, l.data FROM {schema}.large_record AS l
+            WHERE head.is_wanted AND l.key = replace(head.key, 'execution', 'payload')
+                AND octet_length(l.data) <= bytes_max LIMIT 1
+        ) AS p ON true
     LOOP
         chosen := chosen || member;
         RETURN NEXT;

@@ -219,9 +219,11 @@ class Statements:
             f"RETURNING id), removed AS (DELETE FROM {self.schema}.log USING moved "
             "WHERE sequence = ANY($3)), "
             f"changed AS (UPDATE {self.schema}.log SET data = kept.data FROM moved, "
-            "unnest($4::bigint[], $5::bytea[]) AS kept (sequence, data) WHERE log.sequence = kept.sequence) "
-            f"DELETE FROM {self.schema}.log_topic AS t USING moved, unnest($6::bigint[], $7::text[]) "
-            "AS gone (sequence, topic) WHERE t.topic = gone.topic AND t.sequence = gone.sequence"
+            "unnest($4::bigint[], $5::bytea[]) AS kept (sequence, data) "
+            "WHERE log.sequence = ANY($4) AND log.sequence = kept.sequence) "
+            f"DELETE FROM {self.schema}.log_topic WHERE ctid = ANY(ARRAY(SELECT ("
+            f"SELECT ctid FROM {self.schema}.log_topic WHERE topic = gone.topic AND sequence = gone.sequence"
+            ") FROM moved, unnest($6::bigint[], $7::text[]) AS gone (sequence, topic)))"
         ), values
 
 
