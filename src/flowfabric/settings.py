@@ -470,6 +470,7 @@ OTHERS: Final = {
     "FF_CONFIG": "The file with settings, unless `--config` names it.",
     "FF_DEBUG": "`1` shows a traceback with every error of the command line.",
     "FF_BENCH_DIR": "Where benchmarks make their databases. Default: the folder for temporary files.",
+    "FF_BENCH_HISTORY": "How many executions wait, and have ended, in `bench growth`. Default: 1000000.",
 }
 """Variables that are no settings of servers and workers."""
 
