@@ -27,19 +27,27 @@ async def measure(url: str) -> list[Figure]:
 
         figures, duties, seconds = [], retention_duties(1), 0.0
         for name, duty in (("executions", duties[0]), ("the log", duties[-1])):
-            begun, waits = time.perf_counter(), []
+            begun = time.perf_counter()
             trimming = asyncio.create_task(sweep(app.engine, duty))
-            while not trimming.done():
-                asked = time.perf_counter() + 0.02
-                await asyncio.sleep(0.02)
-                await app.submit("echo")
-                waits.append((time.perf_counter() - asked) * 1_000)
+            slowest = await _slowest_submission_ms(app, trimming)
             took = time.perf_counter() - begun
             seconds += took
             label, note = f"slowest submission, trimming {name}", f"{trimming.result() / took:,.0f} removed/s"
-            figures.append(Figure(name=label, value=max(waits), unit="ms", ceiling=50, note=note))
+            figures.append(Figure(name=label, value=slowest, unit="ms", ceiling=50, note=note))
+        slowest = await _slowest_submission_ms(app, asyncio.create_task(asyncio.sleep(seconds)))
+        figures.append(Figure(name="slowest submission, trimming nothing", value=slowest, unit="ms"))
         assert await app.runs(state="completed").count() == 0
     finally:
         await app.stop()
     label = "executions removed, with their events"
     return [Figure(name=label, value=EXECUTIONS / seconds, unit="1/s", floor=ended), *figures]
+
+
+async def _slowest_submission_ms(app: FlowFabric, meanwhile: asyncio.Task) -> float:
+    waits = []
+    while not meanwhile.done():
+        asked = time.perf_counter() + 0.02
+        await asyncio.sleep(0.02)
+        await app.submit("echo")
+        waits.append(time.perf_counter() - asked)
+    return max(waits) * 1_000

@@ -63,9 +63,11 @@ EVENTS_PER_STEP: Final = 500
 PAGE: Final = 1_000
 """How many entries of what is due are read at once."""
 PIECE_MIN: Final = 16
-PIECE_MAX: Final = 128
-PIECE_S: Final = 0.015
-"""Executions are removed in pieces that share a commit, and that are sized to take about so long."""
+PIECE_MAX: Final = 64
+PIECE_S: Final = 0.04
+"""Executions are removed in pieces that share a commit. These shrink when they take longer than this.
+
+With a shorter time they would shrink beside every busy worker, too, and not keep up with it."""
 
 _Removal = RemoveExecutionArgs | RemoveFlowArgs
 _FLOWS_OWN: Final = (Flow.KIND, FlowProgress.KIND)
