@@ -108,6 +108,17 @@ async def test_a_claim_brings_a_short_journal_whole_and_a_long_one_not_at_all(ap
     assert (await claim(apps[0])).journal == (None if steps > READ_AHEAD_ENTRIES else page.entries)
 
 
+async def test_no_journal_is_read_ahead_where_format_1_has_left_the_answer_to_the_claim(apps):
+    app = apps[0]
+    run = await app.submit("twice")
+    async with working(app):
+        await until_state(run, PublicState.SUSPENDED)
+    await run.signal("go")
+    _, cached = app.engine.cache.recall(f"execution/{run.execution_id}")
+    cached.resumption_journalled = False
+    assert (await claim(app)).journal is None
+
+
 async def test_a_journal_that_was_read_before_another_run_is_not_used(apps):
     slow, quick = apps
     await slow.submit("twice")

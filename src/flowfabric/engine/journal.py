@@ -102,7 +102,8 @@ def read_ahead(engine: Context, execution_ids: Iterable[str]) -> Journals:
         _, found = engine.cache.recall(key_for(Execution, execution_id)) or (0, None)
         if not isinstance(found, Execution) or found.attempt is None:
             continue
-        has_other_writers = found.next_child or found.open_waitpoint_ids
+        is_left_to_claim = found.resumed_suspension_id and not found.resumption_journalled  # by format 1
+        has_other_writers = found.next_child or found.open_waitpoint_ids or is_left_to_claim
         if found.continuation is Continuation.RESUME and is_eligible(found) and not has_other_writers:
             reading = asyncio.create_task(_short_journal(engine, found))
             journals[execution_id, found.attempt.attempt_id, found.lease_epoch + 1] = reading
