@@ -69,7 +69,7 @@ async def test_the_key_of_a_failed_flow_is_free_after_the_retention_of_the_rest(
         await bed.settle()
         bed.clock.advance(DAY_MS)
         trim = TrimRetentionArgs(failed_retention_ms=30 * DAY_MS)
-        await bed.engine.execute_unbounded([trim])
+        await bed.engine.execute_unrestricted([trim])
         left = [await bed.find(FlowProgress, flow_identity(graph.flow_id)) for graph in (keyed, other)]
         assert [one is None for one in left] == [True, False]
 
@@ -79,7 +79,7 @@ async def test_a_member_that_has_ended_waits_for_its_flow():
         graph = await Graph(bed).open("a")
         await bed.complete(await bed.claim(graph.ids["a"]))
         removal = RemoveExecutionArgs(execution_id=graph.ids["a"], retention_ms=0, last=True)
-        [answer] = await bed.engine.execute_unbounded([removal])
+        [answer] = await bed.engine.execute_unrestricted([removal])
         assert answer.action == "kept"
         assert key_for(Execution, graph.ids["a"]) in (await bed.dump())["records"]
 

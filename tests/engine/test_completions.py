@@ -31,7 +31,7 @@ async def test_of_many_those_are_woken_whose_execution_has_ended(beds, waiting):
     *others, last = waiting(bed, ids)
     await other.complete(await other.claim(ids[-1]))
     bed.store.loads = 0
-    bed.engine.notifier.publish_foreign_change(sparing=bed.engine.completions.take_over())
+    bed.engine.notifier.publish_foreign_change(sparing=bed.engine.completions.handle_foreign_change())
     assert await last.wait(5_000)
     assert bed.store.loads == 1
     assert not any(one.event.is_set() for one in others)
@@ -42,22 +42,22 @@ async def test_more_than_one_load_has_are_looked_at_all_the_same(beds, waiting):
     ids = [await bed.create() for _ in range(LOADED_AT_ONCE + 1)]
     *_, last = waiting(bed, ids)
     await other.complete(await other.claim(ids[-1]))
-    bed.engine.completions.take_over()
+    bed.engine.completions.handle_foreign_change()
     assert await last.wait(5_000)
 
 
 async def test_few_are_woken_by_whatever_happens(beds, waiting):
     bed, _ = beds
     found = waiting(bed, [await bed.create() for _ in range(FEW)])
-    assert not bed.engine.completions.take_over()
-    bed.engine.notifier.publish_foreign_change(sparing=bed.engine.completions.take_over())
+    assert not bed.engine.completions.handle_foreign_change()
+    bed.engine.notifier.publish_foreign_change(sparing=bed.engine.completions.handle_foreign_change())
     assert all(one.event.is_set() for one in found)
 
 
 async def test_who_waits_for_an_execution_that_is_not_there_is_woken(beds, waiting):
     bed, _ = beds
     *_, missing = waiting(bed, [*[await bed.create() for _ in range(FEW)], bed.new_execution_id()])
-    bed.engine.completions.take_over()
+    bed.engine.completions.handle_foreign_change()
     assert await missing.wait(5_000)
 
 
@@ -66,7 +66,7 @@ async def test_all_look_for_themselves_when_nobody_can_look_for_them(waiting, ca
     async with Bed(store) as bed:
         found = waiting(bed, [await bed.create() for _ in range(FEW + 1)])
         store.lost_loads = 1
-        bed.engine.completions.take_over()
+        bed.engine.completions.handle_foreign_change()
         assert all([await one.wait(5_000) for one in found])
         assert store.lost_loads == 0
         await bed.complete(await bed.claim(await bed.create()))
@@ -84,7 +84,7 @@ def test_an_engine_that_is_started_in_another_event_loop_looks_after_them_there(
                     stack.enter_context(bed.engine.notifier.subscribe(ended_topic(bed.new_execution_id())))
                     for _ in range(FEW + 1)
                 ]
-                bed.engine.completions.take_over()
+                bed.engine.completions.handle_foreign_change()
                 assert await missing[0].wait(5_000)
 
     for _ in range(2):

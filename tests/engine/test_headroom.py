@@ -127,7 +127,7 @@ class OvertakenStore(StoreAround):
 async def trim(bed):
     """Remove what has ended."""
     bed.clock.advance(1)
-    [answer] = await bed.engine.execute_unbounded([TrimRetentionArgs(retention_ms=0)])
+    [answer] = await bed.engine.execute_unrestricted([TrimRetentionArgs(retention_ms=0)])
     return answer
 
 
@@ -309,7 +309,7 @@ async def test_an_execution_is_kept_while_its_policy_cannot_be_told(bed):
     bed.clock.advance(1)
     bed.store.lost_commits = 1
     trimming = [TrimExecutionArgs(execution_id=claim.execution_id, retention_ms=0)]
-    [lost] = await bed.engine.execute_unbounded(trimming)
+    [lost] = await bed.engine.execute_unrestricted(trimming)
     assert isinstance(lost, errors.StoreError)
     assert await bed.find(PendingRelease, f"{claim.execution_id}/1") is not None
     assert (await trim(bed)).executions == 1

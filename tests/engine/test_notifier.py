@@ -104,7 +104,7 @@ async def test_what_could_not_be_delivered_wakes_the_duty(bed, monkeypatch):
         return [errors.Contention(record="edge_group/x", tries=8) for _ in commands]
 
     monkeypatch.setattr(outbox, "local_deliveries", lambda _batch, _now: [])
-    monkeypatch.setattr(outbox.Dispatcher, "execute_unbounded", fails)
+    monkeypatch.setattr(outbox.Dispatcher, "execute_unrestricted", fails)
     assert await woken(bed, due_topic(indexes.DUE_MESSAGE), end_of_a_member(bed))
     assert await bed.store.read_index(indexes.DUE_MESSAGE, "")
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from flowfabric.stores.clock import STEP_BACK_MS_MAX, TOLD_MS_MAX, ClockStep, ServerTime, StoreClock
+from flowfabric.stores.clock import SERVER_TIME_MS_MAX, STEP_BACK_MS_MAX, ClockStep, ServerTime, StoreClock
 from tests.stores.builders import commit, event
 
 NOW = 1_700_000_000_000
@@ -45,17 +45,17 @@ def test_what_a_server_told_is_carried_on_for_a_moment(monkeypatch: pytest.Monke
     monkeypatch.setattr("time.monotonic", lambda: monotonic_s)
     clock, told = StoreClock(), ServerTime()
     assert told.now(clock) is None
-    told.tell(NOW - 50, 7, NOW)
+    told.update(NOW - 50, 7, NOW)
     assert told.now(clock) == NOW + 7
     monotonic_s += 0.020_5
     assert told.now(clock) == NOW + 7 + 20
-    monotonic_s += TOLD_MS_MAX / 1_000
+    monotonic_s += SERVER_TIME_MS_MAX / 1_000
     assert told.now(clock) is None
 
 
 def test_what_a_server_told_is_never_before_the_mark_and_can_be_forgotten() -> None:
     clock, told = StoreClock(), ServerTime()
-    told.tell(NOW + 5_000, 0, NOW)
+    told.update(NOW + 5_000, 0, NOW)
     assert told.now(clock) == NOW + 5_000
     told.forget()
     assert told.now(clock) is None

@@ -202,7 +202,7 @@ class TestLog:
         assert await one.last_event() == 0
         for store in others:
             assert store._outboxes is not None
-            store._outboxes.doubt(store._shards.all)
+            store._outboxes.mark_unverified(store._shards.all)
         assert await asyncio.gather(*(store.last_event() for store in others)) == [8, 8]
         for shard in one._shards.all:
             [left] = await one._client.read(shard.slot, ("XLEN", shard.outbox))
@@ -222,7 +222,7 @@ class TestLog:
         while not carrying.done():
             await asyncio.sleep(0)
         assert carrier._carrying is carrying, "its end has been noticed, which this test has to come before"
-        carrier.doubt([store._shards.of_record(records[1].key)])
+        carrier.mark_unverified([store._shards.of_record(records[1].key)])
         assert carrier._carrying is not carrying
         await store.commit(commit(changes=[Change(records[1].key, 0, records[1])], events=[event(2)]))
         assert await store.last_event() == 2
@@ -263,7 +263,7 @@ class TestLog:
 
         with monkeypatch.context() as patch:
             patch.setattr(carrier, "_read", read_while_one_more_is_committed)
-            carrier.doubt(store._shards.all)
+            carrier.mark_unverified(store._shards.all)
             async with asyncio.timeout(60):
                 assert await store.last_event() <= made
 

@@ -50,7 +50,7 @@ async def backfill_indexes(engine: Context) -> int:
                 log.warning("searches in %r stay slow until this is repaired: %s", namespace, error)
                 break
             commands = [IndexExecutionArgs(execution_id=one.execution_id) for one in found if not one.indexed]
-            for answer in await engine.execute_unbounded(commands) if commands else ():
+            for answer in await engine.execute_unrestricted(commands) if commands else ():
                 unwrap(answer)
             count += len(commands)
             after = rows[-1]

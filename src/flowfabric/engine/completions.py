@@ -48,7 +48,7 @@ class CompletionWaiters:
         """Begin anew. The event loop may be another one from now on."""
         self._changed = asyncio.Event()
 
-    def take_over(self) -> Collection[str]:
+    def handle_foreign_change(self) -> Collection[str]:
         """Look after those who wait, because anything may have changed.
 
         Returns:

@@ -26,7 +26,7 @@ class OutboxContext(Protocol):
 
     store: Store
 
-    async def execute_unbounded(self, commands: Sequence[Command[Any]], *, actor: str = ...) -> list[Any]:
+    async def execute_unrestricted(self, commands: Sequence[Command[Any]], *, actor: str = ...) -> list[Any]:
         """Carry out commands that may concern any namespace."""
 
 

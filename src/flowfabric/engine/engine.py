@@ -109,7 +109,7 @@ class Engine(Subscribing, BaseEngine):
         self.observer = observer
         super().__init__(CoreHandler(self), layers)
         self.notifier = Notifier()
-        self.tallies = Tallies(lambda saving: self._batcher.submit(saving, self._unbounded_envelope("")))
+        self.tallies = Tallies(lambda saving: self._batcher.submit(saving, self._unrestricted_envelope("")))
         self.completions = CompletionWaiters(store, self.notifier)
         self.cache = RecordCache()
         self.planner = ClaimPlanner(store, self.cache)
@@ -123,7 +123,7 @@ class Engine(Subscribing, BaseEngine):
             store,
             self.cache,
             self.notifier,
-            envelope=self._unbounded_envelope,
+            envelope=self._unrestricted_envelope,
             takes=self.planner.takes,
             listeners=self.commit_listeners,
             observer=observer,
@@ -230,12 +230,12 @@ class Engine(Subscribing, BaseEngine):
         except Exception as refusal:  # noqa: BLE001 - it is this command's answer
             return refusal
 
-    async def execute_unbounded(
+    async def execute_unrestricted(
         self, commands: Sequence[Command[Any]], *, actor: str = "scanner"
     ) -> list[Any]:
         """Carry out the engine's own commands, which may concern any namespace."""
         self.require_running()
-        envelopes = [self._unbounded_envelope(actor) for _ in commands]
+        envelopes = [self._unrestricted_envelope(actor) for _ in commands]
         return await self.carry_out_many(list(zip(commands, envelopes, strict=True)))
 
     async def decide(self, asked: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
@@ -264,7 +264,7 @@ class Engine(Subscribing, BaseEngine):
             backend=self._backend,
         )
 
-    def _unbounded_envelope(self, actor: str) -> Envelope:
+    def _unrestricted_envelope(self, actor: str) -> Envelope:
         """What travels with a command of the engine's own, which may concern any namespace."""
         return msgspec.structs.replace(self.envelope(None, None, actor), namespace=None)
 

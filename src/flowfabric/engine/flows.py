@@ -102,7 +102,7 @@ async def _cancel_members(engine: Context, flow_id: str, count: int) -> tuple[st
     for start in range(0, count, MEMBERS_PER_BATCH):
         batch = places[start : start + MEMBERS_PER_BATCH]
         commands = [CancelFlowMemberArgs(member_id=place) for place in batch]
-        answers = await engine.execute_unbounded(commands, actor=f"flow {flow_id}")
+        answers = await engine.execute_unrestricted(commands, actor=f"flow {flow_id}")
         failed += [
             place for place, answer in zip(batch, answers, strict=True) if isinstance(answer, Exception)
         ]

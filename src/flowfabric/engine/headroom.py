@@ -86,7 +86,7 @@ async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:
     if budget.cancelling_at is not None:
         rows = await store.read_index(ATTACHED, budget_id, upto=budget.cancelling_at, limit=PAGE)
         commands = [CancelForBudgetArgs(execution_id=one, budget_id=budget_id) for one in members(rows)]
-        cancelled = await engine.execute_unbounded(commands, actor=ACTOR)
+        cancelled = await engine.execute_unrestricted(commands, actor=ACTOR)
     if budget.waking_at is not None and budget.closed_at is None:
         rows = await store.read_index(WAITING, budget_id, limit=PAGE)
         usage = await load_one(store, BudgetUsage, identity) if budget.largest_wanted else None
@@ -146,7 +146,7 @@ async def _fill_room(engine: OutboxContext, scope: str, room: int) -> tuple[int,
 
 async def _unblock(engine: OutboxContext, rows: Sequence[Row], waits_for: str) -> list[Any]:
     commands = [UnblockWaiterArgs(execution_id=one, waits_for=waits_for) for one in members(rows)]
-    return await engine.execute_unbounded(commands, actor=ACTOR)
+    return await engine.execute_unrestricted(commands, actor=ACTOR)
 
 
 def _any_failed(answers: Sequence[Any]) -> bool:
@@ -154,7 +154,7 @@ def _any_failed(answers: Sequence[Any]) -> bool:
 
 
 async def _run(engine: OutboxContext, command: Command[Any]) -> Any:
-    return (await engine.execute_unbounded([command], actor=ACTOR))[0]
+    return (await engine.execute_unrestricted([command], actor=ACTOR))[0]
 
 
 # Ledgers and counters

@@ -161,13 +161,15 @@ class Dispatcher:
                         log.warning("%s is left to the scanners: %s", one.member, error)
         return {one.index for one in left + self._backlog}
 
-    async def execute_unbounded(self, commands: Sequence[Command[Any]], *, actor: str = ACTOR) -> list[Any]:
+    async def execute_unrestricted(
+        self, commands: Sequence[Command[Any]], *, actor: str = ACTOR
+    ) -> list[Any]:
         """Carry out commands that rules alone answer, in any namespace."""
         return await self._execute(commands, actor, self._backlog)
 
     async def _failures(self, commands: dict[Entry, Command[Any]]) -> list[Entry]:
         failed = []
-        for one, answer in zip(commands, await self.execute_unbounded([*commands.values()]), strict=True):
+        for one, answer in zip(commands, await self.execute_unrestricted([*commands.values()]), strict=True):
             if isinstance(answer, Exception):
                 log.warning("%s is left to the scanners: %s", type(commands[one]).__name__, answer)
                 failed.append(one)

@@ -160,7 +160,7 @@ async def _remove_all(
         [owned] = await _list_owned(engine.store, [identity])
         if releases := _pending_releases(owned):  # nobody else would tell the quota policies
             for command in (apply_pending_release, forget_pending_release):
-                _outcomes(await engine.execute_unbounded([command(release) for release in releases]))
+                _outcomes(await engine.execute_unrestricted([command(release) for release in releases]))
             continue
         answer = await decide_one(engine, _next_step(asked, owned), envelope)
         if answer.action != REMOVING:
@@ -258,7 +258,7 @@ async def trim_operator_log(engine: Context, retention_ms: int) -> int:
         return 0
     upto = old[-1].sequence
     told = LogActArgs(act="log_trimmed", namespace="", told={"entries": len(old), "upto": upto})
-    _outcomes(await engine.execute_unbounded([told]))
+    _outcomes(await engine.execute_unrestricted([told]))
     await store.forget_events(Family.OPERATOR, upto)
     return len(old)
 
@@ -277,7 +277,7 @@ async def trim_retention(engine: Context, args: TrimRetentionArgs, envelope: Env
         raise errors.Unauthorized("Retention concerns all namespaces. Ask without being bound to one.")
     # Logged before anything is removed: what follows are many commits, and any may be the last.
     logged = LogActArgs(act="retention_trimmed", namespace="", told={"retention_ms": args.retention_ms})
-    _outcomes(await engine.execute_unbounded([logged], actor=envelope.actor))
+    _outcomes(await engine.execute_unrestricted([logged], actor=envelope.actor))
     counts: Counter[str] = Counter()
     for scope in RETENTION_SCOPES:
         await _trim_due(engine, scope, args, counts)
@@ -305,7 +305,9 @@ async def _trim_due(engine: Context, scope: str, args: TrimRetentionArgs, counts
             trim_command(scope, member, args.retention_ms, args.failed_retention_ms) for _, member in page
         ]
         trimming = (
-            engine.execute_unbounded(commands) if scope == FLOW_SCOPE else trim_executions(engine, commands)
+            engine.execute_unrestricted(commands)
+            if scope == FLOW_SCOPE
+            else trim_executions(engine, commands)
         )
         for (_, member), answer in zip(page, await trimming, strict=True):
             if isinstance(answer, Exception):

@@ -39,7 +39,7 @@ async def watch_store(
         try:
             if await store.wait_for_change(WATCH_MS):
                 planner.is_shared = True
-                notifier.publish_foreign_change(sparing=completions.take_over())
+                notifier.publish_foreign_change(sparing=completions.handle_foreign_change())
         except errors.StoreReplaced:
             replaced.set()
             notifier.publish_foreign_change()

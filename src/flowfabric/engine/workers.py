@@ -73,7 +73,7 @@ async def register_worker(
                 for one in await load_executions(engine, members(rows), args.namespace)
                 if one.held_back_by != args.release and (not args.kinds or one.execution_kind in args.kinds)
             ]
-            await engine.execute_unbounded(retries)
+            await engine.execute_unrestricted(retries)
     return answer
 
 
@@ -109,7 +109,7 @@ async def _settle(engine: Context, death_id: str) -> int:
     scope = scope_of(death.namespace, death.worker_instance_id)
     for _ in range(PAGES_MAX):
         page = await engine.store.read_index(indexes.WORKER_LEASES, scope, after=after, limit=PAGE)
-        answers = await engine.execute_unbounded([_revocation(death, member) for _, member in page])
+        answers = await engine.execute_unrestricted([_revocation(death, member) for _, member in page])
         revoked += answers.count(Settled(action="revoked"))
         failed = failed or any(isinstance(answer, Exception) for answer in answers)
         if len(page) < PAGE:
@@ -118,7 +118,7 @@ async def _settle(engine: Context, death_id: str) -> int:
     else:
         failed = True
     if not failed:
-        await engine.execute_unbounded([ForgetWorkerDeathArgs(death_id=death_id)])
+        await engine.execute_unrestricted([ForgetWorkerDeathArgs(death_id=death_id)])
     return revoked
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 STEP_BACK_MS_MAX: Final = 60_000
-TOLD_MS_MAX: Final = 100
+SERVER_TIME_MS_MAX: Final = 100
 """How long the time that a server told is carried on by this host's clock, instead of asking again."""
 
 _logger = logging.getLogger("flowfabric.stores")
@@ -51,21 +51,21 @@ class ServerTime:
         self._mark_ms = 0
         self._offset_ms = 0
         self._server_ms = 0
-        self._told_at = -math.inf
+        self._updated_at = -math.inf
 
-    def tell(self, mark_ms: int, offset_ms: int, server_ms: int) -> None:
+    def update(self, mark_ms: int, offset_ms: int, server_ms: int) -> None:
         """Take note of the mark, of the offset that a test has set, and of the server's clock."""
         self._mark_ms, self._offset_ms, self._server_ms = mark_ms, offset_ms, server_ms
-        self._told_at = time.monotonic()
+        self._updated_at = time.monotonic()
 
     def forget(self) -> None:
         """Ask the server the next time."""
-        self._told_at = -math.inf
+        self._updated_at = -math.inf
 
     def now(self, clock: StoreClock) -> int | None:
         """The store's time; None if the server has to be asked."""
-        elapsed_ms = (time.monotonic() - self._told_at) * 1_000
-        if elapsed_ms > TOLD_MS_MAX:
+        elapsed_ms = (time.monotonic() - self._updated_at) * 1_000
+        if elapsed_ms > SERVER_TIME_MS_MAX:
             return None
         return clock.read(self._mark_ms, self._offset_ms, server_ms=self._server_ms + int(elapsed_ms))
 

@@ -160,7 +160,9 @@ async def _carry_out(
 ) -> list[str]:
     """Issue one command for each member. Returns the members whose command was carried out."""
     commands = [command(member) for member in members]
-    answers = await (duty.execute(engine, commands) if duty.execute else engine.execute_unbounded(commands))
+    answers = await (
+        duty.execute(engine, commands) if duty.execute else engine.execute_unrestricted(commands)
+    )
     for member, answer in zip(members, answers, strict=True):
         if isinstance(answer, Exception):
             log.warning("%s: %s: %s", duty.name, member, answer)

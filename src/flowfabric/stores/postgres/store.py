@@ -99,7 +99,7 @@ class PostgresStore(PackedLog):
         )
         self.clock = clock or StoreClock()
         self.statistics = Statistics()
-        self._told = ServerTime()
+        self._server_time = ServerTime()
         self._required_level = required_level
         self._allow_clock_offset = allow_clock_offset
         self._statements = Statements(quoted(schema))
@@ -136,7 +136,7 @@ class PostgresStore(PackedLog):
         # A semaphore belongs to the event loop it was last waited for in; this may be another one.
         self._room = asyncio.Semaphore(COMMITS_AT_ONCE)
         self._changes = changes
-        self._told.forget()
+        self._server_time.forget()
         return durability
 
     async def _require_no_clock_offset(self) -> None:
@@ -152,7 +152,7 @@ class PostgresStore(PackedLog):
 
     async def close(self) -> None:
         changes, self._changes = self._changes, None
-        self._told.forget()
+        self._server_time.forget()
         if changes is not None:
             await changes.close()
             await self._connections.close()
@@ -164,11 +164,11 @@ class PostgresStore(PackedLog):
 
     async def load(self, keys: Iterable[Key]) -> Loaded:
         wanted = dict.fromkeys(keys)
-        told = None if wanted else self._told.now(self.clock)
+        told = None if wanted else self._server_time.now(self.clock)
         if told is not None:
             return Loaded(now=told, rows=[])
         rows = await self._fetch(self._statements.load, by_table(wanted))
-        self._told.tell(*rows[-1][3:])
+        self._server_time.update(*rows[-1][3:])
         return records.loaded(wanted, rows, self.clock)
 
     async def read_index(
@@ -256,7 +256,7 @@ class PostgresStore(PackedLog):
     async def _state(self) -> State:
         (row,) = await self._connections.fetch(self._statements.read_state)
         state = State(*row)
-        self._told.tell(state.mark_ms, state.clock_offset_ms, state.clock_ms)
+        self._server_time.update(state.mark_ms, state.clock_offset_ms, state.clock_ms)
         return state
 
     async def _fetch(self, sql: str, values: list[Any]) -> list[Any]:
@@ -302,7 +302,7 @@ class PostgresStore(PackedLog):
             raise Conflict(frozenset(restored_key(name) for name in conflicts))
         self.statistics.commits += 1
         mark_ms = self.clock.read(mark_ms, offset_ms, server_ms=clock_ms)  # reports a step back, if any
-        self._told.tell(mark_ms, offset_ms, clock_ms)
+        self._server_time.update(mark_ms, offset_ms, clock_ms)
         changes.committed(has_notified=notify is not None)
         return int(number)
 
@@ -328,7 +328,7 @@ class PostgresStore(PackedLog):
     async def set_clock_offset(self, offset_ms: int) -> None:
         """Shift the store's clock, in the database itself. Only tests do that."""
         await self._connections.fetch(self._statements.set_clock_offset, offset_ms)
-        self._told.forget()
+        self._server_time.forget()
 
     def _open_changes(self) -> Changes:
         if self._changes is None:

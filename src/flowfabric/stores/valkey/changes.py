@@ -84,10 +84,10 @@ class Changes:
             return True
         changed = await self._counted()
         if changed:
-            self._doubt_listener()
+            self._note_missed_message()
         return changed
 
-    def _doubt_listener(self) -> None:
+    def _note_missed_message(self) -> None:
         """Give a listener up that keeps missing what happens.
 
         The network may have swallowed its connection, or its server may be cut off from the others of its

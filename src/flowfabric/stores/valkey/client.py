@@ -243,7 +243,7 @@ class Client:
             else:
                 self._servers.outdated = True
                 if pointer[0] == "CLUSTERDOWN":
-                    self._servers.doubt(server)
+                    self._servers.suspect(server)
                 await asyncio.sleep(PAUSE_S)
 
     def _pointed_at(self, server: Server, pointer: list[str]) -> Server | None:

@@ -62,7 +62,7 @@ class Outboxes:
         self._shards = shards
         self._origin = origin
         self._noted: list[Noted] = []
-        self._doubtful: dict[int, Keys] = {}
+        self._unverified: dict[int, Keys] = {}
         """The outboxes in which there may be more than this process knows of."""
         self._carrying: asyncio.Task[None] | None = None
         self._rounds = 0
@@ -83,10 +83,10 @@ class Outboxes:
             self._noted.append(Noted(keys, last))
             self._start()
 
-    def doubt(self, keys: Iterable[Keys]) -> None:
+    def mark_unverified(self, keys: Iterable[Keys]) -> None:
         """Look into these outboxes, in which anybody may have left something."""
         if len(self._shards.all) > 1:
-            self._doubtful.update({one.shard: one for one in keys})
+            self._unverified.update({one.shard: one for one in keys})
             self._start()
 
     def _start(self) -> None:
@@ -101,7 +101,7 @@ class Outboxes:
         Raises:
             StoreError: it could not be carried there. It stays where it is.
         """
-        waits = bool(self._noted or self._doubtful)
+        waits = bool(self._noted or self._unverified)
         if waits:
             self._start()
         if self._carrying is None or self._carrying.done():
@@ -130,7 +130,7 @@ class Outboxes:
                 self._carrying.cancel()
 
     async def _carry_all(self) -> None:
-        while self._noted or self._doubtful:
+        while self._noted or self._unverified:
             await self._carry_round()
 
     async def _carry_round(self) -> None:
@@ -142,29 +142,29 @@ class Outboxes:
         self._rounds += 1
         number = self._rounds
         noted, self._noted = self._noted, []
-        doubtful, self._doubtful = self._doubtful, {}
+        unverified, self._unverified = self._unverified, {}
         try:
-            outboxes, faults = await self._read({one.keys.shard: one.keys for one in noted} | doubtful)
+            outboxes, faults = await self._read({one.keys.shard: one.keys for one in noted} | unverified)
             carried, left = in_order(noted, outboxes)
             # What was committed meanwhile is carried by the next round, with all that is before it.
-            postponed = doubtful.keys() & {one.keys.shard for one in self._noted}
-            looked_into = set[int]() if left else doubtful.keys() & outboxes.keys() - postponed
+            postponed = unverified.keys() & {one.keys.shard for one in self._noted}
+            looked_into = set[int]() if left else unverified.keys() & outboxes.keys() - postponed
             carried += [(shard, entry) for shard in looked_into for entry in outboxes[shard].entries]
             await self._log(carried)
         except BaseException:
             self._noted[:0] = noted
-            self._doubtful |= doubtful
+            self._unverified |= unverified
             raise
         done = postponed | {shard for shard in looked_into if outboxes[shard].is_whole}
-        still_doubtful = {shard: keys for shard, keys in doubtful.items() if shard not in done}
-        has_more = bool(self._noted or self._doubtful)
+        still_unverified = {shard: keys for shard, keys in unverified.items() if shard not in done}
+        has_more = bool(self._noted or self._unverified)
         self._noted[:0] = left
-        self._doubtful |= still_doubtful
+        self._unverified |= still_unverified
         if faults and not has_more:
             raise faults[0]
         if faults:
             self._end_settling(number, faults[0])
-        elif not left and not still_doubtful and not postponed:
+        elif not left and not still_unverified and not postponed:
             self._end_settling(number)
 
     async def _read(self, wanted: dict[int, Keys]) -> tuple[dict[int, Outbox], list[BaseException]]:

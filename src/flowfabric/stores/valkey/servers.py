@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
 
 OPINION_S: Final = 0.5
-"""How long another account of the slots is waited for where the only one is doubted."""
+"""How long another account of the slots is waited for where the only one is suspected."""
 
 Address = tuple[str, int]
 R = TypeVar("R")
@@ -97,7 +97,7 @@ class Servers:
         self._known: dict[Address, Server] = {}
         self._ranges: list[tuple[int, int, Server]] = []
         self._owners: dict[int, Server] = {}
-        self._doubted: set[Address] = set()
+        self._suspected: set[Address] = set()
         self._leaving: list[Server] = []
         self._learning: asyncio.Task[None] | None = None
         for seed in settings.seeds:
@@ -148,9 +148,9 @@ class Servers:
         """A server has said that another one has the slot. It knows best, so nobody else is asked."""
         self._owners[slot] = server
 
-    def doubt(self, server: Server) -> None:
+    def suspect(self, server: Server) -> None:
         """A server has said that it knows too little of the cluster; it is believed last about the slots."""
-        self._doubted.add(server.address)
+        self._suspected.add(server.address)
 
     async def _learn_once(self) -> None:
         """Ask where the slots are; those who need to know at once share one question."""
@@ -178,11 +178,11 @@ class Servers:
             await asyncio.gather(*asking, return_exceptions=True)
 
     async def _first_account(self, asking: dict[asyncio.Task[Account], Server]) -> Account:
-        """What the first server says that is not doubted; if there is none, what any of them says."""
-        pending, doubtful = set(asking), None
+        """What the first server says that is not suspected; if there is none, what any of them says."""
+        pending, fallback = set(asking), None
         fault: BaseException | None = None
         while pending:
-            patience_s = None if doubtful is None else OPINION_S
+            patience_s = None if fallback is None else OPINION_S
             done, pending = await asyncio.wait(
                 pending, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED
             )
@@ -191,11 +191,11 @@ class Servers:
             for one in done:
                 fault = one.exception() or fault
                 if one.exception() is None:
-                    if asking[one].address not in self._doubted:
+                    if asking[one].address not in self._suspected:
                         return one.result()
-                    doubtful = one.result()
-        if doubtful is not None:
-            return doubtful
+                    fallback = one.result()
+        if fallback is not None:
+            return fallback
         assert fault is not None
         raise fault
 
@@ -219,7 +219,7 @@ class Servers:
         # Whoever was about to ask one of them may still make a connection, so they are looked at again.
         self._leaving = [server for server in self._leaving if not server.retire()]
         self._owners.clear()
-        self._doubted.clear()
+        self._suspected.clear()
         self.outdated = False
 
     def close(self) -> None:

@@ -76,7 +76,7 @@ class ValkeyStore(PackedLog):
         self.statistics = Statistics()
         self._allow_clock_offset = allow_clock_offset
         self._shards = Shards(settings.prefix, 1)
-        self._told = ServerTime()
+        self._server_time = ServerTime()
         self._client = Client(settings)
         self._changes: Changes | None = None
         self._outboxes: Outboxes | None = None
@@ -104,13 +104,13 @@ class ValkeyStore(PackedLog):
         durability = await attest(self._client, self.settings.durability)
         warn_of_risks(self.settings, durability.settings["valkey_version"])
         self._shards = await prepare(self._client, allow_clock_offset=self._allow_clock_offset)
-        self._told.forget()
+        self._server_time.forget()
         changes = Changes(self._client, self._shards.home, self._commits)
         await changes.open()
         self.statistics = Statistics()
         self._mark_ms = 0
         self._outboxes = Outboxes(self._client, self._shards, changes.origin)
-        self._outboxes.doubt(self._shards.all)
+        self._outboxes.mark_unverified(self._shards.all)
         self._changes = changes
         return durability
 
@@ -139,14 +139,14 @@ class ValkeyStore(PackedLog):
         states = [records.state_of(fields, time) for *_, fields, time in read]
         mark_ms = max(self._mark_ms, *(state.mark_ms for state in states))
         latest = max(states, key=_clock_of)
-        self._told.tell(mark_ms, latest.clock_offset_ms, latest.clock_ms)
+        self._server_time.update(mark_ms, latest.clock_offset_ms, latest.clock_ms)
         return self.clock.read(mark_ms, latest.clock_offset_ms, server_ms=latest.clock_ms)
 
     async def load(self, keys: Iterable[Key]) -> Loaded:
         wanted: dict[int, list[Key]] = {}
         for key in dict.fromkeys(keys):
             wanted.setdefault(self.place_of(key), []).append(key)
-        if not wanted and self._changes and (now := self._told.now(self.clock)) is not None:
+        if not wanted and self._changes and (now := self._server_time.now(self.clock)) is not None:
             return Loaded(now=now, rows=[])
         shards = [self._shards.all[place] for place in wanted] or [self._shards.home]
         parts = list(wanted.values()) or [[]]
@@ -320,7 +320,7 @@ class ValkeyStore(PackedLog):
         changed = await self._open_changes().wait(timeout_ms)
         if not changed:
             # What another process has put out and did not carry to the log before it ended.
-            self._open_outboxes().doubt(self._shards.all)
+            self._open_outboxes().mark_unverified(self._shards.all)
         return changed
 
     # Writing
@@ -357,7 +357,7 @@ class ValkeyStore(PackedLog):
         changes.committed()
         mark_ms, offset_ms, clock_ms, version, outbox_position = (int(number) for number in answer)
         self._mark_ms = self.clock.read(mark_ms, offset_ms, server_ms=clock_ms)
-        self._told.tell(self._mark_ms, offset_ms, clock_ms)
+        self._server_time.update(self._mark_ms, offset_ms, clock_ms)
         if commit.events:
             self._open_outboxes().note(shard, outbox_position)
         require_confirmed(replies[len(takes) :], self.settings)
@@ -409,7 +409,7 @@ class ValkeyStore(PackedLog):
             setting = ("HSET", shard.state, "clock_offset_ms", offset_ms, "mark_ms", 0)
             await self._client.write(shard.slot, setting)
         self._mark_ms = 0
-        self._told.forget()
+        self._server_time.forget()
 
     def _open_changes(self) -> Changes:
         if self._changes is None:

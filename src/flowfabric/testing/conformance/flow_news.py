@@ -148,10 +148,10 @@ class LateNewsScenarios(StoreSuite):
         with bed.nothing_delivered():
             await flow.run("a")
             message = DeliverMessageArgs(message_id=f"{flow.ids['a']}/ended/0/0")
-            await bed.engine.execute_unbounded([message], actor="tests")
+            await bed.engine.execute_unrestricted([message], actor="tests")
             await bed.complete(claim)
             message = DeliverMessageArgs(message_id=f"{flow.ids['b']}/ended/0/0")
-            await bed.engine.execute_unbounded([message], actor="tests")
+            await bed.engine.execute_unrestricted([message], actor="tests")
             await replay(flow, "b")
         await bed.settle()
         assert await bed.state(flow.ids["b"]) is WAITING
@@ -164,7 +164,7 @@ class LateNewsScenarios(StoreSuite):
             await replay(flow, "a")
             await bed.execute(flow.cancelling())
             cancelling = DeliverMessageArgs(message_id=f"{flow_identity(flow.flow_id)}/cancelled/0")
-            await bed.engine.execute_unbounded([cancelling], actor="tests")
+            await bed.engine.execute_unrestricted([cancelling], actor="tests")
         await bed.settle()
         assert set((await flow.states()).values()) == {PublicState.CANCELLED}
         await bed.check()

@@ -181,7 +181,7 @@ class RetentionConformance(StoreSuite):
         async def left(pause_ms: int) -> list[str]:
             bed.clock.advance(pause_ms)
             trim = TrimRetentionArgs(failed_retention_ms=30 * DAY_MS)
-            [answer] = await bed.engine.execute_unbounded([trim])
+            [answer] = await bed.engine.execute_unrestricted([trim])
             assert isinstance(answer, RetentionTrimmed)
             return [name for name, execution_id in places.items() if await bed.find(Execution, execution_id)]
 
@@ -269,7 +269,7 @@ class RetentionConformance(StoreSuite):
     async def test_from_its_first_step_on_it_is_gone_for_everyone(self, bed: Bed) -> None:
         execution_id = await ended(bed)
         bed.clock.advance(DAY_MS)
-        [begun] = await bed.engine.execute_unbounded([RemoveExecutionArgs(execution_id=execution_id)])
+        [begun] = await bed.engine.execute_unrestricted([RemoveExecutionArgs(execution_id=execution_id)])
         assert begun.action == "removing"
         assert await bed.execute(DescribeExecutionArgs(execution_id=execution_id)) is None
         for command in (
@@ -318,7 +318,7 @@ class RetentionConformance(StoreSuite):
 
 async def trimmed(bed: Bed, **fields: Any) -> Any:
     """What one pass with a short retention removed."""
-    [answer] = await bed.engine.execute_unbounded([TrimRetentionArgs(retention_ms=1_000, **fields)])
+    [answer] = await bed.engine.execute_unrestricted([TrimRetentionArgs(retention_ms=1_000, **fields)])
     return answer
 
 

@@ -76,7 +76,7 @@ class Side:
     async def _send(self, send: Send) -> Any:
         engine = self.bed.engine
         if send.namespace is None:
-            return (await engine.execute_unbounded([send.command]))[0]
+            return (await engine.execute_unrestricted([send.command]))[0]
         try:
             return await engine.execute(
                 send.command, request_id=send.request_id, namespace=send.namespace, actor="model"
