@@ -66,6 +66,15 @@ async def test_a_commit_takes_along_what_a_take_would_give(bed):
     assert taking.taken == await bed.store.take(taking.takes)
 
 
+@pytest.mark.parametrize("bed", ["valkey"], indirect=True)
+async def test_a_commit_stands_if_the_server_refuses_its_take(bed):
+    valkey.server().ask("HSET", bed.store._shards.home.reservations(bed.scope), "of another", "type")
+    before = await bed.store.last_event()
+    taking = commit(events=[event()], takes=[Take(bed.scope, None, 3, 2, "a", reserves=True)])
+    await bed.store.commit(taking)
+    assert (await bed.store.last_event(), taking.taken) == (before + 1, [])
+
+
 @pytest.mark.parametrize("bed", ["sqlite", "postgres", "valkey"], indirect=True)
 async def test_busy_claims_get_all_work_in_order_without_reads_of_their_own(bed, monkeypatch):
     monkeypatch.setattr("flowfabric.engine.claims.READ_AHEAD_S", 3_600)

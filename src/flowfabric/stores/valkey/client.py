@@ -119,6 +119,7 @@ class Client:
         keys: Sequence[str],
         arguments: Sequence[str | bytes | int],
         *then: Command,
+        optional: Sequence[Command] = (),
     ) -> list[Any]:
         """Call a function of the library, and send other commands behind it.
 
@@ -128,12 +129,16 @@ class Client:
             keys: all that it may touch.
             arguments: what else it is told.
             then: commands that follow it.
+            optional: commands behind those. If the server refuses one, the answers of all are left out.
 
         Raises:
             StoreError: as for ``write``.
         """
         call = ("FCALL", library().function(function), len(keys), *keys, *arguments)
-        return checked(await self._ask_with_library(slot, (call, *then), Use.WRITING), self.settings.place)
+        replies = await self._ask_with_library(slot, (call, *then, *optional), Use.WRITING)
+        if any(isinstance(reply, ReplyError) for reply in replies):
+            return checked(replies[: 1 + len(then)], self.settings.place)
+        return replies
 
     async def read_everywhere(self, *commands: Command) -> list[tuple[str, list[Any]]]:
         """Ask every primary the same. Returns how errors name each of them, and its answers.

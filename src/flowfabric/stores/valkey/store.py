@@ -346,8 +346,9 @@ class ValkeyStore(PackedLog):
             commit, shard, self.settings, self.clock, changes.origin, logs=home
         )
         takes = [queues.take_call(shard, one) for one in commit.takes if home and not self.settings.cluster]
+        wait = waiting(self.settings)
         [done, *answer], *replies = await self._client.invoke(
-            shard.slot, function, keys, arguments, *takes, *waiting(self.settings)
+            shard.slot, function, keys, arguments, *wait, optional=takes
         )
         if not done:
             self.statistics.conflicts += 1
@@ -360,8 +361,8 @@ class ValkeyStore(PackedLog):
         self._server_time.update(self._mark_ms, offset_ms, clock_ms)
         if commit.events:
             self._open_outboxes().note(shard, outbox_position)
-        require_confirmed(replies[len(takes) :], self.settings)
-        commit.taken = list(map(queues.taken, replies[: len(takes)]))
+        require_confirmed(replies[: len(wait)], self.settings)
+        commit.taken = list(map(queues.taken, replies[len(wait) :]))
         # With several shards there is no version to tell: who loads nothing reads no shard's clock, and
         # what is decided about one shard has to follow the clock of that one.
         return version if home else None
