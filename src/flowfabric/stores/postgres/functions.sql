@@ -26,7 +26,7 @@ DECLARE
     newest bigint;
     excess bigint;
 BEGIN
-    SELECT clock_offset_ms INTO STRICT offset_ms FROM {schema}.state WHERE id = 1 FOR UPDATE;
+    SELECT clock_shift_ms INTO STRICT offset_ms FROM {schema}.state WHERE id = 1 FOR UPDATE;
     SELECT number + 1, last_event, mark_ms INTO STRICT commit_number, newest_event, seen_mark_ms
     FROM {schema}.tick ORDER BY number DESC LIMIT 1
     FOR UPDATE;  -- with another isolation level it may be an old one, and the server says so here

@@ -85,9 +85,9 @@ class Statements:
         # The newest row of all: there may be dead ones below it, but none above.
         tick = f"(SELECT number, last_event, mark_ms FROM {schema}.tick ORDER BY number DESC LIMIT 1)"
         now = f"FROM {tick} AS tick, {schema}.state"
-        self.read_state: Final = f"SELECT number, last_event, mark_ms, clock_offset_ms, {_CLOCK_MS} {now}"
+        self.read_state: Final = f"SELECT number, last_event, mark_ms, clock_shift_ms, {_CLOCK_MS} {now}"
         self.set_clock_offset: Final = (
-            f"WITH moved AS (UPDATE {schema}.state SET clock_offset_ms = $1) "
+            f"WITH moved AS (UPDATE {schema}.state SET clock_shift_ms = $1) "
             f"UPDATE {schema}.tick SET mark_ms = 0"
         )
         # Two statements, so that the second one sees what was committed before the lock was taken.
@@ -98,7 +98,7 @@ class Statements:
         self.write_commit: Final = f"SELECT * FROM {schema}.write_commit($1::text::jsonb, $2)"
         # The clock's row comes last, so that the clock is read after the records were reached;
         # one statement, so that all come from one snapshot.
-        clock = f"SELECT NULL, NULL, NULL, mark_ms, clock_offset_ms, {_CLOCK_MS} {now}"
+        clock = f"SELECT NULL, NULL, NULL, mark_ms, clock_shift_ms, {_CLOCK_MS} {now}"
         parts = [
             f"SELECT key, version, data, NULL::bigint, NULL::bigint, NULL::bigint "
             f"FROM {schema}.{table} WHERE key = ANY(${place})"

@@ -119,9 +119,9 @@ CREATE TABLE {schema}.tick (
 INSERT INTO {schema}.tick VALUES (0, 0, 0);
 """
 
-# Without its function, a program of format 1 that still runs fails before it writes.
+# The whole table is locked: a commit that waited for its row would deadlock with the next step.
 _LOG_ENTRIES: Final = """
-SELECT FROM {schema}.state FOR UPDATE;
+LOCK TABLE {schema}.state;
 DROP FUNCTION IF EXISTS {schema}.apply_commit;
 ALTER TABLE {schema}.event RENAME TO log;
 CREATE TABLE {schema}.log_topic
@@ -139,8 +139,10 @@ CREATE UNLOGGED TABLE {schema}.reservation (
 ) WITH (toast_tuple_target = 8160, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 500);
 """
 
+# Every load and commit of an older program reads the column that is renamed, and fails there. Otherwise it
+# would find no execution, and a commit that has waited for this step would write where nobody reads any more.
 _EXECUTIONS: Final = """
-SELECT FROM {schema}.state FOR UPDATE;
+ALTER TABLE {schema}.state RENAME clock_offset_ms TO clock_shift_ms;
 SET LOCAL enable_seqscan = on;
 DROP FUNCTION IF EXISTS {schema}.write_commit, {schema}.take;
 CREATE TABLE {schema}.ff_execution (

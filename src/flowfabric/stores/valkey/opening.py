@@ -13,7 +13,7 @@ from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.keys import Keys, Shards
 from flowfabric.stores.valkey.library import library
 from flowfabric.stores.valkey.settings import CLUSTER_SHARDS
-from flowfabric.stores.valkey.upgrade import FORMAT_1_LAYOUT, LAYOUT, move_state, upgrade
+from flowfabric.stores.valkey.upgrade import EARLIER_STATES, FORMAT_1_LAYOUT, LAYOUT, move_state, upgrade
 
 if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
@@ -163,10 +163,11 @@ async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:
     reading = ("HMGET", home.state, "layout", "shards", "clock_offset_ms")
     [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
     if layout is None:
-        with suppress(errors.StoreCorrupt):  # somebody else has just moved it
-            [before] = await client.read(home.slot, ("HMGET", f"{home.tag}state", "layout", "shards"))
-            if all(before):  # refused before its programs are locked out
-                _require_layout(int(before[0]), int(before[1]), settings)
+        for name in EARLIER_STATES:
+            with suppress(errors.StoreCorrupt):  # it was moved
+                [before] = await client.read(home.slot, ("HMGET", home.tag + name, "layout", "shards"))
+                if all(before):  # refused before its programs are locked out
+                    _require_layout(int(before[0]), int(before[1]), settings)
         await move_state(client, home)
         [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
     if layout is None or shards is None:

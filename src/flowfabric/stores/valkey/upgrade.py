@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 FORMAT_1_LAYOUT: Final = 2
 LAYOUT: Final = 4
 """How the keys are laid out. A program refuses a store with a layout that it does not know."""
+EARLIER_STATES: Final = ("state", "counters")
+"""The key of a shard's state in layouts 2 and 3. Each layout needs its own: only opening reads the number."""
 MOVED_AT_ONCE: Final = 500
 FORMAT_1_TIMERS: Final = ("due_delay", "due_lease", "due_reclaim", "due_attempt", "due_deadline")
 
@@ -30,8 +32,9 @@ log = logging.getLogger("flowfabric.stores")
 
 
 async def move_state(client: Client, shard: Keys) -> None:
-    """Take over what format 1 has counted in a shard, if anything, and lock its programs out."""
-    await client.invoke(shard.slot, "move_state", [shard.state, f"{shard.tag}state"], [])
+    """Take over what earlier layouts have counted in a shard, if anything, and lock their programs out."""
+    for name in EARLIER_STATES:
+        await client.invoke(shard.slot, "move_state", [shard.state, shard.tag + name], [])
 
 
 async def upgrade(client: Client, shards: Shards) -> None:

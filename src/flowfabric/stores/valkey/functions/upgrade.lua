@@ -2,7 +2,7 @@
 
 -- Move the state of a shard, and leave something of another type in its place.
 --
--- KEYS  the state, the state of format 1
+-- KEYS  the state, the state of an earlier layout
 local function move_state(keys)
   local fields = server.pcall('HGETALL', keys[2])
   if fields.err and not string.find(fields.err, 'WRONGTYPE') then  -- which says that it was moved before
