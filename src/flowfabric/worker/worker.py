@@ -313,8 +313,7 @@ class Worker:
     def _finished(self, task: asyncio.Task[Any]) -> None:
         lease, slot = self._running.pop(task)
         self._heartbeat.let_go(lease)
-        if lease.run is None:  # it was cancelled before it began
-            slot.leave()
+        slot.leave()  # it may have been cancelled before it began, or frozen by a simulation
         self._wake_up()
         if not task.cancelled() and task.exception() is not None:
             log.error("the run of %s broke", lease.claim.execution_id, exc_info=task.exception())
