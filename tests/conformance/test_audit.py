@@ -6,7 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from flowfabric.audit import VIOLATIONS_MAX, audit
-from flowfabric.contracts.executions import ReplayExecutionArgs
+from flowfabric.contracts.executions import CancelExecutionArgs, FailExecutionArgs, ReplayExecutionArgs
+from flowfabric.contracts.flows import AddEdgesArgs, AddExecutionToFlowArgs, NewEdge, SubmitFlowArgs
+from flowfabric.contracts.journal import CompensationState, RecordStepArgs
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase, TerminalOutcome, WaitpointState
 from flowfabric.contracts.suspensions import ResumeExecutionArgs, ResumeTrigger
@@ -34,6 +36,7 @@ from flowfabric.core.records import (
     worker_identity,
 )
 from flowfabric.core.vocabulary import GrantKind
+from flowfabric.minting import new_execution_id, new_flow_id
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
 from flowfabric.testing.conformance.scenarios import frame
@@ -667,3 +670,27 @@ def test_a_row_says_to_which_namespace_it_belongs():
 def test_a_violation_reads_as_one_line():
     violation = Violation(invariant="one_lease", subject="execution/x", detail="two of them")
     assert str(violation) == "one_lease: execution/x: two of them"
+
+
+async def test_a_member_that_rolls_back_without_waiting_for_its_upstream_is_sound():
+    async with Bed(MemoryStore()) as bed:
+        execute, flow_id = bed.engine.execute, new_flow_id()
+        upstream, member = (new_execution_id(flow_id=flow_id) for _ in range(2))
+        claim = await bed.start(execution_id=member)
+        step = {"name": "book", "ordinal": 0, "value": b"", "compensation": CompensationState.REGISTERED}
+        own = {"execution_id": member, "fence": claim.fence, "attempt_index": 0}
+        await execute(RecordStepArgs(**own, **step))
+        await execute(FailExecutionArgs(**own, failure_reason="no", failure_category="no"))
+        first = bed.creation(execution_id=upstream)
+        await execute(
+            SubmitFlowArgs(
+                flow_id=flow_id, flow_kind="f", namespace=first.namespace, executions=(first,), seal=False
+            )
+        )
+        await execute(AddExecutionToFlowArgs(flow_id=flow_id, execution_id=member))
+        edge = NewEdge(edge_id=flow_id, upstream_execution_id=upstream, downstream_execution_id=member)
+        await execute(AddEdgesArgs(flow_id=flow_id, edges=(edge,)))
+        assert (await audit(bed.engine)).violations == ()
+        await execute(CancelExecutionArgs(execution_id=upstream, reason="no"))
+        assert (await audit(bed.engine)).violations == ()
+        assert await bed.state(member) == "waiting"

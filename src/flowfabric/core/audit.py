@@ -507,13 +507,12 @@ def _one_verdict(held: HeldFlow) -> Iterator[str]:
         if child is None:
             continue
         ended = child.phase is LifecyclePhase.TERMINAL
-        if group.state == IMPOSSIBLE and not ended:
+        if group.state == IMPOSSIBLE and not ended and child.rollback is None:
             yield f"{name} is {child.phase} although its join is impossible"
         if not ended and child.unresolved_dependencies != open_dependencies(group):
             yield f"{name} waits for {child.unresolved_dependencies} of {open_dependencies(group)}"
-        if child.phase is LifecyclePhase.RUNNABLE and _is_held(child) is not bool(
-            child.unresolved_dependencies
-        ):
+        must_wait = bool(child.unresolved_dependencies) and child.rollback is None  # a rollback never waits
+        if child.phase is LifecyclePhase.RUNNABLE and _is_held(child) is not must_wait:
             yield f"{name} has {child.unresolved_dependencies} open dependencies and {child.blockers}"
 
 
