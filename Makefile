@@ -43,7 +43,7 @@ check: $(READY) ## format and lint of all code, types and imports of the source,
 	@$(PY) -m ruff check $(CODE)
 	@$(PY) -m mypy src
 	@.venv/bin/lint-imports --no-cache
-	@find src/flowfabric -name '*.py' -o -name '*.lua' | xargs awk '{ split(FILENAME, part, "/"); \
+	@find src/flowfabric -name '*.py' -o -name '*.lua' -o -name '*.sql' | xargs awk '{ split(FILENAME, part, "/"); \
 		lines[part[4] ? part[3] : "top level"]++ } \
 		END { for (folder in lines) printf "%7d  %s\n", lines[folder], folder; printf "%7d  in all\n", NR }' | sort -n
 

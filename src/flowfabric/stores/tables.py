@@ -71,7 +71,9 @@ DELETE FROM {schema}.index_row WHERE name IN ({moved});
     "'eligible', 'delayed', 'blocked', 'terminal', 'active', 'worker_leases', 'retention', "
     "'due_delay', 'due_lease', 'due_reclaim', 'due_attempt', 'due_deadline'",
 )
-"""The part of a migration that makes one row of each execution of format 1 and its index rows."""
+"""The part of a migration that makes one row of each execution of format 1 and its index rows.
+
+Stores remember its checksum, so it never changes."""
 
 
 class Writes(NamedTuple):
