@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from flowfabric import FixedBackoff, FlowFabric, Retry
+from flowfabric import Depends, FixedBackoff, FlowFabric, Retry
 from flowfabric.contracts.states import PublicState
 from flowfabric.task import SyncTask, Task
 from tests.worker.stage import run_once, work_once
@@ -170,6 +170,28 @@ def old_style(loop: asyncio.AbstractEventLoop, coroutine: Any) -> asyncio.Task[A
 
 
 FACTORIES = [found for found in (old_style, getattr(asyncio, "eager_task_factory", None)) if found]
+
+
+@pytest.mark.parametrize("factory", FACTORIES)
+async def test_nested_dependencies_of_a_worker_open_and_close_with_any_task_factory(factory: Any) -> None:
+    asyncio.get_running_loop().set_task_factory(factory)
+    closed = []
+
+    async def pool():
+        yield "pool"
+        closed.append("pool")
+
+    async def client(inner=Depends(pool, scope="worker")):
+        return inner
+
+    async with FlowFabric("memory://") as app:
+
+        @app.handler(retries=0)
+        async def use(task: Task, found=Depends(client, scope="worker")):
+            return found
+
+        assert (await work_once(app, use)).public_state is PublicState.COMPLETED
+    assert closed == ["pool"]
 
 
 @pytest.mark.parametrize("factory", FACTORIES)

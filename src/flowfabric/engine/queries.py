@@ -27,11 +27,11 @@ class Queries:
     def submit(self, command: Command[Any], envelope: Envelope) -> asyncio.Future[Any]:
         """Ask one query. The future gets its answer, or the exception that refused it."""
         request = Request(command, envelope)
-        request.waiter = asyncio.get_running_loop().create_future()
-        if not self._queue:
+        waiter = request.waiter = asyncio.get_running_loop().create_future()
+        self._queue.append(request)  # first, since an eager task factory runs the task at once
+        if len(self._queue) == 1:
             self._task = asyncio.create_task(self._answer())
-        self._queue.append(request)
-        return request.waiter
+        return waiter
 
     async def _answer(self) -> None:
         requests, self._queue = self._queue, []

@@ -108,7 +108,7 @@ class Commands:
             kind, pack(body, MSGPACK), namespace, asyncio.get_running_loop().create_future(), self._caller()
         )
         self._queue.append(sent)
-        if len(self._senders) < REQUESTS_MAX:
+        if sum(not sender.done() for sender in self._senders) < REQUESTS_MAX:
             sender = asyncio.get_running_loop().create_task(self._send_queued())
             self._senders.add(sender)
             sender.add_done_callback(self._senders.discard)
@@ -122,6 +122,7 @@ class Commands:
         return read_answer(data, result_type_of(kind))
 
     async def _send_queued(self) -> None:
+        await asyncio.sleep(0)  # an eager task factory runs this before the rest of the batch is there
         while self._queue:
             batch: list[Sent] = []
             namespace, size = self._queue[0].namespace, 0

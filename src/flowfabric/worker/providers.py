@@ -76,6 +76,7 @@ class Providers:
         keeper = asyncio.current_task()
         assert keeper is not None
         try:
+            await asyncio.sleep(0)  # an eager task factory runs this before it is among the keepers
             async with _Scope(self, None) as scope:
                 value.set_result(await scope.open(dependency, within))
                 self._keepers.pop(keeper, None)
