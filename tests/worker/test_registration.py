@@ -48,6 +48,17 @@ async def test_a_worker_that_drains_says_so(app: FlowFabric) -> None:
         end.set()
 
 
+async def test_a_change_during_a_registration_is_registered_too(app: FlowFabric) -> None:
+    app.handler(name="idle")(lambda: None)
+    registration = app.worker()._registration
+    await registration._declare_schedules()
+    app.engine.commit_listeners.append(lambda _: registration.drain())
+    await registration._be_heard()
+    app.engine.commit_listeners.pop()
+    await registration._be_heard()
+    assert await draining(app)
+
+
 async def draining(app: FlowFabric) -> bool:
     return [worker.draining for worker in await on_record(app)] == [True]
 

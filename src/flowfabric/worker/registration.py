@@ -90,6 +90,7 @@ class Registration:
             self._known = not isinstance(answer, WorkerNotRegistered)
         if not self._known:
             self._known = await self._try(worker, self._period_s) is not None
+        self._known &= worker is self._worker  # or it was changed while the answer was on its way
 
     async def _declare_schedules(self) -> None:
         """Say once which schedule each handler has. What fails is sent again with the next heartbeat."""
