@@ -325,8 +325,8 @@ def readable_rows(stored: Iterable[tuple[Key, int, bytes | None]]) -> list[tuple
     for key, version, data in stored:
         try:
             if data is not None:
-                rows.append((key, version, decode_record(key, data)))
-        except (msgspec.MsgspecError, ValueError):
+                rows.append(loaded_row(key, version, data))
+        except errors.StoreCorrupt:
             continue
     return rows
 

@@ -10,13 +10,10 @@ from bisect import bisect_left, bisect_right, insort
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
-import msgspec
-
-from flowfabric import errors
 from flowfabric.core.events import Event, Family, StoredEvent
-from flowfabric.core.records import Key, Record, decode_record, encode_record
+from flowfabric.core.records import Key, encode_record
 from flowfabric.core.work import Frame
-from flowfabric.stores.base import Commit, Conflict, Durability, Loaded, is_owned, key_order
+from flowfabric.stores.base import Commit, Conflict, Durability, Loaded, is_owned, key_order, loaded_row
 from flowfabric.stores.clock import StoreClock
 from flowfabric.stores.keys import owned_bounds, stored_prefix_bounds
 
@@ -67,17 +64,9 @@ class MemoryStore:
         self._mark_ms = 0
 
     async def load(self, keys: Iterable[Key]) -> Loaded:
-        return Loaded(now=await self.now(), rows=[self._row(key) for key in keys])
-
-    def _row(self, key: Key) -> tuple[Key, int, Record | None]:
-        stored = self._records.get(key)
-        if stored is None:
-            return key, 0, None
-        version, data = stored
-        try:
-            return key, version, decode_record(key, data)
-        except msgspec.DecodeError as error:
-            raise errors.StoreCorrupt(record=key, reason=error) from error
+        return Loaded(
+            now=await self.now(), rows=[loaded_row(key, *self._records.get(key, ())) for key in keys]
+        )
 
     @property
     def batches_at_once(self) -> int:
