@@ -133,3 +133,11 @@ async def test_one_audit_is_made_at_a_time(client: httpx.AsyncClient, service: S
     assert second.status_code == 429
     assert second.json()["retryable"]
     assert (await client.post("/v1/admin/audit")).status_code == 200
+
+
+@pytest.mark.parametrize(("root", "path"), [("/api", "/api/healthz"), ("/", "/healthz"), ("/he", "/healthz")])
+async def test_a_root_path_is_taken_away_only_as_whole_segments(root, path):
+    async with Engine(MemoryStore()) as engine:
+        transport = httpx.ASGITransport(make_app(Service(engine, ServerOptions())), root_path=root)
+        async with httpx.AsyncClient(transport=transport, base_url="http://server") as client:
+            assert (await client.get(path)).status_code == 200

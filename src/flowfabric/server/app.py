@@ -126,7 +126,8 @@ class Api:
 
     async def _answer(self, scope: Scope, receive: Receive) -> ASGIApp:
         """The answer, whatever happens. What went wrong inside is in the log, not in the answer."""
-        method, path = scope["method"], scope["path"].removeprefix(scope.get("root_path", ""))
+        method, path, root = scope["method"], scope["path"], scope.get("root_path", "")
+        path = path.removeprefix(root) if path.startswith(root + "/") else path
         try:
             principal = self._admit(scope)
             found = routes_at(path)
