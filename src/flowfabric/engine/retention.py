@@ -26,7 +26,7 @@ from flowfabric.core.commands import (
     TrimExecutionArgs,
     TrimFlowArgs,
 )
-from flowfabric.core.events import SPARED, Family
+from flowfabric.core.events import SPARED, Family, StoredEvent
 from flowfabric.core.indexes import FLOW_SCOPE, OWN_SCOPE, RETENTION_SCOPES
 from flowfabric.core.records import (
     RECORD_TYPES,
@@ -232,8 +232,7 @@ async def trim_log(engine: Context, retention_ms: int) -> int:
     store, count = engine.store, 0
     horizon = await store.now() - retention_ms
     while True:
-        trimmed = await store.trimmed_events()
-        page = await store.read_events(trimmed, limit=EVENTS_PER_STEP)
+        page = await _readable_events(store, await store.trimmed_events())
         old = list(takewhile(lambda stored: stored.event.at_ms <= horizon, page))
         if old:
             await asyncio.sleep(0)  # an embedded store does not let others run by itself
@@ -252,7 +251,7 @@ async def trim_operator_log(engine: Context, retention_ms: int) -> int:
     store = engine.store
     kept_ms = max(retention_ms, OPERATOR_LOG_RETENTION_MS)
     now, trimmed = await store.now(), await store.trimmed_events()
-    page = await store.read_events(0, families=SPARED, limit=EVENTS_PER_STEP)
+    page = await _readable_events(store, 0, SPARED)
     old = [stored for stored in page if stored.event.at_ms <= now - kept_ms and stored.sequence <= trimmed]
     if not old or old[0].event.at_ms > now - kept_ms - DAY_MS:
         return 0
@@ -261,6 +260,23 @@ async def trim_operator_log(engine: Context, retention_ms: int) -> int:
     _outcomes(await engine.execute_unrestricted([told]))
     await store.forget_events(Family.OPERATOR, upto)
     return len(old)
+
+
+async def _readable_events(
+    store: Store, after: int, families: frozenset[Family] | None = None
+) -> list[StoredEvent]:
+    """The next events around damaged entries. Those are trimmed once an event behind them is old enough."""
+    limit = EVENTS_PER_STEP
+    while True:
+        try:
+            return await store.read_events(after, families=families, limit=limit)
+        except errors.StoreCorrupt as error:
+            if "sequence" not in error.details:
+                raise
+            if limit > 1:
+                limit //= 2
+            else:
+                after, limit = int(error.details["sequence"]), EVENTS_PER_STEP
 
 
 # One pass over everything

@@ -7,6 +7,7 @@ a *topic*: an execution, a family, or a family in one namespace.
 
 from __future__ import annotations
 
+import logging
 import zlib
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -14,11 +15,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from flowfabric import errors
-from flowfabric.core.events import Event, Family, StoredEvent
+from flowfabric.core.events import SPARED, Event, Family, StoredEvent
 from flowfabric.stores.keys import stored_name
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
+
+log = logging.getLogger("flowfabric.retention")
 
 ENTRY_EVENTS_MAX: Final = 256
 """Larger commits get several entries: whoever wants one event has to unpack its neighbours."""
@@ -117,7 +120,10 @@ class PackedLog(ABC):
         while wanted:
             entries = await self.read_entries(topics, after, size)
             for last, data in entries:
-                events = unpack(data)
+                try:
+                    events = unpack(data)
+                except errors.StoreCorrupt as error:  # with its number, so that trimming can read past it
+                    raise errors.StoreCorrupt(**error.details, sequence=last) from error
                 found += [
                     StoredEvent(sequence=sequence, event=event)
                     for sequence, event in enumerate(events, last - len(events) + 1)
@@ -140,32 +146,40 @@ class PackedLog(ABC):
         while (trimmed := await self.trimmed_events()) < upto:
             entries = await self.read_entries(None, trimmed, ENTRIES_MAX)
             end = min(upto, entries[-1][0], entries[0][0] + TRIMMED_AT_ONCE) if entries else upto
-            await self.rewrite_entries(_without(entries, set(Family) - sparing, trimmed, end), trimmed, end)
+            await self.rewrite_entries(await self._without(entries, sparing, trimmed, end), trimmed, end)
 
     async def forget_events(self, family: Family, upto: int) -> None:
         while True:
             trimmed = await self.trimmed_events()
             entries = await self.read_entries([family.value], 0, ENTRIES_MAX)
-            if not (rewrites := _without(entries, {family}, 0, min(upto, trimmed))):
+            if not (rewrites := await self._without(entries, set(Family) - {family}, 0, min(upto, trimmed))):
                 return
             await self.rewrite_entries(rewrites, trimmed, trimmed)
 
-
-def _without(
-    entries: list[tuple[int, bytes]], families: Collection[Family], after: int, upto: int
-) -> list[Rewrite]:
-    """What takes the events of some families between two numbers out of these entries."""
-    rewrites = []
-    for last, data in entries:
-        events = unpack(data)
-        kept = [
-            None if event and after < sequence <= upto and event.family in families else event
-            for sequence, event in enumerate(events, last - len(events) + 1)
-        ]
-        if kept != events:
-            rewrites.append(
-                Rewrite(last, _pack(kept) if any(kept) else None, topics_of(events) - topics_of(kept))
-            )
-        if last >= upto:
-            break
-    return rewrites
+    async def _without(
+        self, entries: list[tuple[int, bytes]], sparing: Collection[Family], after: int, upto: int
+    ) -> list[Rewrite]:
+        """What takes the events between two numbers out of these entries, except those of some families."""
+        rewrites = []
+        for last, data in entries:
+            try:
+                events = unpack(data)
+            except errors.StoreCorrupt as error:
+                log.warning("trimming goes on past entry %d of the event log: %s", last, error)
+                # Readers of a spared family must meet the damage, and not a gap.
+                topics = [family.value for family in sparing if family in SPARED]
+                spared = await self.read_entries(topics, last - 1, 1) if topics else []
+                if last <= upto and not (spared and spared[0][0] == last):
+                    # Emptied, since the index still names it under topics that nobody can tell any more.
+                    rewrites.append(Rewrite(last, _pack([]), {family.value for family in Family}))
+            else:
+                kept = [
+                    None if event and after < sequence <= upto and event.family not in sparing else event
+                    for sequence, event in enumerate(events, last - len(events) + 1)
+                ]
+                if kept != events:
+                    lost = topics_of(events) - topics_of(kept)
+                    rewrites.append(Rewrite(last, _pack(kept) if any(kept) else None, lost))
+            if last >= upto:
+                break
+        return rewrites
