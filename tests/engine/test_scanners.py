@@ -8,6 +8,7 @@ import pytest
 from flowfabric import errors
 from flowfabric.contracts.executions import PromoteDelayedArgs
 from flowfabric.contracts.limits import DAY_MS
+from flowfabric.contracts.policy import ExecutionPolicy, TimeoutPolicy
 from flowfabric.core import indexes
 from flowfabric.core.indexes import NAMES, RETENTION
 from flowfabric.engine.engine import Engine
@@ -228,3 +229,33 @@ async def test_what_becomes_due_during_a_sweep_is_swept_at_once(bed):
     assert changes.wait.call_args.args[0] == 1
     await scanners._sweep_and_wait(PROMOTER, changes)
     assert changes.wait.call_args.args[0] == PROMOTER.interval_ms
+
+
+async def promoted_before(bed, name):
+    """Sweep once, and count the executions that were changed before the first event of this name."""
+    commits = []
+    bed.engine.commit_listeners.append(commits.append)
+    await sweep(bed.engine, PROMOTER)
+    at = [any(event.name == name for event in commit.events) for commit in commits].index(True)
+    return sum(len(commit.changes) for commit in commits[:at])
+
+
+@pytest.mark.parametrize("timer", ["lease", "attempt timeout"])
+async def test_a_timer_of_running_work_overtakes_a_backlog_of_delays(bed, timer):
+    await delayed(bed, 3 * PAGE)
+    if timer == "lease":
+        await bed.claim(await bed.create(), lease_ttl_ms=2_000)
+    else:
+        await bed.start(policy=ExecutionPolicy(timeout_policy=TimeoutPolicy(attempt_timeout_ms=2_000)))
+    bed.clock.advance(2_000)
+    assert await promoted_before(bed, "expired") == PAGE
+
+
+async def test_a_deadline_that_passes_during_a_backlog_overtakes_it_and_a_later_delay_does_not(bed):
+    await delayed(bed, 4 * PAGE)
+    later = await bed.create(delay_until=bed.clock.now_ms + 2_500)
+    await bed.create(execution_deadline_at=bed.clock.now_ms + 2_500)
+    bed.clock.advance(1_000)
+    bed.engine.commit_listeners.append(lambda _: bed.clock.advance(1_000))
+    assert await promoted_before(bed, "expired") == 2 * PAGE
+    assert await bed.state(later) == "delayed"

@@ -8,6 +8,7 @@ namespace sees those of all namespaces, in every list.
 from __future__ import annotations
 
 import heapq
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from flowfabric.contracts.ids import ExecutionId
@@ -35,6 +36,7 @@ from flowfabric.core.vocabulary import BlockerKind, LeaseState
 from flowfabric.engine.cursors import format_cursor, parse_cursor
 from flowfabric.engine.operations import operation
 from flowfabric.errors import ExecutionNotFound, InvalidInput
+from flowfabric.stores.base import Store
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -72,8 +74,8 @@ INDEXES_OF_STATE: Final[dict[PublicState, tuple[str, ...]]] = {
 
 LANE_INDEXES: Final = (*sorted(indexes.PRIMARY), indexes.LANES)
 
-_LAST: Final = "\U0010ffff"
-"""Sorts behind all that a scope may have after the name of its lane."""
+LAST: Final = "\U0010ffff"
+"""Sorts behind every member, and every part of a scope."""
 
 BLOCKERS_OF_STATE: Final = {
     PublicState.WAITING: (BlockerKind.OPERATOR, BlockerKind.LANE, BlockerKind.ROUTE),
@@ -232,7 +234,7 @@ async def _lanes_in(
     The scopes of one lane are skipped, however many it has.
     """
     found: set[Group] = set()
-    after = None if cursor is None else scope_of(namespace, cursor, _LAST)
+    after = None if cursor is None else scope_of(namespace, cursor, LAST)
     while len(found) <= limit:
         scopes = await engine.store.index_scopes(
             index, namespace + SEPARATOR, after=after, limit=SCOPES_PER_READ
@@ -240,7 +242,7 @@ async def _lanes_in(
         found |= {_group_of(scope) for scope in scopes}
         if len(scopes) < SCOPES_PER_READ:
             break
-        after = scope_of(*_group_of(scopes[-1]), _LAST)
+        after = scope_of(*_group_of(scopes[-1]), LAST)
     return found
 
 
@@ -354,6 +356,15 @@ async def fill_page(
             return found, False, after
         step = min(2 * step, max(PLACES_PER_READ, limit + 1))
     return found[:limit], len(found) > limit > 0, None
+
+
+async def index_pages(
+    store: Store, index: str, scope: str, size: int, *, after: Row | None = None, upto: int | None = None
+) -> AsyncIterator[list[Row]]:
+    """The rows of one scope. Each page is read when the one before has been dealt with."""
+    while page := await store.read_index(index, scope, after=after, upto=upto, limit=size):
+        yield page
+        after = page[-1]
 
 
 def merged(

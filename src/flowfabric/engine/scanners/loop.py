@@ -6,18 +6,18 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
-from flowfabric.core.indexes import timers_of
+from flowfabric.core.indexes import ACTIVE, timers_of
 from flowfabric.core.records import Execution, key_for
+from flowfabric.engine.listing import LAST, index_pages, scopes_in
 from flowfabric.engine.scanners.duties import DUTIES, Duty
 from flowfabric.engine.topics import due_topic
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Iterable
 
-    from flowfabric.contracts.base import Command
     from flowfabric.engine.engine import Engine
     from flowfabric.engine.notifier import Subscription
     from flowfabric.stores.base import Store
@@ -71,14 +71,15 @@ class Scanners:
             while True:
                 try:
                     await self._sweep_and_wait(duty, changes)
+                    continue
                 except errors.FlowFabricError as error:
-                    self._report_failure(duty)
                     log.warning("%s: the sweep failed, trying again: %s", duty.name, error)
-                    await asyncio.sleep(PAUSE_AFTER_FAULT_MS / 1_000)
                 except Exception:  # a duty that ended unseen would leave its work undone for good
-                    self._report_failure(duty)
                     log.exception("%s: the sweep failed unexpectedly", duty.name)
-                    await asyncio.sleep(PAUSE_AFTER_FAULT_MS / 1_000)
+                if self._engine.observer is not None:
+                    for part in duty.parts:
+                        self._engine.observer.sweep_failed(part.name)
+                await asyncio.sleep(PAUSE_AFTER_FAULT_MS / 1_000)
 
     async def _sweep_and_wait(self, duty: Duty, changes: Subscription) -> None:
         began = time.perf_counter()
@@ -90,7 +91,7 @@ class Scanners:
             if upcoming[0][0] <= upto:
                 entries = await _sweep(self._engine, duty, upto)
                 # What became due meanwhile counts; what the sweep has seen and left where it was does not.
-                upcoming = await store.read_index(duty.index, duty.scope, after=(upto, "\U0010ffff"), limit=1)
+                upcoming = await store.read_index(duty.index, duty.scope, after=(upto, LAST), limit=1)
                 upto = await store.now() - duty.grace_ms
             pause_ms = max(1, min(pause_ms, upcoming[0][0] - upto)) if upcoming else pause_ms
         self.cycles[duty.name] += 1
@@ -100,22 +101,9 @@ class Scanners:
                 self._engine.observer.swept(part.name, entries[part.name], time.perf_counter() - began)
         await changes.wait(pause_ms)
 
-    def _report_failure(self, duty: Duty) -> None:
-        if self._engine.observer is not None:
-            for part in duty.parts:
-                self._engine.observer.sweep_failed(part.name)
-
 
 async def sweep(engine: Engine, duty: Duty, *, upto: int | None = None) -> int:
-    """Do the duty once for everything that is due. Returns how many entries were due.
-
-    The sweep moves on behind each page, so entries that stay put never starve the others.
-
-    Args:
-        engine: a running engine.
-        duty: what to do.
-        upto: the last instant that counts, instead of now.
-    """
+    """Do the duty once for everything that is due now, or ``upto`` an instant. Returns how much that was."""
     if duty.whole is not None:
         return await duty.whole(engine)
     if upto is None:
@@ -124,19 +112,47 @@ async def sweep(engine: Engine, duty: Duty, *, upto: int | None = None) -> int:
 
 
 async def _sweep(engine: Engine, duty: Duty, upto: int) -> Counter[str]:
-    seen: Counter[str] = Counter()
-    after = None
-    while page := await engine.store.read_index(
-        duty.index, duty.scope, after=after, upto=upto, limit=duty.page
-    ):
-        entries = await entries_of(engine.store, duty, page)
-        for part in duty.parts:
-            if members := [member for at, name, member in entries if name == part.name and at <= upto]:
-                seen[part.name] += len(members)
-                done = await _carry_out(engine, part, part.command, members)
-                if part.forget is not None:
-                    await _carry_out(engine, part, part.forget, done)
-        after = page[-1]
+    """Move on behind each page, so that entries which stay put never starve the others."""
+    store, seen = engine.store, Counter[str]()
+    urgent = [timer for timer in duty.timers if timer.name != "delayed_promoter"]
+    overtaken_upto = overtake_at = upto
+    async for page in index_pages(store, duty.index, duty.scope, duty.page, upto=upto):
+        seen += await _carry_out(engine, duty.parts, await entries_of(store, duty, page), upto)
+        if urgent and len(page) == duty.page and (now := await store.now()) >= overtake_at:
+            # Any number of delays may end at once, and leases and timeouts must not wait behind them.
+            # These are found among what runs, which the workers' slots bound, and what has come due since.
+            sources = [
+                index_pages(store, ACTIVE, lane, duty.page) for lane in await scopes_in(engine, ACTIVE, None)
+            ]
+            sources.append(
+                index_pages(store, duty.index, "", duty.page, after=(overtaken_upto, LAST), upto=now)
+            )
+            for source in sources:
+                async for rows in source:
+                    seen += await _carry_out(engine, urgent, await entries_of(store, duty, rows), now)
+                    await asyncio.sleep(0)  # an embedded store does not let others run by itself
+            overtaken_upto, overtake_at = now, await store.now() + duty.interval_ms
+    return seen
+
+
+async def _carry_out(
+    engine: Engine, parts: Iterable[Duty], entries: list[tuple[int, str, str]], upto: int
+) -> Counter[str]:
+    """Issue a command for each entry that is due. Returns how many there were for each part of a duty."""
+    seen = Counter[str]()
+    for part in parts:
+        if not (members := [member for at, name, member in entries if name == part.name and at <= upto]):
+            continue
+        seen[part.name] = len(members)
+        for command in filter(None, (part.command, part.forget)):
+            commands = [command(member) for member in members]
+            answers = await (
+                part.execute(engine, commands) if part.execute else engine.execute_unrestricted(commands)
+            )
+            for member, answer in zip(members.copy(), answers, strict=True):
+                if isinstance(answer, Exception):
+                    log.warning("%s: %s: %s", part.name, member, answer)
+                    members.remove(member)
     return seen
 
 
@@ -153,19 +169,3 @@ async def entries_of(store: Store, duty: Duty, rows: list[tuple[int, str]]) -> l
         return []
     executions = [record for _, _, record in loaded.rows if isinstance(record, Execution)]
     return sorted((at, name, one.execution_id) for one in executions for at, name in timers_of(one))
-
-
-async def _carry_out(
-    engine: Engine, duty: Duty, command: Callable[[str], Command[Any]], members: list[str]
-) -> list[str]:
-    """Issue one command for each member. Returns the members whose command was carried out."""
-    commands = [command(member) for member in members]
-    answers = await (
-        duty.execute(engine, commands) if duty.execute else engine.execute_unrestricted(commands)
-    )
-    for member, answer in zip(members, answers, strict=True):
-        if isinstance(answer, Exception):
-            log.warning("%s: %s: %s", duty.name, member, answer)
-    return [
-        member for member, answer in zip(members, answers, strict=True) if not isinstance(answer, Exception)
-    ]
