@@ -215,7 +215,7 @@ class TestHearing:
         one, two = await open_store(), await open_store()
         await two.commit(creation(counter()))
         assert one._changes is not None
-        one._changes._heard.clear()  # as if the message were lost
+        one._changes.notices.heard.clear()  # as if the message were lost
         assert await one.wait_for_change(1)
 
     async def test_a_listener_that_was_cut_off_listens_again(self, open_store: OpenStore) -> None:

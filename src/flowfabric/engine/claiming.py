@@ -35,7 +35,8 @@ from flowfabric.core.commands import (
 from flowfabric.core.indexes import SEPARATOR
 from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.admission import NO_HEADROOM, block_for_headroom, claim_admitted, decide_admitted
-from flowfabric.engine.claims import Candidate, Row
+from flowfabric.engine.arrivals import Candidate
+from flowfabric.engine.claims import Row
 from flowfabric.engine.journal import read_ahead, with_journal
 from flowfabric.engine.operations import operation
 from flowfabric.engine.reach import kind_in
@@ -86,7 +87,7 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
     has_skipped_head = bool(behind)
     claims: list[ClaimedWork] = []
     faults: list[Exception] = []
-    offered = losses = 0
+    offered = lost = losses = 0
     try:
         for _ in range(PAGES_MAX):
             if behind:
@@ -96,10 +97,13 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
                 )
                 page, has_more = await planner.look(plan, size, behind)
             else:
-                page, has_more = await planner.next(plan, args.limit)
+                is_informed = engine.notifier.is_informed(args.worker_instance_id)
+                arrived = planner.arrived(plan, args.limit - len(claims)) if is_informed else None
+                page, has_more = arrived or await planner.next(plan, args.limit)
             offered += len(page)
             refusals = await _claim_page(engine, page, args, envelope, claims)
             faults += [one for one in refusals if isinstance(one, errors.StoreCorrupt)]
+            lost += sum(isinstance(one, errors.ExecutionNotEligible) for one in refusals)
             losses = losses + 1 if any(isinstance(one, LOST) for one in refusals) else 0
             if losses:
                 await planner.back_off(losses if has_more and not claims else 1)
@@ -118,6 +122,8 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
     finally:
         if offered > len(claims):
             plan.snapshot = None  # it lacks what was passed over, and may be outdated in more than that
+        if offered > len(claims) + lost:
+            plan.backlog.forget()
     if faults and not claims:
         raise faults[0]
     if faults:

@@ -6,11 +6,11 @@ Between lanes that alone would let a long queue keep the others waiting, so ever
 that was served longest ago: with work in n lanes, each gets at least one of any 2n claims.
 
 A busy worker finds its next work read ahead, so its claims share one commit with its completions, and a
-commit takes more along when that runs low. An engine
-that has met another process at a queue reserves what it reads, and the others read behind that.
+commit takes more along when that runs low. An engine that has met another process at a queue reserves what
+it reads, and the others read behind that. Short queues are not read at all (see ``arrivals``).
 
 The rule this module keeps: it only steers. The rule of claiming decides, and the commit compares versions.
-Nobody is told that there is no more work but by a read that began after the question.
+"No more work" rests on a read that began after the question, unless the asker is woken by what it lacks.
 """
 
 from __future__ import annotations
@@ -21,20 +21,23 @@ import itertools
 import random
 import secrets
 import time
-from collections import deque
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections import defaultdict, deque
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR
 from flowfabric.core.records import Lane, key_for, lane_identity
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
+from flowfabric.engine.arrivals import WAITING_MAX, Arrivals, Backlog, Candidate
 from flowfabric.engine.reach import QueueMatcher, Requirements
 from flowfabric.stores.base import RESERVED_MS, Take, Taken, take_by_reading
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Mapping
 
+    from flowfabric.core.indexes import IndexRow
     from flowfabric.engine.cache import RecordCache
     from flowfabric.stores.base import Commit, Store
+    from flowfabric.stores.notices import NewWork
 
 READ_AHEAD_MAX: Final = 128
 READ_AHEAD_S: Final = RESERVED_MS / 1_000
@@ -62,15 +65,6 @@ Row = tuple[int, str]
 LaneOfNamespace = tuple[str, str]
 
 
-class Candidate(NamedTuple):
-    """An execution that its queue shows as claimable. Sorts in claiming order."""
-
-    order: int
-    execution_id: str
-    scope: str
-    lane_id: str
-
-
 class Snapshot:
     """The heads of some queues, as they were read once and as this engine has changed them since."""
 
@@ -82,6 +76,8 @@ class Snapshot:
         """The last row that was read of each queue that may have more."""
         self.is_partial = False
         """Whether there are more queues than were read."""
+        self.is_contended = False
+        """Whether rows may have been left out because others have reserved them."""
         self.offered: set[str] = set()
         self.gone: set[str] = set()
         self.used = 0
@@ -111,6 +107,7 @@ class Plan:
         self.reach = reach
         self.lock = asyncio.Lock()
         self.snapshot: Snapshot | None = None
+        self.backlog = Backlog(reach)
         self.wanted = 0
         self.scopes: list[str] = []
         """The queues that had work last."""
@@ -140,6 +137,7 @@ class ClaimPlanner:
     def reset(self) -> None:
         """Begin anew: the event loop may be another one from now on, and so may the process."""
         self._name = secrets.token_hex(8)
+        self._arrivals = Arrivals(self._store, self._cache)
         self._numbers = itertools.count()
         self._plans: dict[Hashable, Plan] = {}
         self._served: dict[LaneOfNamespace, int] = {}
@@ -157,6 +155,16 @@ class ClaimPlanner:
         _remember(self._plans, serves, plan)
         return plan
 
+    def arrived(self, plan: Plan, limit: int) -> tuple[list[Candidate], bool] | None:
+        """What ``next`` would give as of the latest notice; None if that takes a read."""
+        if not plan.backlog.is_known:
+            return None
+        lanes: dict[LaneOfNamespace, deque[Candidate]] = defaultdict(deque)
+        for one in sorted(plan.backlog.waiting.values()):
+            if one.execution_id not in self.in_flight:
+                lanes[_lane_of(one.scope)].append(one)
+        return self._pick(plan, lanes, limit), bool(lanes)
+
     async def next(self, plan: Plan, limit: int) -> tuple[list[Candidate], bool]:
         """The next candidates, in the order to claim them, and whether there may be more."""
         asked = next(self._numbers)
@@ -168,9 +176,14 @@ class ClaimPlanner:
                     ahead = snapshot.worth_reading() if snapshot else 0
                     if ahead < READ_AHEAD_MAX:
                         await asyncio.sleep(0)  # whoever else was woken in this turn shares the read
+                    self._arrivals.follow(plan.backlog)
                     snapshot = plan.snapshot = await self._read(
                         plan, asked, limit, max(plan.wanted, ahead), None
                     )
+                    is_whole = not (snapshot.cut_at or snapshot.is_partial or snapshot.is_contended)
+                    if is_whole and len(snapshot.offered) <= WAITING_MAX:
+                        self._prune(snapshot)
+                        plan.backlog.complete(itertools.chain(*snapshot.lanes.values()))
                 chosen = self._choose(plan, snapshot, limit)
                 if snapshot.used > limit and snapshot.cut_at and not _has_enough(snapshot, limit):
                     self._running_low, self._snapshots[snapshot] = snapshot, plan.reach
@@ -201,11 +214,13 @@ class ClaimPlanner:
 
     def note_commit(self, commit: Commit) -> None:
         """Keep what was read ahead true to a commit of this engine, or give it up."""
-        if not self._snapshots and not self._pages:
+        if not self._plans:
             return
-        gone = [member for index, _, _, member in commit.rows_removed if index == ELIGIBLE]
+        removed = [row for row in commit.rows_removed if row[0] == ELIGIBLE]
+        gone = [row[3] for row in removed]
         if added := [row for row in commit.rows_added if row[0] in (ELIGIBLE, LANES)]:
             self._pages = {}
+        self._arrivals.note(removed, added)
         now = time.monotonic()
         for snapshot, reach in list(self._snapshots.items()):
             if commit.taken and commit.takes is snapshot.refill:
@@ -219,6 +234,17 @@ class ClaimPlanner:
                     snapshot.fresh_until = 0
             if now >= snapshot.fresh_until and snapshot not in self._reading:
                 del self._snapshots[snapshot]
+
+    async def note_foreign(self, work: NewWork) -> list[IndexRow] | None:
+        """Take in commits of other processes. Returns the rows that they added to queues, if known."""
+        self.is_shared = True
+        rows = None if work is None else await self._arrivals.load(work)
+        self._pages = {}
+        if rows is None:
+            self._arrivals.forget()
+        else:
+            self._arrivals.note((), rows)
+        return rows
 
     def _answers(self, snapshot: Snapshot, limit: int, asked: int) -> bool:
         """Whether a snapshot gives what a new read would."""
@@ -239,6 +265,17 @@ class ClaimPlanner:
     def _choose(self, plan: Plan, snapshot: Snapshot, limit: int) -> tuple[list[Candidate], bool]:
         self._prune(snapshot)
         lanes = {lane: waiting for lane, waiting in snapshot.lanes.items() if waiting}
+        chosen = self._pick(plan, lanes, limit)
+        snapshot.used += len(chosen)
+        snapshot.offered -= {one.execution_id for one in chosen}
+        if not lanes:
+            self._snapshots.pop(snapshot, None)
+        return chosen, bool(lanes or snapshot.cut_at or snapshot.is_partial or snapshot.refill)
+
+    def _pick(
+        self, plan: Plan, lanes: dict[LaneOfNamespace, deque[Candidate]], limit: int
+    ) -> list[Candidate]:
+        """Take candidates out of some lanes, and the lanes that are used up."""
         chosen: list[Candidate] = []
         while lanes and (wanted := limit - len(chosen)):
             lane = self.choose_lane(plan, {name: waiting[0][:2] for name, waiting in lanes.items()})
@@ -247,11 +284,9 @@ class ClaimPlanner:
             ]
             if not lanes[lane]:
                 del lanes[lane]
-        snapshot.used += len(chosen)
-        snapshot.offered -= {one.execution_id for one in chosen}
-        if not lanes:
-            self._snapshots.pop(snapshot, None)
-        return chosen, bool(lanes or snapshot.cut_at or snapshot.is_partial or snapshot.refill)
+        for one in chosen:
+            plan.backlog.waiting.pop(one.execution_id, None)
+        return chosen
 
     def choose_lane(self, plan: Plan, heads: Mapping[LaneOfNamespace, Row]) -> LaneOfNamespace:
         """By turns the lane with the most urgent work, and the one that was served longest ago."""
@@ -288,6 +323,7 @@ class ClaimPlanner:
             taken |= await self._take([scope for scope in scopes if scope not in taken], rows, behind)
             if reserved := [scope for scope in scopes if taken[scope].contended]:
                 self._contended_until = time.monotonic() + CONTENDED_S
+                snapshot.is_contended = True
                 enough = min(max(needed, plan.wanted) + len(self.in_flight), rows)  # for all who share it
                 if all(len(taken[scope].rows) < enough for scope in scopes):
                     if (others := max(taken[scope].contended for scope in reserved)) > 1:

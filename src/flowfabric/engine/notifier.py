@@ -12,6 +12,7 @@ from flowfabric.core.indexes import ELIGIBLE, LANES, OUTBOX, SEPARATOR
 from flowfabric.core.records import Execution, Flow, FlowProgress, JournalRecord, key_for
 from flowfabric.engine.ownership import running_loop
 from flowfabric.engine.topics import (
+    CLAIMABLE,
     DUE,
     EVENTS,
     claimable_topic,
@@ -26,10 +27,12 @@ from flowfabric.engine.topics import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
 
+    from flowfabric.core.indexes import IndexRow
     from flowfabric.stores.base import Commit
 
 _EXECUTION: Final = key_for(Execution, "")
 
+SCOPES_MAX: Final = 4_096
 NEAR_MS: Final = 5_000
 """What becomes due later than this is found in time without waking anybody."""
 
@@ -107,6 +110,9 @@ class Notifier:
         self._waiters: dict[str, set[Subscription]] = {}
         self._kinds: Counter[str] = Counter()
         """How many topics of each kind somebody waits for."""
+        self._workers: dict[str, Subscription] = {}
+        self._serving: dict[str, list[Subscription]] = {}
+        """Who waits for work in a queue, by its scope."""
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         """Where topics are published, once it is known."""
@@ -115,6 +121,7 @@ class Notifier:
         """Wake everyone who waits for one of the topics."""
         for topic in topics:
             for waiter in self._waiters.get(topic, ()):
+                waiter.is_informed = False
                 waiter.waker.set()
 
     def publish_commit(self, commit: Commit) -> None:
@@ -122,10 +129,28 @@ class Notifier:
         for kind, topics_of in _TOPICS_OF.items():
             if self._kinds[kind]:
                 self.publish(topics_of(commit))
-        for index, scope in {row[:2] for row in commit.rows_added if row[0] in (ELIGIBLE, LANES)}:
-            for waiter in self._waiters.get(claimable_topic(*scope.split(SEPARATOR)[:2]), ()):
-                if index == LANES or waiter.serves is None or waiter.serves(scope):
-                    waiter.waker.set()
+        self.publish_work(commit.rows_added)
+
+    def publish_work(self, rows: Iterable[IndexRow]) -> None:
+        """Wake those who serve the queues or lanes with these new rows, which the claim planner knows of."""
+        for index, scope in {row[:2] for row in rows if row[0] in (ELIGIBLE, LANES)}:
+            if scope not in self._serving:
+                if len(self._serving) >= SCOPES_MAX:
+                    self._serving.clear()
+                waiters = self._waiters.get(claimable_topic(*scope.split(SEPARATOR)[:2]), ())
+                self._serving[scope] = [
+                    one for one in waiters if index == LANES or one.serves is None or one.serves(scope)
+                ]
+            for waiter in self._serving[scope]:
+                waiter.waker.set()
+
+    def is_informed(self, worker: str) -> bool:
+        """Whether a worker listens here, and only ``publish_work`` has woken it since this was last asked."""
+        subscription = self._workers.get(worker)
+        if subscription is None:
+            return False
+        is_informed, subscription.is_informed = subscription.is_informed, True
+        return is_informed
 
     def publish_all(self) -> None:
         """Wake everyone: another process may have changed anything."""
@@ -164,9 +189,12 @@ class Notifier:
         self._closed = True
         self.publish_all()
 
-    def subscribe(self, *topics: str) -> Subscription:
+    def subscribe(
+        self, *topics: str, worker: str = "", serves: Callable[[str], bool] | None = None
+    ) -> Subscription:
         """Begin to listen. What happens from now on sets the subscription's event."""
         subscription = Subscription(self, topics)
+        subscription.worker, subscription.serves = worker, serves
         if subscription.loop is self._loop or self._loop is None:
             self._add(subscription)
         else:  # not here, where another thread would change what is just being walked over
@@ -175,7 +203,11 @@ class Notifier:
         return subscription
 
     def _add(self, subscription: Subscription) -> None:
+        if subscription.worker:
+            self._workers[subscription.worker] = subscription
         for topic in subscription.topics:
+            if topic.startswith(CLAIMABLE):
+                self._serving.clear()
             if topic not in self._waiters:
                 self._waiters[topic] = set()
                 self._kinds[_kind_of(topic)] += 1
@@ -191,7 +223,10 @@ class Notifier:
             _call_in(self._loop, self._remove, subscription)
 
     def _remove(self, subscription: Subscription) -> None:
+        self._workers.pop(subscription.worker, None)
         for topic in subscription.topics:
+            if topic.startswith(CLAIMABLE):
+                self._serving.clear()
             waiters = self._waiters.get(topic)
             if waiters is not None:
                 waiters.discard(subscription)
@@ -236,6 +271,9 @@ class Subscription:
         self.waker: Waker = self.event
         self.serves: Callable[[str], bool] | None = None
         """Narrows the topic of a lane to some of its queues, by their scopes."""
+        self.worker = ""
+        """The instance id of the worker that claims whenever this wakes it."""
+        self.is_informed = False
         self._notifier = notifier
 
     def __enter__(self) -> Self:
@@ -251,6 +289,7 @@ class Subscription:
                 async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1_000):
                     await self.event.wait()
         except TimeoutError:
+            self.is_informed = False
             return False
         self.event.clear()
         return True

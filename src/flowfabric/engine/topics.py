@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from flowfabric.core.events import Family
 
+CLAIMABLE: Final = "claimable/"
 DUE: Final = "due/"
 ENDED: Final = "ended/"
 EVENTS: Final = "events"
@@ -15,7 +16,7 @@ EVENTS: Final = "events"
 
 def claimable_topic(namespace: str, lane_id: str) -> str:
     """Woken when work in this lane becomes claimable, or the lane itself is changed."""
-    return f"claimable/{len(namespace)}/{namespace}/{lane_id}"
+    return f"{CLAIMABLE}{len(namespace)}/{namespace}/{lane_id}"
 
 
 def execution_topic(execution_id: str) -> str:

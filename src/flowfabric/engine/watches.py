@@ -7,6 +7,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
+from flowfabric.engine.topics import CLAIMABLE
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -35,11 +36,14 @@ async def watch_store(
 
     ``replaced`` is set once another store has its place; whoever waits is woken then to hear of it.
     """
+    pop_new_work = getattr(store, "pop_new_work", lambda: None)
     while True:
         try:
             if await store.wait_for_change(WATCH_MS):
-                planner.is_shared = True
-                notifier.publish_foreign_change(sparing=completions.handle_foreign_change())
+                rows = await planner.note_foreign(pop_new_work())
+                notifier.publish_work(rows or ())
+                workers = () if rows is None else notifier.waited_for(CLAIMABLE)
+                notifier.publish_foreign_change(sparing=[*workers, *completions.handle_foreign_change()])
         except errors.StoreReplaced:
             replaced.set()
             notifier.publish_foreign_change()

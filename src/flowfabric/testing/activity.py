@@ -105,8 +105,8 @@ class Activity:
         """See every wait for this notifier, so that no way to wait for a run has to know of simulations."""
         subscribe, unsubscribe, loop = notifier.subscribe, notifier.unsubscribe, asyncio.get_running_loop()
 
-        def subscribe_watched(*topics: str) -> Subscription:
-            subscription = subscribe(*topics)
+        def subscribe_watched(*topics: str, **options: Any) -> Subscription:
+            subscription = subscribe(*topics, **options)
             subscription.wait = partial(self._wait, loop, subscription)  # type: ignore[method-assign]
             if (worker := current_worker.get()) is not None:
                 self._awake[subscription] = worker

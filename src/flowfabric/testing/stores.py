@@ -24,6 +24,7 @@ class StoreAround:
     def __init__(self, inner: ClockedStore) -> None:
         self.inner = inner
         self.pipelines_reads = getattr(inner, "pipelines_reads", False)
+        self.pop_new_work = getattr(inner, "pop_new_work", lambda: None)
 
     @property
     def clock(self) -> StoreClock:

@@ -207,13 +207,11 @@ class Worker:
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
         self._watchdog.start()
         isolation_here().workers.add(self._slots)
+        # Of any kind, since handlers may be added while it waits.
+        serves = QueueMatcher(self._namespace, self.options.lanes, self.options.capabilities).may_serve
         try:
-            with self._engine.notifier.subscribe(*topics) as changes:
+            with self._engine.notifier.subscribe(*topics, worker=self.instance_id, serves=serves) as changes:
                 self._wake = changes.event
-                # Of any kind, since handlers may be added while it waits.
-                changes.serves = QueueMatcher(
-                    self._namespace, self.options.lanes, self.options.capabilities
-                ).may_serve
                 while not self._stopping.is_set():
                     await self._fill_slots()
                     await changes.wait(SAFETY_POLL_MS)

@@ -14,11 +14,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import secrets
 import time
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
+from flowfabric.stores.notices import NewWork, Notices, joined
 from flowfabric.stores.postgres.connections import connect_listener
 from flowfabric.stores.postgres.faults import FAULTS
 
@@ -52,14 +52,14 @@ class Changes:
         self._connections = connections
         self._read_last_commit = last_commit
         self._channel = channel_of(connections.settings.schema)
-        self._origin = secrets.token_hex(8)
+        self.notices = Notices()
         self._own = 0
         self._foreign = 0
-        self._heard = asyncio.Event()
         self._listener: Any = None
         self._mending: asyncio.Task[None] | None = None
         self._notifying: asyncio.Task[None] | None = None
         self._is_pending = False
+        self._pending: NewWork = {}
         self._quiet_until = 0.0
 
     async def open(self) -> None:
@@ -84,22 +84,22 @@ class Changes:
 
     # Notifying
 
-    def notification(self) -> tuple[str, str] | None:
+    def notification(self, work: NewWork) -> tuple[str, str] | None:
         """The channel and the message for a commit to notify with; None if it is too soon after the last."""
         if not self._connections.settings.listen or time.monotonic() < self._quiet_until:
             return None
         self._quiet_until = time.monotonic() + NOTIFY_MS / 1_000
-        return self._channel, self._origin
+        return self._channel, self.notices.format(work)
 
     def withdraw_notification(self) -> None:
         """The commit that was to notify met a conflict, so the next one may."""
         self._quiet_until = 0.0
 
-    def committed(self, *, has_notified: bool) -> None:
+    def committed(self, work: NewWork, *, has_notified: bool) -> None:
         """Note a commit of our own, and let others know soon if it has not."""
         self._own += 1
         if not has_notified and self._connections.settings.listen:
-            self._is_pending = True
+            self._is_pending, self._pending = True, joined(self._pending, work)
             self._notifying = self._notifying or asyncio.create_task(self._notify(), name="flowfabric notify")
 
     async def _notify(self) -> None:
@@ -107,9 +107,10 @@ class Changes:
             while self._is_pending:
                 await asyncio.sleep(self._quiet_until - time.monotonic())
                 self._is_pending, self._quiet_until = False, time.monotonic() + NOTIFY_MS / 1_000
-                await self._connections.fetch(_NOTIFY, self._channel, self._origin)
+                work, self._pending = self._pending, {}
+                await self._connections.fetch(_NOTIFY, self._channel, self.notices.format(work))
         except errors.StoreError:
-            pass  # they look at the counter; the next commit notifies again
+            self._pending = None  # they look at the counter; the next commit notifies again
         finally:
             self._notifying = None
 
@@ -122,9 +123,11 @@ class Changes:
             if self._has_lost_listener():
                 self._mend()
             await self._pause(remaining_s)
-            heard = self._heard.is_set()
+            heard = self.notices.heard.is_set()
             if heard or await self._counted():
-                self._heard.clear()
+                if not heard:
+                    self.notices.miss()
+                self.notices.heard.clear()
                 if not heard and self._listener is not None:
                     self._mend()
                 return True
@@ -136,7 +139,7 @@ class Changes:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(remaining_s):
-                await self._heard.wait()
+                await self.notices.heard.wait()
 
     async def _counted(self) -> bool:
         """True if the commits that are not our own have become more since this was last asked."""
@@ -154,7 +157,7 @@ class Changes:
             return
         self._listener = None
         self._listener = await connect_listener(settings, settings.listen_url, self._channel, self._hear)
-        self._listener.add_termination_listener(lambda _: self._heard.set())
+        self._listener.add_termination_listener(lambda _: self.notices.miss())
 
     def _has_lost_listener(self) -> bool:
         if self._connections.settings.listen_url is None:
@@ -187,9 +190,8 @@ class Changes:
             return False
         return True
 
-    def _hear(self, _connection: Any, _process: int, _channel: str, origin: str) -> None:
-        if origin != self._origin:
-            self._heard.set()
+    def _hear(self, _connection: Any, _process: int, _channel: str, notice: str) -> None:
+        self.notices.hear(notice)
 
 
 def channel_of(schema: str) -> str:

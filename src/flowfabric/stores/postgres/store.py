@@ -24,6 +24,7 @@ from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
+from flowfabric.stores.notices import NewWork, new_work
 from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.borrowed import BorrowedDatabase
 from flowfabric.stores.postgres.changes import Changes
@@ -265,6 +266,9 @@ class PostgresStore(PackedLog):
     async def wait_for_change(self, timeout_ms: int) -> bool:
         return await self._open_changes().wait(timeout_ms)
 
+    def pop_new_work(self) -> NewWork:
+        return self._open_changes().notices.pop()
+
     # Writing
 
     @property
@@ -291,7 +295,8 @@ class PostgresStore(PackedLog):
 
     async def _write(self, commit: Commit) -> int:
         changes = self._open_changes()
-        notify = changes.notification()
+        work = new_work(commit)
+        notify = changes.notification(work)
         values = records.commit_values(commit, self.clock, self.settings.lock_timeout_ms, notify)
         async with self._room:
             ((conflicts, mark_ms, offset_ms, clock_ms, number),) = await self._insistently(values)
@@ -303,7 +308,7 @@ class PostgresStore(PackedLog):
         self.statistics.commits += 1
         mark_ms = self.clock.read(mark_ms, offset_ms, server_ms=clock_ms)  # reports a step back, if any
         self._server_time.update(mark_ms, offset_ms, clock_ms)
-        changes.committed(has_notified=notify is not None)
+        changes.committed(work, has_notified=notify is not None)
         return int(number)
 
     async def _insistently(self, values: list[Any]) -> list[Any]:

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
 import time
 from typing import TYPE_CHECKING, Final
 
+from flowfabric.stores.notices import Notices
 from flowfabric.stores.valkey.faults import connection_error
 
 if TYPE_CHECKING:
@@ -38,8 +38,7 @@ class Changes:
     """
 
     def __init__(self, client: Client, home: Keys, commits: Callable[[], Awaitable[int]]) -> None:
-        self.origin = secrets.token_hex(8)
-        """What the commits of this process are published under."""
+        self.notices = Notices()
         self._client = client
         self._home = home
         self._read_commits = commits
@@ -47,7 +46,6 @@ class Changes:
         self._foreign = 0
         self._unheard = 0
         self._woken_at = 0.0
-        self._heard = asyncio.Event()
         self._listener: Connection | None = None
 
     async def open(self) -> None:
@@ -76,10 +74,10 @@ class Changes:
         await asyncio.sleep(max(0.0, self._woken_at + WAKE_MS_MIN / 1_000 - time.monotonic()))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
-                await self._heard.wait()
+                await self.notices.heard.wait()
         self._woken_at = time.monotonic()
-        if self._heard.is_set():
-            self._heard.clear()
+        if self.notices.heard.is_set():
+            self.notices.heard.clear()
             self._unheard = 0
             return True
         changed = await self._counted()
@@ -93,6 +91,8 @@ class Changes:
         The network may have swallowed its connection, or its server may be cut off from the others of its
         cluster; either looks like a quiet day.
         """
+        self.notices.miss()
+        self.notices.heard.clear()
         self._unheard += 1
         if self._unheard >= DEAF_AFTER:
             self._unheard = 0
@@ -113,11 +113,10 @@ class Changes:
         settings = self._client.settings
         try:
             self._listener = await self._client.listen(
-                self._home.slot, settings.channel, self._hear, self._heard.set
+                self._home.slot, settings.channel, self._hear, self.notices.miss
             )
         except OSError as fault:
             raise connection_error(fault, settings.place) from fault
 
-    def _hear(self, told: bytes) -> None:
-        if told != self.origin.encode():
-            self._heard.set()
+    def _hear(self, notice: bytes) -> None:
+        self.notices.hear(notice.decode(errors="replace"))

@@ -54,13 +54,13 @@ class Outboxes:
     Args:
         client: the way to the shards.
         shards: the shards of the store.
-        origin: who tells others that the log has grown.
+        notice: what tells others that the log has grown.
     """
 
-    def __init__(self, client: Client, shards: Shards, origin: str) -> None:
+    def __init__(self, client: Client, shards: Shards, notice: str) -> None:
         self._client = client
         self._shards = shards
-        self._origin = origin
+        self._notice = notice
         self._noted: list[Noted] = []
         self._unverified: dict[int, Keys] = {}
         """The outboxes in which there may be more than this process knows of."""
@@ -187,7 +187,7 @@ class Outboxes:
         taken: dict[int, int] = {}
         for start in range(0, len(carried), CARRIED_AT_ONCE):
             part = carried[start : start + CARRIED_AT_ONCE]
-            call = log_call(home, part, settings, self._origin)
+            call = log_call(home, part, settings, self._notice)
             # What goes from an outbox must be as safe in the log as it was there.
             [numbers, *confirmed] = await self._client.invoke(home.slot, "log", *call, *waiting(settings))
             require_confirmed(confirmed, settings)

@@ -68,11 +68,11 @@ class Plan(msgspec.Struct, kw_only=True):
     clock_ms: int | None
     step_back_ms_max: int
     channel: str
-    origin: str
+    notice: str
 
 
 def commit_call(
-    commit: Commit, shard: Keys, settings: Settings, clock: StoreClock, origin: str, *, logs: bool
+    commit: Commit, shard: Keys, settings: Settings, clock: StoreClock, notice: str, *, logs: bool
 ) -> tuple[str, list[str], list[Argument]]:
     """The function to call for a commit, its keys and its arguments; see ``functions/commit.lua``.
 
@@ -81,7 +81,7 @@ def commit_call(
         shard: where.
         settings: where the commit is told of.
         clock: the clock to live by.
-        origin: who commits, for those who listen.
+        notice: what those who listen are told.
         logs: whether the log is in this shard; if not, events go into its outbox.
     """
     written = [change for change in commit.changes if change.record is not None]
@@ -129,7 +129,7 @@ def commit_call(
         clock_ms=clock.given_ms(),
         step_back_ms_max=STEP_BACK_MS_MAX,
         channel=settings.channel,
-        origin=origin,
+        notice=notice,
     )
     keys = [shard.state, *((shard.log, shard.topics) if logs else (shard.outbox, shard.outbox))]
     prefix = shard.record("")

@@ -26,6 +26,7 @@ from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
+from flowfabric.stores.notices import NewWork, new_work
 from flowfabric.stores.valkey import queues, records
 from flowfabric.stores.valkey.changes import Changes
 from flowfabric.stores.valkey.client import Client
@@ -109,7 +110,7 @@ class ValkeyStore(PackedLog):
         await changes.open()
         self.statistics = Statistics()
         self._mark_ms = 0
-        self._outboxes = Outboxes(self._client, self._shards, changes.origin)
+        self._outboxes = Outboxes(self._client, self._shards, changes.notices.format({}))
         self._outboxes.mark_unverified(self._shards.all)
         self._changes = changes
         return durability
@@ -323,6 +324,9 @@ class ValkeyStore(PackedLog):
             self._open_outboxes().mark_unverified(self._shards.all)
         return changed
 
+    def pop_new_work(self) -> NewWork:
+        return self._open_changes().notices.pop()
+
     # Writing
 
     @property
@@ -343,7 +347,7 @@ class ValkeyStore(PackedLog):
         if not home:
             commit = await self._compare_elsewhere(shard, commit)
         function, keys, arguments = records.commit_call(
-            commit, shard, self.settings, self.clock, changes.origin, logs=home
+            commit, shard, self.settings, self.clock, changes.notices.format(new_work(commit)), logs=home
         )
         takes = [queues.take_call(shard, one) for one in commit.takes if home and not self.settings.cluster]
         wait = waiting(self.settings)

@@ -82,7 +82,7 @@ local function commit(keys, arguments)
   local lag = mark - (clock + offset)
   call('HSET', keys[1], 'commits', version, 'events', text(last), 'put_out', text(position),
     'mark_ms', text(lag > 0 and lag <= plan.step_back_ms_max and mark or clock + offset))
-  call('PUBLISH', plan.channel, plan.origin)
+  call('PUBLISH', plan.channel, plan.notice)
   return {1, mark, offset, clock, version, position}
 end
 
