@@ -19,6 +19,7 @@ from flowfabric.core import audit as checks
 from flowfabric.core.audit import Held, HeldFlow, Violation, latest_life
 from flowfabric.core.frames import PARTS, stream_key
 from flowfabric.core.indexes import WAITPOINTS, IndexRow, index_rows
+from flowfabric.core.inline_graphs import derive
 from flowfabric.core.records import (
     RECORD_TYPES,
     Admission,
@@ -277,17 +278,22 @@ class _Auditor:
         )
 
     async def _held_flow(self, flow: Flow) -> HeldFlow:
+        progress = await self._find(FlowProgress, flow.identity)
+
+        def derived(record_type: type[Any]) -> dict[str, Any]:
+            return {} if progress is None else derive(flow, progress, record_type)
+
         places = [f"{flow.identity}/{place}" for place in range(flow.node_count)]
-        members = list(map((await self._by_id(FlowMember, places)).get, places))
+        members = list(map((derived(FlowMember) | await self._by_id(FlowMember, places)).get, places))
         ids = [member.execution_id for member in members if member is not None]
-        edges = [edge async for edge in self._all(Edge, flow.identity)]
+        edges = [*derived(Edge).values(), *[edge async for edge in self._all(Edge, flow.identity)]]
         return HeldFlow(
             flow=flow,
-            progress=await self._find(FlowProgress, flow.identity),
+            progress=progress,
             members=tuple(members),
             executions=await self._by_id(Execution, ids),
-            nodes=await self._by_id(FlowNode, ids),
-            groups=await self._by_id(EdgeGroup, ids),
+            nodes=derived(FlowNode) | await self._by_id(FlowNode, ids),
+            groups=derived(EdgeGroup) | await self._by_id(EdgeGroup, ids),
             edges={edge.edge_id: edge for edge in edges},
             with_messages=frozenset(
                 [found for found in (*ids, flow.identity) if await self._has_keys("message", found)]

@@ -13,13 +13,17 @@ from flowfabric.contracts.flows import (
 )
 from flowfabric.contracts.wire import from_wire, to_wire
 from flowfabric.core.records import EdgeGroup, decode_record, encode_record
-from flowfabric.core.rules.joins import open_dependencies, verdict
+from flowfabric.core.rules.joins import open_dependencies, verdict_of
 
 PENDING, SATISFIED, IMPOSSIBLE = (
     EdgeGroupState.PENDING,
     EdgeGroupState.SATISFIED,
     EdgeGroupState.IMPOSSIBLE,
 )
+
+
+def verdict(policy, **counts):
+    return verdict_of(EdgeGroup(execution_id="e", flow_id="f", policy=policy, **counts))
 
 
 @pytest.mark.scenario("EG-020")

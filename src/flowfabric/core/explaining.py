@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from flowfabric.contracts.conditions import OperatorOnly, TimeoutOnly
 from flowfabric.contracts.explaining import Detail, Explanation, WaitingReason
+from flowfabric.contracts.flows import EdgeSnapshot
 from flowfabric.contracts.policy import missing_capabilities
 from flowfabric.contracts.quotas import QuotaPolicyLimits
 from flowfabric.contracts.states import LifecyclePhase
@@ -22,8 +23,6 @@ from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.core.records import (
     Blocker,
     ChildGroup,
-    Edge,
-    EdgeGroup,
     Execution,
     Flow,
     JournalRecord,
@@ -34,7 +33,6 @@ from flowfabric.core.records import (
     WorkerRegistration,
 )
 from flowfabric.core.rules.graph import cancels
-from flowfabric.core.rules.joins import open_dependencies
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.core.rules.replaying import replay_cap
 from flowfabric.core.rules.resuming import resume_condition
@@ -58,8 +56,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     now: int
     flow: Flow | None = None
     lane: Lane | None = None
-    group: EdgeGroup | None = None
-    open_edges: tuple[Edge, ...] = ()
+    open_edges: tuple[EdgeSnapshot, ...] = ()
     """Those incoming edges whose upstream has not ended."""
     cause: Execution | None = None
     """Of a skipped execution: what failed, or was cancelled, so that it could not run any more."""
@@ -453,7 +450,7 @@ def _blocked(facts: Facts, blocker: Blocker) -> Reason:
 
 def _by_dependencies(facts: Facts) -> Reason:
     upstreams = tuple(dict.fromkeys(edge.upstream_execution_id for edge in facts.open_edges))
-    needed = 0 if facts.group is None else open_dependencies(facts.group)
+    needed = facts.execution.unresolved_dependencies
     shown = ", ".join(upstreams[:3]) + (" and others" if len(upstreams) > 3 else "")  # noqa: PLR2004
     return Reason(
         WaitingReason.UPSTREAMS_OPEN,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
+from flowfabric.contracts.flows import EdgeSnapshot, IncomingEdges, ListEdgesArgs
 from flowfabric.contracts.quotas import QuotaPolicyLimits, ReadQuotaPolicyLimitsArgs
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core import indexes
@@ -13,11 +14,8 @@ from flowfabric.core.indexes import eligible_scope, index_rows, scope_of
 from flowfabric.core.journal_pointer import TRY
 from flowfabric.core.records import (
     ChildGroup,
-    Edge,
-    EdgeGroup,
     Execution,
     Flow,
-    FlowNode,
     JournalRecord,
     Lane,
     Record,
@@ -65,16 +63,15 @@ async def explain_execution(
     workers = await live_workers(engine, execution, now)
     ahead, ahead_is_all = await _ahead(engine, execution, workers)
     blocked = any(blocker.kind is BlockerKind.DEPENDENCIES for blocker in execution.blockers)
-    edges = await _incoming_edges(engine, execution) if blocked else []
+    edges = await _incoming_edges(engine, execution) if blocked else ()
     store, own = engine.store, execution.execution_id
     keys = [
         key_for(Flow, flow_identity(execution.flow_id) if execution.flow_id else own),
-        key_for(EdgeGroup, own),
         key_for(Suspension, f"{own}/{execution.suspension_id}"),
         key_for(Waitpoint, mailbox_identity(own, execution.journal_generation)),
         key_for(Lane, lane_identity(execution.namespace, execution.lane_id)),
     ]
-    flow, group, suspension, mailbox, lane = await load_records(store, keys)
+    flow, suspension, mailbox, lane = await load_records(store, keys)
     lane = lane if isinstance(lane, Lane) else None
     waitpoints = await load_all(store, Waitpoint, [f"{own}/{one}" for one in execution.open_waitpoint_ids])
     child_groups = await load_all(store, ChildGroup, [f"{own}/{one}" for one in execution.awaited_groups])
@@ -84,11 +81,10 @@ async def explain_execution(
             now=now,
             lane=lane,
             flow=flow if isinstance(flow, Flow) else None,
-            group=group if isinstance(group, EdgeGroup) else None,
             suspension=suspension if isinstance(suspension, Suspension) else None,
             mailbox=mailbox if isinstance(mailbox, Waitpoint) else None,
             waitpoints=tuple(waitpoints),
-            open_edges=tuple(edge for edge in edges if edge.state == PENDING),
+            open_edges=tuple(edge for edge in edges if edge.edge_state == PENDING),
             cause=await _cause(engine, execution),
             child_groups=tuple(child_groups),
             quota=await _quota_of_key(engine, execution),
@@ -129,15 +125,16 @@ async def _cause(engine: Context, execution: Execution) -> Execution | None:
         if upstream is None or upstream.outcome is not TerminalOutcome.SKIPPED:
             break
         edges = await _incoming_edges(engine, upstream)
-        lost = [edge.upstream_execution_id for edge in edges if edge.state == IMPOSSIBLE]
+        lost = [edge.upstream_execution_id for edge in edges if edge.edge_state == IMPOSSIBLE]
         upstream = await load_one(engine.store, Execution, lost[0]) if lost else None
     return None if upstream is execution else upstream
 
 
-async def _incoming_edges(engine: Context, execution: Execution) -> list[Edge]:
-    node = await load_one(engine.store, FlowNode, execution.execution_id) if execution.flow_id else None
-    ids = [f"{flow_identity(node.flow_id)}/{link.edge_id}" for link in node.incoming] if node else []
-    return await load_all(engine.store, Edge, ids)
+async def _incoming_edges(engine: Context, execution: Execution) -> tuple[EdgeSnapshot, ...]:
+    if execution.flow_id is None:
+        return ()
+    asked = ListEdgesArgs(flow_id=execution.flow_id, direction=IncomingEdges(to_node=execution.execution_id))
+    return (await engine.execute(asked, namespace=execution.namespace)).edges
 
 
 async def live_workers(engine: Context, execution: Execution, now: int) -> tuple[WorkerRegistration, ...]:

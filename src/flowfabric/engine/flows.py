@@ -41,7 +41,7 @@ from flowfabric.core.rules.flows import CANCELLING
 from flowfabric.core.rules.graph import CANCELLED, COMPLETED, FAILED, flow_state
 from flowfabric.core.state import public_state
 from flowfabric.engine.bulk import REFUSALS_KEPT, refusals_among
-from flowfabric.engine.listing import load_executions, load_records, newest_records
+from flowfabric.engine.listing import load_all, load_executions, load_one, load_records, newest_records
 from flowfabric.engine.operations import operation
 from flowfabric.stores.base import split_tag
 
@@ -106,8 +106,7 @@ async def _cancel_members(engine: Context, flow_id: str, count: int) -> tuple[st
         failed += [
             place for place, answer in zip(batch, answers, strict=True) if isinstance(answer, Exception)
         ]
-    members = await load_records(engine.store, [key_for(FlowMember, place) for place in failed])
-    return tuple(member.execution_id for member in members if isinstance(member, FlowMember))
+    return tuple(member.execution_id for member in await load_all(engine.store, FlowMember, failed))
 
 
 @operation(ReplayFlowArgs)
@@ -160,13 +159,19 @@ async def read_flow_graph(engine: Context, args: ReadFlowGraphArgs, envelope: En
     asked = ListFlowMembersArgs(flow_id=args.flow_id, limit=PAGE_ROWS_MAX)
     while (page := await engine.carry_out(asked, envelope)) is not None:
         members += page.members
-        keys = [key_for(FlowNode, member.execution_id) for member in page.members]
-        edges += [
-            GraphEdge(upstream=link.execution_id, downstream=node.execution_id)
-            for node in await load_records(engine.store, keys)
-            if isinstance(node, FlowNode)
-            for link in node.incoming
-        ]
+        flow = await load_one(engine.store, Flow, flow_identity(args.flow_id))
+        if flow is not None and flow.graph is not None:
+            ids = flow.graph.members
+            ends = [
+                (ids[edge.upstream], member.execution_id)
+                for member in page.members
+                for edge in flow.graph.edges
+                if edge.downstream == member.position
+            ]
+        else:
+            nodes = await load_all(engine.store, FlowNode, [member.execution_id for member in page.members])
+            ends = [(link.execution_id, node.execution_id) for node in nodes for link in node.incoming]
+        edges += [GraphEdge(upstream=upstream, downstream=downstream) for upstream, downstream in ends]
         if page.next_cursor is None:
             return FlowGraph(members=tuple(members), edges=tuple(edges))
         asked = replace(asked, cursor=page.next_cursor)

@@ -30,7 +30,7 @@ from flowfabric.contracts.reads import (
 from flowfabric.contracts.states import LifecyclePhase, PublicState
 from flowfabric.core import indexes
 from flowfabric.core.indexes import SEPARATOR, scope_of
-from flowfabric.core.records import Execution, Lane, Suspension, key_for, lane_identity
+from flowfabric.core.records import Execution, Flow, FlowMember, Lane, Suspension, key_for, lane_identity
 from flowfabric.core.rules.lanes import GIVES_NO_WORK, lane_info
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
 from flowfabric.engine.cursors import format_cursor, parse_cursor
@@ -108,6 +108,15 @@ async def load_all(store: RecordStore, kind: type[AnyRecord], identities: Iterab
 async def load_one(store: RecordStore, kind: type[AnyRecord], identity: str) -> AnyRecord | None:
     """One record, if it exists."""
     return next(iter(await load_all(store, kind, [identity])), None)
+
+
+async def load_member_ids(store: RecordStore, flow: Flow, first: int, limit: int) -> dict[int, str]:
+    """The executions of one page of a flow's members, by position."""
+    positions = range(first, flow.node_count)[:limit]
+    if flow.graph is not None:
+        return {position: flow.graph.members[position] for position in positions}
+    members = await load_all(store, FlowMember, [f"{flow.identity}/{position}" for position in positions])
+    return {member.position: member.execution_id for member in members}
 
 
 async def load_executions(engine: Context, ids: Iterable[str], namespace: str | None) -> list[Execution]:

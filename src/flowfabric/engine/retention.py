@@ -32,7 +32,6 @@ from flowfabric.core.records import (
     RECORD_TYPES,
     Execution,
     Flow,
-    FlowMember,
     FlowProgress,
     Key,
     PendingRelease,
@@ -43,7 +42,7 @@ from flowfabric.core.records import (
 from flowfabric.core.rules.retention import KEPT, LOOK_AT_TREE, REMOVING, flow_due_at
 from flowfabric.core.work import Envelope
 from flowfabric.engine.children import has_open_descendants
-from flowfabric.engine.listing import load_records
+from flowfabric.engine.listing import load_member_ids, load_records
 from flowfabric.engine.operations import decide_one, operation, unwrap
 from flowfabric.engine.outbox import apply_pending_release, forget_pending_release
 
@@ -218,10 +217,7 @@ async def _members_kept_until(engine: Context, flow: Flow, asked: RemoveFlowArgs
 
 async def _members(engine: Context, flow: Flow, start: int) -> list[str]:
     """The executions of one page of members."""
-    places = range(start, min(start + PIECE_MAX, flow.node_count))
-    keys = [key_for(FlowMember, f"{flow.identity}/{place}") for place in places]
-    members = await load_records(engine.store, keys)
-    return [member.execution_id for member in members if isinstance(member, FlowMember)]
+    return list((await load_member_ids(engine.store, flow, start, PIECE_MAX)).values())
 
 
 # The log

@@ -15,7 +15,7 @@ from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, L
 from flowfabric.contracts.states import PublicState
 from flowfabric.core import filters, indexes
 from flowfabric.core.indexes import SEPARATOR, scope_of
-from flowfabric.core.records import Execution, Flow, FlowMember, Lane, Payload, flow_identity
+from flowfabric.core.records import Execution, Flow, Lane, Payload, flow_identity
 from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.state import blocking_detail, public_state
 from flowfabric.core.vocabulary import LeaseState
@@ -29,6 +29,7 @@ from flowfabric.engine.listing import (
     Scope,
     load_all,
     load_executions,
+    load_member_ids,
     load_one,
     members,
 )
@@ -281,9 +282,8 @@ class Search:
             flow = await load_one(store, Flow, identity)
             if flow is None or flow.namespace not in self.namespaces:
                 return []
-            positions = range(0 if after is None else after[0] + 1, flow.node_count)[:limit]
-            found = await load_all(store, FlowMember, [f"{identity}/{at}" for at in positions])
-            return [(one.position, one.execution_id) for one in found]
+            first = 0 if after is None else max(0, after[0] + 1)
+            return list((await load_member_ids(store, flow, first, limit)).items())
 
         return read
 

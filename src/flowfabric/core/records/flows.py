@@ -11,6 +11,23 @@ from flowfabric.contracts.ids import flow_partition
 from flowfabric.core.records.base import Record, in_order
 
 
+class InlineEdge(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An edge between the members at two positions."""
+
+    edge_id: str
+    upstream: int
+    downstream: int
+    data_passing_ref: str | None
+
+
+class InlineGraph(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The whole graph of a small flow; see ``inline_graphs``. It never changes."""
+
+    members: tuple[str, ...]
+    names: tuple[str, ...]
+    edges: tuple[InlineEdge, ...]
+
+
 class Flow(Record):
     """What is asked of a flow: its graph, whether it is sealed, whether it was cancelled.
 
@@ -42,6 +59,7 @@ class Flow(Record):
     """Whether it has a row in the index by submission. Earlier releases wrote none."""
     removing_since: int | None = None
     """Set once its removal has begun. From then on it does not exist for anybody."""
+    graph: InlineGraph | None = None
 
     def __post_init__(self) -> None:
         self.tags = in_order(self.tags)
@@ -72,6 +90,10 @@ class FlowProgress(Record):
     """When its retention begins to count at the earliest; moved on when it was looked at too early."""
     lost_sinks: int = 0
     """How many members that no other depends on have ended without success."""
+    is_inline: bool = False
+    """Whether ``Flow.graph`` and ``succeeded`` stand for the records of members, edges and joins."""
+    succeeded: tuple[int, ...] = ()
+    """The positions of the members that are counted, while the graph is inline."""
 
     @property
     def identity(self) -> str:

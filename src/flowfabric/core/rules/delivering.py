@@ -13,12 +13,31 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.commands import DeliverMessageArgs, Settled
-from flowfabric.core.records import Execution, Flow, FlowMember, FlowNode, Message, key_for
+from flowfabric.core.inline_graphs import spill
+from flowfabric.core.records import (
+    Execution,
+    Flow,
+    FlowMember,
+    FlowNode,
+    FlowProgress,
+    Message,
+    flow_identity,
+    key_for,
+)
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.branches import HEADROOM, has_headroom, wake
 from flowfabric.core.rules.children import cancel_some_children, follow_child
-from flowfabric.core.rules.joins import cancel_if_unneeded, count_member, follow_upstream
+from flowfabric.core.rules.graph import stored
+from flowfabric.core.rules.joins import (
+    cancel_if_unneeded,
+    count_member,
+    counting_keys,
+    follow_upstream,
+    wait_for,
+)
+from flowfabric.core.work import Missing
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Key
@@ -28,19 +47,9 @@ PER_DELIVERY: Final = 100
 """How many outgoing edges, or members, one commit sees to."""
 
 
-def about(command: DeliverMessageArgs) -> str:
-    """The execution that a message is about; that of a whole flow is about none that exists."""
-    return command.message_id.partition("/")[0]
-
-
 def _first_reads(command: DeliverMessageArgs) -> tuple[Key, ...]:
-    """The message, and what most of them need."""
-    member = about(command)
-    return (
-        key_for(Message, command.message_id),
-        key_for(Execution, member),
-        key_for(FlowNode, member),
-    )
+    """The message, and the execution that most of them are about."""
+    return key_for(Message, command.message_id), key_for(Execution, command.message_id.partition("/")[0])
 
 
 @rule(DeliverMessageArgs, subject=no_subject, reads=_first_reads)
@@ -75,6 +84,20 @@ def deliver_message(work: Work, args: DeliverMessageArgs) -> Settled:
 
 def _pass_on(work: Work, message: Message, member: Execution) -> None:
     """Count the member in its flow, and let some of its outgoing edges follow it."""
+    identity = flow_identity(member.flow_id)
+    try:
+        progress = stored(work, FlowProgress, identity)
+    except Missing:  # one load for both forms of the graph
+        work.load(key_for(Flow, identity), *counting_keys(member))
+        raise
+    if progress.is_inline:
+        flow = stored(work, Flow, identity)
+        if flow.removing_since is not None:
+            return  # all had succeeded, and records of members that are gone would stay for ever
+        if member.outcome is TerminalOutcome.SUCCESS and not member.replay_count:
+            _succeed_inline(work, flow, progress, member.flow_position)
+            return
+        spill(work, flow, progress)
     if message.position == 0:
         count_member(work, member)
     node = work.read(FlowNode, member.execution_id)
@@ -84,6 +107,24 @@ def _pass_on(work: Work, message: Message, member: Execution) -> None:
     follow_upstream(work, member, node.outgoing[message.position : behind])
     if len(node.outgoing) > behind:
         _go_on(work, message, behind)
+
+
+def _succeed_inline(work: Work, flow: Flow, progress: FlowProgress, position: int) -> None:
+    """Count a success in an inline graph, and let each successor wait for one less."""
+    assert flow.graph is not None
+    if position in progress.succeeded:
+        return
+    successors = [
+        flow.graph.members[edge.downstream] for edge in flow.graph.edges if edge.upstream == position
+    ]
+    work.load(*[key_for(Execution, successor) for successor in successors])
+    for successor in successors:
+        child = work.edit(stored(work, Execution, successor))
+        wait_for(work, child, child.unresolved_dependencies - 1)
+    progress = work.edit(progress)
+    progress.succeeded += (position,)
+    progress.outcomes = {TerminalOutcome.SUCCESS.value: len(progress.succeeded)}
+    progress.counted_at = work.now
 
 
 def _mark_members(work: Work, message: Message) -> None:

@@ -51,43 +51,38 @@ from flowfabric.core.records import (
     Execution,
     Flow,
     FlowNode,
-    Key,
     Link,
     key_for,
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.graph import (
+    edges_of,
+    find_edge,
     find_flow,
     flow_subject,
     refuse_cycles,
     require_members,
     require_open,
-    the_edge,
+    stored,
     the_flow,
 )
 from flowfabric.core.rules.joins import (
     PENDING,
-    block_or_free,
     count_member,
     edge_subject,
-    edges_at,
     is_short,
     judge,
     needed,
     open_dependencies,
     resolve_later,
     settle_edge,
-    the_group,
     verdict_of,
+    wait_for,
 )
 from flowfabric.core.state import is_terminal
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
-
-
-def _group_subject(command: SetEdgeGroupPolicyArgs) -> Key:
-    return key_for(EdgeGroup, command.downstream_execution_id)
 
 
 # Staging and applying
@@ -143,7 +138,7 @@ def _same_edge(work: Work, flow: Flow, asked: NewEdge) -> Edge | None:
     Raises:
         DependencyAlreadyExists: the id belongs to another edge.
     """
-    edge = the_edge(work, flow.flow_id, asked.edge_id)
+    edge = find_edge(work, flow, asked.edge_id)
     if edge is None:
         return None
     same = (edge.upstream_execution_id, edge.downstream_execution_id, edge.data_passing_ref) == (
@@ -187,39 +182,30 @@ def _link(work: Work, flow: Flow, asked: NewEdge) -> Edge:
 
 def _node(work: Work, flow: Flow, execution_id: str) -> FlowNode:
     """A copy of the member's node that may be changed; a new one if it has no edges yet."""
-    node = work.read(FlowNode, execution_id)
-    if node is not None:
-        return work.edit(node)
-    node = FlowNode(execution_id=execution_id, flow_id=flow.flow_id)
-    work.add(node)
-    return node
+    return work.edit(
+        work.read(FlowNode, execution_id) or FlowNode(execution_id=execution_id, flow_id=flow.flow_id)
+    )
 
 
 def _group(work: Work, flow: Flow, execution_id: str) -> EdgeGroup:
     """A copy of the member's join that may be changed; a new one if it has none yet."""
-    group = work.read(EdgeGroup, execution_id)
-    if group is not None:
-        return work.edit(group)
-    group = EdgeGroup(execution_id=execution_id, flow_id=flow.flow_id)
-    work.add(group)
-    return group
+    return work.edit(
+        work.read(EdgeGroup, execution_id) or EdgeGroup(execution_id=execution_id, flow_id=flow.flow_id)
+    )
 
 
 def _hold_back(work: Work, flow: Flow, execution_id: str) -> None:
     """Count one more edge in the join; one that needs every upstream is undecided again."""
-    child = work.read(Execution, execution_id)
-    assert child is not None, "a member of the flow"
     group = _group(work, flow, execution_id)
     flow.short_joins -= is_short(group)
     group.total += 1
     flow.short_joins += is_short(group)
     if group.state is EdgeGroupState.SATISFIED and verdict_of(group) is EdgeGroupState.PENDING:
         group.state, group.decided_at = EdgeGroupState.PENDING, None
-    child = work.edit(child)
-    child.unresolved_dependencies = open_dependencies(group)
-    if child.phase is LifecyclePhase.RUNNABLE:
-        child.grant = None if child.unresolved_dependencies else child.grant
-        block_or_free(work, child)
+    child = work.edit(stored(work, Execution, execution_id))
+    wait_for(work, child, open_dependencies(group))
+    if child.phase is LifecyclePhase.RUNNABLE and child.unresolved_dependencies:
+        child.grant = None
 
 
 @rule(ApplyDependencyToChildArgs, subject=edge_subject)
@@ -231,7 +217,7 @@ def apply_dependency_to_child(work: Work, args: ApplyDependencyToChildArgs) -> A
         InvalidDependency: no such edge was staged, or it has other ends.
     """
     flow = the_flow(work, args.flow_id)
-    edge = the_edge(work, flow.flow_id, args.edge_id)
+    edge = find_edge(work, flow, args.edge_id)
     ends = (args.upstream_execution_id, args.downstream_execution_id)
     if edge is None or (edge.upstream_execution_id, edge.downstream_execution_id) != ends:
         raise errors.InvalidDependency(field="edge_id", value=args.edge_id, rule="an edge that was staged")
@@ -243,7 +229,7 @@ def apply_dependency_to_child(work: Work, args: ApplyDependencyToChildArgs) -> A
     if edge.state == PENDING and upstream is not None and is_terminal(upstream):
         settle_edge(work, edge, upstream)
     judge(work, edge.downstream_execution_id)
-    group = the_group(work, edge.downstream_execution_id)
+    group = stored(work, EdgeGroup, edge.downstream_execution_id)
     return DependencyApplied(unsatisfied_count=open_dependencies(group))
 
 
@@ -291,7 +277,7 @@ def add_edges(work: Work, args: AddEdgesArgs) -> AddEdgesResult:
             settle_edge(work, edge, ended[edge.upstream_execution_id])
 
     for member in joins:
-        group = the_group(work, member)
+        group = stored(work, EdgeGroup, member)
         if is_short(group):  # it would never be decided
             limit = f"at most {group.total}, the incoming edges of {member}"
             raise errors.InvalidInput(
@@ -314,7 +300,7 @@ def _seal(work: Work, flow: Flow) -> None:
 # Policies
 
 
-@rule(SetEdgeGroupPolicyArgs, subject=_group_subject)
+@rule(SetEdgeGroupPolicyArgs, subject=lambda args: key_for(EdgeGroup, args.downstream_execution_id))
 def set_edge_group_policy(work: Work, args: SetEdgeGroupPolicyArgs) -> SetEdgeGroupPolicyResult:
     """Say how the edges to a member are joined. It is fixed once the first of them is staged.
 
@@ -348,7 +334,7 @@ def _set_policy(work: Work, flow: Flow, execution_id: str, policy: EdgeDependenc
 def describe_edge(work: Work, args: DescribeEdgeArgs) -> EdgeSnapshot | None:
     """One edge, or None."""
     flow = find_flow(work, args.flow_id)
-    edge = None if flow is None else the_edge(work, flow.flow_id, args.edge_id)
+    edge = None if flow is None else find_edge(work, flow, args.edge_id)
     return None if edge is None else _snapshot(edge)
 
 
@@ -360,17 +346,8 @@ def list_edges(work: Work, args: ListEdgesArgs) -> EdgeList:
         StoreCorrupt: an edge that the member's node names is gone or has other ends.
     """
     flow = find_flow(work, args.flow_id)
-    subject = args.direction.subject
-    node = None if flow is None else work.read(FlowNode, subject)
-    if flow is None or node is None or node.flow_id != flow.flow_id:
-        return EdgeList(edges=())
     outgoing = isinstance(args.direction, OutgoingEdges)
-    links = node.outgoing if outgoing else node.incoming
-    edges = edges_at(work, flow.flow_id, links)
-    for link, edge in zip(links, edges, strict=True):
-        ends = (edge.upstream_execution_id, edge.downstream_execution_id)
-        if ends != ((subject, link.execution_id) if outgoing else (link.execution_id, subject)):
-            raise errors.StoreCorrupt(record=edge.key, named_by=node.key)
+    edges = [] if flow is None else edges_of(work, flow, args.direction.subject, outgoing=outgoing)
     return EdgeList(edges=tuple(_snapshot(edge) for edge in edges))
 
 

@@ -33,6 +33,7 @@ from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.limits import FLOW_NODES_MAX, TAGS_MAX
 from flowfabric.core.commands import CancelFlowMemberArgs, Settled
 from flowfabric.core.events import Event, Family
+from flowfabric.core.inline_graphs import spill
 from flowfabric.core.records import (
     EdgeGroup,
     Execution,
@@ -57,6 +58,7 @@ from flowfabric.core.rules.graph import (
     flow_subject,
     members_of,
     progress_of,
+    read_graph,
     require_open,
     the_flow,
 )
@@ -157,10 +159,12 @@ def add_member(work: Work, flow: Flow, execution: Execution, name: str = "") -> 
         )
     if flow.node_count >= FLOW_NODES_MAX:
         raise errors.FlowTooLarge(flow_id=flow.flow_id, members_max=FLOW_NODES_MAX)
-    member = FlowMember(
-        flow_id=flow.flow_id, position=flow.node_count, execution_id=execution.execution_id, name=name
-    )
-    work.add(member)
+    if flow.graph is None:
+        work.add(
+            FlowMember(
+                flow_id=flow.flow_id, position=flow.node_count, execution_id=execution.execution_id, name=name
+            )
+        )
     execution.flow_id, execution.flow_position = flow.flow_id, flow.node_count
     execution.last_mutation_at = flow.last_mutation_at = work.now
     flow.node_count += 1
@@ -193,6 +197,7 @@ def cancel_flow_header(work: Work, args: CancelFlowHeaderArgs) -> CancelFlowHead
     flow.cancel_reason = args.reason
     flow.cancellation_policy = args.cancellation_policy
     if args.cancellation_policy in CANCELLING and flow.node_count:
+        spill(work, flow, progress_of(work, flow))
         work.add(Message(execution_id=flow.identity, about="cancelled", cause="cancelled", due_at=work.now))
     log_act(
         work,
@@ -261,7 +266,7 @@ def describe_flow(work: Work, args: DescribeFlowArgs) -> FlowSnapshot | None:
         return None
     progress = progress_of(work, flow)
     members = members_of(work, flow, limit=MEMBERS_SHOWN_MAX)
-    groups = work.read_all(EdgeGroup, [member.execution_id for member in members])
+    groups = read_graph(work, flow, EdgeGroup, [member.execution_id for member in members])
     return FlowSnapshot(
         flow_id=flow.flow_id,
         flow_kind=flow.flow_kind,
@@ -296,7 +301,7 @@ def list_flow_members(work: Work, args: ListFlowMembersArgs) -> ListFlowMembersP
     members = members_of(work, flow, first=first, limit=args.limit)
     ids = [member.execution_id for member in members]
     executions = seen_in_lanes(work, work.read_all(Execution, ids))
-    groups = work.read_all(EdgeGroup, ids)
+    groups = read_graph(work, flow, EdgeGroup, ids)
     more = first + len(members) < flow.node_count
     return ListFlowMembersPage(
         members=tuple(map(_member_info, members, executions, groups)),

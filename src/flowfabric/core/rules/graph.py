@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from graphlib import CycleError, TopologicalSorter
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
@@ -10,7 +10,9 @@ from flowfabric import errors
 from flowfabric.contracts.flows import FlowCancellationPolicy
 from flowfabric.contracts.limits import FLOW_NODES_MAX
 from flowfabric.contracts.states import TerminalOutcome
+from flowfabric.core.inline_graphs import derive
 from flowfabric.core.records import (
+    AnyRecord,
     Edge,
     Execution,
     Flow,
@@ -70,12 +72,22 @@ def the_flow(work: Work, flow_id: str) -> Flow:
     return flow
 
 
+def flow_of(work: Work, execution: Execution) -> Flow | None:
+    """The flow of a member, even if it is being removed."""
+    return None if execution.flow_id is None else work.read(Flow, flow_identity(execution.flow_id))
+
+
 def progress_of(work: Work, flow: Flow) -> FlowProgress:
     """How the members of a flow have ended."""
-    progress = work.read(FlowProgress, flow.identity)
-    if progress is None:
-        raise errors.StoreCorrupt(record=key_for(FlowProgress, flow.identity))
-    return progress
+    return stored(work, FlowProgress, flow.identity)
+
+
+def stored(work: Work, record_type: type[AnyRecord], identity: str) -> AnyRecord:
+    """A record that another one refers to, or ``StoreCorrupt``."""
+    record = work.read(record_type, identity)
+    if record is None:
+        raise errors.StoreCorrupt(record=key_for(record_type, identity))
+    return record
 
 
 def flow_state(flow: Flow, progress: FlowProgress) -> str:
@@ -105,6 +117,15 @@ def require_open(work: Work, flow: Flow) -> None:
         raise errors.FlowSealed(flow_id=flow.flow_id)
 
 
+def read_graph(
+    work: Work, flow: Flow, record_type: type[AnyRecord], identities: list[str]
+) -> list[AnyRecord | None]:
+    """Members, nodes, edges or joins of a flow, stored or derived. ``spill`` it before changing one."""
+    if flow.graph is not None and (progress := progress_of(work, flow)).is_inline:
+        return list(map(derive(flow, progress, record_type).get, identities))
+    return work.read_all(record_type, identities)
+
+
 def members_of(work: Work, flow: Flow, *, first: int = 0, limit: int = FLOW_NODES_MAX) -> list[FlowMember]:
     """Members of a flow from a position on, in the order in which they were added.
 
@@ -112,7 +133,7 @@ def members_of(work: Work, flow: Flow, *, first: int = 0, limit: int = FLOW_NODE
         StoreCorrupt: one of them is gone.
     """
     positions = range(first, min(flow.node_count, first + limit))
-    members = work.read_all(FlowMember, [f"{flow.identity}/{position}" for position in positions])
+    members = read_graph(work, flow, FlowMember, [f"{flow.identity}/{position}" for position in positions])
     found = [member for member in members if member is not None]
     if len(found) < len(positions):
         raise errors.StoreCorrupt(record=flow.key, members=len(found), expected=len(positions))
@@ -133,9 +154,31 @@ def require_members(work: Work, flow: Flow, execution_ids: list[str]) -> list[Ex
     return members
 
 
-def the_edge(work: Work, flow_id: str, edge_id: str) -> Edge | None:
+def find_edge(work: Work, flow: Flow, edge_id: str) -> Edge | None:
     """The edge of a flow with this id."""
-    return work.read(Edge, f"{flow_identity(flow_id)}/{edge_id}")
+    return read_graph(work, flow, Edge, [f"{flow.identity}/{edge_id}"])[0]
+
+
+def edges_of(work: Work, flow: Flow, execution_id: str, *, outgoing: bool) -> list[Edge]:
+    """The edges at one side of a member, in the order in which they were staged.
+
+    Raises:
+        StoreCorrupt: an edge that the member's node names is gone or has other ends.
+    """
+    [node] = read_graph(work, flow, FlowNode, [execution_id])
+    if node is None or node.flow_id != flow.flow_id:
+        return []
+    links = node.outgoing if outgoing else node.incoming
+    found = read_graph(work, flow, Edge, [f"{flow.identity}/{link.edge_id}" for link in links])
+    edges = []
+    for link, edge in zip(links, found, strict=True):
+        ends = (execution_id, link.execution_id) if outgoing else (link.execution_id, execution_id)
+        if edge is None or (edge.upstream_execution_id, edge.downstream_execution_id) != ends:
+            raise errors.StoreCorrupt(
+                record=key_for(Edge, f"{flow.identity}/{link.edge_id}"), named_by=node.key
+            )
+        edges.append(edge)
+    return edges
 
 
 def refuse_cycles(work: Work, flow: Flow, edges: Sequence[Edge], nodes_max: int) -> None:
@@ -156,7 +199,11 @@ def refuse_cycles(work: Work, flow: Flow, edges: Sequence[Edge], nodes_max: int)
     ]
     reached = _reached(work, flow, {edge.downstream_execution_id for edge in inner}, nodes_max)
     too_many = len(reached) > nodes_max
-    cyclic = set() if too_many else _on_cycles(reached)
+    cyclic: set[str] = set()
+    try:
+        TopologicalSorter(reached).prepare()
+    except CycleError as cycle:
+        cyclic = set(cycle.args[1])
     for edge in inner:
         if too_many or {edge.upstream_execution_id, edge.downstream_execution_id} <= cyclic:
             raise errors.CycleDetected(
@@ -186,30 +233,13 @@ def _reached(work: Work, flow: Flow, starts: set[str], nodes_max: int) -> dict[s
     return reached
 
 
-def _on_cycles(following: dict[str, list[str]]) -> set[str]:
-    """What is left of a graph when members to which nothing leads are taken away, again and again."""
-    leading = Counter(name for names in following.values() for name in names)
-    free = [name for name in following if not leading[name]]
-    left = set(following)
-    while free:
-        name = free.pop()
-        left.discard(name)
-        for other in following[name]:
-            leading[other] -= 1
-            if not leading[other]:
-                free.append(other)
-    return left
-
-
 def refuse_cancelled_flow(work: Work, execution: Execution) -> None:
     """Refuse to give out a member that its cancelled flow is about to cancel.
 
     Raises:
         ExecutionNotEligible: the flow was cancelled, and its policy does not spare this member.
     """
-    if execution.flow_id is None:
-        return
-    flow = work.read(Flow, flow_identity(execution.flow_id))
+    flow = flow_of(work, execution)
     if flow is not None and flow.cancelled_at is not None and cancels(flow, execution):
         raise errors.ExecutionNotEligible(execution_id=execution.execution_id, flow_state=CANCELLED)
 

@@ -45,7 +45,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.ending import cancel
-from flowfabric.core.rules.graph import DROPPED, GOOD
+from flowfabric.core.rules.graph import DROPPED, GOOD, edges_of, flow_of, stored
 from flowfabric.core.rules.resuming import abandon_suspension
 from flowfabric.core.rules.rollback import roll_back_first
 from flowfabric.core.rules.transitions import (
@@ -88,30 +88,17 @@ def needed(policy: EdgeDependencyPolicy, total: int) -> int:
     return policy.k if isinstance(policy, QuorumOfEdges) else 1
 
 
-def verdict(
-    policy: EdgeDependencyPolicy, *, total: int, satisfied: int, failed: int, skipped: int
-) -> EdgeGroupState:
+def verdict_of(group: EdgeGroup) -> EdgeGroupState:
     """What the counts of a group say.
 
     A quorum that is larger than the group so far waits for more edges, whatever has failed.
     """
-    wanted = needed(policy, total)
-    if satisfied >= wanted:
+    wanted = needed(group.policy, group.total)
+    if group.satisfied >= wanted:
         return EdgeGroupState.SATISFIED
-    if wanted <= total and failed + skipped > total - wanted:
+    if wanted <= group.total and group.failed + group.skipped > group.total - wanted:
         return EdgeGroupState.IMPOSSIBLE
     return EdgeGroupState.PENDING
-
-
-def verdict_of(group: EdgeGroup) -> EdgeGroupState:
-    """What the counts of this group say."""
-    return verdict(
-        group.policy,
-        total=group.total,
-        satisfied=group.satisfied,
-        failed=group.failed,
-        skipped=group.skipped,
-    )
 
 
 def is_short(group: EdgeGroup) -> bool:
@@ -129,7 +116,7 @@ def open_dependencies(group: EdgeGroup) -> int:
 def settle_edge(work: Work, edge: Edge, upstream: Execution) -> None:
     """Take the end of the upstream down in a pending edge and in the counts of its group."""
     edge = work.edit(edge)
-    group = work.edit(the_group(work, edge.downstream_execution_id))
+    group = work.edit(stored(work, EdgeGroup, edge.downstream_execution_id))
     edge.upstream_outcome = upstream.outcome
     edge.upstream_generation = upstream.replay_count
     edge.state = SATISFIED if upstream.outcome is TerminalOutcome.SUCCESS else IMPOSSIBLE
@@ -141,39 +128,29 @@ def settle_edge(work: Work, edge: Edge, upstream: Execution) -> None:
         group.failed += 1
 
 
-def the_group(work: Work, execution_id: str) -> EdgeGroup:
-    """The join before a member that has incoming edges."""
-    group = work.read(EdgeGroup, execution_id)
-    if group is None:
-        raise errors.StoreCorrupt(record=key_for(EdgeGroup, execution_id))
-    return group
-
-
 def judge(work: Work, execution_id: str) -> bool:
     """Decide a join if its counts allow it, and let its member follow. Says whether that was skipped."""
-    group = work.edit(the_group(work, execution_id))
+    group = work.edit(stored(work, EdgeGroup, execution_id))
     if group.state is EdgeGroupState.PENDING:
         group.state = verdict_of(group)
         if group.state is not EdgeGroupState.PENDING:
             group.decided_at = work.now
             _release_upstreams(work, group)
-    child = work.read(Execution, group.execution_id)
-    if child is None:
-        raise errors.StoreCorrupt(record=key_for(Execution, group.execution_id))
+    child = stored(work, Execution, execution_id)
     still_open = open_dependencies(group)
     if group.state is EdgeGroupState.IMPOSSIBLE and not is_terminal(child):
         _skip(work, work.edit(child))
         return True
     if child.unresolved_dependencies != still_open:
-        child = work.edit(child)
-        child.unresolved_dependencies = still_open
-        if child.phase is LifecyclePhase.RUNNABLE:
-            block_or_free(work, child)
+        wait_for(work, work.edit(child), still_open)
     return False
 
 
-def block_or_free(work: Work, child: Execution) -> None:
-    """Let the blocker of a runnable member say what the join still waits for, or take it away."""
+def wait_for(work: Work, child: Execution, successes: int) -> None:
+    """Set how many successes a member still waits for, and block or release it if it is runnable."""
+    child.unresolved_dependencies = successes
+    if child.phase is not LifecyclePhase.RUNNABLE:
+        return
     blocker = dependency_blocker(child)
     if blocker is None:
         remove_blocker(child, BlockerKind.DEPENDENCIES)
@@ -225,12 +202,8 @@ def edges_at(work: Work, flow_id: str, links: Iterable[Link]) -> list[Edge]:
         StoreCorrupt: an edge is gone.
     """
     identities = [f"{flow_identity(flow_id)}/{link.edge_id}" for link in links]
-    found: list[Edge] = []
-    for identity, edge in zip(identities, work.read_all(Edge, identities), strict=True):
-        if edge is None:
-            raise errors.StoreCorrupt(record=key_for(Edge, identity))
-        found.append(edge)
-    return found
+    work.load(*[key_for(Edge, identity) for identity in identities])
+    return [stored(work, Edge, identity) for identity in identities]
 
 
 def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) -> tuple[int, int]:
@@ -280,14 +253,9 @@ def count_member(work: Work, member: Execution) -> None:
     """Bring the flow's counts in line with how this member stands."""
     assert member.flow_id is not None
     identity = flow_identity(member.flow_id)
-    place_key, progress_key = (
-        key_for(FlowMember, f"{identity}/{member.flow_position}"),
-        key_for(FlowProgress, identity),
-    )
-    work.load(place_key, progress_key, key_for(FlowNode, member.execution_id))
-    place, progress = work.peek(place_key), work.peek(progress_key)
-    if not isinstance(place, FlowMember) or not isinstance(progress, FlowProgress):
-        raise errors.StoreCorrupt(record=place_key)
+    work.load(*counting_keys(member))
+    place = stored(work, FlowMember, f"{identity}/{member.flow_position}")
+    progress = stored(work, FlowProgress, identity)
     word = counted_as(member)
     lost_sink = word not in GOOD and is_lost_sink(member, work.read(FlowNode, member.execution_id))
     if (place.counted, place.lost_sink) == (word, lost_sink):
@@ -301,6 +269,13 @@ def count_member(work: Work, member: Execution) -> None:
     progress.outcomes = {name: count for name, count in counts.items() if name and count}
     place = work.edit(place)
     place.counted, place.lost_sink = word, lost_sink
+
+
+def counting_keys(member: Execution) -> tuple[Key, ...]:
+    """What ``count_member`` reads."""
+    identity = flow_identity(member.flow_id)
+    place = key_for(FlowMember, f"{identity}/{member.flow_position}")
+    return place, key_for(FlowProgress, identity), key_for(FlowNode, member.execution_id)
 
 
 def counted_as(member: Execution) -> str:
@@ -364,14 +339,11 @@ def read_parent_results(work: Work, args: ReadParentResultsArgs) -> ParentResult
     execution = work.execution(args.execution_id)
     if execution.flow_id is None and execution.inputs_of is not None:
         execution = work.execution(execution.inputs_of)
-    node = work.read(FlowNode, execution.execution_id)
-    if node is None or execution.flow_id is None:
-        return ParentResults(results=())
-    edges = [
-        edge
-        for edge in edges_at(work, execution.flow_id, node.incoming)
-        if edge.state == SATISFIED and edge.data_passing_ref
-    ]
+    if execution.flow_id is not None:
+        work.load(key_for(Flow, flow_identity(execution.flow_id)), *counting_keys(execution))
+    flow = flow_of(work, execution)
+    edges = [] if flow is None else edges_of(work, flow, execution.execution_id, outgoing=False)
+    edges = [edge for edge in edges if edge.state == SATISFIED and edge.data_passing_ref]
     identities = [f"{edge.upstream_execution_id}/{edge.upstream_generation}" for edge in edges]
     results = work.read_all(ExecutionResult, identities)
     return ParentResults(
@@ -402,12 +374,12 @@ def reopen_join(work: Work, child: Execution) -> None:
         FlowAlreadyTerminal: the flow was cancelled.
         DepsNotSatisfied: the upstreams have not been replayed, so it would be skipped again.
     """
-    if child.flow_id is None:
+    flow = flow_of(work, child)
+    if flow is None:
         return
-    flow = work.read(Flow, flow_identity(child.flow_id))
-    if flow is not None and flow.cancelled_at is not None:
+    if flow.cancelled_at is not None:
         raise errors.FlowAlreadyTerminal(flow_id=child.flow_id)
-    group = work.read(EdgeGroup, child.execution_id)
+    group = work.read(EdgeGroup, child.execution_id)  # no join of an inline graph is impossible
     if group is None or group.state is not EdgeGroupState.IMPOSSIBLE:
         return
     group = work.edit(group)
@@ -434,7 +406,7 @@ def _is_lost(upstream: Execution) -> bool:
 
 def _reopened_in_time(work: Work, edge: Edge, upstream: Execution) -> Edge:
     """The edge, waiting again if it was lost and its upstream was replayed before the join was decided."""
-    group = the_group(work, edge.downstream_execution_id)
+    group = stored(work, EdgeGroup, edge.downstream_execution_id)
     if group.state is not EdgeGroupState.PENDING or _is_lost(upstream):
         return edge
     return _reopen_edge(work, edge, work.edit(group))

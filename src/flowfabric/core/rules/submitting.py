@@ -1,8 +1,9 @@
-"""Creating a whole flow in one commit, out of the rules that build one step by step."""
+"""Creating a whole flow in one commit."""
 
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -11,6 +12,7 @@ from flowfabric import errors
 from flowfabric.contracts.executions import ExecutionDuplicate
 from flowfabric.contracts.flows import (
     AddEdgesArgs,
+    AllOfEdges,
     CreateFlowArgs,
     FlowExists,
     FlowSubmitted,
@@ -25,6 +27,8 @@ from flowfabric.core.records import (
     Execution,
     Flow,
     FlowNode,
+    InlineEdge,
+    InlineGraph,
     Key,
     Lane,
     QuotaPolicy,
@@ -38,12 +42,17 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.creation import create_execution, request_digest
 from flowfabric.core.rules.edges import add_edges
 from flowfabric.core.rules.flows import add_member, create_flow, require_partition
-from flowfabric.core.rules.graph import flow_subject, the_flow
+from flowfabric.core.rules.graph import flow_subject, progress_of, the_flow
+from flowfabric.core.rules.joins import wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from flowfabric.core.work import Work
+
+
+INLINE_SIZE_MAX: Final = 128
+"""How many members and edges an inline graph has together. Every claim of a member reads all of it."""
 
 
 def _touched(args: SubmitFlowArgs) -> tuple[Key, ...]:
@@ -58,15 +67,11 @@ def _made(args: SubmitFlowArgs) -> tuple[Key, ...]:
     """What is new, as far as it is read before it is written."""
     members = [execution.execution_id for execution in args.executions]
     flow = flow_identity(args.flow_id)
-    return (
-        key_for(Flow, flow),
-        *(key_for(record_type, member) for record_type in MEMBER_RECORDS for member in members),
-        *(key_for(Edge, f"{flow}/{edge.edge_id}") for edge in args.edges),
-    )
-
-
-MEMBER_RECORDS: Final = (Execution, FlowNode, EdgeGroup)
-"""What is read of every member."""
+    keys = [key_for(Flow, flow), *[key_for(Execution, member) for member in members]]
+    if not _may_be_inline(args):
+        keys += [key_for(record_type, member) for record_type in (FlowNode, EdgeGroup) for member in members]
+        keys += [key_for(Edge, f"{flow}/{edge.edge_id}") for edge in args.edges]
+    return tuple(keys)
 
 
 def _policies_named(args: SubmitFlowArgs) -> Iterator[Key]:
@@ -101,19 +106,54 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
         ):
             raise errors.IdempotencyConflict(flow_id=args.flow_id)
         return created
-    flow, names, digests = work.edit(flow), iter(args.member_names), []
+    ids = tuple(asked.execution_id for asked in args.executions)
+    names = (*args.member_names, *[""] * len(ids))[: len(ids)]
+    flow, members = work.edit(flow), []
+    flow.graph = _inline_graph(args, ids, names)
     work.read_all(Lane, {lane_identity(asked.namespace, asked.lane_id) for asked in args.executions})
-    for asked in args.executions:
+    for asked, name in zip(args.executions, names, strict=True):
         if isinstance(create_execution(work, asked), ExecutionDuplicate):
             raise errors.InvalidInput(field="execution_id", value=asked.execution_id, rule="is in use")
         require_partition(args.flow_id, asked.execution_id)
         member = work.edit(work.execution(asked.execution_id))
-        add_member(work, flow, member, next(names, ""))
-        digests.append(member.input_sha256)
-    flow.submission_sha256 = submission_digest(args, digests, "digests")
-    ids = tuple(asked.execution_id for asked in args.executions)
-    add_edges(work, AddEdgesArgs(flow_id=args.flow_id, edges=args.edges, groups=args.groups, seal=args.seal))
+        add_member(work, flow, member, name)
+        members.append(member)
+    flow.submission_sha256 = submission_digest(args, [member.input_sha256 for member in members], "digests")
+    if flow.graph is None:
+        add_edges(
+            work, AddEdgesArgs(flow_id=args.flow_id, edges=args.edges, groups=args.groups, seal=args.seal)
+        )
+    else:
+        for position, upstreams in Counter(edge.downstream for edge in flow.graph.edges).items():
+            wait_for(work, members[position], upstreams)
+        flow.edge_count, flow.sealed_at = len(args.edges), work.now
+        flow.graph_revision += flow.edge_count
+        work.edit(progress_of(work, flow)).is_inline = True
     return FlowSubmitted(flow_id=args.flow_id, execution_ids=ids)
+
+
+def _may_be_inline(args: SubmitFlowArgs) -> bool:
+    is_small = len(args.executions) + len(args.edges) <= INLINE_SIZE_MAX
+    return args.seal and is_small and all(isinstance(group.policy, AllOfEdges) for group in args.groups)
+
+
+def _inline_graph(args: SubmitFlowArgs, ids: tuple[str, ...], names: tuple[str, ...]) -> InlineGraph | None:
+    """The graph, if it can be inline and is plainly sound. ``add_edges`` judges all others.
+
+    Edges that lead from earlier members to later ones close no cycle.
+    """
+    joins = {edge.downstream_execution_id for edge in args.edges}
+    if not _may_be_inline(args) or any(group.downstream_execution_id not in joins for group in args.groups):
+        return None
+    positions = {member: position for position, member in enumerate(ids)}
+    edges = []
+    for edge in args.edges:
+        upstream = positions.get(edge.upstream_execution_id)
+        downstream = positions.get(edge.downstream_execution_id)
+        if upstream is None or downstream is None or upstream >= downstream:
+            return None
+        edges.append(InlineEdge(edge.edge_id, upstream, downstream, edge.data_passing_ref))
+    return InlineGraph(ids, names, tuple(edges))
 
 
 def submission_digest(args: SubmitFlowArgs, inputs: list[bytes], *form: str) -> bytes:

@@ -56,6 +56,7 @@ from flowfabric.contracts.flows import (
     OutgoingEdges,
     QuorumOfEdges,
     ReadParentResultsArgs,
+    ReplayFlowArgs,
     ResolveDependencyArgs,
     SetEdgeGroupPolicyArgs,
     SetFlowTagArgs,
@@ -160,6 +161,17 @@ class Graph:
                 for name, policy in (policies or {}).items()
             ),
             seal=seal,
+        )
+
+    def submission(self, pairs: str, **fields: Any) -> SubmitFlowArgs:
+        """The arguments that submit the whole flow, with the members that these edges name."""
+        self.ids = {name: self.bed.new_execution_id() for name in sorted(set(pairs.replace(" ", "")))}
+        return SubmitFlowArgs(
+            flow_id=self.flow_id,
+            flow_kind="dag",
+            namespace=NAMESPACE,
+            executions=tuple(self.bed.creation(execution_id=one, **fields) for one in self.ids.values()),
+            edges=self.adding_edges(pairs).edges,
         )
 
     async def connect(
@@ -504,21 +516,9 @@ class EdgeScenarios(StoreSuite):
 class SubmitScenarios(StoreSuite):
     """Whole flows in one step."""
 
-    def _submission(self, bed: Bed, flow: Graph, pairs: str, **fields: Any) -> SubmitFlowArgs:
-        names = sorted(set(pairs.replace(" ", "")))
-        flow.ids = {name: bed.new_execution_id() for name in names}
-        edges = flow.adding_edges(pairs)
-        return SubmitFlowArgs(
-            flow_id=flow.flow_id,
-            flow_kind="dag",
-            namespace=NAMESPACE,
-            executions=tuple(bed.creation(execution_id=found, **fields) for found in flow.ids.values()),
-            edges=edges.edges,
-        )
-
     async def test_no_member_can_be_claimed_before_its_edges_are_there(self, bed: Bed) -> None:
         flow = Graph(bed)
-        args = self._submission(bed, flow, "ab bc")
+        args = flow.submission("ab bc")
         answer = await bed.execute(args)
         assert answer == FlowSubmitted(flow_id=flow.flow_id, execution_ids=tuple(flow.ids.values()))
         assert list((await flow.states()).values()) == [WAITING, WAITING_CHILDREN, WAITING_CHILDREN]
@@ -526,9 +526,19 @@ class SubmitScenarios(StoreSuite):
         await flow.run("a", "b", "c")
         assert await flow.flow_state() == "completed"
 
+    async def test_a_submitted_flow_keeps_its_successes_over_a_failure_and_a_replay(self, bed: Bed) -> None:
+        flow = Graph(bed)
+        await bed.execute(flow.submission("ab ac bd cd"))
+        await flow.run("a", "b")
+        await flow.fail("c")
+        assert (await flow.snapshot()).outcomes == {"success": 2, "failed": 1, "skipped": 1}
+        await bed.execute(ReplayFlowArgs(flow_id=flow.flow_id))
+        await flow.run("c", "d")
+        assert await flow.flow_state() == "completed"
+
     async def test_a_flow_is_submitted_with_one_content(self, bed: Bed) -> None:
         flow = Graph(bed)
-        args = self._submission(bed, flow, "ab bc")
+        args = flow.submission("ab bc")
         await bed.execute(args)
         other_ids = tuple(replace(edge, edge_id=bed.new_id()) for edge in args.edges)
         assert isinstance(await bed.unchanging(replace(args, edges=other_ids)), FlowExists)
@@ -538,15 +548,15 @@ class SubmitScenarios(StoreSuite):
 
     async def test_a_flow_that_was_built_step_by_step_is_not_submitted(self, bed: Bed) -> None:
         built, flow = await graph(bed, "a"), Graph(bed)
-        args = replace(self._submission(bed, flow, "ab"), flow_id=built.flow_id)
+        args = replace(flow.submission("ab"), flow_id=built.flow_id)
         assert isinstance(await bed.refused(args), errors.IdempotencyConflict)
 
     async def test_a_flow_that_cannot_be_built_leaves_nothing_behind(self, bed: Bed) -> None:
-        cyclic = self._submission(bed, Graph(bed), "ab bc ca")
+        cyclic = Graph(bed).submission("ab bc ca")
         assert isinstance(await bed.refused(cyclic), errors.CycleDetected)
-        keyed = self._submission(bed, Graph(bed), "ab", idempotency_key="once")
+        keyed = Graph(bed).submission("ab", idempotency_key="once")
         assert isinstance(await bed.refused(keyed), errors.InvalidInput)
-        taken = self._submission(bed, Graph(bed), "ab")
+        taken = Graph(bed).submission("ab")
         await bed.execute(taken.executions[1])
         assert isinstance(await bed.refused(taken), errors.InvalidInput)
 

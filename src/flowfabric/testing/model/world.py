@@ -6,7 +6,8 @@ from collections import Counter, defaultdict
 from typing import TYPE_CHECKING
 
 from flowfabric.contracts.ids import LeaseFence
-from flowfabric.core.records import AnyRecord, Execution, Key, Record, key_for
+from flowfabric.core.inline_graphs import derive_all
+from flowfabric.core.records import AnyRecord, Execution, Flow, FlowProgress, Key, Record, key_for
 from flowfabric.core.state import situation_of
 
 if TYPE_CHECKING:
@@ -19,6 +20,8 @@ class World:
 
     def __init__(self) -> None:
         self.records: dict[Key, Record] = {}
+        self._derived: dict[str, dict[Key, Record]] = {}
+        """What inline graphs stand for, by flow."""
         self.fences: dict[str, list[LeaseFence]] = defaultdict(list)
         """Every fence that each execution has had, the latest last."""
         self.events_trimmed = 0
@@ -35,6 +38,11 @@ class World:
             self.records[change.key] = change.record
             if isinstance(change.record, Execution):
                 self._note(before, change.record)
+        for kind, _, identity in (change.key.partition("/") for change in commit.changes):
+            if kind == FlowProgress.KIND:
+                self._derived.pop(identity, None)
+                if (flow := self.find(Flow, identity)) and (progress := self.find(FlowProgress, identity)):
+                    self._derived[identity] = {record.key: record for record in derive_all(flow, progress)}
 
     def _note(self, before: Record | None, after: Execution) -> None:
         earlier = situation_of(before) if isinstance(before, Execution) else None
@@ -51,11 +59,13 @@ class World:
             known.append(fence)
 
     def all(self, record_type: type[AnyRecord]) -> list[AnyRecord]:
-        """Every record of one type, in the order of its last change."""
-        return [record for record in self.records.values() if isinstance(record, record_type)]
+        """Every record of one type, the stored ones in the order of their last change."""
+        tables = (*self._derived.values(), self.records)
+        return [record for table in tables for record in table.values() if isinstance(record, record_type)]
 
     def find(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
         """The record, or None."""
-        record = self.records.get(key_for(record_type, identity))
+        key = key_for(record_type, identity)
+        record = next((table[key] for table in (self.records, *self._derived.values()) if key in table), None)
         assert record is None or isinstance(record, record_type)
         return record

@@ -27,6 +27,7 @@ from flowfabric.contracts.flows import (
     SetFlowTagsResult,
 )
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
+from flowfabric.core.inline_graphs import spill
 from flowfabric.core.records import (
     EdgeGroup,
     Execution,
@@ -35,7 +36,15 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.flows import set_flow_tags
-from flowfabric.core.rules.graph import find_flow, flow_subject, the_edge, the_flow
+from flowfabric.core.rules.graph import (
+    find_edge,
+    find_flow,
+    flow_of,
+    flow_subject,
+    progress_of,
+    read_graph,
+    the_flow,
+)
 from flowfabric.core.rules.joins import PENDING, edge_subject, follow_upstream, judge, settle_edge
 from flowfabric.core.rules.reading import find
 from flowfabric.core.state import is_terminal
@@ -78,6 +87,9 @@ def cascade_completion(work: Work, args: CascadeCompletionArgs) -> CascadeComple
     execution = work.execution(args.execution_id)
     if not is_terminal(execution):
         raise errors.ExecutionNotTerminal(execution_id=args.execution_id, lifecycle_phase=execution.phase)
+    flow = flow_of(work, execution)
+    if flow is not None and execution.flow_position not in progress_of(work, flow).succeeded:
+        spill(work, flow, progress_of(work, flow))
     node = work.read(FlowNode, args.execution_id)
     resolved, skipped = follow_upstream(work, execution, () if node is None else node.outgoing)
     return CompletionCascaded(resolved=resolved, skipped=skipped)
@@ -92,7 +104,7 @@ def resolve_dependency(work: Work, args: ResolveDependencyArgs) -> ResolveDepend
         InvalidDependency: there is no such edge, or its upstream has not ended so.
     """
     flow = the_flow(work, args.flow_id)
-    edge = the_edge(work, flow.flow_id, args.edge_id)
+    edge = find_edge(work, flow, args.edge_id)
     if edge is None:
         raise errors.InvalidDependency(field="edge_id", value=args.edge_id, rule="an edge of the flow")
     if edge.state != PENDING:
@@ -102,6 +114,7 @@ def resolve_dependency(work: Work, args: ResolveDependencyArgs) -> ResolveDepend
         raise errors.InvalidDependency(
             field="upstream_outcome", value=args.upstream_outcome, rule="the outcome of the upstream"
         )
+    spill(work, flow, progress_of(work, flow))
     settle_edge(work, edge, upstream)
     judge(work, edge.downstream_execution_id)
     succeeded = upstream.outcome is TerminalOutcome.SUCCESS
@@ -122,7 +135,8 @@ def promote_blocked_to_eligible(
         raise errors.Terminal(execution_id=args.execution_id)
     if execution.phase is not LifecyclePhase.RUNNABLE:
         raise errors.NotRunnable(execution_id=args.execution_id, lifecycle_phase=execution.phase)
-    if work.read(EdgeGroup, args.execution_id) is None:
+    flow = flow_of(work, execution)
+    if flow is None or read_graph(work, flow, EdgeGroup, [args.execution_id]) == [None]:
         raise errors.NotBlockedByDeps(execution_id=args.execution_id)
     if execution.unresolved_dependencies:
         raise errors.DepsNotSatisfied(
