@@ -80,6 +80,8 @@ async def test_what_only_looks_ambiguous_is_taken(client: httpx.AsyncClient, val
         (r'"a\"input_payload": [1], "input_payload": [104, 105]', 201),
         ('"input_payload": [1], "input_payload": [2]', 400),
         (r'"input_paylo\u0061d": [1], "input_payload": [2]', 400),
+        (r'"input_payload": [1], "a": 1, "a": "\u003a"', 400),
+        ('"input_payload": [1], "a": [{"b": ":", "b": ":"}]', 400),
         ('"input_payload": [1,]', 400),
         ('"input_payload": [1', 400),
         *(

@@ -71,3 +71,10 @@ async def test_changes_are_streamed_with_pauses(client, service, monkeypatch):
         await submit(client, "mail")
         await stream.until("change")
     assert time.monotonic() - began >= 0.09
+
+
+async def test_an_empty_idempotency_key_joins_no_bulk_actions(client):
+    for _ in range(2):
+        await submit(client, "mail")
+        await client.post("/v1/bulk", json=CANCEL, headers={"Idempotency-Key": ""})
+    assert (await seen(client, "/v1/view/executions", state="cancelled"))["total_returned"] == 2

@@ -177,3 +177,13 @@ async def test_a_graph_that_makes_no_sense_is_refused_either_way(
         answer = await client.post(path, json={"kind": "order", "members": members})
         assert answer.status_code == 400, answer.text
     assert (await client.get("/v1/view/flows")).json()["flows"] == []
+
+
+async def test_a_submission_that_breaks_leaves_the_answers_of_the_others(client, engine, monkeypatch) -> None:
+    async def carry_out_many(asked):
+        return [await engine.carry_out(*asked[0]), ZeroDivisionError("a secret of ours")]
+
+    monkeypatch.setattr(engine, "carry_out_many", carry_out_many)
+    answer = await client.post("/v1/runs/batch", json={"runs": [{"kind": "mail"}] * 2})
+    assert [one["status"] for one in answer.json()["answers"]] == [201, 500]
+    assert "secret" not in answer.text

@@ -247,3 +247,15 @@ async def test_a_refused_body_that_arrives_in_time_leaves_the_connection_open() 
             writer.write(b"{}" + LAST)
             assert statuses(await reader.read()) == [200]
         writer.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("length", [0, 2], ids=["a blank line", "the rest of a refused body"])
+async def test_a_connection_is_idle_again_after_bytes_that_begin_no_request(length: int) -> None:
+    async with serving(FF_IDLE_TIMEOUT_MS="1000") as (_, port), asyncio.timeout(10):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        with contextlib.closing(writer):
+            writer.write(b"POST /nothing HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % length)
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"\r\n")
+            assert await reader.read() == b""

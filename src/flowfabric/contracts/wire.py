@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import re
 from collections.abc import Callable
 from enum import Enum
 from functools import cache
@@ -132,6 +133,8 @@ def from_wire(raw: Any, kind: Any) -> Any:
 
 def to_wire(value: Any) -> Any:
     """Turn a value into what a JSON encoder takes."""
+    if type(value) in (str, int, NoneType):
+        return value
     if isinstance(value, msgspec.Struct):
         return _struct_to_wire(value)
     if isinstance(value, bytes):
@@ -150,14 +153,10 @@ def reclaim_grant_to_wire(result: IssueReclaimGrantOutcome) -> dict[str, Any]:
     if isinstance(result, ReclaimGranted):
         return {"status": "granted", **to_wire(result.grant)}
     [(tag, fields)] = to_wire(result).items()
-    return {"status": _snake_case(tag), **fields}
+    return {"status": re.sub("(?<=.)(?=[A-Z])", "_", tag).lower(), **fields}
 
 
 # Writing
-
-
-def _snake_case(tag: str) -> str:
-    return "".join(f"_{letter.lower()}" if letter.isupper() else letter for letter in tag).lstrip("_")
 
 
 def _struct_to_wire(value: msgspec.Struct) -> Any:
@@ -299,11 +298,12 @@ def _struct_reader(kind: _Struct) -> _Reader:
         return _read_policy
     if kind is StreamFrame:
         return _read_frame
+    known = frozenset(kind.__struct_fields__)
 
     def read_struct(raw: Any) -> Any:
         if not isinstance(raw, dict):
             return raw
-        native = {name: raw[name] for name in kind.__struct_fields__ if name in raw}
+        native = raw.copy() if known.issuperset(raw) else {name: raw[name] for name in raw if name in known}
         for name, read in _field_readers(kind):
             try:
                 if name in raw:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 import re
 import sys
-from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from types import MappingProxyType
@@ -20,7 +19,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 import msgspec
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Mapping
 
 
 _NONE: Final[Mapping[str, str | int]] = MappingProxyType({})
@@ -36,14 +35,17 @@ _SECRETS: Final = re.compile(
 STRUCK_OUT: Final = "<redacted>"
 
 
-@contextmanager
-def bound(**fields: str | int) -> Iterator[None]:
+class bound:  # noqa: N801 - used like a function; a generator would cost each request more
     """Give these fields to every line that is logged inside, in tasks and handlers' threads too."""
-    before = _FIELDS.set({**_FIELDS.get(), **fields})
-    try:
-        yield
-    finally:
-        _FIELDS.reset(before)
+
+    def __init__(self, **fields: str | int) -> None:
+        self._fields = fields
+
+    def __enter__(self) -> None:
+        self._before = _FIELDS.set({**before, **self._fields} if (before := _FIELDS.get()) else self._fields)
+
+    def __exit__(self, *_: object) -> None:
+        _FIELDS.reset(self._before)
 
 
 def bind(**fields: str | int) -> None:
@@ -62,12 +64,7 @@ def without_secrets(text: str) -> str:
     >>> without_secrets("cannot reach postgresql://ana:hunter2@db/work")
     'cannot reach postgresql://ana:<redacted>@db/work'
     """
-    return _SECRETS.sub(_strike_out, text)
-
-
-def _strike_out(found: re.Match[str]) -> str:
-    kept = found["before"] or found["bearer"] or found["kid"] or found["link"] or ""
-    return kept + STRUCK_OUT
+    return _SECRETS.sub(rf"\g<before>\g<bearer>\g<kid>\g<link>{STRUCK_OUT}", text)
 
 
 class FieldsFilter(logging.Filter):

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import re
 import secrets
 from datetime import datetime
 from enum import StrEnum
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -63,18 +65,23 @@ class Principal(msgspec.Struct, frozen=True):
 
     def may(self, needed: frozenset[Role]) -> bool:
         """Whether what this principal holds gives one of the roles that are needed."""
-        return any(not needed.isdisjoint(GIVES[held]) for held in self.roles)
+        return not needed.isdisjoint(_given_by(self.roles))
+
+    def require(self, needed: frozenset[Role]) -> None:
+        """Raise ``Unauthorized`` unless this principal has one of the roles."""
+        if not self.may(needed):
+            raise Unauthorized(f"This needs a token with the role {' or '.join(sorted(needed))}.")
+
+
+@cache
+def _given_by(held: frozenset[Role]) -> frozenset[Role]:
+    return frozenset(role for one in held for role in GIVES[one])
 
 
 ANYONE: Final = Principal("anonymous", None, frozenset({Role.ADMIN}))
 """Everybody, where no tokens are set."""
 NOBODY: Final = Principal("nobody", None, frozenset())
 """Whoever comes without a token where tokens are set; open routes answer, and nothing else does."""
-
-
-def role_missing(needed: frozenset[Role]) -> Unauthorized:
-    """The refusal of whoever has none of the roles that are needed."""
-    return Unauthorized(f"This needs a token with the role {' or '.join(sorted(needed))}.")
 
 
 class TokenEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -155,13 +162,9 @@ def _entry_of(table: Any, path: Path, number: int) -> TokenEntry:
         entry = msgspec.convert(told, TokenEntry)
     except ValueError as error:
         raise wrong_file(line_of_table(path, "token", number), f"is no token: {error}") from error
-    digits = entry.sha256.lower()
-    if len(digits) != hashlib.sha256().digest_size * 2 or set(digits) - set("0123456789abcdef"):
-        raise wrong_file(
-            line_of_table(path, "token", number), "is no token: sha256 needs 64 hexadecimal digits"
-        )
-    if not entry.roles:
-        raise wrong_file(line_of_table(path, "token", number), "is no token: it has no roles")
+    if not (entry.roles and re.fullmatch("[0-9a-fA-F]{64}", entry.sha256)):
+        why = "sha256 needs 64 hexadecimal digits" if entry.roles else "it has no roles"
+        raise wrong_file(line_of_table(path, "token", number), f"is no token: {why}")
     return entry
 
 

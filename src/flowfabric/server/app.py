@@ -6,22 +6,20 @@ without a known token goes no further, whatever its path. The web page checks it
 
 from __future__ import annotations
 
-import logging
 import time
 from contextlib import asynccontextmanager
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from starlette.applications import Starlette
-from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import RedirectResponse, Response
+from starlette.routing import BaseRoute, Route
 
-from flowfabric import errors
-from flowfabric.server.access import ANYONE, NOBODY, Principal, Tokens, role_missing
+from flowfabric.server.access import ANYONE, NOBODY, Principal, Tokens
 from flowfabric.server.calls import SLOT, Call
-from flowfabric.server.problems import UNEXPECTED, Problem, Refused, problem_of, refused
+from flowfabric.server.problems import Problem, Refused, report
 from flowfabric.server.routes import ROUTES
 from flowfabric.server.service import Service
 from flowfabric.server.ui import WebPage
@@ -30,13 +28,11 @@ from flowfabric.server.watching import TEMPLATE, Watch
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+    from starlette.types import ASGIApp, Receive, Scope, Send
 
-    from flowfabric.server.routing import Route
+    from flowfabric.server import routing
 
-log = logging.getLogger("flowfabric.server")
 
-INSECURE_HEADER: Final = (b"flowfabric-insecure", b"true")
 SENT_BY_PAGES: Final = (
     "content-type",
     "flowfabric-namespace",
@@ -49,7 +45,6 @@ SENT_BY_PAGES: Final = (
 """What a web page of an allowed origin may say in the head of a request."""
 SHOWN_TO_PAGES: Final = ("flowfabric-insecure", "retry-after", "x-request-id")
 """What such a page may read in the head of an answer."""
-SAFE_HEADERS: Final = [(b"x-content-type-options", b"nosniff"), (b"referrer-policy", b"no-referrer")]
 
 
 def make_app(service: Service) -> Starlette:
@@ -60,126 +55,115 @@ def make_app(service: Service) -> Starlette:
         yield
         service.close()
 
-    cors = []
+    app = Starlette(
+        routes=[ApiRoute(row, service) for row in ROUTES],
+        exception_handlers={404: lambda _request, _error: Response(status_code=404)},
+        lifespan=lifespan,
+    )
+    app.router.redirect_slashes = False
+    # From the inside out.
+    app.add_middleware(Access, service=service, routes=app.routes)
     if service.options.cors_origins:
-        headers = [*SENT_BY_PAGES, "authorization"] if service.options.tokens else SENT_BY_PAGES
-        cors.append(
-            Middleware(
-                CORSMiddleware,
-                allow_origins=service.options.cors_origins,
-                allow_methods=sorted({route.method for route in ROUTES}),
-                allow_headers=headers,
-                expose_headers=SHOWN_TO_PAGES,
-            )
+        app.add_middleware(
+            CORSMiddleware,
+            allow_origins=service.options.cors_origins,
+            allow_methods=sorted({route.method for route in ROUTES}),
+            allow_headers=[*SENT_BY_PAGES, "authorization"] if service.options.tokens else SENT_BY_PAGES,
+            expose_headers=SHOWN_TO_PAGES,
         )
-    middleware = [
-        Middleware(Outermost, insecure=service.options.insecure),
-        *cors,
-        Middleware(Watch, service=service),
-        Middleware(WebPage, service=service),
-        Middleware(Api, service=service),
-    ]
-    not_found = {404: lambda _request, _error: Response(status_code=404)}
-    return Starlette(middleware=middleware, exception_handlers=not_found, lifespan=lifespan)
+    app.add_middleware(Watch, service=service)
+    return app
 
 
-class Outermost:
-    """Adds the headers that every answer has."""
+class ApiRoute(Route):
+    """A row of the table as a Starlette route, named after the function that answers it."""
 
-    def __init__(self, app: ASGIApp, *, insecure: bool) -> None:
-        self._app = app
-        self._headers = [*SAFE_HEADERS, INSECURE_HEADER] if insecure else SAFE_HEADERS
+    def __init__(self, row: routing.Route, service: Service) -> None:
+        path = row.path.replace("{key}", "{key:path}")  # only an idempotency key may have slashes
+        super().__init__(path, self.answer, methods=[row.method], name=row.answer.__name__)
+        self._row = row
+        self._service = service
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass the request on."""
+    async def answer(self, request: Request) -> Response:
+        """The answer, whatever happens. What went wrong inside is in the log, not in the answer."""
+        row, principal = self._row, request.scope["principal"] or NOBODY
+        request.scope[TEMPLATE] = row.template
+        try:
+            if row.roles:
+                principal.require(row.roles)
+            call = Call(request, row, self._service, principal)
+            call.check_head()
+            return await row.answer(call)
+        except Exception as error:  # noqa: BLE001 - it is logged, and answered
+            return _respond(report(error, f"{row.method} {row.template}"))
 
-        async def send_with_headers(message: Message) -> None:
-            if message["type"] == "http.response.start":
-                message["headers"] = [*message.get("headers", []), *self._headers]
-            await send(message)
 
-        await self._app(scope, receive, send_with_headers if scope["type"] == "http" else send)
+class Access:
+    """Authenticates a request and hands it to its route. Until it is answered, it holds a slot of its tenant.
 
-
-class Api:
-    """Authenticates a request, finds its route and answers it. Unknown paths are passed on.
-
-    Starlette's router is not used: it tries every route in turn, and wraps the one that fits twice more.
+    Our own routes are called from here: Starlette's router would try every route in turn for each request,
+    and wrap the one that fits twice more. It gets unknown paths, and the routes that users add.
     """
 
-    def __init__(self, app: ASGIApp, service: Service) -> None:
+    def __init__(self, app: ASGIApp, service: Service, routes: list[BaseRoute]) -> None:
         self._app = app
         self._service = service
-        self._tokens = Tokens(service.options.tokens)
+        self._page = WebPage(service)
+        self._tokens = Tokens(service.options.tokens) or None
         self._open = frozenset((route.method, route.path) for route in ROUTES if not route.roles)
+        self._routes_at = lru_cache(256)(lambda path: _routes_at(routes, path))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer the request, which holds a slot of its tenant until the answer is on the way."""
-        if scope["type"] != "http":
-            await self._app(scope, receive, send)
-            return
+        """Answer the request, or pass it on."""
         try:
-            await (await self._answer(scope, receive))(scope, receive, send)
+            answer = self._admit(scope) if scope["type"] == "http" else self._app
+            if isinstance(answer, ApiRoute):
+                answer = await answer.answer(Request(scope, receive))
+            await answer(scope, receive, send)
         finally:
             if SLOT in scope:
                 scope[SLOT].release()
 
-    async def _answer(self, scope: Scope, receive: Receive) -> ASGIApp:
-        """The answer, whatever happens. What went wrong inside is in the log, not in the answer."""
-        method, path, root = scope["method"], scope["path"], scope.get("root_path", "")
-        path = path.removeprefix(root) if path.startswith(root + "/") else path
-        try:
-            principal = self._admit(scope)
-            found = routes_at(path)
-            if method not in found:
-                return Response(None, 405, {"Allow": ", ".join(sorted(found))}) if found else self._app
-            route, scope["path_params"] = found[method]
-            scope[TEMPLATE] = route.template
-            if route.roles and not principal.may(route.roles):
-                return _respond(problem_of(role_missing(route.roles)))
-            call = Call(Request(scope, receive), route, self._service, principal)
-            call.check_head()
-            if route.body_bytes_max:
-                call.check_declared_length()
-            return await route.answer(call)
-        except Refused as refusal:
-            return _respond(refusal.problem)
-        except errors.FlowFabricError as error:
-            problem = problem_of(error)
-            if problem.is_fault:
-                log.warning("%s %s failed: %s", method, scope.get(TEMPLATE), error)
-            return _respond(problem)
-        except Exception:
-            log.exception("%s %s failed unexpectedly", method, scope.get(TEMPLATE))
-            return _respond(UNEXPECTED)
+    def _admit(self, scope: Scope) -> ASGIApp:
+        """What answers a request: the web page, a refusal, one of our routes, or the router."""
+        method, path, root = scope["method"], scope["path"], scope.get("root_path")
+        if path in ("/", "/ui"):
+            return RedirectResponse("/ui/", 303)
+        if path.startswith("/ui/"):
+            return self._page.router
+        if root and path.startswith(root + "/"):
+            path = path.removeprefix(root)
 
-    def _admit(self, scope: Scope) -> Principal:
-        """Find out who asks, and take a slot for them unless the path is open to everybody.
-
-        Raises:
-            Refused: the token is unknown, or its tenant has too many requests under way.
-        """
         principal: Principal | None = ANYONE
-        if self._tokens:
+        if self._tokens is not None:
             given = [value for name, value in scope["headers"] if name == b"authorization"]
             principal = self._tokens.principal_of(given, time.time_ns() // 1_000_000)
         scope["principal"] = principal
-        if (scope["method"], scope["path"]) in self._open:
-            return principal or NOBODY
-        if principal is None:
-            raise refused(401, "missing or invalid Authorization header")
-        scope[SLOT] = self._service.slot_for(principal)
-        return principal
+        if (method, path) not in self._open:
+            if principal is None:
+                return _respond(Problem(401, {"error": "missing or invalid Authorization header"}))
+            try:
+                scope[SLOT] = self._service.slot_for(principal)
+            except Refused as refusal:
+                return _respond(refusal.problem)
+
+        found = self._routes_at(path)
+        if method not in found:
+            return Response(None, 405, {"Allow": ", ".join(sorted(found))}) if found else self._app
+        route, fields = found[method]
+        if not isinstance(route, ApiRoute):
+            return self._app
+        scope.update(route=route, endpoint=route.endpoint, path_params=fields)
+        return route
 
 
-@lru_cache(256)
-def routes_at(path: str) -> dict[str, tuple[Route, dict[str, str]]]:
-    """The routes that have this path, by method, with what the path says for their fields."""
+def _routes_at(routes: list[BaseRoute], path: str) -> dict[str, tuple[Route, dict[str, str]]]:
+    """The first route of each method that has this path, with what the path says for its fields."""
     found: dict[str, tuple[Route, dict[str, str]]] = {}
-    for route in ROUTES:
-        if fields := route.pattern.fullmatch(path):
-            found.setdefault(route.method, (route, fields.groupdict()))
-    return {"HEAD": found["GET"], **found} if "GET" in found else found
+    for route in routes:
+        if isinstance(route, Route) and (fields := route.path_regex.fullmatch(path)):
+            found = dict.fromkeys(route.methods or (), (route, fields.groupdict())) | found
+    return found
 
 
 def _respond(problem: Problem) -> Response:

@@ -7,10 +7,10 @@ types; only then the engine sees a command.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
 import re
 from collections import Counter
+from collections.abc import Awaitable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -18,7 +18,7 @@ import msgspec
 from starlette.responses import Response
 
 from flowfabric import errors
-from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
+from flowfabric.contracts.ids import DEFAULT_NAMESPACE, parse_any_execution_id, parse_uuid
 from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs
 from flowfabric.contracts.limits import U64_MAX
 from flowfabric.contracts.notes import ReadNotesArgs
@@ -50,8 +50,8 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 JSON: Final = "application/json"
-REQUEST_ID: Final = "idempotency-key"
-NAMESPACE: Final = "flowfabric-namespace"
+REQUEST_ID: Final = b"idempotency-key"
+NAMESPACE: Final = b"flowfabric-namespace"
 KNOW_TOKENS: Final = frozenset({Role.WORKER, Role.OPERATOR})
 """Who may see waitpoint tokens: those who make them, and those who may answer without any."""
 HANDED_OVER: Final = (
@@ -65,6 +65,8 @@ HANDED_OVER: Final = (
 """What tells a submitter what a handler has for them: that may be the link which they shall pass on."""
 SLOT: Final = "flowfabric.slot"
 """Where the access middleware leaves the slot of a request, in its scope."""
+BODY_ARRIVED: Final = "flowfabric.body_arrived"
+"""In the scope once the whole body is in memory, so that reading it needs no timer."""
 NO_STORE: Final = {"Cache-Control": "no-store"}
 _REQUEST_ID: Final = re.compile(r"[!-~]{0,256}")
 
@@ -87,6 +89,13 @@ class Call:
         self.principal = principal
         self._document: dict[str, Any] | None = None
         self._headers: dict[bytes, bytes] = dict(reversed(list(request.scope["headers"])))
+        self.request_id = self._headers.get(REQUEST_ID, b"").decode("latin-1") or None
+        """The id under which the request may be sent again."""
+        self.content_type = (
+            self._headers.get(b"content-type", b"").partition(b";")[0].strip().lower().decode("latin-1")
+        )
+        named = self._headers.get(NAMESPACE)
+        self._namespace_named = None if named is None else named.decode("latin-1")
 
     @property
     def engine(self) -> Engine:
@@ -100,10 +109,15 @@ class Call:
         Raises:
             Unauthorized: it names another one than the token's.
         """
-        bound, named = self.principal.namespace, self.header(NAMESPACE)
+        bound, named = self.principal.namespace, self._namespace_named
         if bound is not None and named not in (None, bound):
             raise errors.Unauthorized(f"This token is for the namespace {bound!r} only.")
         return bound if named is None else named
+
+    @property
+    def own_namespace(self) -> str:
+        """The namespace of what the request creates or finds by name."""
+        return self.namespace or DEFAULT_NAMESPACE
 
     @property
     def slot(self) -> Slot:
@@ -126,15 +140,13 @@ class Call:
 
     async def execute(self, command: Command[R]) -> R:
         """Carry out a command for whoever asks, within the bounds of their token."""
-        return await self.masked(command, await self.execute_unseen(as_principal(self.principal, command)))
+        outcome = await self.execute_unseen(as_principal(self.principal, command))
+        return await self.masked(command, outcome)
 
-    async def execute_unseen(self, command: Command[R]) -> R:
+    def execute_unseen(self, command: Command[R]) -> Awaitable[R]:
         """The same, for an outcome that is not told to whoever asks."""
-        return await self.engine.execute(
-            command,
-            request_id=self.request_id,
-            namespace=self.namespace,
-            actor=self.principal.name,
+        return self.service.engine.execute(
+            command, request_id=self.request_id, namespace=self.namespace, actor=self.principal.name
         )
 
     async def masked(self, command: Command[R], outcome: R) -> R:
@@ -146,29 +158,7 @@ class Call:
         kids = [key.kid for key in keys.verifying] + ([keys.current_kid] if keys.current_kid else [])
         return without_tokens(outcome, result_type_of(type(command)), kids) if kids else outcome
 
-    @property
-    def request_id(self) -> str | None:
-        """The id under which the request may be sent again.
-
-        Raises:
-            InvalidInput: it has other characters than visible ones of ASCII, or too many.
-        """
-        given = self.header(REQUEST_ID)
-        if given is not None and not _REQUEST_ID.fullmatch(given):
-            raise errors.InvalidInput(field="Idempotency-Key", rule="up to 256 visible ASCII characters")
-        return given
-
-    def request_id_at(self, position: int) -> str | None:
-        """The id of one of many commands in this request. It is short, whatever the request's is."""
-        given = self.request_id
-        return f"{hashlib.sha256(given.encode()).hexdigest()}/{position}" if given else None
-
     # What the request says
-
-    def header(self, name: str) -> str | None:
-        """The first header with this lower-case name."""
-        value = self._headers.get(name.encode())
-        return None if value is None else value.decode("latin-1")
 
     def path(self, name: str) -> str:
         """A part of the path, decoded."""
@@ -204,18 +194,20 @@ class Call:
         return int(text)
 
     def check_head(self) -> None:
-        """Look at what every request may say: its id, and each parameter once.
-
-        Where one is there twice, a proxy may have read the other one.
+        """Check what every request may say, before anything is read of its body.
 
         Raises:
-            InvalidInput: the id cannot be kept.
-            Refused: a parameter is there twice.
+            InvalidInput: the request id cannot be kept.
+            Refused: a parameter is there twice, so a proxy may have read the other; or the body is too long.
         """
-        _ = self.request_id
+        if self.request_id and not _REQUEST_ID.fullmatch(self.request_id):
+            raise errors.InvalidInput(field="Idempotency-Key", rule="up to 256 visible ASCII characters")
         parameters = self.request.query_params if self.request.scope["query_string"] else None
         if parameters and len(parameters.multi_items()) > len(parameters):
             raise refused(400, "invalid query: each parameter at most once")
+        length, limit = self._headers.get(b"content-length", b"0"), self.route.body_bytes_max
+        if limit and (not length.isdigit() or len(length) > _DIGITS_MAX or int(length) > limit):
+            raise self._too_large()
 
     async def body(self) -> bytes:
         """The body, which is never read beyond the route's limit.
@@ -224,36 +216,29 @@ class Call:
             Refused: it is too long, too slow, or JSON that others may read differently.
         """
         data = await self._read_body()
-        if self.content_type() == JSON:
+        if self.content_type == JSON:
             _require_unambiguous(data)
         return data
 
     async def _read_body(self) -> bytes:
-        self.check_declared_length()
-        parts, size, has_more = [], 0, True
+        if BODY_ARRIVED in self.request.scope:
+            return await self._receive_body()
         try:
             async with asyncio.timeout(self.service.options.body_timeout_ms / 1_000):
-                while has_more:
-                    message = await self.request.receive()
-                    if message["type"] != "http.request":
-                        raise refused(400, "the client left before its body was complete")
-                    parts.append(message.get("body", b""))
-                    size, has_more = size + len(parts[-1]), message.get("more_body", False)
-                    if size > self.route.body_bytes_max:
-                        raise self._too_large()
+                return await self._receive_body()
         except TimeoutError:
             raise refused(408, "request body timed out") from None
-        return b"".join(parts)
 
-    def check_declared_length(self) -> None:
-        """Look at how long the body says it is, before anything is read of it.
-
-        Raises:
-            Refused: it is too long.
-        """
-        declared = self._headers.get(b"content-length", b"0")
-        if not declared.isdigit() or len(declared) > _DIGITS_MAX or int(declared) > self.route.body_bytes_max:
-            raise self._too_large()
+    async def _receive_body(self) -> bytes:
+        parts, size = [], 0
+        while (message := await self.request.receive())["type"] == "http.request":
+            parts.append(message.get("body", b""))
+            size += len(parts[-1])
+            if size > self.route.body_bytes_max:
+                raise self._too_large()
+            if not message.get("more_body"):
+                return b"".join(parts)
+        raise refused(400, "the client left before its body was complete")
 
     def _too_large(self) -> Refused:
         limit, path = self.route.body_bytes_max, self.route.template
@@ -270,23 +255,19 @@ class Call:
         """
         if self._document is not None:
             return self._document
-        if self.content_type() != JSON:
+        if self.content_type != JSON:
             raise refused(415, "invalid JSON: Unsupported Media Type", detail=f"send Content-Type: {JSON}")
         data = await self._read_body()
         data, payload = _split_payload(data) if has_payload else (data, {})
-        _require_unambiguous(data)
         try:
             found = msgspec.json.decode(data)
         except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
             raise refused(400, "invalid JSON: Bad Request", detail=str(error)) from error
+        _require_unambiguous(data, found)
         if not isinstance(found, dict):
             raise _unprocessable("the body must be an object")
         self._document = found | payload
         return self._document
-
-    def content_type(self) -> str:
-        """The form of the body, without its parameters."""
-        return (self.header("content-type") or "").partition(";")[0].strip().lower()
 
     async def document(self, kind: type[T]) -> T:
         """What a body in plain JSON describes.
@@ -294,7 +275,7 @@ class Call:
         Raises:
             Refused, InvalidInput: it is no JSON, or describes something else.
         """
-        if self.content_type() != JSON:
+        if self.content_type != JSON:
             raise refused(415, f"send Content-Type: {JSON}")
         found: T = unpack(await self.body(), kind, JSON)
         return found
@@ -305,14 +286,24 @@ class Call:
         Raises:
             Refused: the body has another id than the path, or does not describe such a command.
         """
-        return read_as(kind, _merged(await self.json(has_payload=True), fields))
+        body = await self.json(has_payload=True)
+        for name, value in fields.items():
+            given = body.get(name, value)
+            # 0 is not false, and the case of an id's hexadecimal digits does not count.
+            if type(given) is not type(value) or (
+                given.lower() != value.lower() if isinstance(value, str) else given != value
+            ):
+                raise refused(400, f"path {name} does not match body {name}")
+        return read_as(kind, body | fields)
 
     # What the answer says
 
-    async def relay(self, **fields: Any) -> Response:
-        """Carry out the command of the route's body, with the ids of the path, and answer its outcome."""
-        ids = {name: self.path_id(name) for name in self.request.path_params}
-        return self.answer(await self.execute(await self.command(self.route.body, **ids, **fields)))
+    async def relay(self, created: type | None = None, **fields: Any) -> Response:
+        """Carry out the command of the body and the path's ids. An outcome of type ``created`` is a 201."""
+        for name in self.request.path_params:
+            fields[name] = self.path_id(name)
+        outcome = await self.execute(await self.command(self.route.body, **fields))
+        return self.answer(outcome, 201 if type(outcome) is created else 200)
 
     def answer(self, value: Any, status: int = 200, headers: dict[str, str] | None = None) -> Response:
         """A JSON answer in the form of the route."""
@@ -336,21 +327,27 @@ def _split_payload(data: bytes) -> tuple[bytes, dict[str, bytes]]:
     >>> _split_payload(b'{"payload": [104, 105], "n": 1}')
     (b'{"payload": [], "n": 1}', {'payload': b'hi'})
     """
-    if found := _PAYLOAD_NAME.search(data):
-        start, end = found.end(), data.find(b"]", found.end()) + 1
-        with suppress(ValueError, msgspec.DecodeError, RecursionError):
-            *_, name = msgspec.json.decode(data[:start] + b"[]}")  # fails if it is nested
-            return data[:start] + b"[]" + data[end:], {
-                name: bytes(bytearray(_decode_numbers(data[start:end])))
-            }
-    return data, {}
+    found = _PAYLOAD_NAME.search(data)
+    if found is None:
+        return data, {}
+    start, end = found.end(), data.find(b"]", found.end()) + 1
+    try:
+        *_, name = msgspec.json.decode(data[:start] + b"[]}")  # fails if it is nested
+        payload = bytes(bytearray(_decode_numbers(memoryview(data)[start:end])))
+    except (ValueError, msgspec.DecodeError, RecursionError):
+        return data, {}
+    return data[:start] + b"[]" + data[end:], {name: payload}
 
 
-def _require_unambiguous(data: bytes) -> None:
-    """Refuse JSON that others may read differently than we do."""
+def _require_unambiguous(data: bytes, decoded: Any = None) -> None:
+    """Refuse JSON that others may read differently than we do. Its decoded value saves parsing it again."""
     has_long_digits = b"0" * (_INTEGER_DIGITS_MAX + 1) in data.translate(_DIGITS_AS_ZEROS)
     with suppress(ValueError, RecursionError):  # whoever decodes it says what is wrong
-        (_NAMES_AND_NUMBERS if has_long_digits else _NAMES).decode(data.decode())
+        if has_long_digits:
+            _NAMES_AND_NUMBERS.decode(data.decode())
+        # Decoding drops a repeated name together with its colon, and only an escape can add one.
+        elif b"\\" in data or data.count(b":") != msgspec.json.encode(decoded).count(b":"):
+            _NAMES.decode(data.decode())
 
 
 def _require_distinct(pairs: list[tuple[str, Any]]) -> None:
@@ -395,18 +392,3 @@ def read_as(kind: type[T], raw: dict[str, Any]) -> T:
 
 def _unprocessable(detail: str) -> Refused:
     return refused(422, "invalid JSON: Unprocessable Entity", detail=detail)
-
-
-def _merged(body: dict[str, Any], fields: dict[str, Any]) -> dict[str, Any]:
-    """The body with what the path says. What both say has to agree."""
-    for name, value in fields.items():
-        given = body.get(name, value)
-        is_same = type(given) is type(value) and given == value  # 0 is no false
-        if not is_same and not _same_id(given, value):
-            raise refused(400, f"path {name} does not match body {name}")
-    return {**body, **fields}
-
-
-def _same_id(given: Any, value: Any) -> bool:
-    """Whether two spellings mean one id: the case of hexadecimal digits does not count."""
-    return isinstance(given, str) and isinstance(value, str) and given.lower() == value.lower()

@@ -51,10 +51,6 @@ class Source(Protocol):
         """What comes next; waits up to ``block_ms`` if there is nothing yet."""
 
 
-def _written(messages: list[Message], place: str) -> bytes:
-    return encoded(messages) if messages else heartbeat(place)
-
-
 class LiveResponse(Response):
     """An answer that goes on until its source is over, the client is gone, or the server ends."""
 
@@ -74,61 +70,44 @@ class LiveResponse(Response):
         if scope["method"] == "HEAD":
             await send({"type": "http.response.body"})
             return
-        with self._service.live_slot(self._tenant):
-            telling = asyncio.ensure_future(self._tell(scope, send))
+        with self._service.live_streams.taking(self._tenant):
+            sending = asyncio.ensure_future(self._send_messages(scope, send))
             leaving = asyncio.ensure_future(_until_left(receive))
             ending = asyncio.ensure_future(self._service.until_close())
-            tasks = (telling, leaving, ending)
+            tasks = (sending, leaving, ending)
             try:
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-                if telling.done():
-                    telling.result()
-                elif ending.done():
-                    await self._part(telling, send)
+                if sending.done():
+                    sending.result()
+                elif ending.done():  # end in good order, so that the client comes back to another server
+                    sending.cancel()
+                    await asyncio.gather(sending, return_exceptions=True)
+                    await send({"type": "http.response.body"})
             finally:
                 for task in tasks:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _part(self, telling: asyncio.Future[None], send: Send) -> None:
-        """End the answer in good order, so that the client comes back to another server."""
-        telling.cancel()
-        await asyncio.gather(telling, return_exceptions=True)
-        await send({"type": "http.response.body"})
-
-    async def _tell(self, scope: Scope, send: Send) -> None:
-        source = self._source
-        heartbeat_ms = self._service.options.heartbeat_ms
-        try:
-            async with self._patience():
-                await _send_part(send, b"retry: %d\n\n" % RETRY_MS + _written(self._first, source.place))
-            while not source.over:
-                messages = await self._look(heartbeat_ms)
-                async with self._patience():
-                    await _send_part(send, _written(messages, source.place))
-            await send({"type": "http.response.body"})
-        except TimeoutError:
-            log.info("a client that took no message for too long was cut off")
-            scope.get(ABORT, _nothing)()
-
-    def _patience(self) -> asyncio.Timeout:
-        return asyncio.timeout(self._service.options.send_timeout_ms / 1_000)
-
-    async def _look(self, heartbeat_ms: int) -> list[Message]:
-        """What comes next. An error ends the stream and is its last message; its place stays."""
-        try:
-            return await self._source.look(heartbeat_ms)
-        except errors.FlowFabricError as error:
-            self._source.over = True
-            return [Message("error", problem_of(error).body, self._source.place)]
-
-
-def _nothing() -> None:
-    return None
-
-
-async def _send_part(send: Send, data: bytes) -> None:
-    await send({"type": "http.response.body", "body": data, "more_body": True})
+    async def _send_messages(self, scope: Scope, send: Send) -> None:
+        source, options = self._source, self._service.options
+        opening, messages = b"retry: %d\n\n" % RETRY_MS, self._first
+        while True:
+            data = opening + (encoded(messages) if messages else heartbeat(source.place))
+            try:
+                async with asyncio.timeout(options.send_timeout_ms / 1_000):
+                    await send({"type": "http.response.body", "body": data, "more_body": not source.over})
+            except TimeoutError:
+                log.info("a client that took no message for too long was cut off")
+                if ABORT in scope:
+                    scope[ABORT]()
+                return
+            if source.over:
+                return
+            try:
+                messages = await source.look(options.heartbeat_ms)
+            except errors.FlowFabricError as error:  # it is the last message, and the place stays
+                messages, source.over = [Message("error", problem_of(error).body, source.place)], True
+            opening = b""
 
 
 async def _until_left(receive: Receive) -> None:

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
 from flowfabric.contracts.packed import JSON, MSGPACK
 from flowfabric.contracts.schema import Form, Schema, Schemas
 from flowfabric.core.registry import result_type_of
 from flowfabric.server.live import EVENT_STREAM
 from flowfabric.server.permissions import roles_for
-from flowfabric.server.routing import PATH_FIELD, ROUTES, EventText, PageText, PlainText, Route
+from flowfabric.server.routing import PATH_FIELD, ROUTES, EventText, PageText, Parameter, PlainText, Route
 from flowfabric.version import installed_version
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 VERSION: Final = "3.1.0"
-_OCTETS: Final = "application/octet-stream"
 _TEXT: Final = "text/plain"
 _PROBLEM: Final[Schema] = {
     "type": "object",
@@ -31,19 +32,15 @@ _PROBLEM: Final[Schema] = {
     },
     "required": ["error"],
 }
-_REQUEST_ID: Final[Schema] = {
-    "name": "Idempotency-Key",
-    "in": "header",
-    "required": False,
-    "description": "Repeat it to ask again after a lost answer.",
-    "schema": {"type": "string", "maxLength": 256, "pattern": "^[!-~]*$"},
-}
-_LAST_EVENT_ID: Final[Schema] = {
-    "name": "Last-Event-ID",
-    "in": "header",
-    "required": False,
-    "description": "The id of the last message that was dealt with; nothing behind it is left out.",
-    "schema": {"type": "string", "maxLength": 256, "pattern": "^[!-~]*$"},
+_HEADER: Final[Schema] = {"type": "string", "maxLength": 256, "pattern": "^[!-~]*$"}
+_REQUEST_ID: Final = Parameter("Repeat it to ask again after a lost answer.", _HEADER)
+_LAST_EVENT_ID: Final = Parameter(
+    "The id of the last message that was dealt with; nothing behind it is left out.", _HEADER
+)
+_TEXTS: Final = {
+    PlainText: [_TEXT],
+    PageText: ["text/html", "text/javascript", "text/css"],
+    EventText: [EVENT_STREAM],
 }
 
 
@@ -52,8 +49,9 @@ def openapi_document() -> dict[str, Any]:
     public, plain = Schemas(Form.PUBLIC), Schemas(Form.PLAIN)
     paths: dict[str, dict[str, Any]] = {}
     for route in ROUTES:
-        for path, described in _described(route, public, plain):
-            paths.setdefault(path, {})[route.method.lower()] = described
+        for row, name in _rows_of(route):
+            described = _operation(row, name, plain if row.form is Form.PLAIN else public)
+            paths.setdefault(row.path, {})[row.method.lower()] = described
     schemas = {"Problem": _PROBLEM, **public.found, **plain.found}
     return {
         "openapi": VERSION,
@@ -66,112 +64,80 @@ def openapi_document() -> dict[str, Any]:
     }
 
 
-def _described(route: Route, public: Schemas, plain: Schemas) -> Iterator[tuple[str, dict[str, Any]]]:
-    """The entries of one row: one, or one for each operation where the path names it."""
-    if not route.operations:
-        yield route.path, _operation(route, public, plain)
+def _rows_of(route: Route) -> Iterator[tuple[Route, str]]:
+    """The route with its name; or, where its path names an operation, one row for each."""
+    if route.operations is None:
+        yield route, route.answer.__name__
         return
     for name, kind in route.operations().items():
-        described = _operation(route, public, plain)
-        described["operationId"] = f"command_{name}"
-        described["summary"] = (kind.__doc__ or "").strip().partition("\n")[0]
-        described["description"] = f"Needs one of the roles: {', '.join(sorted(roles_for(name)))}."
-        described["parameters"] = [_REQUEST_ID]
-        described["requestBody"] = _body(plain.of(kind), JSON, MSGPACK)
-        described["responses"]["200"] = _success(plain.of(result_type_of(kind)), JSON, MSGPACK)
-        yield route.path.replace("{operation}", name), described
+        row = replace(
+            route,
+            path=route.path.replace("{operation}", name),
+            summary=(kind.__doc__ or "").strip().partition("\n")[0],
+            roles=roles_for(name),
+            body=kind,
+            statuses={200: result_type_of(kind)},
+        )
+        yield row, f"command_{name}"
 
 
-def _operation(route: Route, public: Schemas, plain: Schemas) -> dict[str, Any]:
-    schemas = plain if route.form is Form.PLAIN else public
-    described: dict[str, Any] = {
-        "operationId": route.answer.__name__,
-        "summary": route.summary,
-        "parameters": [*_path_parameters(route), *_query_parameters(route)],
-        "responses": {**_successes(route, schemas), "default": _failure()},
-    }
-    if route.form is Form.PUBLIC and _has_numbers(route):
-        described["responses"]["400"] = _failure(_TEXT)
-    if route.roles:
-        described["security"] = [{"token": []}]
-        described["description"] = f"Needs one of the roles: {', '.join(sorted(route.roles))}."
-    if route.body is not None:
-        fields = set(PATH_FIELD.findall(route.path))
-        forms = (JSON, MSGPACK) if route.form is Form.PLAIN else (JSON,)
-        described["requestBody"] = _body(_without(schemas.of(route.body), fields, schemas), *forms)
-    if route.method != "GET":
-        described["parameters"].append(_REQUEST_ID)
+def _operation(route: Route, name: str, schemas: Schemas) -> Schema:
+    in_path = PATH_FIELD.findall(route.path)
+    forms = [JSON, MSGPACK] if route.form is Form.PLAIN else [JSON]
+    headers = {} if route.method == "GET" else {"Idempotency-Key": _REQUEST_ID}
     if EventText in route.statuses.values():
-        described["parameters"].append(_LAST_EVENT_ID)
-    return described
-
-
-def _path_parameters(route: Route) -> list[Schema]:
-    return [
-        {"name": name, "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
-        for name in PATH_FIELD.findall(route.path)
+        headers["Last-Event-ID"] = _LAST_EVENT_ID
+    parameters = [
+        {"name": field, "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
+        for field in in_path
+    ] + [
+        {"name": key, "in": where, "required": one.required, "description": one.summary, "schema": one.schema}
+        for where, named in (("query", route.query), ("header", headers))
+        for key, one in named.items()
     ]
 
+    responses = {str(status): _success(kind, schemas, forms) for status, kind in route.statuses.items()}
+    problem = _content({"$ref": "#/components/schemas/Problem"}, [JSON])
+    responses["default"] = {"description": "Refused, or failed.", "content": problem}
+    has_numbers = any(one.schema.get("type") == "integer" for one in route.query.values())
+    if route.form is Form.PUBLIC and (has_numbers or "attempt_index" in in_path):  # see calls.unreadable
+        responses["400"] = responses["default"] | {"content": problem | _content({"type": "string"}, [_TEXT])}
 
-def _query_parameters(route: Route) -> list[Schema]:
-    return [
-        {
-            "name": name,
-            "in": "query",
-            "required": parameter.required,
-            "description": parameter.summary,
-            "schema": parameter.schema,
-        }
-        for name, parameter in route.query.items()
-    ]
+    entry: Schema = {
+        "operationId": name,
+        "summary": route.summary,
+        "parameters": parameters,
+        "responses": responses,
+    }
+    if route.roles:
+        entry["security"] = [{"token": []}]
+        entry["description"] = f"Needs one of the roles: {', '.join(sorted(route.roles))}."
+    if route.body is not None:
+        body = _without(schemas.of(route.body), set(in_path), schemas)
+        entry["requestBody"] = {"required": True, "content": _content(body, forms)}
+    return entry
 
 
 def _without(schema: Schema, fields: set[str], schemas: Schemas) -> Schema:
     """The schema of a body that need not repeat what the path says."""
-    if "$ref" not in schema:
+    named = dict(schemas.found[schema["$ref"].rpartition("/")[2]]) if "$ref" in schema else {}
+    if fields.isdisjoint(named.get("properties", ())):
         return schema
-    named = schemas.found[schema["$ref"].rpartition("/")[2]]
-    required = [name for name in named.get("required", []) if name not in fields]
-    if not fields & set(named["properties"]):
-        return schema
-    lean = {**named, "required": required}
-    return lean if required else {name: value for name, value in lean.items() if name != "required"}
+    required = [name for name in named.pop("required", ()) if name not in fields]
+    return named | {"required": required} if required else named
 
 
-def _body(schema: Schema, *forms: str) -> Schema:
-    return {"required": True, "content": {form: {"schema": schema} for form in forms}}
-
-
-def _successes(route: Route, schemas: Schemas) -> Schema:
-    return {str(status): _answered(kind, route, schemas) for status, kind in route.statuses.items()}
-
-
-def _answered(kind: Any, route: Route, schemas: Schemas) -> Schema:
+def _success(kind: Any, schemas: Schemas, forms: list[str]) -> Schema:
     if kind is None:
         return {"description": "Nothing to say."}
     if kind is bytes:
-        return _success({"type": "string", "format": "binary"}, _OCTETS)
-    if kind is PlainText:
-        return _success({"type": "string"}, "text/plain")
-    if kind is PageText:
-        return _success({"type": "string"}, "text/html", "text/javascript", "text/css")
-    if kind is EventText:
-        return _success({"type": "string"}, EVENT_STREAM)
-    forms = (JSON, MSGPACK) if route.form is Form.PLAIN else (JSON,)
-    return _success(schemas.of(kind), *forms)
+        schema, forms = {"type": "string", "format": "binary"}, ["application/octet-stream"]
+    elif kind in _TEXTS:
+        schema, forms = {"type": "string"}, _TEXTS[kind]
+    else:
+        schema = schemas.of(kind)
+    return {"description": "Done.", "content": _content(schema, forms)}
 
 
-def _success(schema: Schema, *forms: str) -> Schema:
-    return {"description": "Done.", "content": {form: {"schema": schema} for form in forms}}
-
-
-def _has_numbers(route: Route) -> bool:
-    """Whether the path or the query has a number, which may be none."""
-    numbers = (parameter.schema["type"] == "integer" for parameter in route.query.values())
-    return "{attempt_index}" in route.path or any(numbers)
-
-
-def _failure(*also: str) -> Schema:
-    content: Schema = {JSON: {"schema": {"$ref": "#/components/schemas/Problem"}}}
-    content.update({form: {"schema": {"type": "string"}} for form in also})
-    return {"description": "Refused, or failed.", "content": content}
+def _content(schema: Schema, forms: list[str]) -> Schema:
+    return {form: {"schema": schema} for form in forms}

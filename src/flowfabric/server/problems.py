@@ -11,11 +11,14 @@ error that was raised here.
 
 from __future__ import annotations
 
+import logging
 from typing import Any, Final
 
 import msgspec
 
 from flowfabric import errors
+
+log = logging.getLogger("flowfabric.server")
 
 FOUND_SATISFIED: Final = frozenset(
     {"already_satisfied", "stream_already_closed", "lease_expired", "lease_revoked"}
@@ -115,13 +118,20 @@ def problem_of(error: errors.FlowFabricError) -> Problem:
     return Problem(status, {**body, "code": code, "message": message, "details": details})
 
 
-def plain_problem(status: int, error: str, **more: Any) -> Problem:
-    """An answer that stands for no error of the engine."""
-    return Problem(status, {"error": error, **more})
+def report(error: Exception, what: str, *, log_known: bool = True) -> Problem:
+    """The answer to ``what``, which has raised this. A fault of the server goes to its log in full.
 
-
-UNEXPECTED: Final = plain_problem(500, "internal error", retryable=False)
-"""A fault of ours that nobody foresaw. The log has the rest."""
+    Batches log only what is unexpected: a store that is away would give a line for each of their commands.
+    """
+    if isinstance(error, Refused):
+        return error.problem
+    if not isinstance(error, errors.FlowFabricError):
+        log.error("%s failed unexpectedly", what, exc_info=error)
+        return Problem(500, {"error": "internal error", "retryable": False})
+    problem = problem_of(error)
+    if log_known and problem.is_fault:
+        log.warning("%s failed: %s", what, error)
+    return problem
 
 
 def _class_of(error: errors.FlowFabricError) -> tuple[int, str | None, bool | None]:
@@ -188,4 +198,4 @@ class Refused(Exception):
 
 def refused(status: int, error: str, **more: Any) -> Refused:
     """A refusal that stands for no error of the engine."""
-    return Refused(plain_problem(status, error, **more))
+    return Refused(Problem(status, {"error": error, **more}))

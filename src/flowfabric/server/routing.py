@@ -57,7 +57,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     path: str
     roles: frozenset[Role]
     answer: Answer
-    summary: str
+    summary: str = ""
     body: Any = None
     """The type that the body describes; the fields that are in the path need not be in the body."""
     statuses: dict[int, Any] = {}
@@ -68,12 +68,6 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     operations: Callable[[], dict[str, Any]] | None = None
     """The commands of a route that names an operation in its path."""
     body_bytes_max: int = 0
-
-    @cached_property
-    def pattern(self) -> re.Pattern[str]:
-        """What matches its paths. Only an idempotency key may have slashes."""
-        path = self.path.replace(".", r"\.").replace("{key}", "(?P<key>.*)")
-        return re.compile(PATH_FIELD.sub(r"(?P<\1>[^/]+)", path))
 
     @cached_property
     def template(self) -> str:
@@ -96,6 +90,9 @@ def whole_number(summary: str, least: int, most: int, *, required: bool = False)
 def text(summary: str) -> Parameter:
     """A query parameter that is any text."""
     return Parameter(summary, {"type": "string"})
+
+
+CURSOR: Final = text("the next_cursor of the page before")
 
 
 def route(
@@ -133,3 +130,10 @@ def route(
         return answer
 
     return register
+
+
+def plain_route(
+    method: str, path: str, *roles: Role, answers: Any = None, **fields: Any
+) -> Callable[[Answer], Answer]:
+    """Register a route that speaks plain JSON, with bytes in base64. It ``answers`` a type with 200."""
+    return route(method, path, *roles, **{"form": Form.PLAIN, "statuses": {200: answers}, **fields})

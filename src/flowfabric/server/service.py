@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
@@ -15,24 +15,17 @@ from flowfabric.server.problems import refused
 from flowfabric.server.slots import ConcurrencyLimit, Slot, Tenant
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable, Iterator
-    from contextlib import AbstractContextManager
+    from collections.abc import Coroutine, Iterator
     from typing import Any
 
     from flowfabric.engine.engine import Engine
     from flowfabric.engine.notifier import Notifier
     from flowfabric.engine.scanners import Scanners
+    from flowfabric.observability.exposing import Exposed
+    from flowfabric.observability.tracing import Tracing
     from flowfabric.server.access import Principal
 
 T = TypeVar("T")
-
-STREAMS_MAX: Final = 64
-LIVE_MAX: Final = 256
-REQUESTS_PER_NAMESPACE_MAX: Final = 256
-WAITS_PER_NAMESPACE_MAX: Final = 512
-WAITS_MAX: Final = 750
-HEARTBEAT_MS: Final = 15_000
-SEND_TIMEOUT_MS: Final = 30_000
 
 
 class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,21 +37,21 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the server may be reached from other machines without tokens; every answer says so."""
     cors_origins: tuple[str, ...] = ()
     """Web pages of these origins may call the server; none by default."""
-    streams_max: int = STREAMS_MAX
+    streams_max: int = 64
     """How many stream reads and tails are served at once."""
     body_timeout_ms: int = 30_000
     """How long a request's body may take to arrive."""
-    live_max: int = LIVE_MAX
+    live_max: int = 256
     """How many clients may follow what happens at once."""
-    requests_per_namespace_max: int = REQUESTS_PER_NAMESPACE_MAX
+    requests_per_namespace_max: int = 256
     """How many requests of one namespace are carried out at once."""
-    waits_per_namespace_max: int = WAITS_PER_NAMESPACE_MAX
+    waits_per_namespace_max: int = 512
     """How many requests of one namespace wait at once; those that follow what happens are among them."""
-    waits_max: int = WAITS_MAX
+    waits_max: int = 750
     """How many requests wait at once, whoever sends them, so that others find a connection."""
-    heartbeat_ms: int = HEARTBEAT_MS
+    heartbeat_ms: int = 15_000
     """How long such a client hears nothing at most. Proxies cut connections that are silent."""
-    send_timeout_ms: int = SEND_TIMEOUT_MS
+    send_timeout_ms: int = 30_000
     """How long such a client may take to receive a message before it is cut off."""
     hmac_grace_ms: int = 86_400_000
     """How long a key that was rotated out still verifies tokens."""
@@ -107,31 +100,6 @@ class Changes:
             self._counting.cancel()
 
 
-class Watched(Protocol):
-    """The metrics of a server's process."""
-
-    async def render(self) -> bytes:
-        """All of them, as Prometheus reads them."""
-
-    def requested(self, method: str, path: str | None, status: int, elapsed_s: float) -> None:
-        """A request was answered. ``path`` is the template of its route."""
-
-    def watch_waiting(self, count: Callable[[], int]) -> None:
-        """Tell how many requests wait, by asking this."""
-
-    def ended_late(self) -> None:
-        """Requests were cut off, because the server had to end."""
-
-
-class RequestTracing(Protocol):
-    """What opens a span around each request."""
-
-    def serving(
-        self, method: str, headers: Iterable[tuple[bytes, bytes]]
-    ) -> AbstractContextManager[Callable[[str | None, int, str], None]]:
-        """The span of a request. Yields what to call with its route, its status and its id."""
-
-
 class Service:
     """One server's shared state. It is made before the first request and ends after the last."""
 
@@ -141,8 +109,8 @@ class Service:
         options: ServerOptions,
         *,
         scanners: Scanners | None = None,
-        watched: Watched | None = None,
-        tracing: RequestTracing | None = None,
+        watched: Exposed | None = None,
+        tracing: Tracing | None = None,
     ) -> None:
         self.engine = engine
         self.options = options
@@ -157,7 +125,7 @@ class Service:
             "waiting requests", each=options.waits_per_namespace_max, most=options.waits_max
         )
         self._streams = ConcurrencyLimit("stream_ops calls", most=options.streams_max)
-        self._live = ConcurrencyLimit("live streams", most=options.live_max)
+        self.live_streams = ConcurrencyLimit("live streams", most=options.live_max)
         self._exclusive: set[str] = set()
         self._closing = asyncio.Event()
         self._level_promised = engine.durability.level if engine.durability is not None else ""
@@ -183,7 +151,7 @@ class Service:
     @property
     def live(self) -> int:
         """How many clients follow what happens."""
-        return self._live.taken
+        return self.live_streams.taken
 
     def slot_for(self, principal: Principal) -> Slot:
         """The slot of a request; whoever asked for it gives it back.
@@ -200,23 +168,10 @@ class Service:
         Raises:
             Refused: all are taken, the tenant has its share, or the server is shutting down.
         """
-        self._require_open()
+        self.require_open()
         self._streams.require(tenant)
         with self._streams.taking(tenant):
             yield
-
-    def require_live_slot(self, tenant: Tenant) -> None:
-        """Look for a slot among those who follow what happens.
-
-        Raises:
-            Refused: all are taken, the tenant has its share, or the server is shutting down.
-        """
-        self._require_open()
-        self._live.require(tenant)
-
-    def live_slot(self, tenant: Tenant) -> AbstractContextManager[None]:
-        """Take a slot among those who follow what happens."""
-        return self._live.taking(tenant)
 
     async def until_close(self) -> None:
         """Wait until the server takes no more requests."""
@@ -254,7 +209,7 @@ class Service:
         try:
             await asyncio.wait([working, closing], return_when=asyncio.FIRST_COMPLETED)
             if not working.done():
-                self._require_open()
+                self.require_open()
             return await working
         finally:
             self.waiting -= 1
@@ -262,6 +217,7 @@ class Service:
             working.cancel()
             await asyncio.gather(closing, working, return_exceptions=True)
 
-    def _require_open(self) -> None:
+    def require_open(self) -> None:
+        """Refuse a request, with 503, once the server is shutting down."""
         if self.closing:
             raise refused(503, "shutting down", kind="unavailable", retryable=False)

@@ -17,6 +17,7 @@ import uvicorn
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 from flowfabric.server.app import make_app
+from flowfabric.server.calls import BODY_ARRIVED
 from flowfabric.server.live import ABORT
 from flowfabric.server.service import Service
 
@@ -25,7 +26,8 @@ if TYPE_CHECKING:
 
     from flowfabric.engine.engine import Engine
     from flowfabric.engine.scanners import Scanners
-    from flowfabric.server.service import RequestTracing, Watched
+    from flowfabric.observability.exposing import Exposed
+    from flowfabric.observability.tracing import Tracing
     from flowfabric.server.settings import Settings
 
 log = logging.getLogger("flowfabric.server")
@@ -70,6 +72,10 @@ class GuardedProtocol(HttpToolsProtocol):
         super().data_received(data)
         if self._is_in_head:  # nearly every head comes in one piece, and needs no timer
             self._expect_head()
+        elif not self._is_arriving and self.cycle is not None and self.cycle.response_complete:
+            # Blank lines, or the rest of a refused body: uvicorn has stopped its timer, and no answer follows
+            # that would start it again.
+            self.timeout_keep_alive_task = self.loop.call_later(self.timeout_keep_alive, self.transport.close)
 
     def on_message_begin(self) -> None:
         """A request begins."""
@@ -84,15 +90,17 @@ class GuardedProtocol(HttpToolsProtocol):
             HttpParserError: the request is of a version without heads, or of one that is none.
         """
         self._head_arrived()
-        if self.parser.get_http_version() not in VERSIONS:
+        version = self.parser.get_http_version()
+        if version not in VERSIONS:
             raise httptools.HttpParserError("unknown version of HTTP")
         super().on_headers_complete()
-        if self.parser.get_http_version() == "1.0":
+        if version == "1.0":
             self.cycle.send = _ended_by_closing(self.cycle)  # type: ignore[assignment, method-assign]
 
     def on_message_complete(self) -> None:
         """The body is there."""
         self._is_arriving = False
+        self.scope[BODY_ARRIVED] = True  # type: ignore[typeddict-unknown-key]
         self._rest_arrived()
         super().on_message_complete()
 
@@ -176,15 +184,15 @@ class Server(uvicorn.Server):
         if loop.time() >= deadline:
             log.error("requests were cut off, because they did not end in time")
             if self.service.watched is not None:
-                self.service.watched.ended_late()
+                self.service.watched.metrics.ended_late()
 
 
 def make_server(
     engine: Engine,
     settings: Settings,
     scanners: Scanners | None = None,
-    watched: Watched | None = None,
-    tracing: RequestTracing | None = None,
+    watched: Exposed | None = None,
+    tracing: Tracing | None = None,
 ) -> Server:
     """The server of an engine that is started. ``await server.serve()`` runs it.
 
@@ -197,7 +205,7 @@ def make_server(
     """
     service = Service(engine, settings.options, scanners=scanners, watched=watched, tracing=tracing)
     if watched is not None:
-        watched.watch_waiting(lambda: service.waiting)
+        watched.metrics.watch_waiting(lambda: service.waiting)
     config = uvicorn.Config(
         make_app(service),
         host=settings.host,

@@ -10,7 +10,6 @@ Requests that work and requests that wait are counted apart: waiting costs littl
 
 from __future__ import annotations
 
-from collections import Counter
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -51,12 +50,12 @@ class ConcurrencyLimit:
         self._what = what
         self._each = each
         self._most = most
-        self._taken: Counter[Tenant] = Counter()
+        self._taken: dict[Tenant, int] = {}
 
     @property
     def taken(self) -> int:
         """How many slots are taken."""
-        return self._taken.total()
+        return sum(self._taken.values())
 
     def require(self, tenant: Tenant) -> None:
         """Look for a slot.
@@ -66,26 +65,21 @@ class ConcurrencyLimit:
         """
         if self._most is not None and self.taken >= self._most:
             raise _too_many(f"too many concurrent {self._what} (server max: {self._most})")
-        share = self._share_of(tenant)
-        if share is not None and self._taken[tenant] >= share:
+        share = self._each
+        if share is None and self._most is not None and tenant.namespace is not None:
+            share = max(1, self._most // 2)  # only a token for all namespaces is trusted with all slots
+        if share is not None and self._taken.get(tenant, 0) >= share:
             whose = "token" if tenant.namespace is None else "namespace"
             raise _too_many(f"too many concurrent {self._what} of one {whose} (max: {share})")
 
-    def _share_of(self, tenant: Tenant) -> int | None:
-        """A namespace never has all slots of a server. A token for all namespaces may: it is trusted."""
-        if self._each is not None or self._most is None:
-            return self._each
-        return None if tenant.namespace is None else max(1, self._most // 2)
-
     def take(self, tenant: Tenant) -> None:
         """Take a slot, whether there is one or not. Give it back when it is no longer needed."""
-        self._taken[tenant] += 1
+        self._taken[tenant] = self._taken.get(tenant, 0) + 1
 
     def release(self, tenant: Tenant) -> None:
         """Give back what was taken."""
-        self._taken[tenant] -= 1
-        if not self._taken[tenant]:
-            del self._taken[tenant]
+        if left := self._taken.pop(tenant) - 1:
+            self._taken[tenant] = left
 
     @contextmanager
     def taking(self, tenant: Tenant) -> Iterator[None]:

@@ -20,7 +20,7 @@ from flowfabric.contracts.events import (
     TailEventsArgs,
     family_of,
 )
-from flowfabric.contracts.flows import DescribeFlowArgs, FlowSnapshot
+from flowfabric.contracts.flows import DescribeFlowArgs
 from flowfabric.contracts.journal import ListStepsArgs, StepInfo
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.streams import TailFramesArgs
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from flowfabric.server.calls import Call
 
 PAGE_ROWS: Final = 100
+FLOW_STATE: Final = ("flow_id", "flow_kind", "public_flow_state", "node_count", "edge_count", "outcomes")
 ENDED_FLOWS: Final = frozenset({"completed", "failed", "cancelled"})
 
 
@@ -94,10 +95,7 @@ class FrameSource:
             self.over = True
             closed = {"closed_at": page.closed_at, "closed_reason": page.closed_reason}
             return [Message("closed", closed, END)]
-        return await self._if_it_never_ran()
-
-    async def _if_it_never_ran(self) -> list[Message]:
-        """An execution that ends before this attempt begins closes no stream."""
+        # An execution that ends before this attempt begins closes no stream.
         view = await self._call.execute(ReadRunArgs(execution_id=self._execution_id))
         if view.public_state not in ENDED or self._attempt_index < view.total_attempt_count:
             return []
@@ -194,7 +192,9 @@ class FlowSource:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + block_ms / 1_000
-        with self._call.engine.notifier.subscribe(*self._topics()) as changes:
+        namespace, families = self._call.namespace, self._asked.families
+        feeds = [EVENTS] if namespace is None else [feed_topic(family, namespace) for family in families]
+        with self._call.engine.notifier.subscribe(flow_topic(self._flow_id), *feeds) as changes:
             while True:
                 messages = await self._look_once()
                 remaining_ms = (deadline - loop.time()) * 1_000
@@ -202,21 +202,16 @@ class FlowSource:
                     return messages
                 await changes.wait(remaining_ms)
 
-    def _topics(self) -> list[str]:
-        namespace = self._call.namespace
-        feeds = (
-            [EVENTS] if namespace is None else [feed_topic(one, namespace) for one in self._asked.families]
-        )
-        return [flow_topic(self._flow_id), *feeds]
-
     async def _look_once(self) -> list[Message]:
         if self.place == FROM_NOW:
             self.place = (await self._call.execute(self._asked)).next_cursor
-        flow = await self._flow()
+        flow = await self._call.execute(DescribeFlowArgs(flow_id=self._flow_id))
+        if flow is None:
+            raise errors.FlowNotFound(flow_id=self._flow_id)
         page = await self._call.execute(replace(self._asked, after=self.place))
         told = [Message(family_of(event), event, event.cursor) for event in page.events]
         self.place = page.next_cursor
-        state = _flow_state_of(flow)
+        state = {name: getattr(flow, name) for name in FLOW_STATE}
         if state != self._state:
             told.append(Message("state", state, self.place))
         self._state = state
@@ -224,20 +219,3 @@ class FlowSource:
             self.over = True
             told.append(Message("ended", state, END))
         return told
-
-    async def _flow(self) -> FlowSnapshot:
-        flow = await self._call.execute(DescribeFlowArgs(flow_id=self._flow_id))
-        if flow is None:
-            raise errors.FlowNotFound(flow_id=self._flow_id)
-        return flow
-
-
-def _flow_state_of(flow: FlowSnapshot) -> dict[str, Any]:
-    return {
-        "flow_id": flow.flow_id,
-        "flow_kind": flow.flow_kind,
-        "public_flow_state": flow.public_flow_state,
-        "node_count": flow.node_count,
-        "edge_count": flow.edge_count,
-        "outcomes": flow.outcomes,
-    }

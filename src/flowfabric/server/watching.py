@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import logging
 import random
+import re
 import time
+from collections.abc import Awaitable
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from flowfabric.observability.logs import bound
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextlib import AbstractContextManager
-
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
     from flowfabric.server.service import Service
@@ -27,69 +26,50 @@ log = logging.getLogger("flowfabric.access")
 TEMPLATE: Final = "flowfabric.template"
 """Where the route leaves the template of its path, in the scope of the request."""
 REQUEST_ID: Final = b"x-request-id"
-REQUEST_ID_CHARS_MAX: Final = 128
 CLIENT_GONE: Final = 499
 """Stands for the answer that nobody waited for."""
 
 
-def _tell_nobody(route: str | None, status: int, request_id: str) -> None:
-    """Stands for the end of a span that is none."""
-
-
-_NO_SPAN: Final = nullcontext(_tell_nobody)
+SAFE_HEADERS: Final = [(b"x-content-type-options", b"nosniff"), (b"referrer-policy", b"no-referrer")]
+INSECURE_HEADER: Final = (b"flowfabric-insecure", b"true")
+_FITS_A_LOG_LINE: Final = re.compile(rb"[ -~]{1,128}")
 
 
 class Watch:
-    """Sees every request with its answer, and how long that took."""
+    """Sees every request with its answer, and adds the headers that every answer has."""
 
     def __init__(self, app: ASGIApp, service: Service) -> None:
         self._app = app
-        self._watched = service.watched
-        self._tracing = service.tracing
-        self._is_logging = service.options.access_log
+        self._service = service
+        self._headers = [*SAFE_HEADERS, INSECURE_HEADER] if service.options.insecure else SAFE_HEADERS
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass the request on."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        request_id = request_id_of(scope["headers"])
-        status = CLIENT_GONE
-        began = time.perf_counter()
+        service, method, status, began = self._service, scope["method"], CLIENT_GONE, time.perf_counter()
+        request_id = dict(reversed(list(scope["headers"]))).get(REQUEST_ID)
+        if request_id is None or not _FITS_A_LOG_LINE.fullmatch(request_id):
+            request_id = b"%016x" % random.getrandbits(64)  # it names, and guards nothing
 
-        async def send_named(message: Message) -> None:
+        def send_with_headers(message: Message) -> Awaitable[None]:
             nonlocal status
             if message["type"] == "http.response.start":
                 status = message["status"]
-                message["headers"] = [*message.get("headers", ()), (REQUEST_ID, request_id.encode())]
-            await send(message)
+                message["headers"] = [*message.get("headers", ()), (REQUEST_ID, request_id), *self._headers]
+            return send(message)
 
-        with bound(request_id=request_id), self._span(scope) as tell:
+        span = nullcontext() if service.tracing is None else service.tracing.serving(method, scope["headers"])
+        with bound(request_id=request_id.decode()), span as end_span:
             try:
-                await self._app(scope, receive, send_named)
+                await self._app(scope, receive, send_with_headers)
             finally:
-                tell(scope.get(TEMPLATE), status, request_id)
-                self._tell(scope, status, time.perf_counter() - began)
-
-    def _span(self, scope: Scope) -> AbstractContextManager[Callable[[str | None, int, str], None]]:
-        """The span of a request; nothing without spans."""
-        if self._tracing is None:
-            return _NO_SPAN
-        return self._tracing.serving(scope["method"], scope["headers"])
-
-    def _tell(self, scope: Scope, status: int, elapsed_s: float) -> None:
-        method, path = scope["method"], scope.get(TEMPLATE)
-        if self._watched is not None:
-            self._watched.requested(method, path, status, elapsed_s)
-        if self._is_logging:
-            who = getattr(scope.get("principal"), "name", "")
-            log.info("%s %s %d %.1f ms %s", method, path or "unknown", status, elapsed_s * 1_000, who)
-
-
-def request_id_of(headers: list[tuple[bytes, bytes]]) -> str:
-    """The id that the client gave its request, if it can be written into a line; else a new one."""
-    given: Any = next((value for name, value in headers if name == REQUEST_ID), b"")
-    text = given.decode("latin-1")
-    if given and len(text) <= REQUEST_ID_CHARS_MAX and text.isascii() and text.isprintable():
-        return str(text)
-    return f"{random.getrandbits(64):016x}"  # it names, and guards nothing
+                path, elapsed_s = scope.get(TEMPLATE), time.perf_counter() - began
+                if end_span is not None:
+                    end_span(path, status, request_id.decode())
+                if service.watched is not None:
+                    service.watched.metrics.requested(method, path, status, elapsed_s)
+                if service.options.access_log:
+                    who = getattr(scope.get("principal"), "name", "")
+                    log.info("%s %s %d %.1f ms %s", method, path or "unknown", status, elapsed_s * 1_000, who)

@@ -1,6 +1,6 @@
 """Every route of the server. Importing the modules registers their rows."""
 
-from flowfabric.server.routes import (
+from flowfabric.server.routes import (  # noqa: F401
     admin,
     approvals,
     budgets,
@@ -10,7 +10,6 @@ from flowfabric.server.routes import (
     flows,
     links,
     live,
-    metrics,
     runs,
     schedules,
     streams,
@@ -18,21 +17,4 @@ from flowfabric.server.routes import (
 )
 from flowfabric.server.routing import ROUTES, Route
 
-__all__ = [
-    "ROUTES",
-    "Route",
-    "admin",
-    "approvals",
-    "budgets",
-    "bulk",
-    "commands",
-    "executions",
-    "flows",
-    "links",
-    "live",
-    "metrics",
-    "runs",
-    "schedules",
-    "streams",
-    "views",
-]
+__all__ = ["ROUTES", "Route"]

@@ -1,4 +1,4 @@
-"""Health, and the keys that sign waitpoint tokens."""
+"""Health, metrics, the audit, and the keys that sign waitpoint tokens."""
 
 from __future__ import annotations
 
@@ -13,11 +13,10 @@ from flowfabric import errors
 from flowfabric.audit import AuditReport, audit
 from flowfabric.contracts.keyring import RotateWaitpointHmacSecretAllArgs
 from flowfabric.contracts.reads import ServerTimeArgs
-from flowfabric.contracts.schema import Form
 from flowfabric.server.access import Role
 from flowfabric.server.calls import JSON
 from flowfabric.server.problems import refused
-from flowfabric.server.routing import route
+from flowfabric.server.routing import PlainText, plain_route, route
 from flowfabric.version import installed_version
 
 if TYPE_CHECKING:
@@ -36,8 +35,7 @@ async def read_health(call: Call) -> Response:
 @route("GET", "/readyz", statuses={200: dict[str, str]})
 async def read_readiness(call: Call) -> Response:
     """Say whether requests should come here: not while it ends, or while it cannot do all it should."""
-    if call.service.closing:
-        raise refused(503, "shutting down", kind="unavailable", retryable=False)
+    call.service.require_open()
     try:
         await call.engine.execute(ServerTimeArgs())
     except errors.StoreError as error:
@@ -78,7 +76,7 @@ async def read_server(call: Call) -> Response:
     )
 
 
-@route("POST", "/v1/admin/audit", Role.ADMIN, statuses={200: AuditReport}, form=Form.PLAIN)
+@plain_route("POST", "/v1/admin/audit", Role.ADMIN, answers=AuditReport)
 async def audit_store(call: Call) -> Response:
     """Check the invariants of everything that is stored in the caller's namespace, or in all."""
     with call.service.exclusive("audit", kind="resource_exhausted"):
@@ -110,3 +108,14 @@ async def rotate_waitpoint_secret(call: Call) -> Response:
     if not done:
         raise errors.RotationConflict(kid=command.new_kid)
     return call.answer({"rotated": done, "failed": failed, "new_kid": command.new_kid})
+
+
+@route("GET", "/metrics", statuses={200: PlainText})
+async def read_metrics(call: Call) -> Response:
+    """Tell what this process has counted, and what its store holds, if the server has metrics on."""
+    watched = call.service.watched
+    if watched is None or not call.service.options.metrics:
+        raise refused(404, "not found: this server has no metrics; FF_METRICS=on serves them")
+    return Response(
+        await watched.render(), headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"}
+    )

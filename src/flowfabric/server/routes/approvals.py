@@ -8,12 +8,10 @@ import msgspec
 from starlette.responses import Response
 
 from flowfabric.approvals import OpenApproval, open_approval
-from flowfabric.contracts.ids import DEFAULT_NAMESPACE
 from flowfabric.contracts.limits import QUESTIONS_PAGE, QUESTIONS_PAGE_MAX
 from flowfabric.contracts.packed import JSON, unpack
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, RevokeAnswerArgs
 from flowfabric.contracts.runs import FindRunArgs
-from flowfabric.contracts.schema import Form
 from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.minting import new_signal_id
 from flowfabric.server.access import Role
@@ -21,7 +19,7 @@ from flowfabric.server.calls import read_as
 from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import refused
 from flowfabric.server.routes.links import Received, received
-from flowfabric.server.routing import SIGNAL_BODY_BYTES, route, text, whole_number
+from flowfabric.server.routing import CURSOR, SIGNAL_BODY_BYTES, plain_route, text, whole_number
 
 if TYPE_CHECKING:
     from flowfabric.server.calls import Call
@@ -49,16 +47,15 @@ class Revocation(msgspec.Struct, forbid_unknown_fields=True):
     reason: str = ""
 
 
-@route(
+@plain_route(
     "GET",
     "/v1/approvals",
     Role.READ,
     Role.SIGNAL,
-    statuses={200: ApprovalsPage},
-    form=Form.PLAIN,
+    answers=ApprovalsPage,
     query={
         "of": text("only what waits for this person"),
-        "cursor": text("the next_cursor of the page before"),
+        "cursor": CURSOR,
         "limit": whole_number("rows", 1, QUESTIONS_PAGE_MAX),
     },
 )
@@ -73,13 +70,8 @@ async def list_approvals(call: Call) -> Response:
     return call.answer(found)
 
 
-@route(
-    "POST",
-    "/v1/approvals/{execution_id}/{name}",
-    Role.SIGNAL,
-    body=AnswerDocument,
-    statuses={200: Received},
-    form=Form.PLAIN,
+@plain_route(
+    "POST", "/v1/approvals/{execution_id}/{name}", Role.SIGNAL, body=AnswerDocument, answers=Received
 )
 async def answer_approval(call: Call) -> Response:
     """Approve or refuse, in the name of the token."""
@@ -93,13 +85,8 @@ async def answer_approval(call: Call) -> Response:
     return received(await call.execute(answer))
 
 
-@route(
-    "POST",
-    "/v1/approvals/{execution_id}/{name}/revoke",
-    Role.OPERATOR,
-    body=Revocation,
-    statuses={204: None},
-    form=Form.PLAIN,
+@plain_route(
+    "POST", "/v1/approvals/{execution_id}/{name}/revoke", Role.OPERATOR, body=Revocation, statuses={204: None}
 )
 async def revoke_approver(call: Call) -> Response:
     """Take a person out of an open approval, with their answer and their link."""
@@ -112,23 +99,22 @@ async def revoke_approver(call: Call) -> Response:
     return Response(status_code=204)
 
 
-@route(
+@plain_route(
     "POST",
     "/v1/runs/by-key/{key}/signals/{name}",
     Role.SIGNAL,
     body=Any,
-    statuses={200: Received},
-    form=Form.PLAIN,
+    answers=Received,
     body_bytes_max=SIGNAL_BODY_BYTES,
 )
 async def signal_run_by_key(call: Call) -> Response:
     """Send the body as a signal to the run with this idempotency key; Idempotency-Key is the signal's own."""
-    if call.content_type() != JSON:
+    if call.content_type != JSON:
         raise refused(415, f"send Content-Type: {JSON}")
     payload = await call.body() or None
     if payload is not None:
         unpack(payload, Any, JSON)
-    namespace = call.namespace or DEFAULT_NAMESPACE
+    namespace = call.own_namespace
     signal = SendSignalArgs(
         execution_id=await call.execute(FindRunArgs(namespace=namespace, idempotency_key=call.path("key"))),
         signal_id=new_signal_id(),

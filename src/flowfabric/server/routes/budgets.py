@@ -31,8 +31,7 @@ BUDGET = "/v1/budgets/{budget_id}"
 @route("POST", "/v1/budgets", Role.OPERATOR, body=CreateBudgetArgs, creates=True)
 async def create_budget(call: Call) -> Response:
     """Create a budget; repeating it answers AlreadySatisfied."""
-    outcome = await call.execute(await call.command(CreateBudgetArgs))
-    return call.answer(outcome, 201 if isinstance(outcome, BudgetCreated) else 200)
+    return await call.relay(created=BudgetCreated)
 
 
 @route("GET", BUDGET, Role.READ, statuses={200: BudgetStatus})
@@ -62,5 +61,4 @@ async def reset_budget(call: Call) -> Response:
 @route("POST", "/v1/quotas", Role.OPERATOR, body=CreateQuotaPolicyArgs, creates=True)
 async def create_quota_policy(call: Call) -> Response:
     """Create a quota policy; repeating it answers AlreadySatisfied."""
-    outcome = await call.execute(await call.command(CreateQuotaPolicyArgs))
-    return call.answer(outcome, 201 if isinstance(outcome, QuotaPolicyCreated) else 200)
+    return await call.relay(created=QuotaPolicyCreated)

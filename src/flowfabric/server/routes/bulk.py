@@ -19,12 +19,11 @@ from flowfabric.contracts.bulk import (
 )
 from flowfabric.contracts.check import check
 from flowfabric.contracts.filters import ExecutionFilter
-from flowfabric.contracts.ids import DEFAULT_NAMESPACE, Text, TimestampMs
-from flowfabric.contracts.schema import Form
+from flowfabric.contracts.ids import Text, TimestampMs
 from flowfabric.minting import new_uuid4
 from flowfabric.server.access import Role
 from flowfabric.server.routes.views import answered, made, view
-from flowfabric.server.routing import route, text
+from flowfabric.server.routing import plain_route, text
 
 if TYPE_CHECKING:
     from starlette.responses import Response
@@ -45,18 +44,11 @@ class BulkDocument(msgspec.Struct, forbid_unknown_fields=True):
     """Only count, and show three examples."""
 
 
-@route(
-    "POST",
-    "/v1/bulk",
-    Role.OPERATOR,
-    body=BulkDocument,
-    statuses={200: BulkPreview, 202: BulkView},
-    form=Form.PLAIN,
-)
+@plain_route("POST", "/v1/bulk", Role.OPERATOR, body=BulkDocument, statuses={200: BulkPreview, 202: BulkView})
 async def start_bulk(call: Call) -> Response:
     """Replay, cancel, pause or unpause all executions that fit a filter, or count them."""
     fields = msgspec.structs.asdict(made(BulkDocument, await call.json()))
-    namespace, is_dry_run = call.namespace or DEFAULT_NAMESPACE, fields.pop("dry_run")
+    namespace, is_dry_run = call.own_namespace, fields.pop("dry_run")
     key = call.request_id
     bulk_id = new_uuid4() if key is None else str(uuid.uuid5(uuid.NAMESPACE_OID, f"bulk\n{namespace}\n{key}"))
     request = StartBulkArgs(bulk_id=bulk_id, namespace=namespace, **fields)
@@ -69,12 +61,11 @@ async def start_bulk(call: Call) -> Response:
     return response
 
 
-@route(
+@plain_route(
     "POST",
     "/v1/bulk/{bulk_id}/stop",
     Role.OPERATOR,
-    statuses={200: BulkView},
-    form=Form.PLAIN,
+    answers=BulkView,
     query={"reason": text("why, for the operator log")},
 )
 async def stop_bulk(call: Call) -> Response:

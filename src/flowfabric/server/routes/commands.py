@@ -6,8 +6,8 @@ Bodies are msgpack or JSON with bytes in base64; the answer has the form of the 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import inspect
-import logging
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -22,24 +22,22 @@ from flowfabric.contracts.flows import CancelFlowArgs
 from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.leases import ClaimBatchArgs, ClaimBatchResult
 from flowfabric.contracts.packed import JSON, MSGPACK, pack, unpack
-from flowfabric.contracts.schema import Form
 from flowfabric.contracts.streams import TailFramesArgs
 from flowfabric.engine.layers import operation_name
 from flowfabric.engine.topics import EVENTS
-from flowfabric.server.access import Role, role_missing
+from flowfabric.server.access import Role
 from flowfabric.server.changes import ChangeSource
 from flowfabric.server.live import EVENT_STREAM
 from flowfabric.server.permissions import as_principal, roles_for
-from flowfabric.server.problems import UNEXPECTED, Refused, problem_of, refused
+from flowfabric.server.problems import Refused, refused, report
 from flowfabric.server.routes.live import followed
-from flowfabric.server.routing import DATA_BODY_BYTES, route, text, whole_number
+from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, route, text, whole_number
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterable
 
     from flowfabric.server.calls import Call
 
-log = logging.getLogger("flowfabric.server")
 
 R = TypeVar("R")
 
@@ -87,52 +85,67 @@ def operations() -> dict[str, type[Command[Any]]]:
     }
 
 
-@route(
+@plain_route(
     "POST",
     "/v1/commands/{operation}",
     *Role,
-    statuses={200: Any},
-    form=Form.PLAIN,
+    answers=Any,
     operations=operations,
     body_bytes_max=DATA_BODY_BYTES,
 )
 async def execute_command(call: Call) -> Response:
     """Carry out one operation: the body is its command, the answer its outcome."""
-    operation = call.path("operation")
-    _permitted(call, operation)
-    form = _form_of(call)
-    command = _command_of(call, operation, await call.body(), form)
+    kind, form = _permitted(call, call.path("operation")), _form_of(call)
+    command = _command_of(call, kind, await call.body(), form)
     outcome = await _answer_of(call, call.execute(command), [command])
     return Response(pack(outcome, form), media_type=form)
 
 
-@route(
-    "POST",
-    "/v1/commands",
-    *Role,
-    body=ManyAsked,
-    statuses={200: ManyTold},
-    form=Form.PLAIN,
-    body_bytes_max=DATA_BODY_BYTES,
-)
+@plain_route("POST", "/v1/commands", *Role, body=ManyAsked, answers=ManyTold, body_bytes_max=DATA_BODY_BYTES)
 async def execute_commands(call: Call) -> Response:
     """Carry out many operations; each has its own outcome or problem, in the same order."""
     form = _form_of(call)
     asked: ManyAsked = unpack(await call.body(), ManyAsked, form)
     if len(asked.commands) > COMMANDS_MAX:
         raise errors.InvalidInput(field="commands", rule=f"at most {COMMANDS_MAX} commands")
-    commands = [_attempt(call, one, form) for one in asked.commands]
-    answers = await _answer_of(call, _carry_out(call, commands, asked.commands), commands)
-    return Response(pack(ManyTold([_result_of(answer) for answer in answers]), form), media_type=form)
+    commands: dict[int, Command[Any]] = {}
+    outcomes: dict[int, Any] = {}
+    for position, one in enumerate(asked.commands):
+        try:
+            commands[position] = _command_of(call, _permitted(call, one.operation), one.command, form)
+        except Refused:
+            outcomes[position] = errors.InvalidInput(
+                field="operation", value=one.operation[:64], rule="a known operation"
+            )
+        except errors.FlowFabricError as error:
+            outcomes[position] = error
+
+    # The digest keeps the id of each command short, however long that of the request is.
+    digest = call.request_id and hashlib.sha256(call.request_id.encode()).hexdigest()
+    ids = [
+        asked.commands[position].request_id or (digest and f"{digest}/{position}") for position in commands
+    ]
+    work = call.engine.execute_many(
+        list(commands.values()), request_ids=ids, namespace=call.namespace, actor=call.principal.name
+    )
+    outcomes.update(zip(commands, await _answer_of(call, work, commands.values()), strict=True))
+
+    answers = []
+    for position, outcome in sorted(outcomes.items()):
+        if isinstance(outcome, Exception):  # never raised: the commands beside it may have been carried out
+            problem = report(outcome, "a command", log_known=False)
+            answers.append(Told(status=problem.status, problem=problem.body))
+        else:
+            answers.append(Told(await call.masked(commands[position], outcome)))
+    return Response(pack(ManyTold(answers), form), media_type=form)
 
 
-@route(
+@plain_route(
     "POST",
     "/v1/claims",
     Role.WORKER,
     body=ClaimBatchArgs,
-    statuses={200: ClaimBatchResult},
-    form=Form.PLAIN,
+    answers=ClaimBatchResult,
     query={"wait_ms": whole_number("how long to wait for work", 0, WAIT_MS_MAX)},
 )
 async def claim_work(call: Call) -> Response:
@@ -185,22 +198,18 @@ async def _claim(call: Call, args: ClaimBatchArgs, wait_ms: int) -> ClaimBatchRe
 
 
 def _form_of(call: Call) -> str:
-    form = call.content_type()
+    form = call.content_type
     if form not in (MSGPACK, JSON):
         raise refused(415, f"send Content-Type: {MSGPACK} or {JSON}")
     return form
 
 
-def _command_of(call: Call, operation: str, data: bytes | msgspec.Raw, form: str) -> Command[Any]:
-    """The command of a body, if whoever asks may have it carried out.
-
-    Raises:
-        Unauthorized: they may not.
-        Refused: there is no such operation.
-        InvalidInput: the body describes no such command.
-    """
-    command: Command[Any] = unpack(data, _permitted(call, operation), form)
-    _require_fence(call, command)
+def _command_of(call: Call, kind: type[Command[Any]], data: bytes | msgspec.Raw, form: str) -> Command[Any]:
+    """The command of a body, as whoever asks may have it carried out."""
+    command: Command[Any] = unpack(data, kind, form)
+    # A worker acts on the leases that it holds; only an operator acts on those of others.
+    if getattr(command, "fence", ...) is None and getattr(command, "source", "") == OPERATOR_OVERRIDE:
+        call.principal.require(frozenset({Role.OPERATOR}))
     return as_principal(call.principal, command)
 
 
@@ -209,50 +218,5 @@ def _permitted(call: Call, operation: str) -> type[Command[Any]]:
     kind = operations().get(operation)
     if kind is None:
         raise refused(404, f"not found: operation {operation[:64]!r}")
-    needed = roles_for(operation)
-    if not call.principal.may(needed):
-        raise role_missing(needed)
+    call.principal.require(roles_for(operation))
     return kind
-
-
-def _require_fence(call: Call, command: Command[Any]) -> None:
-    """A worker acts on the leases that it holds; only an operator acts on those of others."""
-    without = getattr(command, "fence", ...) is None and getattr(command, "source", "") == OPERATOR_OVERRIDE
-    if without and not call.principal.may(frozenset({Role.OPERATOR})):
-        raise role_missing(frozenset({Role.OPERATOR}))
-
-
-def _attempt(call: Call, asked: Asked, form: str) -> Command[Any] | errors.FlowFabricError:
-    try:
-        return _command_of(call, asked.operation, asked.command, form)
-    except Refused:
-        return errors.InvalidInput(field="operation", value=asked.operation[:64], rule="a known operation")
-    except errors.FlowFabricError as error:
-        return error
-
-
-async def _carry_out(
-    call: Call, commands: list[Command[Any] | errors.FlowFabricError], asked: list[Asked]
-) -> list[Any]:
-    """Carry out the good ones together, and put the answers where the questions were."""
-    good = [(place, command) for place, command in enumerate(commands) if isinstance(command, Command)]
-    outcomes = await call.engine.execute_many(
-        [command for _, command in good],
-        request_ids=[asked[place].request_id or call.request_id_at(place) for place, _ in good],
-        namespace=call.namespace,
-        actor=call.principal.name,
-    )
-    answers: list[Any] = list(commands)
-    for (place, command), outcome in zip(good, outcomes, strict=True):
-        answers[place] = outcome if isinstance(outcome, Exception) else await call.masked(command, outcome)
-    return answers
-
-
-def _result_of(answer: Any) -> Told:
-    if isinstance(answer, errors.FlowFabricError):
-        problem = problem_of(answer)
-        return Told(status=problem.status, problem=problem.body)
-    if isinstance(answer, Exception):  # the commands beside it may have been carried out
-        log.error("a command failed unexpectedly", exc_info=answer)
-        return Told(status=UNEXPECTED.status, problem=UNEXPECTED.body)
-    return Told(outcome=answer)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from starlette.responses import Response
@@ -43,7 +44,7 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.contracts.wire import reclaim_grant_to_wire
 from flowfabric.server.access import Role
 from flowfabric.server.calls import NO_STORE
-from flowfabric.server.problems import plain_problem, refused
+from flowfabric.server.problems import refused
 from flowfabric.server.routing import EXECUTION_BODY_BYTES, SIGNAL_BODY_BYTES, route, text, whole_number
 
 if TYPE_CHECKING:
@@ -87,28 +88,19 @@ async def list_executions(call: Call) -> Response:
 )
 async def create_execution(call: Call) -> Response:
     """Create an execution; repeating it answers Duplicate."""
-    outcome = await call.execute(await call.command(CreateExecutionArgs))
-    return call.answer(outcome, 201 if isinstance(outcome, ExecutionCreated) else 200)
+    return await call.relay(created=ExecutionCreated)
 
 
 @route("GET", EXECUTION, Role.READ, statuses={200: ExecutionInfo})
 async def read_execution(call: Call) -> Response:
     """Read one execution."""
-    execution_id = call.path_id("execution_id")
-    info = await call.execute(ReadExecutionInfoArgs(execution_id=execution_id))
-    if info is None:
-        raise refused(404, f"execution not found: {execution_id}")
-    return call.answer(info)
+    return call.answer(await _read(call, ReadExecutionInfoArgs, "execution"))
 
 
 @route("GET", f"{EXECUTION}/state", Role.READ, statuses={200: PublicState})
 async def read_state(call: Call) -> Response:
     """Read the one word that says how an execution stands."""
-    execution_id = call.path_id("execution_id")
-    state = await call.execute(ReadExecutionStateArgs(execution_id=execution_id))
-    if state is None:
-        raise refused(404, f"execution not found: {execution_id}")
-    return call.answer(state)
+    return call.answer(await _read(call, ReadExecutionStateArgs, "execution"))
 
 
 @route("GET", f"{EXECUTION}/pending-waitpoints", Role.READ, statuses={200: list[PendingWaitpointInfo]})
@@ -123,26 +115,18 @@ async def read_waitpoint_token(call: Call) -> Response:
     """Fetch the token that answers a waitpoint."""
     waitpoint_id = call.path_id("waitpoint_id")
     command = ReadWaitpointTokenArgs(execution_id=call.path_id("execution_id"), waitpoint_id=waitpoint_id)
-    try:
-        token = await call.execute(command)
-    except errors.NotFound:
-        token = None
-    if token is None:
-        missing = plain_problem(404, "waitpoint token not found (consumed, expired, or unknown id)")
-        return call.answer(missing.body, 404, NO_STORE)
-    return call.answer({"token": token}, headers=NO_STORE)
+    with suppress(errors.NotFound):
+        if (token := await call.execute(command)) is not None:
+            return call.answer({"token": token}, headers=NO_STORE)
+    return call.answer(
+        {"error": "waitpoint token not found (consumed, expired, or unknown id)"}, 404, NO_STORE
+    )
 
 
 @route("GET", f"{EXECUTION}/result", Role.READ, statuses={200: bytes})
 async def read_result(call: Call) -> Response:
     """Read the bytes with which an execution completed."""
-    execution_id = call.path_id("execution_id")
-    try:
-        result = await call.execute(GetExecutionResultArgs(execution_id=execution_id))
-    except errors.NotFound:
-        result = None
-    if result is None:
-        raise refused(404, f"execution result not found: {execution_id}")
+    result = await _read(call, GetExecutionResultArgs, "execution result")
     return Response(result, media_type="application/octet-stream")
 
 
@@ -220,3 +204,12 @@ def _require_grant_ttl(body: dict[str, Any]) -> None:
     ttl = body.get("grant_ttl_ms")
     if isinstance(ttl, int) and not 1 <= ttl <= _GRANT_TTL_MS_MAX:
         raise refused(400, f"grant_ttl_ms must be in 1..={_GRANT_TTL_MS_MAX}")
+
+
+async def _read(call: Call, kind: Any, what: str) -> Any:
+    """The outcome of a read about the execution in the path; 404 if there is none."""
+    execution_id = call.path_id("execution_id")
+    with suppress(errors.NotFound):
+        if (found := await call.execute(kind(execution_id=execution_id))) is not None:
+            return found
+    raise refused(404, f"{what} not found: {execution_id}")

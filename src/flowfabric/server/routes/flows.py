@@ -31,8 +31,7 @@ FLOW = "/v1/flows/{flow_id}"
 @route("POST", "/v1/flows", Role.SUBMIT, body=CreateFlowArgs, creates=True)
 async def create_flow(call: Call) -> Response:
     """Open a flow; repeating it answers AlreadySatisfied."""
-    outcome = await call.execute(await call.command(CreateFlowArgs))
-    return call.answer(outcome, 201 if isinstance(outcome, FlowCreated) else 200)
+    return await call.relay(created=FlowCreated)
 
 
 @route("POST", f"{FLOW}/members", Role.SUBMIT, body=AddExecutionToFlowArgs, creates=True)
@@ -62,8 +61,7 @@ async def cancel_flow(call: Call) -> Response:
 @route("POST", f"{FLOW}/edges", Role.SUBMIT, body=StageDependencyEdgeArgs, statuses={201: EdgeStaged})
 async def stage_edge(call: Call) -> Response:
     """Add an edge to a flow's graph."""
-    command = await call.command(StageDependencyEdgeArgs, flow_id=call.path_id("flow_id"))
-    return call.answer(await call.execute(command), 201)
+    return await call.relay(created=EdgeStaged)
 
 
 @route("POST", f"{FLOW}/edges/apply", Role.SUBMIT, body=ApplyDependencyToChildArgs)

@@ -19,9 +19,8 @@ from flowfabric.codec import encode_value
 from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
-from flowfabric.contracts.packed import JSON, unpack
+from flowfabric.contracts.packed import JSON
 from flowfabric.contracts.questions import ListQuestionsArgs, QuestionInfo
-from flowfabric.contracts.schema import Form
 from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult, SignalDuplicate
 from flowfabric.contracts.suspensions import (
     ListPendingWaitpointsArgs,
@@ -33,7 +32,7 @@ from flowfabric.minting import new_signal_id
 from flowfabric.server.calls import NO_STORE
 from flowfabric.server.forms import FormField, form_fields, form_payload
 from flowfabric.server.problems import refused
-from flowfabric.server.routing import PageText, route
+from flowfabric.server.routing import PageText, plain_route, route
 
 if TYPE_CHECKING:
     from flowfabric.server.calls import Call
@@ -116,7 +115,7 @@ async def read_answer_style(call: Call) -> Response:
     return _file("css")
 
 
-@route("POST", "/w/question", body=HeldLink, statuses={200: Question}, form=Form.PLAIN)
+@plain_route("POST", "/w/question", body=HeldLink, answers=Question)
 async def read_question(call: Call) -> Response:
     """Say what an open waitpoint waits for, to whoever holds its token."""
     held: HeldLink = await _held(call, HeldLink)
@@ -129,10 +128,10 @@ async def read_question(call: Call) -> Response:
         question.is_approval = asked.quorum > 0
         question.fields = form_fields(asked.payload_schema, is_approval=question.is_approval)
         question.is_answered = any(answer.by == held.who for answer in asked.answers)
-    return Response(msgspec.json.encode(question), media_type=JSON, headers=NO_STORE)
+    return call.answer(question, headers=NO_STORE)
 
 
-@route("POST", "/w/answer", body=LinkAnswer, statuses={200: Received}, form=Form.PLAIN)
+@plain_route("POST", "/w/answer", body=LinkAnswer, answers=Received)
 async def answer_waitpoint(call: Call) -> Response:
     """Answer a waitpoint with its token, once; who answers is recorded with the signal."""
     given: LinkAnswer = await _held(call, LinkAnswer)
@@ -144,23 +143,23 @@ async def answer_waitpoint(call: Call) -> Response:
         if asked is None:
             raise _not_valid()
         payload = form_payload(asked.payload_schema, given.form, approved=given.approved)
-    outcome = await _delivered(
-        call,
-        DeliverSignalArgs(
-            execution_id=given.execution_id,
-            waitpoint_id=given.waitpoint_id,
-            signal_id=new_signal_id(),
-            signal_name=given.name,
-            signal_category=CATEGORY,
-            source_type=SOURCE,
-            source_identity=given.who,
-            payload=payload,
-            payload_encoding=encoding,
-            idempotency_key=f"{SOURCE}:{hashlib.sha256(given.token.encode()).hexdigest()[:BY_LINK_CHARS]}",
-            waitpoint_token=WaitpointToken(given.token),
-        ),
+    signal = DeliverSignalArgs(
+        execution_id=given.execution_id,
+        waitpoint_id=given.waitpoint_id,
+        signal_id=new_signal_id(),
+        signal_name=given.name,
+        signal_category=CATEGORY,
+        source_type=SOURCE,
+        source_identity=given.who,
+        payload=payload,
+        payload_encoding=encoding,
+        idempotency_key=f"{SOURCE}:{hashlib.sha256(given.token.encode()).hexdigest()[:BY_LINK_CHARS]}",
+        waitpoint_token=WaitpointToken(given.token),
     )
-    return received(outcome)
+    try:
+        return received(await call.execute(signal))
+    except (errors.NotFound, errors.MissingToken, errors.InvalidToken, errors.TokenExpired) as error:
+        raise _not_valid() from error  # without a good token nobody learns what there is
 
 
 def received(outcome: DeliverSignalResult) -> Response:
@@ -168,18 +167,6 @@ def received(outcome: DeliverSignalResult) -> Response:
     effect = None if isinstance(outcome, SignalDuplicate) else outcome.effect
     told = Received(duplicate=effect is None, effect=effect)
     return Response(msgspec.json.encode(told), media_type=JSON, headers=NO_STORE)
-
-
-async def _delivered(call: Call, signal: DeliverSignalArgs) -> DeliverSignalResult:
-    """What became of the signal. Without a good token nobody learns what there is.
-
-    Raises:
-        Refused: there is no such waitpoint, or the token is not its own.
-    """
-    try:
-        return await call.execute(signal)
-    except (errors.NotFound, errors.MissingToken, errors.InvalidToken, errors.TokenExpired) as error:
-        raise _not_valid() from error
 
 
 def _file(ending: str) -> Response:
@@ -192,9 +179,7 @@ async def _held(call: Call, kind: type[Any]) -> Any:
     Raises:
         Refused: it is no JSON, or names nothing that could be a waitpoint.
     """
-    if call.content_type() != JSON:
-        raise refused(415, f"send Content-Type: {JSON}")
-    held = unpack(await call.body(), kind, JSON)
+    held = await call.document(kind)
     try:
         held.execution_id = parse_any_execution_id(held.execution_id)
         held.waitpoint_id = parse_uuid(held.waitpoint_id, "waitpoint_id")

@@ -11,12 +11,11 @@ from flowfabric import errors
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.events import FROM_NOW, FROM_START, Family, TailEventsArgs
 from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
-from flowfabric.contracts.schema import Form
 from flowfabric.following import ExecutionPlace
 from flowfabric.server.access import Role
 from flowfabric.server.live import LiveResponse
 from flowfabric.server.routes.streams import attempt_index_of
-from flowfabric.server.routing import EventText, Parameter, route, text
+from flowfabric.server.routing import Answer, EventText, Parameter, plain_route, text
 from flowfabric.server.sources import (
     EventSource,
     ExecutionSource,
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
     from flowfabric.server.calls import Call
     from flowfabric.server.live import Source
 
-LAST_EVENT_ID = "last-event-id"
 FAMILIES = Parameter(
     "the kinds of events, separated by commas; all of them when absent",
     {"type": "string", "pattern": f"^({'|'.join(Family)})(,({'|'.join(Family)}))*$"},
@@ -46,28 +44,21 @@ LOG_QUERY = {
 AFTER = text("the place to go on behind, as in Last-Event-ID: start, or the id of the last message")
 
 
-@route(
-    "GET",
-    "/v1/live/events",
-    Role.READ,
-    statuses={200: EventText, 204: None},
-    form=Form.PLAIN,
-    query={**LOG_QUERY, "after": AFTER},
-)
+def _stream(path: str, query: dict[str, Parameter]) -> Callable[[Answer], Answer]:
+    statuses = {200: EventText, 204: None}
+    return plain_route(
+        "GET", f"/v1/live/{path}", Role.READ, statuses=statuses, query=query | {"after": AFTER}
+    )
+
+
+@_stream("events", LOG_QUERY)
 async def follow_events(call: Call) -> Response:
     """Follow the log of events, from now on or from a place."""
     asked = log_asked(call)
     return await followed(call, lambda place: EventSource(call, replace(asked, after=place or FROM_NOW)))
 
 
-@route(
-    "GET",
-    "/v1/live/executions/{execution_id}",
-    Role.READ,
-    statuses={200: EventText, 204: None},
-    form=Form.PLAIN,
-    query={"families": FAMILIES, "after": AFTER},
-)
+@_stream("executions/{execution_id}", {"families": FAMILIES})
 async def follow_execution(call: Call) -> Response:
     """Follow an execution's life: state, progress, notes, steps, events and frames, until it ends."""
     execution_id, families = call.path_id("execution_id"), families_of(call)
@@ -78,14 +69,7 @@ async def follow_execution(call: Call) -> Response:
     return await followed(call, from_place)
 
 
-@route(
-    "GET",
-    "/v1/live/executions/{execution_id}/attempts/{attempt_index}",
-    Role.READ,
-    statuses={200: EventText, 204: None},
-    form=Form.PLAIN,
-    query={"after": AFTER},
-)
+@_stream("executions/{execution_id}/attempts/{attempt_index}", {})
 async def follow_attempt(call: Call) -> Response:
     """Follow the frames of one attempt until its stream is closed."""
     execution_id, attempt_index = call.path_id("execution_id"), attempt_index_of(call)
@@ -97,14 +81,7 @@ async def follow_attempt(call: Call) -> Response:
     return await followed(call, from_place)
 
 
-@route(
-    "GET",
-    "/v1/live/flows/{flow_id}",
-    Role.READ,
-    statuses={200: EventText, 204: None},
-    form=Form.PLAIN,
-    query={"families": FAMILIES, "after": AFTER},
-)
+@_stream("flows/{flow_id}", {"families": FAMILIES})
 async def follow_flow(call: Call) -> Response:
     """Follow a flow and its members until it has ended, from now on or from a place."""
     flow_id, families = call.path_id("flow_id"), families_of(call)
@@ -122,17 +99,15 @@ def log_asked(call: Call) -> TailEventsArgs:
         InvalidInput: an id, a tag or a kind is none.
     """
     execution_id, flow_id, tag = call.query("execution_id"), call.query("flow_id"), call.query("tag")
+    key, equals, value = (tag or "").partition("=")
+    if tag and not (key and equals):
+        raise errors.InvalidInput(field="tag", value=repr(tag[:64]), rule="key=value")
     return TailEventsArgs(
         families=families_of(call),
         execution_id=None if execution_id is None else parse_any_execution_id(execution_id),
         flow_id=None if flow_id is None else parse_uuid(flow_id, "flow_id"),
-        tag=None if tag is None else _tag_of(tag),
+        tag=None if tag is None else (key, value),
     )
-
-
-def cursor_of(call: Call) -> str | None:
-    """The place to go on behind: what a client that comes back says counts more than the address."""
-    return call.request.headers.get(LAST_EVENT_ID) or call.query("after")
 
 
 def families_of(call: Call) -> frozenset[Family]:
@@ -150,13 +125,6 @@ def families_of(call: Call) -> frozenset[Family]:
         ) from error
 
 
-def _tag_of(text: str) -> tuple[str, str]:
-    key, equals, value = text.partition("=")
-    if not (key and equals):
-        raise errors.InvalidInput(field="tag", value=repr(text[:64]), rule="key=value")
-    return key, value
-
-
 async def followed(call: Call, source_from: Callable[[str | None], Source]) -> Response:
     """The answer that follows a source from the place that was asked for.
 
@@ -166,11 +134,13 @@ async def followed(call: Call, source_from: Callable[[str | None], Source]) -> R
         Refused: too many are followed already, or the server is shutting down.
         FlowFabricError: the source cannot be read from this place.
     """
-    place = cursor_of(call)
+    # What a client says that comes back counts more than the address.
+    place = call.request.headers.get("last-event-id") or call.query("after")
     if place == END:
         return Response(status_code=204)
     source = source_from(place)
     first = await source.look(0)
-    call.service.require_live_slot(call.slot.tenant)
+    call.service.require_open()
+    call.service.live_streams.require(call.slot.tenant)
     call.slot.wait()
     return LiveResponse(source, first, call.service, call.slot.tenant)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Unpack
 
 import msgspec
 from starlette.responses import Response
@@ -19,22 +19,19 @@ from flowfabric.codec import JSON, Unencodable
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
 from flowfabric.contracts.flows import FlowExists
-from flowfabric.contracts.ids import DEFAULT_NAMESPACE, DurationMs, Tags
+from flowfabric.contracts.ids import DurationMs, Tags
 from flowfabric.contracts.policy import policy_from_builtins
 from flowfabric.contracts.runs import ReadRunArgs, RunView
-from flowfabric.contracts.schema import Form
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.topics import ended_topic
 from flowfabric.flow_documents import FlowDocument, build_flow
 from flowfabric.run import ENDED, SAFETY_POLL_MS
 from flowfabric.server.access import Role
-from flowfabric.server.problems import problem_of
-from flowfabric.server.routing import DATA_BODY_BYTES, route, whole_number
+from flowfabric.server.problems import report
+from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, whole_number
 from flowfabric.submissions import Submissions, SubmitOptions
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from flowfabric.server.calls import Call
 
 WAIT_MS_MAX: Final = 30_000
@@ -117,20 +114,18 @@ class GraphDocument(FlowDocument, forbid_unknown_fields=True, kw_only=True):
     idempotency_key: str | None = None
 
 
-@route(
+@plain_route(
     "POST",
     "/v1/runs",
     Role.SUBMIT,
     body=RunDocument,
     statuses={200: RunAnswer, 201: RunAnswer},
-    form=Form.PLAIN,
     query=WAIT,
     body_bytes_max=DATA_BODY_BYTES,
 )
 async def submit_run(call: Call) -> Response:
     """Submit a run, and wait for its end if asked to."""
-    document = await call.document(RunDocument)
-    [command] = await _commands(call, [document])
+    command = await _creation(call, await call.document(RunDocument))
     _ready_to_wait(call)  # whoever cannot wait is told so before anything is submitted
     outcome = await call.execute(command)
     duplicate = isinstance(outcome, ExecutionDuplicate)
@@ -138,19 +133,18 @@ async def submit_run(call: Call) -> Response:
     return call.answer(_answer(view, duplicate=duplicate), 200 if duplicate else 201)
 
 
-@route("GET", "/v1/runs/{execution_id}", Role.READ, statuses={200: RunAnswer}, form=Form.PLAIN, query=WAIT)
+@plain_route("GET", "/v1/runs/{execution_id}", Role.READ, answers=RunAnswer, query=WAIT)
 async def read_run(call: Call) -> Response:
     """Read how a run stands, and wait for its end if asked to."""
     return call.answer(_answer(await _awaited(call, call.path_id("execution_id"))))
 
 
-@route(
+@plain_route(
     "POST",
     "/v1/runs/batch",
     Role.SUBMIT,
     body=ManyRuns,
-    statuses={200: ManySubmitted},
-    form=Form.PLAIN,
+    answers=ManySubmitted,
     body_bytes_max=DATA_BODY_BYTES,
 )
 async def submit_runs(call: Call) -> Response:
@@ -158,18 +152,25 @@ async def submit_runs(call: Call) -> Response:
     asked = (await call.document(ManyRuns)).runs
     if len(asked) > RUNS_MAX:
         raise errors.InvalidInput(field="runs", rule=f"at most {RUNS_MAX} runs")
-    commands = await _commands(call, asked)
+    commands = [await _creation(call, document, position) for position, document in enumerate(asked)]
     outcomes = await call.engine.execute_many(commands, namespace=call.namespace, actor=call.principal.name)
-    return call.answer(ManySubmitted([_submitted(outcome) for outcome in outcomes]))
+    answers = []
+    for outcome in outcomes:
+        if isinstance(outcome, Exception):  # never raised: the runs beside it may have been submitted
+            problem = report(outcome, "a submission", log_known=False)
+            answers.append(Submitted(problem.status, problem=problem.body))
+        else:
+            duplicate = isinstance(outcome, ExecutionDuplicate)
+            answers.append(Submitted(200 if duplicate else 201, outcome.execution_id, duplicate))
+    return call.answer(ManySubmitted(answers))
 
 
-@route(
+@plain_route(
     "POST",
     "/v1/graphs",
     Role.SUBMIT,
     body=GraphDocument,
     statuses={200: GraphAnswer, 201: GraphAnswer},
-    form=Form.PLAIN,
     query={"validate": whole_number("1: only say whether it could be submitted", 0, 1)},
     body_bytes_max=DATA_BODY_BYTES,
 )
@@ -179,10 +180,12 @@ async def submit_graph(call: Call) -> Response:
     key = _key_of(call, document.idempotency_key)
     try:
         flow = build_flow(document, call.principal.name)
-        submissions = Submissions({}, _namespace(call))
+        submissions = Submissions({}, call.own_namespace)
         command, ids = await flow.command(call.engine, submissions, key)
+    except errors.FlowFabricError:
+        raise
     except (ValueError, TypeError) as error:
-        raise _no_document(error) from error
+        raise errors.InvalidInput(field="body", rule=str(error)[:1_000]) from error
     if call.query_number("validate", 0, 1):
         check(command)
         return call.answer(GraphAnswer("", dict.fromkeys(ids, "")))
@@ -190,16 +193,6 @@ async def submit_graph(call: Call) -> Response:
     duplicate = isinstance(outcome, FlowExists)
     answer = GraphAnswer(outcome.flow_id, ids, duplicate=duplicate)
     return call.answer(answer, 200 if duplicate else 201)
-
-
-def _no_document(error: Exception) -> errors.FlowFabricError:
-    if isinstance(error, errors.FlowFabricError):
-        return error
-    return errors.InvalidInput(field="body", rule=str(error)[:1_000])
-
-
-def _namespace(call: Call) -> str:
-    return call.namespace or DEFAULT_NAMESPACE
 
 
 def _key_of(call: Call, key: str | None, place: int = 0) -> str | None:
@@ -216,42 +209,35 @@ def _key_of(call: Call, key: str | None, place: int = 0) -> str | None:
     return f"request:{hashlib.sha256(asked.encode()).hexdigest()}/{place}"
 
 
-async def _commands(call: Call, documents: Sequence[RunDocument]) -> list[CreateExecutionArgs]:
-    """The commands that submit some runs.
-
-    Raises:
-        InvalidInput: an input cannot be stored, or is given twice.
-    """
-    submissions = Submissions({}, _namespace(call))
-    made: list[CreateExecutionArgs] = []
-    for place, document in enumerate(documents):
-        if document.input is not None and document.input_base64 is not None:
-            raise errors.InvalidInput(field="input", rule="one of input and input_base64")
-        value = document.input if document.input_base64 is None else document.input_base64
-        try:
-            [command] = await submissions.creations(
-                call.engine, document.kind, [value], _options(call, document, place)
-            )
-        except Unencodable as error:
-            raise errors.InvalidInput(field="input", rule=str(error)) from error
-        made.append(msgspec.structs.replace(command, execution_deadline_at=document.execution_deadline_at))
-    return made
-
-
-def _options(call: Call, document: RunDocument, place: int) -> SubmitOptions:
-    return SubmitOptions(
-        lane=document.lane,
-        priority=document.priority,
-        idempotency_key=_key_of(call, document.idempotency_key, place),
+async def _creation(call: Call, document: RunDocument, position: int = 0) -> CreateExecutionArgs:
+    """The command that submits a run."""
+    if document.input is not None and document.input_base64 is not None:
+        raise errors.InvalidInput(field="input", rule="one of input and input_base64")
+    command = await submission_of(
+        call,
+        document,
+        document.input if document.input_base64 is None else document.input_base64,
+        idempotency_key=_key_of(call, document.idempotency_key, position),
         delay=None if document.delay_ms is None else document.delay_ms / 1_000,
-        tags=document.tags,
         policy=policy_from_builtins(document.policy),
-        budgets=document.budgets,
-        quota=document.quota,
-        quota_key=document.quota_key,
         key_window=None if document.key_window_ms is None else document.key_window_ms / 1_000,
         creator=call.principal.name,
     )
+    return msgspec.structs.replace(command, execution_deadline_at=document.execution_deadline_at)
+
+
+async def submission_of(
+    call: Call, document: Any, value: Any, **options: Unpack[SubmitOptions]
+) -> CreateExecutionArgs:
+    """The command that submits a value, as the document of a run or of a schedule says."""
+    for name in ("lane", "priority", "tags", "budgets", "quota", "quota_key"):
+        options[name] = getattr(document, name)
+    submissions = Submissions({}, call.own_namespace)
+    try:
+        [command] = await submissions.creations(call.engine, document.kind, [value], options)
+    except Unencodable as error:
+        raise errors.InvalidInput(field="input", rule=str(error)) from error
+    return command
 
 
 async def _awaited(call: Call, execution_id: str) -> RunView:
@@ -296,23 +282,8 @@ def _answer(view: RunView, *, duplicate: bool = False) -> RunAnswer:
         completed_at=view.completed_at,
     )
     if view.public_state is PublicState.COMPLETED and view.result is not None:
-        _put_result(answer, view.result, view.result_encoding)
+        answer.result_base64 = view.result
+        if view.result_encoding in (None, JSON):
+            with suppress(ValueError, msgspec.DecodeError, RecursionError):  # NaN, or another client's bytes
+                answer.result, answer.result_base64 = msgspec.json.decode(view.result), None
     return answer
-
-
-def _put_result(answer: RunAnswer, result: bytes, encoding: str | None) -> None:
-    """Put a result into an answer: as JSON if it is that, else as base64. NaN is no JSON."""
-    answer.result_base64 = result
-    if encoding in (None, JSON):
-        with suppress(ValueError):  # such as a damaged payload of another client
-            answer.result, answer.result_base64 = msgspec.json.decode(result), None
-
-
-def _submitted(outcome: Any) -> Submitted:
-    if isinstance(outcome, errors.FlowFabricError):
-        problem = problem_of(outcome)
-        return Submitted(problem.status, problem=problem.body)
-    if isinstance(outcome, Exception):
-        raise outcome
-    duplicate = isinstance(outcome, ExecutionDuplicate)
-    return Submitted(200 if duplicate else 201, outcome.execution_id, duplicate)

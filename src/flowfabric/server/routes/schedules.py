@@ -5,14 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from msgspec.structs import asdict
 from starlette.responses import Response
 
-from flowfabric import errors
-from flowfabric.codec import Unencodable
-from flowfabric.contracts.ids import DEFAULT_NAMESPACE, Name, Tags, Text, TimestampMs
+from flowfabric.contracts.ids import Name, Tags, Text, TimestampMs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.schedules import (
-    BackfillQueued,
     BackfillScheduleArgs,
     ChangeScheduleArgs,
     CreateScheduleArgs,
@@ -21,21 +19,24 @@ from flowfabric.contracts.schedules import (
     ListSchedulesArgs,
     PauseScheduleArgs,
     ResumeScheduleArgs,
-    ScheduledRun,
     ScheduleInfo,
     SchedulesPage,
     ScheduleTiming,
     ScheduleUpdated,
     TriggerScheduleArgs,
 )
-from flowfabric.contracts.schema import Form
+from flowfabric.core.registry import result_type_of
 from flowfabric.server.access import Role
-from flowfabric.server.routing import EXECUTION_BODY_BYTES, Answer, route, text, whole_number
-from flowfabric.submissions import Submissions, SubmitOptions
+from flowfabric.server.routes.runs import submission_of
+from flowfabric.server.routing import (
+    CURSOR,
+    EXECUTION_BODY_BYTES,
+    plain_route,
+    text,
+    whole_number,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from flowfabric.server.calls import Call
 
 
@@ -83,16 +84,12 @@ class BackfillDocument(ScheduleReason):
     end: TimestampMs
 
 
-@route(
+@plain_route(
     "GET",
     "/v1/schedules",
     Role.READ,
-    statuses={200: SchedulesPage},
-    form=Form.PLAIN,
-    query={
-        "cursor": text("the next_cursor of the page before"),
-        "limit": whole_number("how many at most", 1, PAGE_ROWS_MAX),
-    },
+    answers=SchedulesPage,
+    query={"cursor": CURSOR, "limit": whole_number("how many at most", 1, PAGE_ROWS_MAX)},
 )
 async def list_schedules(call: Call) -> Response:
     """List schedules by name."""
@@ -100,51 +97,36 @@ async def list_schedules(call: Call) -> Response:
     return call.answer(await call.execute(ListSchedulesArgs(cursor=call.query("cursor"), limit=limit)))
 
 
-@route(
+@plain_route(
     "POST",
     "/v1/schedules",
     Role.OPERATOR,
     Role.WORKER,
     body=ScheduleDocument,
     statuses={200: ScheduleUpdated, 201: ScheduleUpdated},
-    form=Form.PLAIN,
     body_bytes_max=EXECUTION_BODY_BYTES,
 )
 async def create_schedule(call: Call) -> Response:
     """Create a schedule; the same again changes nothing."""
-    asked, namespace = await call.document(ScheduleDocument), call.namespace or DEFAULT_NAMESPACE
-    options = SubmitOptions(
-        lane=asked.lane,
-        priority=asked.priority,
-        tags=asked.tags,
-        budgets=asked.budgets,
-        quota=asked.quota,
-        quota_key=asked.quota_key,
-    )
-    try:
-        [submission] = await Submissions({}, namespace).creations(
-            call.engine, asked.kind, [asked.input], options
-        )
-    except Unencodable as error:
-        raise errors.InvalidInput(field="input", rule=str(error)) from error
+    asked, namespace = await call.document(ScheduleDocument), call.own_namespace
+    submission = await submission_of(call, asked, asked.input)
     outcome = await call.execute(
         CreateScheduleArgs(namespace=namespace, name=asked.name, timing=asked.timing(), submission=submission)
     )
     return call.answer(outcome, 201 if outcome.changed else 200)
 
 
-@route("GET", SCHEDULE, Role.READ, statuses={200: ScheduleInfo}, form=Form.PLAIN)
+@plain_route("GET", SCHEDULE, Role.READ, answers=ScheduleInfo)
 async def read_schedule(call: Call) -> Response:
     """Read a schedule: its next times, its last runs, and what was missed or skipped."""
     return call.answer(await call.execute(DescribeScheduleArgs(**_named(call))))
 
 
-@route(
+@plain_route(
     "DELETE",
     SCHEDULE,
     Role.OPERATOR,
-    statuses={200: ScheduleUpdated},
-    form=Form.PLAIN,
+    answers=ScheduleUpdated,
     query={"reason": text("why, for the operators' log")},
 )
 async def delete_schedule(call: Call) -> Response:
@@ -154,49 +136,26 @@ async def delete_schedule(call: Call) -> Response:
     )
 
 
-def _verb(name: str, body: type, outcome: type) -> Callable[[Answer], Answer]:
-    return route(
-        "POST", f"{SCHEDULE}/{name}", Role.OPERATOR, body=body, statuses={200: outcome}, form=Form.PLAIN
-    )
-
-
-@_verb("pause", ScheduleReason, ScheduleUpdated)
-async def pause_schedule(call: Call) -> Response:
-    """Submit nothing until the schedule is resumed."""
-    return call.answer(await call.execute(PauseScheduleArgs(**_named(call), reason=await _reason(call))))
-
-
-@_verb("resume", ScheduleReason, ScheduleUpdated)
-async def resume_schedule(call: Call) -> Response:
-    """End the pause of a schedule."""
-    return call.answer(await call.execute(ResumeScheduleArgs(**_named(call), reason=await _reason(call))))
-
-
-@_verb("trigger", ScheduleReason, ScheduledRun)
-async def trigger_schedule(call: Call) -> Response:
-    """Submit one run of a schedule now."""
-    return call.answer(await call.execute(TriggerScheduleArgs(**_named(call), reason=await _reason(call))))
-
-
-@_verb("backfill", BackfillDocument, BackfillQueued)
-async def backfill_schedule(call: Call) -> Response:
-    """Run past times of a schedule that have not run, one after another."""
-    span = await call.document(BackfillDocument)
-    command = BackfillScheduleArgs(**_named(call), start=span.start, end=span.end, reason=span.reason)
-    return call.answer(await call.execute(command))
-
-
-@_verb("change", ScheduleChange, ScheduleUpdated)
-async def change_schedule(call: Call) -> Response:
-    """Give a schedule other times from now on."""
-    change = await call.document(ScheduleChange)
-    command = ChangeScheduleArgs(**_named(call), timing=change.timing(), reason=change.reason)
-    return call.answer(await call.execute(command))
-
-
 def _named(call: Call) -> dict[str, str]:
-    return {"namespace": call.namespace or DEFAULT_NAMESPACE, "name": call.path("name")}
+    return {"namespace": call.own_namespace, "name": call.path("name")}
 
 
-async def _reason(call: Call) -> str:
-    return (await call.document(ScheduleReason)).reason
+def _verb(name: str, kind: Any, body: type[Any], summary: str) -> None:
+    """Register the route of a command whose fields are the schedule's name and those of the body."""
+
+    async def answer(call: Call) -> Response:
+        given = await call.document(body)
+        fields = (
+            {"timing": given.timing(), "reason": given.reason} if body is ScheduleChange else asdict(given)
+        )
+        return call.answer(await call.execute(kind(**_named(call), **fields)))
+
+    answer.__name__, answer.__doc__ = f"{name}_schedule", summary
+    plain_route("POST", f"{SCHEDULE}/{name}", Role.OPERATOR, body=body, answers=result_type_of(kind))(answer)
+
+
+_verb("pause", PauseScheduleArgs, ScheduleReason, "Submit nothing until the schedule is resumed.")
+_verb("resume", ResumeScheduleArgs, ScheduleReason, "End the pause of a schedule.")
+_verb("trigger", TriggerScheduleArgs, ScheduleReason, "Submit one run of a schedule now.")
+_verb("backfill", BackfillScheduleArgs, BackfillDocument, "Run past times that have not run, one by one.")
+_verb("change", ChangeScheduleArgs, ScheduleChange, "Give a schedule other times from now on.")

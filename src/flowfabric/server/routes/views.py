@@ -63,7 +63,7 @@ from flowfabric.server.access import Role
 from flowfabric.server.permissions import roles_for
 from flowfabric.server.problems import refused
 from flowfabric.server.routes.live import LOG_QUERY, log_asked
-from flowfabric.server.routing import PATH_FIELD, Parameter, route, text, whole_number
+from flowfabric.server.routing import CURSOR, PATH_FIELD, Parameter, plain_route, text, whole_number
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
@@ -74,11 +74,15 @@ T = TypeVar("T")
 _BETWEEN_TAGS: Final = re.compile(r",(?=\w+\.[\w.]+=)")
 _LISTS: Final = (frozenset, tuple)
 PAGE_ROWS: Final = 100
-
-
-def form_wanted(call: Call) -> str:
-    """The form that the client prefers; JSON unless it asks for msgpack."""
-    return MSGPACK if MSGPACK in call.request.headers.get("accept", "") else JSON
+_MEANINGS: Final = {
+    "cursor": CURSOR.summary,
+    "limit": "rows",
+    "since": "a duration before now, such as 6h, a time in ISO 8601, or milliseconds since 1970",
+    "changed_after": "like since, for the latest change of state",
+    "reason": "a part of the reason",
+    "families": "the kinds of events, separated by commas",
+}
+"""What query parameters mean whose names do not say it."""
 
 
 def answered(call: Call, outcome: Any) -> Response:
@@ -89,7 +93,7 @@ def answered(call: Call, outcome: Any) -> Response:
     """
     if outcome is None:
         raise refused(404, "not found")
-    form = form_wanted(call)
+    form = MSGPACK if MSGPACK in call.request.headers.get("accept", "") else JSON
     return Response(pack(outcome, form), media_type=form, headers={"Vary": "Accept"})
 
 
@@ -113,51 +117,27 @@ def view(path: str, kind: type[Command[Any]], summary: str, **defaults: Any) -> 
         asked = [field for field in asked if field.name not in ("filter", "tags")]
 
     async def answer(call: Call) -> Response:
-        told: dict[str, Any] = {name: _read(name, _path_part(call, name), hints[name]) for name in in_path}
-        for field in asked:
-            value = call.request.query_params.get(field.name)
-            if value is not None:
-                told[field.name] = _read(field.name, value, hints[field.name])
+        query = call.request.query_params
+        texts = {name: call.path_id(name) if name.endswith("_id") else call.path(name) for name in in_path}
+        texts |= {field.name: query[field.name] for field in asked if field.name in query}
+        fields = {name: _read(name, value, hints[name]) for name, value in texts.items()}
         if "namespace" in hints:
-            told["namespace"] = call.namespace
+            fields["namespace"] = call.namespace
         if conditions:
-            told["filter"] = {name: told.pop(name) for name in conditions if name in told}
-            told["filter"]["tags"] = _tags(call.request.query_params.get("tag"))
-        return answered(call, await call.execute(made(kind, defaults | told)))
+            fields["filter"] = {name: fields.pop(name) for name in conditions if name in fields}
+            fields["filter"]["tags"] = _tags(query.get("tag"))
+        return answered(call, await call.execute(made(kind, defaults | fields)))
 
     answer.__name__ = f"view_{operation_name(kind)}"
     answer.__doc__ = summary
-    schemas = Schemas(Form.PLAIN)
-    route(
-        "GET",
-        path,
-        *roles_for(operation_name(kind)),
-        statuses={200: _without_none(result_type_of(kind))},
-        form=Form.PLAIN,
-        query={
-            field.name: Parameter(
-                _words(field.name), _query_schema(schemas, hints[field.name]), required=field.required
-            )
-            for field in asked
-        }
-        | ({"tag": text("key=value; several with commas between")} if conditions else {}),
-    )(answer)
-
-
-def _path_part(call: Call, name: str) -> str:
-    return call.path_id(name) if name.endswith("_id") else call.path(name)
-
-
-def _words(name: str) -> str:
-    """What a query parameter is, where its name says it all."""
-    return {
-        "cursor": "the next_cursor of the page before",
-        "limit": "rows",
-        "since": "a duration before now, such as 6h, a time in ISO 8601, or milliseconds since 1970",
-        "changed_after": "like since, for the latest change of state",
-        "reason": "a part of the reason",
-        "families": "the kinds of events, separated by commas",
-    }.get(name, name.removesuffix("_id").replace("_", " "))
+    schemas, parameters = Schemas(Form.PLAIN), {}
+    for field in asked:
+        meaning = _MEANINGS.get(field.name, field.name.removesuffix("_id").replace("_", " "))
+        parameters[field.name] = Parameter(meaning, _query_schema(schemas, hints[field.name]), field.required)
+    if conditions:
+        parameters["tag"] = text("key=value; several with commas between")
+    roles = roles_for(operation_name(kind))
+    plain_route("GET", path, *roles, answers=_present(result_type_of(kind)), query=parameters)(answer)
 
 
 def _tags(given: str | None) -> dict[str, str]:
@@ -169,14 +149,14 @@ def _tags(given: str | None) -> dict[str, str]:
     return tags
 
 
-def made(kind: type[T], told: dict[str, Any]) -> T:
+def made(kind: type[T], fields: dict[str, Any], *, strict: bool = True) -> T:
     """The command or document with these fields.
 
     Raises:
         InvalidInput: they do not describe one.
     """
     try:
-        return msgspec.convert(told, kind)
+        return msgspec.convert(fields, kind, strict=strict)
     except msgspec.ValidationError as error:
         raise refusal_of(error) from error
 
@@ -212,15 +192,6 @@ def _query_schema(schemas: Schemas, hint: Any) -> dict[str, Any]:
         return {"type": "string"}
     members = [member for member in get_args(plain) if member is not NoneType]
     return schemas.of(members[-1]) if NoneType in get_args(plain) or hint == Since else schemas.of(hint)
-
-
-def _without_none(result: Any) -> Any:
-    """What a read answers with when there is something."""
-    members = get_args(result)
-    if NoneType not in members:
-        return result
-    [found, *_] = [member for member in members if member is not NoneType]
-    return found
 
 
 EXECUTION: Final = "/v1/view/executions/{execution_id}"
@@ -265,12 +236,11 @@ view("/v1/view/quotas/{quota_policy_id}/keys", ListQuotaKeysArgs, "List the busi
 view("/v1/view/keys", ListWaitpointHmacKidsArgs, "List the ids of the keys that sign waitpoint tokens.")
 
 
-@route(
+@plain_route(
     "GET",
     f"{FLOW}/members/{{execution_id}}/edges",
     Role.READ,
-    statuses={200: EdgeList},
-    form=Form.PLAIN,
+    answers=EdgeList,
     query={"direction": Parameter("in, the default, or out", {"type": "string", "enum": ["in", "out"]})},
 )
 async def view_edges(call: Call) -> Response:
@@ -283,12 +253,11 @@ async def view_edges(call: Call) -> Response:
     return answered(call, await call.execute(asked))
 
 
-@route(
+@plain_route(
     "GET",
     "/v1/view/events",
     Role.READ,
-    statuses={200: EventsPage},
-    form=Form.PLAIN,
+    answers=EventsPage,
     query={
         **LOG_QUERY,
         "after": text("the next_cursor of the page before; absent, all that are kept"),

@@ -4,7 +4,7 @@
 its pages and their actions, and templates of the same name. Nothing is kept in the server's memory.
 """
 
-from flowfabric.server.ui import (
+from flowfabric.server.ui import (  # noqa: F401 - importing them registers their routes
     budgets,
     bulk,
     execution,
@@ -17,15 +17,4 @@ from flowfabric.server.ui import (
 )
 from flowfabric.server.ui.app import WebPage
 
-__all__ = [
-    "WebPage",
-    "budgets",
-    "bulk",
-    "execution",
-    "executions",
-    "flows",
-    "inbox",
-    "lanes",
-    "overview",
-    "schedules",
-]
+__all__ = ["WebPage"]

@@ -1,11 +1,10 @@
-"""The middleware that answers ``/`` and everything below ``/ui``, and signing in.
+"""The router of everything below ``/ui``, and signing in.
 
 The page has its own way in: a cookie opens nothing of the API, and a bearer token nothing here.
 """
 
 from __future__ import annotations
 
-import logging
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
@@ -13,11 +12,10 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route as StarletteRoute
 from starlette.routing import Router
 
-from flowfabric import errors
 from flowfabric.contracts.reads import ServerTimeArgs
-from flowfabric.server.access import NOBODY, role_missing
+from flowfabric.server.access import NOBODY
 from flowfabric.server.calls import NO_STORE, SLOT
-from flowfabric.server.problems import Refused, refused
+from flowfabric.server.problems import refused
 from flowfabric.server.ui.assets import serve_asset
 from flowfabric.server.ui.routing import ROUTES, describe_error, route
 from flowfabric.server.ui.sessions import (
@@ -32,12 +30,10 @@ from flowfabric.server.watching import TEMPLATE
 
 if TYPE_CHECKING:
     from starlette.requests import Request
-    from starlette.types import ASGIApp, Receive, Scope, Send
 
     from flowfabric.server.routing import Route
     from flowfabric.server.service import Service
 
-log = logging.getLogger("flowfabric.server")
 
 POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
@@ -46,28 +42,14 @@ POLICY: Final = (
 
 
 class WebPage:
-    """Serves the web page, and passes every other request on."""
+    """Serves the web page."""
 
-    def __init__(self, app: ASGIApp, service: Service) -> None:
-        self._app = app
+    def __init__(self, service: Service) -> None:
         self._service = service
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer the request if it is for the page."""
-        path = scope["path"] if scope["type"] == "http" else ""
-        if path in ("/", "/ui"):
-            await RedirectResponse("/ui/", 303)(scope, receive, send)
-        elif path.startswith("/ui/"):
-            try:
-                await self._router(scope, receive, send)
-            finally:
-                if SLOT in scope:
-                    scope[SLOT].release()
-        else:
-            await self._app(scope, receive, send)
-
     @cached_property
-    def _router(self) -> Router:
+    def router(self) -> Router:
+        """The routes of the page, made at the first visit."""
         rows = sorted(ROUTES, key=lambda row: row.path.endswith(":path}"))
         return Router([StarletteRoute("/ui/static/{name:path}", serve_asset), *map(self._served, rows)])
 
@@ -77,12 +59,9 @@ class WebPage:
             visit = Visit(request, row, self._service, NOBODY)
             try:
                 response = await _admit(visit)
-            except (errors.FlowFabricError, Refused) as error:
-                status, problem = describe_error(error)
+            except Exception as error:  # noqa: BLE001 - it is logged, and answered
+                status, problem = describe_error(visit, error)
                 response = visit.render("error", status, status=status, problem=problem)
-            except Exception:
-                log.exception("%s %s failed unexpectedly", row.method, row.path)
-                response = visit.render("error", 500, status=500, problem="The server's log says why.")
             response.headers.update({"Content-Security-Policy": POLICY, **NO_STORE})
             return response
 
@@ -102,10 +81,9 @@ async def _admit(visit: Visit) -> Response:
                 visit.url("sign-in", back=visit.back if request.method == "POST" else visit.here()), 303
             )
         visit.principal = request.scope["principal"] = principal
-        if not principal.may(roles):
-            if visit.route.path == "/ui/":  # a token that only answers questions
-                return RedirectResponse(visit.url("inbox"), 303)
-            raise role_missing(roles)
+        if visit.route.path == "/ui/" and not principal.may(roles):  # a token that only answers questions
+            return RedirectResponse(visit.url("inbox"), 303)
+        principal.require(roles)
         request.scope[SLOT] = visit.service.slot_for(principal)
         visit.now = (await visit.engine.execute(ServerTimeArgs())).now_ms
     if request.method == "POST":

@@ -7,6 +7,7 @@ import msgspec
 from flowfabric.contracts.bulk import (
     BulkAct,
     BulkState,
+    BulkView,
     DescribeBulkArgs,
     PreviewBulkArgs,
     StartBulkArgs,
@@ -73,14 +74,14 @@ async def _bulk_dialog(visit: Visit, what: BulkAct, text: str) -> Dialog:
     )
 
 
-async def _progress(visit: Visit) -> object:
+async def _progress(visit: Visit) -> BulkView:
     return await visit.read(DescribeBulkArgs(bulk_id=visit.path_id("bulk_id")))
 
 
 @page("bulk/{bulk_id}", "bulk", "describe_bulk", probe=_progress)
 async def bulk(visit: Visit) -> Context:
     """Read how far a bulk action is, and what it was refused."""
-    found = await visit.read(DescribeBulkArgs(bulk_id=visit.path_id("bulk_id")))
+    found = await _progress(visit)
     return {
         "bulk": found,
         "conditions": msgspec.to_builtins(found.filter),
@@ -91,7 +92,7 @@ async def bulk(visit: Visit) -> Context:
 @action("bulk/{bulk_id}/stop", "stop_bulk")
 async def stop(visit: Visit) -> Dialog:
     """Stop a bulk action."""
-    found = await visit.read(DescribeBulkArgs(bulk_id=visit.path_id("bulk_id")))
+    found = await _progress(visit)
 
     async def act(reason: str) -> Said:
         await visit.execute(StopBulkArgs(bulk_id=found.bulk_id, reason=reason))

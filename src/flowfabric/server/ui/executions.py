@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-import msgspec
 from msgspec.structs import replace
 from starlette.responses import RedirectResponse, Response
 
@@ -13,8 +12,8 @@ from flowfabric.contracts.counts import CappedCount, CountStatesArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import parse_any_execution_id
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
-from flowfabric.contracts.packed import refusal_of
 from flowfabric.contracts.reads import ListExecutionSummariesArgs, ListLanesArgs
+from flowfabric.server.routes.views import made
 from flowfabric.server.ui.formats import STATES, total
 from flowfabric.server.ui.lanes import WORKERS
 from flowfabric.server.ui.routing import Context, page, route
@@ -55,10 +54,7 @@ def filter_of(visit: Visit) -> ExecutionFilter:
         fields["tags"] = {key: value}
     if fields.get("state") == "retrying":
         fields.update(state=None, retrying=True)
-    try:
-        return msgspec.convert(fields, ExecutionFilter, strict=False)
-    except msgspec.ValidationError as error:
-        raise refusal_of(error) from error
+    return made(ExecutionFilter, fields, strict=False)
 
 
 @page("executions", "executions", "list_execution_summaries")

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, TypeAlias
 
 import msgspec
 from starlette.responses import Response
@@ -13,14 +12,12 @@ from flowfabric import errors
 from flowfabric.contracts.counts import CappedCount, ListFailureReasonsArgs
 from flowfabric.contracts.questions import ListQuestionsArgs
 from flowfabric.server.permissions import roles_for
-from flowfabric.server.problems import Refused, problem_of
+from flowfabric.server.problems import Refused, report
 from flowfabric.server.routes.live import followed
-from flowfabric.server.routing import BODY_BYTES, Answer, Route
+from flowfabric.server.routing import BODY_BYTES, Route
 from flowfabric.server.ui.formats import total
 from flowfabric.server.ui.live import PageSource, Probe, position_of
 from flowfabric.server.ui.visit import Said, Visit
-
-log = logging.getLogger("flowfabric.server")
 
 Context: TypeAlias = dict[str, Any]
 View: TypeAlias = Callable[[Visit], Awaitable[Response]]
@@ -49,16 +46,8 @@ def route(method: str, path: str, operation: str | None) -> Callable[[View], Vie
 
     def register(view: View) -> View:
         roles = frozenset() if operation is None else roles_for(operation)
-        answer = cast("Answer", view)
         ROUTES.append(
-            Route(
-                method=method,
-                path=f"/ui/{path}",
-                roles=roles,
-                answer=answer,
-                summary="",
-                body_bytes_max=BODY_BYTES,
-            )
+            Route(method=method, path=f"/ui/{path}", roles=roles, answer=view, body_bytes_max=BODY_BYTES)
         )
         return view
 
@@ -114,7 +103,7 @@ def action(path: str, operation: str) -> Callable[[Action], Action]:
                 if reason := visit.form.get("reason", "").strip():
                     return visit.go_back(await dialog.act(reason))
             except (errors.FlowFabricError, Refused) as error:
-                status, problem = describe_error(error)
+                status, problem = describe_error(visit, error)
             return visit.render(dialog.template, status, dialog=dialog, problem=problem, **dialog.context)
 
         return describe
@@ -122,12 +111,11 @@ def action(path: str, operation: str) -> Callable[[Action], Action]:
     return register
 
 
-def describe_error(error: errors.FlowFabricError | Refused) -> tuple[int, str]:
+def describe_error(visit: Visit, error: Exception) -> tuple[int, str]:
     """The status and the sentence for an error. What a store says about itself goes only to the log."""
-    problem = error.problem if isinstance(error, Refused) else problem_of(error)
-    if problem.is_fault:
-        log.warning("a request of the web page failed: %s", error)
-    return problem.status, problem.body.get("message") or problem.body["error"]
+    problem = report(error, f"{visit.route.method} {visit.route.path}")
+    otherwise = str(error) if isinstance(error, Refused) else "The server's log says why."
+    return problem.status, problem.body.get("message", otherwise)
 
 
 async def _navigation(visit: Visit) -> Context:

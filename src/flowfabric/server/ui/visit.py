@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import inspect
 import re
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -12,13 +13,11 @@ import jinja2
 import msgspec
 from starlette.responses import RedirectResponse, Response
 
-from flowfabric import errors
 from flowfabric.contracts.ids import parse_uuid, short_execution_id
 from flowfabric.contracts.reads import ListLanesArgs
 from flowfabric.core.instants import shown_time
 from flowfabric.engine.layers import operation_name
 from flowfabric.minting import new_uuid4
-from flowfabric.server.access import role_missing
 from flowfabric.server.calls import Call
 from flowfabric.server.permissions import roles_for
 from flowfabric.server.problems import refused
@@ -52,23 +51,13 @@ class Visit(Call):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
+        self._namespace_named = self.query("ns")
+        self.request_id = None
+        """The id that a form was rendered with, so that sending it twice acts once."""
         self.now = 0
         """The store's clock when the request came."""
         self.form: dict[str, str] = {}
         self._reads: dict[str, Any] = {}
-
-    @property
-    def namespace(self) -> str | None:
-        """The token's namespace, or the one in the address; None for all of them."""
-        bound, named = self.principal.namespace, self.query("ns")
-        if bound is not None and named not in (None, bound):
-            raise errors.Unauthorized(f"This token is for the namespace {bound!r} only.")
-        return bound or named
-
-    @property
-    def request_id(self) -> str | None:
-        """The id that a form was rendered with, so that sending it twice acts once."""
-        return self.form.get("request")
 
     @property
     def execution_id(self) -> str:
@@ -86,7 +75,7 @@ class Visit(Call):
         """Read the URL-encoded body into ``form``."""
         self.form = dict(parse_qsl((await self.body()).decode(errors="replace"), keep_blank_values=True))
         if "request" in self.form:
-            self.form["request"] = parse_uuid(self.form["request"], "request")
+            self.request_id = self.form["request"] = parse_uuid(self.form["request"], "request")
 
     # Commands
 
@@ -96,9 +85,7 @@ class Visit(Call):
 
     async def execute(self, command: Command[R]) -> R:
         """Carry out a command, with the roles that it needs over the API."""
-        operation = operation_name(type(command))
-        if not self.may(operation):
-            raise role_missing(roles_for(operation))
+        self.principal.require(roles_for(operation_name(type(command))))
         return await super().execute(command)
 
     async def read(self, command: Command[R | None]) -> R:
@@ -201,21 +188,7 @@ def _templates() -> jinja2.Environment:
         lstrip_blocks=True,
         auto_reload=False,
     )
-    filters = (
-        "amounts",
-        "duration",
-        "look",
-        "number",
-        "payload",
-        "relative",
-        "remarks",
-        "span",
-        "summary",
-        "total",
-        "wall_time",
-    )
-    templates.filters.update(
-        {name: getattr(formats, name) for name in filters}, utc=shown_time, short=short_execution_id
-    )
+    functions = inspect.getmembers(formats, inspect.isfunction)
+    templates.filters.update(functions, utc=shown_time, short=short_execution_id)
     templates.globals.update(asset=asset_url, new_id=new_uuid4, SPANS=formats.SPANS)
     return templates
