@@ -21,6 +21,7 @@ from flowfabric.contracts.schedules import (
     ScheduleInfo,
     TriggerScheduleArgs,
 )
+from flowfabric.core.projection import project
 from flowfabric.core.timetable import local_time
 from flowfabric.submissions import Submissions
 from flowfabric.timing import required_instant_ms, timing_of
@@ -171,21 +172,16 @@ def view_of(info: ScheduleInfo, run_of: Callable[[str], R]) -> ScheduleView[R]:
     """The view of a schedule; ``run_of`` makes its last run of an execution id."""
     timing = info.timing
     upcoming = tuple(local_time(timing, at) for at in info.upcoming)
-    return ScheduleView(
-        name=info.name,
+    return project(
+        ScheduleView,
+        info,
         kind=info.execution_kind,
         when=str(timing),
         overlap=str(timing.overlap),
         catch_up=str(timing.catch_up),
-        jitter=timing.jitter_ms / 1_000,
-        declared=info.declared,
-        paused=info.paused,
-        pause_reason=info.pause_reason,
+        jitter=timing.jitter_ms / 1000,
         next_at=upcoming[0] if upcoming else None,
         upcoming=upcoming,
-        missed=info.missed,
-        skipped=info.skipped,
-        queued=info.queued,
         last_run=run_of(info.runs[0].execution_id) if info.runs else None,
         omissions=tuple(
             Omission(

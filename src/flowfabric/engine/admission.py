@@ -17,14 +17,14 @@ from flowfabric.contracts.quotas import CheckAdmissionArgs
 from flowfabric.core.commands import BlockedForHeadroom, BlockForHeadroomArgs, UnblockWaiterArgs
 from flowfabric.core.records import Budget, Execution, QuotaPolicy, key_for
 from flowfabric.engine.listing import load_records
-from flowfabric.engine.operations import operation
+from flowfabric.engine.operations import decide_one, operation
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from flowfabric.contracts.base import Command
     from flowfabric.core.commands import ClaimCandidateArgs, ClaimCandidateResult
-    from flowfabric.core.records import Key, Record
+    from flowfabric.core.records import Record
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
@@ -52,7 +52,11 @@ async def claim_admitted(
     answers = await engine.execute_many(commands, namespace=envelope.namespace)
     unasked = [place for place, answer in enumerate(answers) if isinstance(answer, errors.AdmissionMissing)]
     if unasked:
-        await _ask_and_claim(engine, commands, answers, unasked, envelope)
+        asking, again = [_question(answers[at]) for at in unasked], [commands[at] for at in unasked]
+        admissions = await engine.execute_many(asking, namespace=envelope.namespace)
+        claimed = await engine.execute_many(again, namespace=envelope.namespace)
+        for place, admission, answer in zip(unasked, admissions, claimed, strict=True):
+            answers[place] = admission if isinstance(admission, Exception) else answer
     refused = [
         BlockForHeadroomArgs(execution_id=command.execution_id, policies=command.policies)
         for command, answer in zip(commands, answers, strict=True)
@@ -73,39 +77,22 @@ async def block_for_headroom(
         for command, answer in zip(commands, answers, strict=True)
         if isinstance(answer, BlockedForHeadroom) and answer.action == "blocked"
     }
+    # A commit rests on a record in another shard with a gap: headroom may have returned in between, and
+    # found nobody who waits.
+    shard_of = engine.store.place_of
+    apart = {one: key for one, key in subjects.items() if shard_of(key) != shard_of(key_for(Execution, one))}
     try:
-        await _look_again(engine, subjects, envelope)
+        found = await load_records(engine.store, list(apart.values()))
+        unblocking = [
+            UnblockWaiterArgs(execution_id=execution_id, waits_for=subject.partition("}:")[2])
+            for (execution_id, subject), record in zip(apart.items(), found, strict=True)
+            if _has_returned(record)
+        ]
+        if unblocking:
+            await engine.execute_many(unblocking, namespace=envelope.namespace)
     except errors.FlowFabricError as error:  # what was claimed beside it must not be lost with it
         log.warning("work that was held back could not be looked at again: %s", error)
     return set(subjects)
-
-
-async def _look_again(engine: Context, held: dict[str, Key], envelope: Envelope) -> None:
-    """Let go what was held back while headroom returned.
-
-    A commit rests on a record in another place of the store with a gap: headroom may have returned
-    in between, and found nobody who waits.
-    """
-    subjects = {
-        execution_id: subject
-        for execution_id, subject in held.items()
-        if _lies_apart(engine, subject, execution_id)
-    }
-    if not subjects:
-        return
-    found = await load_records(engine.store, list(subjects.values()))
-    letting_go = [
-        UnblockWaiterArgs(execution_id=execution_id, waits_for=subject.partition("}:")[2])
-        for (execution_id, subject), record in zip(subjects.items(), found, strict=True)
-        if _has_returned(record)
-    ]
-    if letting_go:
-        await engine.execute_many(letting_go, namespace=envelope.namespace)
-
-
-def _lies_apart(engine: Context, subject: Key, execution_id: str) -> bool:
-    place_of = engine.store.place_of
-    return place_of(subject) != place_of(key_for(Execution, execution_id))
 
 
 def _has_returned(record: Record | None) -> bool:
@@ -113,21 +100,6 @@ def _has_returned(record: Record | None) -> bool:
     if isinstance(record, QuotaPolicy):
         return not record.waiting
     return isinstance(record, Budget) and record.closed_at is None
-
-
-async def _ask_and_claim(
-    engine: Context,
-    commands: Sequence[ClaimCandidateArgs],
-    answers: list[ClaimCandidateResult | Exception],
-    unasked: list[int],
-    envelope: Envelope,
-) -> None:
-    """Ask the quota policies, then claim again. What was not admitted is refused for that reason."""
-    asking = [_question(answers[place]) for place in unasked]
-    admissions = await engine.execute_many(asking, namespace=envelope.namespace)
-    claimed = await engine.execute_many([commands[place] for place in unasked], namespace=envelope.namespace)
-    for place, admission, answer in zip(unasked, admissions, claimed, strict=True):
-        answers[place] = admission if isinstance(admission, Exception) else answer
 
 
 def _question(refusal: object) -> CheckAdmissionArgs:
@@ -141,31 +113,19 @@ def _question(refusal: object) -> CheckAdmissionArgs:
 
 
 async def decide_admitted(engine: Context, command: Command[R], envelope: Envelope) -> R:
-    """Carry out one command that claims, or reserves, an execution by its name.
-
-    Raises:
-        BudgetExceeded, RateLimitExceeded, ConcurrencyLimitExceeded: there is no headroom.
-        FlowFabricError: another refusal of the command.
-    """
-    [answer] = await engine.decide([(command, envelope)])
-    if isinstance(answer, errors.AdmissionMissing):
-        await engine.execute(_question(answer), namespace=envelope.namespace)
-        [answer] = await engine.decide([(command, envelope)])
-    if isinstance(answer, Exception):
-        raise answer
-    outcome: R = answer
-    return outcome
+    """Carry out one command that claims, or reserves, an execution by its name. May raise ``NO_HEADROOM``."""
+    try:
+        return await decide_one(engine, command, envelope)
+    except errors.AdmissionMissing as refusal:
+        await engine.execute(_question(refusal), namespace=envelope.namespace)
+    return await decide_one(engine, command, envelope)
 
 
 @operation(IssueClaimGrantArgs)
 async def issue_claim_grant(
     engine: Context, args: IssueClaimGrantArgs, envelope: Envelope
 ) -> IssueClaimGrantOutcome:
-    """Keep an execution for a worker if there is headroom for it; hold it back if there is none.
-
-    Raises:
-        FlowFabricError: see ``decide_admitted`` and the rule.
-    """
+    """Keep an execution for a worker if there is headroom for it; hold it back if there is none."""
     try:
         return await decide_admitted(engine, args, envelope)
     except NO_HEADROOM:

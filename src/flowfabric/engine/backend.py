@@ -27,11 +27,7 @@ ABILITIES: Final = {
 
 @operation(PingArgs)
 async def ping(engine: Context, args: PingArgs, envelope: Envelope) -> Pong:
-    """Read a record, so that a store that cannot be read is noticed.
-
-    Raises:
-        StoreError: the store failed.
-    """
+    """Read a record, so that a store that cannot be read is noticed."""
     loaded = await engine.store.load([key_for(Keyring, KEYRING_ID)])
     return Pong(now_ms=loaded.now)
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.core.commands import IndexExecutionArgs
 from flowfabric.core.indexes import CREATED
 from flowfabric.engine.listing import Row, load_executions, members, scopes_in
-from flowfabric.engine.operations import unwrap
+from flowfabric.engine.operations import execute_all
 from flowfabric.errors import StoreCorrupt
 
 if TYPE_CHECKING:
@@ -50,8 +50,7 @@ async def backfill_indexes(engine: Context) -> int:
                 log.warning("searches in %r stay slow until this is repaired: %s", namespace, error)
                 break
             commands = [IndexExecutionArgs(execution_id=one.execution_id) for one in found if not one.indexed]
-            for answer in await engine.execute_unrestricted(commands) if commands else ():
-                unwrap(answer)
+            await execute_all(engine, commands)
             count += len(commands)
             after = rows[-1]
     return count

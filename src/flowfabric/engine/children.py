@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING
 from flowfabric import errors
 from flowfabric.contracts.children import ChildInfo, ChildrenPage, ListChildrenArgs
 from flowfabric.core.indexes import CHILDREN
+from flowfabric.core.projection import project
 from flowfabric.core.records import ExecutionCost
 from flowfabric.core.state import is_terminal, public_state
-from flowfabric.engine.listing import load_all, load_executions
+from flowfabric.engine.listing import index_pages, load_all, load_executions, members
 from flowfabric.engine.operations import operation
 
 if TYPE_CHECKING:
@@ -39,15 +40,8 @@ async def list_children(engine: Context, args: ListChildrenArgs, envelope: Envel
         parent_id=found[0].parent_id,
         total=await engine.store.count_index(CHILDREN, args.execution_id),
         children=tuple(
-            ChildInfo(
-                execution_id=child.execution_id,
-                execution_kind=child.execution_kind,
-                public_state=public_state(child),
-                created_at=child.created_at,
-                started_at=child.started_at,
-                completed_at=child.completed_at,
-                child_count=child.child_count,
-                spent=spent.get(child.execution_id, {}),
+            project(
+                ChildInfo, child, public_state=public_state(child), spent=spent.get(child.execution_id, {})
             )
             for child in children
         ),
@@ -59,11 +53,9 @@ async def has_open_descendants(engine: Context, execution_id: str) -> bool:
     """Whether any execution below this one has not ended."""
     parents = [execution_id]
     while parents:
-        parent_id, after = parents.pop(), None
-        while rows := await engine.store.read_index(CHILDREN, parent_id, after=after):
-            children = await load_executions(engine, [member for _, member in rows], None)
+        async for rows in index_pages(engine.store, CHILDREN, parents.pop(), 100):
+            children = await load_executions(engine, members(rows), None)
             if not all(map(is_terminal, children)):
                 return True
             parents += [child.execution_id for child in children if child.next_child]
-            after = rows[-1]
     return False

@@ -56,11 +56,7 @@ def format_event_cursor(backend: BackendTag, place: int) -> str:
 
 
 def parse_event_cursor(cursor: str, backend: BackendTag) -> int:
-    """The place that a cursor names.
-
-    Raises:
-        InvalidEventCursor: it is damaged, or comes from another kind of store.
-    """
+    """The place that a cursor names, unless it is damaged or comes from another kind of store."""
     try:
         data = bytes.fromhex(cursor)
         tag, place = _EVENT.unpack(data[: _EVENT.size])

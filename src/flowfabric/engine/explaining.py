@@ -18,19 +18,17 @@ from flowfabric.core.records import (
     Flow,
     JournalRecord,
     Lane,
-    Record,
     Suspension,
     Waitpoint,
     WorkerRegistration,
     flow_identity,
-    key_for,
     lane_identity,
 )
 from flowfabric.core.rules.joins import IMPOSSIBLE, PENDING
 from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.rules.mailbox import mailbox_identity
 from flowfabric.core.vocabulary import BlockerKind, Continuation
-from flowfabric.engine.listing import load_all, load_executions, load_one, load_records, members
+from flowfabric.engine.listing import load_all, load_executions, load_one, members
 from flowfabric.engine.operations import operation
 from flowfabric.engine.reach import QueueMatcher
 
@@ -65,14 +63,12 @@ async def explain_execution(
     blocked = any(blocker.kind is BlockerKind.DEPENDENCIES for blocker in execution.blockers)
     edges = await _incoming_edges(engine, execution) if blocked else ()
     store, own = engine.store, execution.execution_id
-    keys = [
-        key_for(Flow, flow_identity(execution.flow_id) if execution.flow_id else own),
-        key_for(Suspension, f"{own}/{execution.suspension_id}"),
-        key_for(Waitpoint, mailbox_identity(own, execution.journal_generation)),
-        key_for(Lane, lane_identity(execution.namespace, execution.lane_id)),
-    ]
-    flow, suspension, mailbox, lane = await load_records(store, keys)
-    lane = lane if isinstance(lane, Lane) else None
+    lane = await load_one(store, Lane, lane_identity(execution.namespace, execution.lane_id))
+    flow = await load_one(store, Flow, flow_identity(execution.flow_id)) if execution.flow_id else None
+    suspension = mailbox = None
+    if execution.suspension_id is not None:
+        suspension = await load_one(store, Suspension, f"{own}/{execution.suspension_id}")
+        mailbox = await load_one(store, Waitpoint, mailbox_identity(own, execution.journal_generation))
     waitpoints = await load_all(store, Waitpoint, [f"{own}/{one}" for one in execution.open_waitpoint_ids])
     child_groups = await load_all(store, ChildGroup, [f"{own}/{one}" for one in execution.awaited_groups])
     return explain(
@@ -80,9 +76,9 @@ async def explain_execution(
             execution=under_lane(execution, lane),
             now=now,
             lane=lane,
-            flow=flow if isinstance(flow, Flow) else None,
-            suspension=suspension if isinstance(suspension, Suspension) else None,
-            mailbox=mailbox if isinstance(mailbox, Waitpoint) else None,
+            flow=flow,
+            suspension=suspension,
+            mailbox=mailbox,
             waitpoints=tuple(waitpoints),
             open_edges=tuple(edge for edge in edges if edge.edge_state == PENDING),
             cause=await _cause(engine, execution),
@@ -105,10 +101,12 @@ async def _quota_of_key(engine: Context, execution: Execution) -> QuotaPolicyLim
     )
 
 
-async def _next_try(engine: Context, execution: Execution, suspension: Record | None) -> JournalRecord | None:
+async def _next_try(
+    engine: Context, execution: Execution, suspension: Suspension | None
+) -> JournalRecord | None:
     """The failed try whose wait is the one that wakes the execution."""
     instants = [blocker.until_ms for blocker in execution.blockers]
-    if isinstance(suspension, Suspension):
+    if suspension is not None:
         instants.append(suspension.timeout_at)
     if execution.continuation is not Continuation.RESUME or not any(instants):
         return None
@@ -151,10 +149,7 @@ async def _ahead(
     engine: Context, execution: Execution, workers: tuple[WorkerRegistration, ...]
 ) -> tuple[int, bool]:
     """How many executions of the lane its workers claim before this one, and whether that is all of them."""
-    own = next(
-        ((sort, member) for index, _, sort, member in index_rows(execution) if index == indexes.ELIGIBLE),
-        None,
-    )
+    own = next((row[2:] for row in index_rows(execution) if row[0] == indexes.ELIGIBLE), None)
     if own is None:
         return 0, True
     prefix = scope_of(execution.namespace, execution.lane_id, "")

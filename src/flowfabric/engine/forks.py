@@ -14,7 +14,7 @@ from flowfabric.core.filters import failure_step_of
 from flowfabric.core.indexes import JOURNAL, scope_of
 from flowfabric.core.records import Execution, JournalRecord, key_for
 from flowfabric.core.rules.journal import journal_entry, published_waitpoint_id
-from flowfabric.engine.listing import require_execution
+from flowfabric.engine.listing import index_pages, require_execution
 from flowfabric.engine.operations import operation
 from flowfabric.stores.base import split_tag
 
@@ -69,12 +69,11 @@ async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Env
 
 async def _journal_in_order(engine: Context, execution: Execution) -> list[JournalRecord]:
     """The entries in the order of their commits. Each is written once, so its version tells it."""
-    scope, after = scope_of(execution.execution_id, str(execution.journal_generation)), None
+    scope = scope_of(execution.execution_id, str(execution.journal_generation))
     found: list[tuple[int, JournalRecord]] = []
-    while rows := await engine.store.read_index(JOURNAL, scope, after=after, limit=ENTRIES_PER_COMMIT):
+    async for rows in index_pages(engine.store, JOURNAL, scope, ENTRIES_PER_COMMIT):
         loaded = await engine.store.load([key_for(JournalRecord, identity) for _, identity in rows])
         found += [(version, entry) for _, version, entry in loaded.rows if isinstance(entry, JournalRecord)]
-        after = rows[-1]
     found.sort(key=lambda one: (one[1].recorded_at, one[0], one[1].position))
     return [entry for _, entry in found]
 

@@ -41,8 +41,9 @@ from flowfabric.core.records import (
     kind_of,
     quota_identity,
 )
-from flowfabric.engine.listing import Row, load_all, load_one, load_records, members
+from flowfabric.engine.listing import Row, load_all, load_one, members
 from flowfabric.engine.operations import decide_one, operation, unwrap
+from flowfabric.engine.spending import require_budget
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
@@ -194,12 +195,8 @@ async def reconcile_budget_counters(
     """Add the ledgers of the current period up, and correct the usage if it differs."""
     identity = budget_identity(args.budget_id)
     for _ in range(COUNTS_MAX):
-        budget, usage = await load_records(
-            engine.store, [key_for(Budget, identity), key_for(BudgetUsage, identity)]
-        )
-        if not isinstance(budget, Budget) or envelope.namespace not in (None, budget.namespace):
-            raise errors.BudgetNotFound(budget_id=args.budget_id)
-        if not isinstance(usage, BudgetUsage):
+        budget, usage = await require_budget(engine, args.budget_id, envelope.namespace)
+        if usage is None:
             raise errors.StoreCorrupt(record=key_for(BudgetUsage, identity))
         total = Counter[str]()
         async for ids in _pages(engine, BudgetLedger, f"{identity}/{budget.period}"):

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.contracts.questions import AnswerInfo, ListQuestionsArgs, QuestionInfo, QuestionsPage
 from flowfabric.core.filters import beginning_of
 from flowfabric.core.indexes import ANYBODY, ASKED, QUESTIONS, question_order, scope_of
+from flowfabric.core.projection import project
 from flowfabric.core.questions import is_overdue, open_question, people_asked, people_missing, waits_for
 from flowfabric.core.records import Execution, Payload, Signal, Waitpoint, key_for
 from flowfabric.engine.cursors import format_cursor, parse_cursor
@@ -79,22 +80,19 @@ def _answer_key(waitpoint: Waitpoint, sequence: int) -> Key:
 def _describe(waitpoint: Waitpoint, question: Question, records: dict[Key, Record], now: int) -> QuestionInfo:
     execution, payload = (records.get(key_for(kind, waitpoint.execution_id)) for kind in (Execution, Payload))
     preview = beginning_of(payload.data, PREVIEW_BYTES) if isinstance(payload, Payload) else ""
-    return QuestionInfo(
-        namespace=question.namespace,
+    return project(
+        QuestionInfo,
+        question,
         execution_id=waitpoint.execution_id,
         execution_kind=execution.execution_kind if isinstance(execution, Execution) else "",
         waitpoint_id=waitpoint.waitpoint_id,
-        name=question.name,
         question=question.text,
         choices=dict(question.choices),
         payload_schema=waitpoint.payload_schema,
-        asked_at=question.asked_at,
-        deadline=question.deadline,
         input_preview=preview,
         quorum=0 if question.terms is None else question.terms.quorum,
         of=people_asked(question, now),
         missing=people_missing(question, now),
-        revoked=question.revoked,
         answers=tuple(
             AnswerInfo(
                 by=vote.by,
@@ -103,6 +101,6 @@ def _describe(waitpoint: Waitpoint, question: Question, records: dict[Key, Recor
                 payload=(signal.payload or b"").decode(errors="replace"),
             )
             for vote in question.votes
-            if isinstance(signal := records.get(_answer_key(waitpoint, vote.sequence)), Signal)
+            if isinstance((signal := records.get(_answer_key(waitpoint, vote.sequence))), Signal)
         ),
     )

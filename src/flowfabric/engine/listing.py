@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import AsyncIterator
+from itertools import product
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from flowfabric.contracts.ids import ExecutionId
@@ -30,6 +31,7 @@ from flowfabric.contracts.reads import (
 from flowfabric.contracts.states import LifecyclePhase, PublicState
 from flowfabric.core import indexes
 from flowfabric.core.indexes import SEPARATOR, scope_of
+from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, Flow, FlowMember, Lane, Suspension, key_for, lane_identity
 from flowfabric.core.rules.lanes import GIVES_NO_WORK, lane_info
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
@@ -217,13 +219,22 @@ async def _suspended_row(engine: Context, cursor: str, namespace: str | None) ->
 @operation(ListLanesArgs)
 async def list_lanes(engine: Context, args: ListLanesArgs, envelope: Envelope) -> ListLanesPage:
     """Every lane that has executions, ended ones included, or that an operator has set."""
-    found: set[Group] = set()
+    store, found = engine.store, set[Group]()
     namespaces = set(await namespaces_in(engine, indexes.CREATED, envelope.namespace))
     if envelope.namespace is None:
         namespaces.update(_group_of(scope)[0] for scope in await scopes_in(engine, indexes.LANES, None))
-    for namespace in sorted(namespaces):
-        for index in LANE_INDEXES:
-            found |= await _lanes_in(engine, index, namespace, args.cursor, args.limit)
+    for namespace, index in product(sorted(namespaces), LANE_INDEXES):
+        in_index, lane = set[Group](), args.cursor
+        while len(in_index) <= args.limit:
+            after = None if lane is None else scope_of(namespace, lane, LAST)  # however many scopes it has
+            scopes = await store.index_scopes(
+                index, namespace + SEPARATOR, after=after, limit=SCOPES_PER_READ
+            )
+            in_index.update(map(_group_of, scopes))
+            if len(scopes) < SCOPES_PER_READ:
+                break
+            _, lane = _group_of(scopes[-1])
+        found |= in_index
     names = sorted({name for _, name in found})
     page = tuple(names[: args.limit])
     groups = sorted((group for group in found if group[1] in page), key=lambda group: group[::-1])
@@ -233,26 +244,6 @@ async def list_lanes(engine: Context, args: ListLanesArgs, envelope: Envelope) -
         next_cursor=page[-1] if len(names) > len(page) and page else None,
         details=tuple(lane_info(*group, lanes.get(group)) for group in groups),
     )
-
-
-async def _lanes_in(
-    engine: Context, index: str, namespace: str, cursor: str | None, limit: int
-) -> set[Group]:
-    """More than ``limit`` lanes of an index behind a name, if there are so many.
-
-    The scopes of one lane are skipped, however many it has.
-    """
-    found: set[Group] = set()
-    after = None if cursor is None else scope_of(namespace, cursor, LAST)
-    while len(found) <= limit:
-        scopes = await engine.store.index_scopes(
-            index, namespace + SEPARATOR, after=after, limit=SCOPES_PER_READ
-        )
-        found |= {_group_of(scope) for scope in scopes}
-        if len(scopes) < SCOPES_PER_READ:
-            break
-        after = scope_of(*_group_of(scopes[-1]), LAST)
-    return found
 
 
 def _group_of(scope: str) -> Group:
@@ -330,12 +321,11 @@ def _expired_lease(execution: Execution, now: int) -> ExpiredLeaseEntry | None:
         return None
     if lease.state is LeaseState.HELD and lease.expires_at > now:
         return None
-    return ExpiredLeaseEntry(
+    return project(
+        ExpiredLeaseEntry,
+        lease,
         execution_id=execution.execution_id,
-        lease_id=lease.lease_id,
         lease_epoch=lease.epoch,
-        worker_instance_id=lease.worker_instance_id,
-        expires_at=lease.expires_at,
         attempt_index=attempt.attempt_index,
     )
 

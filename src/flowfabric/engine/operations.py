@@ -6,7 +6,7 @@ An operation is registered for a command type and is carried out instead of a ru
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 if TYPE_CHECKING:
@@ -55,6 +55,12 @@ async def decide_one(engine: Context, command: Command[R], envelope: Envelope) -
     """Run the rule of a command, bypassing its operation. A refusal is raised."""
     answers: list[R | Exception] = await engine.decide([(command, envelope)])
     return unwrap(answers[0])
+
+
+async def execute_all(engine: Context, commands: Sequence[Command[Any]], actor: str = "scanner") -> None:
+    """Carry out commands of the engine's own, and raise the first refusal."""
+    for answer in await engine.execute_unrestricted(commands, actor=actor):
+        unwrap(answer)
 
 
 def unwrap(answer: R | Exception) -> R:

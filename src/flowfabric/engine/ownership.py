@@ -54,18 +54,14 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 class OwnerLoop:
-    """The event loop in which this is made, as others see it."""
+    """The event loop in which this is made, as others see it. Calls raise ``Unavailable`` if it is gone."""
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self._process = os.getpid()
 
     def require_alive(self) -> None:
-        """Refuse to wait for a loop that cannot answer.
-
-        Raises:
-            Unavailable: this process was forked from the loop's, or the loop has ended.
-        """
+        """Refuse to wait for a loop that has ended, or that a fork has left behind."""
         if self.is_of_another_process:
             raise Unavailable(FORKED)
         if not self.loop.is_running():
@@ -82,11 +78,7 @@ class OwnerLoop:
         return self._process != os.getpid()
 
     async def carry(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Have a coroutine run in the loop, and await it from another one.
-
-        Raises:
-            Unavailable: the loop cannot answer.
-        """
+        """Have a coroutine run in the loop, and await it from another one."""
         call = _Call(self, make)
         answer = asyncio.wrap_future(call.future)
         try:
@@ -100,11 +92,7 @@ class OwnerLoop:
         return answer.result()
 
     def call(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Have a coroutine run in the loop, and block this thread until it has ended.
-
-        Raises:
-            Unavailable: the loop cannot answer.
-        """
+        """Have a coroutine run in the loop, and block this thread until it has ended."""
         call = _Call(self, make)
         try:
             while True:
@@ -143,11 +131,7 @@ class _Call(Generic[T]):
         return await self._make()
 
     def require_progress(self) -> None:
-        """Look whether an answer can still come.
-
-        Raises:
-            Unavailable: it cannot.
-        """
+        """Raise ``Unavailable`` if no answer can come any more."""
         has_ended = not self._owner.loop.is_running()
         if has_ended and not self.future.done():
             raise Unavailable(CUT_OFF if self._has_begun else ENDED)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections import Counter
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
@@ -36,20 +35,18 @@ from flowfabric.core.records import (
     Key,
     PendingRelease,
     kept_until,
-    key_for,
     kind_of,
 )
 from flowfabric.core.rules.retention import KEPT, LOOK_AT_TREE, REMOVING, flow_due_at
 from flowfabric.core.work import Envelope
 from flowfabric.engine.children import has_open_descendants
-from flowfabric.engine.listing import load_member_ids, load_records
-from flowfabric.engine.operations import decide_one, operation, unwrap
+from flowfabric.engine.listing import index_pages, load_all, load_member_ids, load_one, members
+from flowfabric.engine.operations import decide_one, execute_all, operation, unwrap
 from flowfabric.engine.outbox import apply_pending_release, forget_pending_release
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from flowfabric.contracts.base import Command
     from flowfabric.engine.context import Context
     from flowfabric.stores.base import Store
 
@@ -123,24 +120,26 @@ async def trim_execution(engine: Context, args: TrimExecutionArgs, envelope: Env
 @operation(TrimFlowArgs)
 async def trim_flow(engine: Context, args: TrimFlowArgs, envelope: Envelope) -> RetentionSettled:
     """Remove a flow whose retention is over, with its members, edges and joins."""
-    identity = args.flow_identity
-    asked = RemoveFlowArgs(**asdict(args))
-    [flow] = await load_records(engine.store, [key_for(Flow, identity)])
-    kept = await _members_kept_until(engine, flow, asked) if isinstance(flow, Flow) else 0
+    store, identity, asked = engine.store, args.flow_identity, RemoveFlowArgs(**asdict(args))
+    flow, progress = await load_one(store, Flow, identity), await load_one(store, FlowProgress, identity)
+    kept = executions = 0
+    due_at = flow_due_at(flow, progress, asked) if flow and progress and flow.removing_since is None else None
+    if flow and due_at is not None and due_at <= await store.now():
+        for start in range(0, flow.node_count, PIECE_MAX):
+            ids = (await load_member_ids(store, flow, start, PIECE_MAX)).values()
+            kept = max([kept, *map(kept_until, await load_all(store, Execution, ids))])
     begun = await decide_one(engine, replace(asked, members_kept_until=kept), envelope)
-    if begun.action != REMOVING or not isinstance(flow, Flow):
+    if begun.action != REMOVING or flow is None:
         return begun
-    executions = 0
     for start in range(0, flow.node_count, PIECE_MAX):
-        members = await _members(engine, flow, start)
-        trims = [TrimExecutionArgs(execution_id=one, retention_ms=args.retention_ms) for one in members]
-        answers = _outcomes(await trim_executions(engine, trims, envelope))
+        ids = (await load_member_ids(store, flow, start, PIECE_MAX)).values()
+        trims = [TrimExecutionArgs(execution_id=one, retention_ms=args.retention_ms) for one in ids]
+        answers = [unwrap(answer) for answer in await trim_executions(engine, trims, envelope)]
         executions += sum(answer.executions for answer in answers)
         if any(answer.action == KEPT for answer in answers):
             # A member runs again; the next sweep looks whether it has ended.
             return replace(begun, executions=executions)
-    ended = await _remove_all(engine, asked, identity, envelope)
-    return replace(ended, executions=executions)
+    return replace(await _remove_all(engine, asked, identity, envelope), executions=executions)
 
 
 def _removal(trim: TrimExecutionArgs) -> RemoveExecutionArgs:
@@ -159,7 +158,7 @@ async def _remove_all(
         [owned] = await _list_owned(engine.store, [identity])
         if releases := _pending_releases(owned):  # nobody else would tell the quota policies
             for command in (apply_pending_release, forget_pending_release):
-                _outcomes(await engine.execute_unrestricted([command(release) for release in releases]))
+                await execute_all(engine, [command(release) for release in releases])
             continue
         answer = await decide_one(engine, _next_step(asked, owned), envelope)
         if answer.action != REMOVING:
@@ -190,34 +189,6 @@ def _next_step(asked: _Removal, owned: list[Key]) -> _Removal:
                 return replace(asked, keys=tuple(keys))
             keys.append(key)
     return replace(asked, keys=tuple(keys), last=True)
-
-
-def _outcomes(answers: list[Any]) -> list[Any]:
-    """Raise the first answer that is an exception."""
-    return [unwrap(answer) for answer in answers]
-
-
-# Members
-
-
-async def _members_kept_until(engine: Context, flow: Flow, asked: RemoveFlowArgs) -> int:
-    """Until when any member has to be kept; 0 while the flow itself has not ended or is not old."""
-    [progress] = await load_records(engine.store, [key_for(FlowProgress, flow.identity)])
-    now = await engine.store.now()
-    due_at = flow_due_at(flow, progress, asked) if isinstance(progress, FlowProgress) else None
-    if flow.removing_since is not None or due_at is None or due_at > now:
-        return 0
-    latest = 0
-    for start in range(0, flow.node_count, PIECE_MAX):
-        keys = [key_for(Execution, member) for member in await _members(engine, flow, start)]
-        found = [one for one in await load_records(engine.store, keys) if isinstance(one, Execution)]
-        latest = max([latest, *map(kept_until, found)])
-    return latest
-
-
-async def _members(engine: Context, flow: Flow, start: int) -> list[str]:
-    """The executions of one page of members."""
-    return list((await load_member_ids(engine.store, flow, start, PIECE_MAX)).values())
 
 
 # The log
@@ -253,7 +224,7 @@ async def trim_operator_log(engine: Context, retention_ms: int) -> int:
         return 0
     upto = old[-1].sequence
     told = LogActArgs(act="log_trimmed", namespace="", told={"entries": len(old), "upto": upto})
-    _outcomes(await engine.execute_unrestricted([told]))
+    await execute_all(engine, [told])
     await store.forget_events(Family.OPERATOR, upto)
     return len(old)
 
@@ -280,64 +251,35 @@ async def _readable_events(
 
 @operation(TrimRetentionArgs)
 async def trim_retention(engine: Context, args: TrimRetentionArgs, envelope: Envelope) -> RetentionTrimmed:
-    """One pass over all that is due, the oldest first.
-
-    Raises:
-        Unauthorized: the caller is bound to a namespace.
-    """
+    """One pass over all that is due, the oldest first."""
     if envelope.namespace is not None:
         raise errors.Unauthorized("Retention concerns all namespaces. Ask without being bound to one.")
     # Logged before anything is removed: what follows are many commits, and any may be the last.
     logged = LogActArgs(act="retention_trimmed", namespace="", told={"retention_ms": args.retention_ms})
-    _outcomes(await engine.execute_unrestricted([logged], actor=envelope.actor))
-    counts: Counter[str] = Counter()
-    for scope in RETENTION_SCOPES:
-        await _trim_due(engine, scope, args, counts)
-    events = await trim_log(engine, args.retention_ms)
-    return RetentionTrimmed(
-        executions=counts["executions"],
-        flows=counts["flows"],
-        events=events,
-        more=counts["looked"] >= args.limit,
-    )
-
-
-async def _trim_due(engine: Context, scope: str, args: TrimRetentionArgs, counts: Counter[str]) -> None:
-    """Trim what one scope of the index says is due, until the limit of the pass is reached."""
-    upto = await engine.store.now() - (0 if scope == OWN_SCOPE else args.retention_ms)
-    after: tuple[int, str] | None = None
-    size = PIECE_MIN if scope == FLOW_SCOPE else PAGE
-    while (left := args.limit - counts["looked"]) > 0:
-        page = await engine.store.read_index(
-            RETENTION_SCOPES[scope], scope, after=after, upto=upto, limit=min(size, left)
-        )
-        if not page:
-            return
-        commands = [
-            trim_command(scope, member, args.retention_ms, args.failed_retention_ms) for _, member in page
-        ]
-        trimming = (
-            engine.execute_unrestricted(commands)
-            if scope == FLOW_SCOPE
-            else trim_executions(engine, commands)
-        )
-        for (_, member), answer in zip(page, await trimming, strict=True):
-            if isinstance(answer, Exception):
-                log.warning("retention: %s: %s", member, answer)
+    await execute_all(engine, [logged], envelope.actor)
+    kept: dict[str, Any] = {
+        "retention_ms": args.retention_ms,
+        "failed_retention_ms": args.failed_retention_ms,
+    }
+    left, executions, flows = args.limit, 0, 0
+    for scope, index in RETENTION_SCOPES.items():
+        upto = await engine.store.now() - (0 if scope == OWN_SCOPE else args.retention_ms)
+        size = PIECE_MIN if scope == FLOW_SCOPE else PAGE
+        async for page in index_pages(engine.store, index, scope, size, upto=upto):
+            if not (due := members(page[:left])):
+                break
+            left -= len(due)
+            if scope == FLOW_SCOPE:
+                trims = [TrimFlowArgs(flow_identity=one, **kept) for one in due]
+                answers = await engine.execute_unrestricted(trims)
             else:
-                counts.update(executions=answer.executions, flows=answer.flows)
-        counts["looked"] += len(page)
-        after = page[-1]
-
-
-def trim_command(
-    scope: str, member: str, retention_ms: int, failed_retention_ms: int | None = None
-) -> Command[RetentionSettled]:
-    """The command for an entry of what is due."""
-    if scope == FLOW_SCOPE:
-        return TrimFlowArgs(
-            flow_identity=member, retention_ms=retention_ms, failed_retention_ms=failed_retention_ms
-        )
-    return TrimExecutionArgs(
-        execution_id=member, retention_ms=retention_ms, failed_retention_ms=failed_retention_ms
-    )
+                answers = await trim_executions(
+                    engine, [TrimExecutionArgs(execution_id=one, **kept) for one in due]
+                )
+            for member, answer in zip(due, answers, strict=True):
+                if isinstance(answer, Exception):
+                    log.warning("retention: %s: %s", member, answer)
+                else:
+                    executions, flows = executions + answer.executions, flows + answer.flows
+    events = await trim_log(engine, args.retention_ms)
+    return RetentionTrimmed(executions=executions, flows=flows, events=events, more=not left)

@@ -15,6 +15,7 @@ from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, L
 from flowfabric.contracts.states import PublicState
 from flowfabric.core import filters, indexes
 from flowfabric.core.indexes import SEPARATOR, scope_of
+from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, Flow, Lane, Payload, flow_identity
 from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.state import blocking_detail, public_state
@@ -315,14 +316,10 @@ async def summarize(
         for payload in await load_all(engine.store, Payload, ids[start : start + PAYLOADS_PER_LOAD]):
             previews[payload.execution_id] = filters.beginning_of(payload.data, PREVIEW_BYTES)
     return tuple(
-        ExecutionSummary(
-            execution_id=execution.execution_id,
-            namespace=execution.namespace,
-            lane_id=execution.lane_id,
-            execution_kind=execution.execution_kind,
+        project(
+            ExecutionSummary,
+            execution,
             public_state=public_state(execution),
-            priority=execution.priority,
-            created_at=execution.created_at,
             blocking_detail=blocking_detail(execution),
             changed_at=execution.last_transition_at,
             started_at=execution.restarted_at if execution.replay_count else execution.started_at,
@@ -331,9 +328,7 @@ async def summarize(
             retrying=filters.is_retrying(execution),
             reason=filters.reason_of(execution),
             reason_id=filters.reason_id_of(execution),
-            failure_reason=execution.failure_reason,
             failure_step=filters.failure_step_of(execution),
-            flow_id=execution.flow_id,
             input_preview=previews.get(execution.execution_id),
         )
         for execution in executions

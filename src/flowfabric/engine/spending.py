@@ -15,6 +15,7 @@ from flowfabric.contracts.spending import (
     TopSpenders,
 )
 from flowfabric.core.indexes import DUE_LEDGER, SPENDERS, WAITING, WANTED, scope_of
+from flowfabric.core.projection import project
 from flowfabric.core.records import (
     ADMIN,
     FORGOTTEN,
@@ -26,6 +27,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.engine.listing import load_all, load_executions, load_records, members
 from flowfabric.engine.operations import operation
+from flowfabric.stores.scan import rows_of
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
@@ -42,7 +44,8 @@ async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelop
     if envelope.namespace not in (None, namespace):
         raise errors.InvalidInput(field="namespace", value=namespace, rule=f"must be {envelope.namespace!r}")
     after = "" if args.after is None else budget_identity(args.after)
-    ids = [identity for identity in await _budget_identities(engine) if identity > after]
+    # Each budget has one row in this index; listing keys may walk over the history.
+    ids = sorted({row[3] async for row in rows_of(engine.store, [(DUE_LEDGER, "")]) if row[3] > after})
     found: list[Budget] = []
     for start in range(0, len(ids), PAGE):
         records = await load_all(engine.store, Budget, ids[start : start + PAGE])
@@ -52,17 +55,11 @@ async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelop
     budgets = sorted(found[: args.limit], key=lambda budget: (budget.namespace, budget.name))
     usages = await load_records(engine.store, [key_for(BudgetUsage, budget.identity) for budget in budgets])
     summaries = [
-        BudgetSummary(
-            budget_id=budget.budget_id,
-            name=budget.name,
-            namespace=budget.namespace,
+        project(
+            BudgetSummary,
+            budget,
             usage=usage.usage,
             reserved=usage.reserved,
-            hard_limits=budget.hard_limits,
-            soft_limits=budget.soft_limits,
-            on_hard_limit=budget.on_hard_limit,
-            closed_at=budget.closed_at,
-            next_reset_at=budget.next_reset_at,
             waiting=await _count_waiting(engine, budget),
         )
         for budget, usage in zip(budgets, usages, strict=True)
@@ -70,18 +67,6 @@ async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelop
     ]
     next_after = found[args.limit - 1].budget_id if len(found) > args.limit else None
     return BudgetsPage(budgets=tuple(summaries), next_after=next_after)
-
-
-async def _budget_identities(engine: Context) -> list[str]:
-    """All budgets in order. Each has one row in this index; listing keys may walk over the history."""
-    identities: set[str] = set()
-    after = None
-    while True:
-        rows = await engine.store.read_index(DUE_LEDGER, "", after=after, limit=PAGE)
-        identities.update(member for _, member in rows)
-        if len(rows) < PAGE:
-            return sorted(identities)
-        after = rows[-1]
 
 
 async def _count_waiting(engine: Context, budget: Budget) -> int:
@@ -95,13 +80,8 @@ async def _count_waiting(engine: Context, budget: Budget) -> int:
 @operation(ListTopSpendersArgs)
 async def list_top_spenders(engine: Context, args: ListTopSpendersArgs, envelope: Envelope) -> TopSpenders:
     """Who has spent most of a budget in its current period."""
-    identity = budget_identity(args.budget_id)
-    budget, usage = await load_records(
-        engine.store, [key_for(Budget, identity), key_for(BudgetUsage, identity)]
-    )
-    if not isinstance(budget, Budget) or envelope.namespace not in (None, budget.namespace):
-        raise errors.BudgetNotFound(budget_id=args.budget_id)
-    used = usage.usage if isinstance(usage, BudgetUsage) else {}
+    budget, usage = await require_budget(engine, args.budget_id, envelope.namespace)
+    used = usage.usage if usage else {}
     dimension = args.dimension or max(
         sorted(used), key=lambda name: used[name] / (budget.hard_limits.get(name) or math.inf), default=""
     )
@@ -117,3 +97,14 @@ async def list_top_spenders(engine: Context, args: ListTopSpendersArgs, envelope
         for one in ledgers
     )
     return TopSpenders(dimension=dimension, spenders=tuple(spenders))
+
+
+async def require_budget(
+    engine: Context, budget_id: str, namespace: str | None
+) -> tuple[Budget, BudgetUsage | None]:
+    """A budget of the namespace and its counters, from one snapshot."""
+    keys = [key_for(kind, budget_identity(budget_id)) for kind in (Budget, BudgetUsage)]
+    budget, usage = await load_records(engine.store, keys)
+    if not isinstance(budget, Budget) or namespace not in (None, budget.namespace):
+        raise errors.BudgetNotFound(budget_id=budget_id)
+    return budget, usage if isinstance(usage, BudgetUsage) else None

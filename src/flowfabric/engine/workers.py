@@ -18,7 +18,6 @@ from flowfabric.contracts.workers import (
     RegisterWorkerResult,
     WorkerInfo,
     WorkerMarkedDead,
-    WorkerNotRegistered,
     WorkerRegistered,
 )
 from flowfabric.core import indexes
@@ -31,12 +30,14 @@ from flowfabric.core.commands import (
     WorkerDeathSettled,
 )
 from flowfabric.core.indexes import scope_of
+from flowfabric.core.projection import project
 from flowfabric.core.records import WorkerDeath, WorkerRegistration, worker_identity
 from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.engine.cursors import format_cursor, parse_cursor
 from flowfabric.engine.listing import (
     Row,
     fill_page,
+    index_pages,
     load_all,
     load_executions,
     load_one,
@@ -82,13 +83,12 @@ async def mark_worker_dead(
     engine: Context, args: MarkWorkerDeadArgs, envelope: Envelope
 ) -> MarkWorkerDeadResult:
     """Take a worker off the record and revoke its leases."""
-    if not isinstance(await decide_one(engine, args, envelope), WorkerMarkedDead):
-        return WorkerNotRegistered()
-    revoked = 0
-    identity = worker_identity(args.namespace, args.worker_instance_id)
-    deaths = await engine.store.list_keys(f"{WorkerDeath.KIND}/{identity}/", limit=PAGE)
-    for key in deaths:
-        revoked += await _settle(engine, key.partition("/")[2])
+    if not isinstance(answer := await decide_one(engine, args, envelope), WorkerMarkedDead):
+        return answer
+    revoked, identity = 0, worker_identity(args.namespace, args.worker_instance_id)
+    for key in await engine.store.list_keys(f"{WorkerDeath.KIND}/{identity}/", limit=PAGE):
+        settling = SettleWorkerDeathArgs(death_id=key.partition("/")[2])
+        revoked += (await settle_worker_death(engine, settling, envelope)).revoked_leases
     return WorkerMarkedDead(revoked_leases=revoked)
 
 
@@ -96,40 +96,19 @@ async def mark_worker_dead(
 async def settle_worker_death(
     engine: Context, args: SettleWorkerDeathArgs, envelope: Envelope
 ) -> WorkerDeathSettled:
-    """Revoke the leases of a worker that is dead."""
-    return WorkerDeathSettled(revoked_leases=await _settle(engine, args.death_id))
-
-
-async def _settle(engine: Context, death_id: str) -> int:
     """Revoke the leases of a dead worker. Its death is forgotten once none is left to look at."""
-    death = await load_one(engine.store, WorkerDeath, death_id)
-    if death is None:
-        return 0
-    revoked, failed, after = 0, False, None
-    scope = scope_of(death.namespace, death.worker_instance_id)
-    for _ in range(PAGES_MAX):
-        page = await engine.store.read_index(indexes.WORKER_LEASES, scope, after=after, limit=PAGE)
-        answers = await engine.execute_unrestricted([_revocation(death, member) for _, member in page])
-        revoked += answers.count(Settled(action="revoked"))
-        failed = failed or any(isinstance(answer, Exception) for answer in answers)
-        if len(page) < PAGE:
-            break
-        after = page[-1]
-    else:
-        failed = True
-    if not failed:
-        await engine.execute_unrestricted([ForgetWorkerDeathArgs(death_id=death_id)])
-    return revoked
-
-
-def _revocation(death: WorkerDeath, execution_id: str) -> RevokeDeadWorkersLeaseArgs:
-    return RevokeDeadWorkersLeaseArgs(
-        execution_id=execution_id,
-        worker_instance_id=death.worker_instance_id,
-        died_at=death.died_at,
-        reason=death.reason,
-        silent_ms=death.silent_ms,
-    )
+    answers = []
+    if death := await load_one(engine.store, WorkerDeath, args.death_id):
+        scope = scope_of(death.namespace, death.worker_instance_id)
+        async for page in index_pages(engine.store, indexes.WORKER_LEASES, scope, PAGE):
+            revoking = [project(RevokeDeadWorkersLeaseArgs, death, execution_id=one) for one in members(page)]
+            answers += await engine.execute_unrestricted(revoking)
+            if len(answers) >= PAGE * PAGES_MAX:
+                break
+        else:
+            if not any(isinstance(answer, Exception) for answer in answers):
+                await engine.execute_unrestricted([ForgetWorkerDeathArgs(death_id=args.death_id)])
+    return WorkerDeathSettled(revoked_leases=answers.count(Settled(action="revoked")))
 
 
 @operation(ListWorkersArgs)
@@ -154,27 +133,14 @@ async def list_workers(engine: Context, args: ListWorkersArgs, envelope: Envelop
     for _, worker in page:
         scope = scope_of(worker.namespace, worker.worker_instance_id)
         held = await store.count_index(indexes.WORKER_LEASES, scope) if args.count_leases else None
-        workers.append(worker_info(worker, now, held))
+        info = project(
+            WorkerInfo,
+            worker,
+            registered_at_ms=worker.registered_at,
+            last_heartbeat_ms=worker.last_heartbeat_at,
+            expires_at_ms=worker.expires_at,
+            alive=worker.expires_at > now,
+            held_leases=held,
+        )
+        workers.append(info)
     return ListWorkersPage(workers=tuple(workers), next_cursor=format_cursor(page[-1][0]) if more else None)
-
-
-def worker_info(worker: WorkerRegistration, now: int, held_leases: int | None = None) -> WorkerInfo:
-    """What is shown of a worker."""
-    return WorkerInfo(
-        worker_id=worker.worker_id,
-        worker_instance_id=worker.worker_instance_id,
-        namespace=worker.namespace,
-        lanes=worker.lanes,
-        capabilities=worker.capabilities,
-        kinds=worker.kinds,
-        registered_at_ms=worker.registered_at,
-        last_heartbeat_ms=worker.last_heartbeat_at,
-        expires_at_ms=worker.expires_at,
-        ttl_ms=worker.ttl_ms,
-        alive=worker.expires_at > now,
-        draining=worker.draining,
-        concurrency=worker.concurrency,
-        host=worker.host,
-        pid=worker.pid,
-        held_leases=held_leases,
-    )

@@ -3,8 +3,7 @@
 Unless its answer has a form for it, a rule raises ``NotFound`` when what it names does not exist in the
 caller's namespace, and ``InvalidInput`` when it names another namespace.
 """
-
-from __future__ import annotations
+# ruff: noqa: F401 - imported for their effect
 
 from flowfabric.core.rules import (
     acting,
@@ -58,56 +57,3 @@ from flowfabric.core.rules import (
     waitpoints,
     workers,
 )
-
-__all__ = [
-    "acting",
-    "approvals",
-    "attributes",
-    "backfill",
-    "blocking",
-    "branches",
-    "budgets",
-    "bulk",
-    "children",
-    "claiming",
-    "costs",
-    "creation",
-    "delivering",
-    "edges",
-    "ending",
-    "finishing",
-    "flows",
-    "forks",
-    "grants",
-    "graph",
-    "headroom",
-    "history",
-    "joins",
-    "journal",
-    "keys",
-    "lanes",
-    "lapsing",
-    "notes",
-    "pausing",
-    "questions",
-    "quotas",
-    "reading",
-    "remembered",
-    "replaying",
-    "reservations",
-    "resuming",
-    "retention",
-    "rollback",
-    "schedules",
-    "signalling",
-    "spending",
-    "streaming",
-    "submitting",
-    "suspending",
-    "suspension_timeouts",
-    "tallies",
-    "ticks",
-    "translations",
-    "waitpoints",
-    "workers",
-]

@@ -27,6 +27,7 @@ from flowfabric.contracts.budgets import (
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE, budget_id_of
 from flowfabric.contracts.limits import DIMENSIONS_MAX, LEDGERS_JOINED_EVERY_MS, SAFE_INTEGER_MAX
 from flowfabric.core.commands import RollBudgetArgs, Settled
+from flowfabric.core.projection import project
 from flowfabric.core.records import Budget, BudgetUsage, Key, budget_identity, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.acting import log_act, not_declared, spelled
@@ -300,23 +301,13 @@ def get_budget_status(work: Work, args: GetBudgetStatusArgs) -> BudgetStatus:
     """A budget with its counters."""
     budget = the_budget(work, args.budget_id)
     usage = the_usage(work, budget)
-    return BudgetStatus(
-        budget_id=budget.budget_id,
-        name=budget.name,
-        scope_type=budget.scope_type,
-        scope_id=budget.scope_id,
-        enforcement_mode=budget.enforcement_mode,
-        on_hard_limit=budget.on_hard_limit,
-        on_soft_limit=budget.on_soft_limit,
+    return project(
+        BudgetStatus,
+        budget,
         usage=usage.usage,
-        hard_limits=budget.hard_limits,
-        soft_limits=budget.soft_limits,
         breach_count=usage.breach_count,
         soft_breach_count=usage.soft_breach_count,
         last_breach_at=usage.last_breach_at,
         last_breach_dim=usage.last_breach_dimension or None,
-        next_reset_at=budget.next_reset_at,
-        created_at=budget.created_at,
-        closed_at=budget.closed_at,
         reserved=usage.reserved,
     )

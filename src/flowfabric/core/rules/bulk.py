@@ -10,6 +10,7 @@ from flowfabric import errors
 from flowfabric.contracts.bulk import BulkState, BulkView, DescribeBulkArgs, StartBulkArgs, StopBulkArgs
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.core.commands import SaveBulkArgs
+from flowfabric.core.projection import project
 from flowfabric.core.records import Bulk, Key, key_for, spread_identity
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.acting import log_act
@@ -107,14 +108,11 @@ def describe_bulk(work: Work, args: DescribeBulkArgs) -> BulkView | None:
 def view_of(bulk: Bulk) -> BulkView:
     """A bulk action as callers see it."""
     request = bulk.request
-    return BulkView(
-        bulk_id=request.bulk_id,
+    return project(
+        BulkView,
+        request,
         namespace=bulk.namespace,
-        act=request.act,
         filter=request.filter.at(bulk.started_at),
-        keep_journal=request.keep_journal,
-        at_once=request.at_once,
-        reason=request.reason,
         state=bulk.state,
         started_by=bulk.started_by,
         started_at=bulk.started_at,

@@ -22,6 +22,7 @@ from flowfabric.contracts.lanes import (
     SetLaneStateResult,
 )
 from flowfabric.contracts.states import BlockingReason, LaneState, LifecyclePhase
+from flowfabric.core.projection import project
 from flowfabric.core.records import Blocker, Execution, Key, Lane, key_for, lane_identity
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.acting import log_act
@@ -88,14 +89,7 @@ def lane_info(namespace: str, lane_id: str, lane: Lane | None) -> LaneInfo:
     """What is shown of a lane."""
     if lane is None:
         return LaneInfo(namespace=namespace, lane_id=lane_id, state=LaneState.ACTIVE)
-    return LaneInfo(
-        namespace=namespace,
-        lane_id=lane_id,
-        state=lane.state,
-        reason=lane.reason,
-        changed_at=lane.changed_at,
-        changed_by=lane.changed_by,
-    )
+    return project(LaneInfo, lane)
 
 
 def find_lane(work: Work, namespace: str, lane_id: str) -> Lane | None:

@@ -18,6 +18,7 @@ from flowfabric.contracts.reads import (
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import BlockingReason, PublicState
 from flowfabric.core.filters import FAILURES, failure_step_of
+from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, ExecutionResult, Payload, key_for
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.history import tracebacks_of
@@ -58,11 +59,9 @@ def describe_execution(work: Work, args: DescribeExecutionArgs) -> ExecutionSnap
     execution = seen_in_lane(work, execution)
     reason = blocking_reason(execution)
     attempt = execution.attempt
-    return ExecutionSnapshot(
-        execution_id=execution.execution_id,
-        flow_id=execution.flow_id,
-        lane_id=execution.lane_id,
-        namespace=execution.namespace,
+    return project(
+        ExecutionSnapshot,
+        execution,
         public_state=public_state(execution),
         blocking_reason=None if reason is BlockingReason.NONE else reason,
         blocking_detail=shown_detail(work, execution) or None,
@@ -71,10 +70,7 @@ def describe_execution(work: Work, args: DescribeExecutionArgs) -> ExecutionSnap
         else AttemptSummary(attempt_id=attempt.attempt_id, attempt_index=attempt.attempt_index),
         current_lease=_lease_summary(execution),
         current_waitpoint=execution.waitpoint_id,
-        created_at=execution.created_at,
-        last_mutation_at=execution.last_mutation_at,
         total_attempt_count=execution.attempt_count,
-        tags=execution.tags,
         required_capabilities=execution.capabilities,
     )
 
@@ -100,19 +96,12 @@ def read_execution_info(work: Work, args: ReadExecutionInfoArgs) -> ExecutionInf
     if execution is None:
         return None
     execution = seen_in_lane(work, execution)
-    return ExecutionInfo(
-        execution_id=execution.execution_id,
-        namespace=execution.namespace,
-        lane_id=execution.lane_id,
-        priority=execution.priority,
-        execution_kind=execution.execution_kind,
+    return project(
+        ExecutionInfo,
+        execution,
         state_vector=state_vector(execution),
         public_state=public_state(execution),
-        created_at=execution.created_at,
-        started_at=execution.started_at,
-        completed_at=execution.completed_at,
         current_attempt_index=current_attempt_index(execution),
-        flow_id=execution.flow_id,
         blocking_detail=shown_detail(work, execution),
     )
 

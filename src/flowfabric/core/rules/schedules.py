@@ -25,6 +25,7 @@ from flowfabric.contracts.schedules import (
     ScheduleUpdated,
     TriggerScheduleArgs,
 )
+from flowfabric.core.projection import project
 from flowfabric.core.records import (
     Key,
     RunQueue,
@@ -247,22 +248,14 @@ def describe_schedule(work: Work, args: DescribeScheduleArgs) -> ScheduleInfo:
 def schedule_info(schedule: Schedule) -> ScheduleInfo:
     """What readers are told of a schedule."""
     upcoming = () if schedule.next_at is None else times_after(schedule.timing, schedule.next_at - 1)
-    return ScheduleInfo(
-        namespace=schedule.namespace,
-        name=schedule.name,
-        timing=schedule.timing,
-        execution_kind=schedule.execution_kind,
-        lane_id=schedule.lane_id,
+    return project(
+        ScheduleInfo,
+        schedule,
         declared=bool(schedule.version),
         paused=schedule.pause_reason is not None,
         pause_reason=schedule.pause_reason or "",
-        next_at=schedule.next_at,
         upcoming=tuple(islice(upcoming, UPCOMING)),
-        missed=schedule.missed,
-        skipped=schedule.skipped,
         queued=len(schedule.queue.times) + len(schedule.backfill.times),
-        runs=schedule.runs,
-        omissions=schedule.omissions,
     )
 
 

@@ -27,6 +27,7 @@ from flowfabric.contracts.streams import (
 from flowfabric.core.commands import ExpireLiveFramesArgs, Settled
 from flowfabric.core.frames import DURABLE, LIVE, SUMMARY, encode_frame, entry_id, stream_key
 from flowfabric.core.merge_patch import EMPTY_DOCUMENT, patch_document
+from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, StreamMeta, StreamSummary, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.transitions import regain_lease
@@ -267,10 +268,4 @@ def read_summary(work: Work, args: ReadSummaryArgs) -> SummaryDocument | None:
     summary = work.read(StreamSummary, stream_identity(args.execution_id, args.attempt_index))
     if summary is None:
         return None
-    return SummaryDocument(
-        document=summary.document,
-        version=summary.version,
-        patch_kind=summary.patch_kind,
-        first_applied_ms=summary.first_applied_ms,
-        last_updated_ms=summary.last_updated_ms,
-    )
+    return project(SummaryDocument, summary)

@@ -35,6 +35,7 @@ from flowfabric.contracts.suspensions import (
     WaitpointWasClosed,
 )
 from flowfabric.core.commands import ExpireWaitpointArgs, Settled
+from flowfabric.core.projection import project
 from flowfabric.core.questions import is_approval, may_answer, open_question
 from flowfabric.core.records import (
     KEYRING_ID,
@@ -313,15 +314,4 @@ def open_waitpoints(work: Work, execution_id: str, waitpoint_ids: Iterable[str])
 
 
 def _info(waitpoint: Waitpoint) -> PendingWaitpointInfo:
-    return PendingWaitpointInfo(
-        waitpoint_id=waitpoint.waitpoint_id,
-        waitpoint_key=waitpoint.waitpoint_key,
-        state=WaitpointState(waitpoint.state),
-        required_signal_names=waitpoint.required_signal_names,
-        created_at=waitpoint.created_at,
-        activated_at=waitpoint.activated_at,
-        expires_at=waitpoint.expires_at,
-        execution_id=waitpoint.execution_id,
-        token_kid=waitpoint.token_kid,
-        token_fingerprint=waitpoint.token_fingerprint,
-    )
+    return project(PendingWaitpointInfo, waitpoint, state=WaitpointState(waitpoint.state))

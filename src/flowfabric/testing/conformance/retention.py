@@ -15,7 +15,7 @@ from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.policy import ExecutionPolicy, StreamPolicy
 from flowfabric.contracts.reads import DescribeExecutionArgs
 from flowfabric.contracts.retention import RetentionTrimmed, TrimRetentionArgs
-from flowfabric.core.commands import RemoveExecutionArgs
+from flowfabric.core.commands import RemoveExecutionArgs, TrimExecutionArgs
 from flowfabric.core.frames import PARTS
 from flowfabric.core.records import Execution, StreamMeta
 from flowfabric.core.rules import retention as rules
@@ -247,7 +247,7 @@ class RetentionConformance(StoreSuite):
         running = (await bed.start()).execution_id
         kept = await bed.store.list_owned(running)
         ids = [*due[:3], running, *due[3:]]
-        trims = [engine.trim_command("", execution_id, 0) for execution_id in ids]
+        trims = [TrimExecutionArgs(execution_id=execution_id, retention_ms=0) for execution_id in ids]
         answers = await engine.trim_executions(bed.engine, trims)
         assert [answer.executions for answer in answers] == [one != running for one in ids]
         assert [key for one in ids for key in await bed.store.list_owned(one)] == kept
