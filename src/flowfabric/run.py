@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
@@ -103,10 +104,13 @@ class Run(Generic[T]):
             raise RuntimeError(f"{self!r} has not been looked up yet; call its view() first")
         return self._execution_id
 
+    def _execute(self, command: Command[R]) -> Awaitable[R]:
+        return self._engine.execute(command, namespace=self._namespace)
+
     async def _id(self) -> str:
         if self._execution_id is None:
             find = FindRunArgs(namespace=self._namespace, idempotency_key=self._idempotency_key)
-            self._execution_id = await self._engine.execute(find, namespace=self._namespace)
+            self._execution_id = await self._execute(find)
         return self._execution_id
 
     async def view(self) -> RunView:
@@ -115,9 +119,7 @@ class Run(Generic[T]):
         Raises:
             ExecutionNotFound: there is no such execution.
         """
-        return await self._engine.execute(
-            ReadRunArgs(execution_id=await self._id()), namespace=self._namespace
-        )
+        return await self._execute(ReadRunArgs(execution_id=await self._id()))
 
     async def state(self) -> PublicState:
         """The execution's public state."""
@@ -183,9 +185,8 @@ class Run(Generic[T]):
         Raises:
             ExecutionNotActive: it has ended otherwise already.
         """
-        await self._engine.execute(
-            CancelExecutionArgs(execution_id=await self._id(), reason=reason, rollback=rollback),
-            namespace=self._namespace,
+        await self._execute(
+            CancelExecutionArgs(execution_id=await self._id(), reason=reason, rollback=rollback)
         )
 
     async def replay(self, *, keep_journal: bool = False, limits: Mapping[str, int] | None = None) -> None:
@@ -202,7 +203,7 @@ class Run(Generic[T]):
         replay = ReplayExecutionArgs(
             execution_id=await self._id(), keep_journal=keep_journal, limits=amounts(limits, "limits") or None
         )
-        await self._engine.execute(replay, namespace=self._namespace)
+        await self._execute(replay)
 
     async def fork(self, step: str, *, input: Any = None) -> Run[T]:  # noqa: A002 - as in submit
         """Submit another run that goes on from a step. This one stays as it is.
@@ -219,7 +220,7 @@ class Run(Generic[T]):
         fork = ForkExecutionArgs(
             execution_id=await self._id(), step=step, input_payload=data, payload_encoding=encoding
         )
-        forked = await self._engine.execute(fork, namespace=self._namespace)
+        forked = await self._execute(fork)
         return Run(self._engine_now, forked.execution_id, self._namespace, result_type=self._result_type)
 
     async def signal(
@@ -287,7 +288,7 @@ class Run(Generic[T]):
             raise TypeError("approve() and refuse() set the field `approved`; call the one that you mean")
         payload, _ = encode_value({"approved": approved, **fields})
         answer = AnswerQuestionArgs(execution_id=await self._id(), name=name, by=by, payload=payload)
-        return await self._engine.execute(answer, namespace=self._namespace)
+        return await self._execute(answer)
 
     async def revoke(self, name: str, person: str) -> None:
         """Take a person out of an open approval: their answer, their link and later answers count nothing.
@@ -297,7 +298,7 @@ class Run(Generic[T]):
             WaitpointNotFound, ExecutionNotActive: no such approval is open; a decision stands.
         """
         revocation = RevokeAnswerArgs(execution_id=await self._id(), name=name, person=person)
-        await self._engine.execute(revocation, namespace=self._namespace)
+        await self._execute(revocation)
 
     async def waitpoint_link(
         self,
@@ -330,9 +331,7 @@ class Run(Generic[T]):
 
     async def notes(self) -> dict[str, Any]:
         """What the handler has said with ``task.note``, as it is now."""
-        notes = await self._engine.execute(
-            ReadNotesArgs(execution_id=await self._id()), namespace=self._namespace
-        )
+        notes = await self._execute(ReadNotesArgs(execution_id=await self._id()))
         return msgspec.json.decode(notes.document, type=dict[str, Any])
 
     async def summary(self, attempt: int | None = None) -> dict[str, Any] | None:
@@ -343,7 +342,7 @@ class Run(Generic[T]):
         """
         index = (await self.view()).current_attempt_index if attempt is None else attempt
         asked = ReadSummaryArgs(execution_id=await self._id(), attempt_index=index)
-        summary = await self._engine.execute(asked, namespace=self._namespace)
+        summary = await self._execute(asked)
         return None if summary is None else msgspec.json.decode(summary.document, type=dict[str, Any])
 
     def follow(self, after: str | None = None) -> Updates:
@@ -382,7 +381,7 @@ class Run(Generic[T]):
                 execution_id=await self._id(), attempt_index=index, after=after, block_ms=block_ms
             )
             async with waiting_for_others() if block_ms else nullcontext():
-                page = await self._engine.execute(look, namespace=self._namespace)
+                page = await self._execute(look)
             for frame in page.frames:
                 yield frame
             if page.frames:

@@ -10,17 +10,21 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import threading
 import weakref
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
 from flowfabric.engine.ownership import OwnerLoop, running_loop
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 
+P = ParamSpec("P")
 T = TypeVar("T")
+W = TypeVar("W")
 
 NOT_STARTED: Final = "FlowFabric is not started: use `with ff:` or call `ff.start()` first"
 INSIDE: Final = "a blocking call would wait for itself here; in an async function use flowfabric.FlowFabric"
@@ -141,6 +145,37 @@ def _after_fork() -> None:
 
 
 os.register_at_fork(after_in_child=_after_fork)
+
+
+class Twin(Generic[T]):
+    """The blocking face of an async object that lives behind a portal."""
+
+    def __init__(self, portal: Portal, inner: T) -> None:
+        self._portal = portal
+        self._inner = inner
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+
+def blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Concatenate[Any, P], T]:
+    """The method of a twin that blocks until this one has returned, with its arguments and its docstring."""
+    return blocking_twin(lambda _, result: result, method)
+
+
+def blocking_twin(
+    twin: Callable[[Portal, T], W], method: Callable[Concatenate[Any, P], Awaitable[T]]
+) -> Callable[Concatenate[Any, P], W]:
+    """The same for a method whose result needs a twin of its own."""
+
+    def call(self: Twin[Any], /, *args: P.args, **kwargs: P.kwargs) -> W:
+        bound = getattr(self._inner, method.__name__)  # a subclass may have its own
+        return twin(self._portal, self._portal.call(lambda: bound(*args, **kwargs)))
+
+    # Not ``functools.wraps``: whoever unwraps, as mocks do, would take it for a coroutine function.
+    call.__name__, call.__qualname__, call.__doc__ = method.__name__, method.__qualname__, method.__doc__
+    vars(call)["__signature__"] = inspect.signature(method)
+    return call
 
 
 class Each(Generic[T]):

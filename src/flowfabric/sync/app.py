@@ -8,13 +8,12 @@ from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
 from flowfabric.app import FlowFabric as AsyncFlowFabric
-from flowfabric.blocking.portal import Each, Portal
+from flowfabric.blocking.portal import NOT_STARTED, Each, Portal, blocking, blocking_twin
 from flowfabric.blocking.runs import Budget, FlowRun, Quota, Run, Runs
 from flowfabric.errors import UnusableConnection
 from flowfabric.registering import Registering
 from flowfabric.sync.engine import Engine, Feed
 from flowfabric.sync.schedules import Schedule
-from flowfabric.timing import Cron, Every
 from flowfabric.transactions import SyncTransaction
 from flowfabric.worker.signals import SIGNALS
 
@@ -24,11 +23,9 @@ if TYPE_CHECKING:
     from types import FrameType
 
     from flowfabric.approvals import OpenApproval
-    from flowfabric.budgeting import Amounts
     from flowfabric.contracts.events import AnyEvent, Family
     from flowfabric.engine.feeds import Feed as AsyncFeed
     from flowfabric.engine.feeds import FeedOptions
-    from flowfabric.flows import Flow
     from flowfabric.handlers import Handler
     from flowfabric.submissions import SubmitOptions
     from flowfabric.transactions import PlainConnection
@@ -48,7 +45,7 @@ class FlowFabric(Registering):
     """
 
     def __init__(self, url: str | None = None, **options: Any) -> None:
-        self._app = AsyncFlowFabric(url, **options)
+        self._app = self._inner = AsyncFlowFabric(url, **options)
         self._portal = Portal(self.start)
         super().__init__(self._app.handlers)
         self.url = self._app.url
@@ -56,6 +53,16 @@ class FlowFabric(Registering):
         self.dependency_overrides = self._app.dependency_overrides
         self.metrics = self._app.metrics
         self.tracing = self._app.tracing
+
+    submit_flow = blocking_twin(FlowRun, AsyncFlowFabric.submit_flow)
+    # To mypy, one of its ``**options`` might be named ``self``.
+    create_budget = blocking_twin(Budget, AsyncFlowFabric.create_budget)  # type: ignore[arg-type]
+    create_quota = blocking_twin(Quota, AsyncFlowFabric.create_quota)
+    create_schedule = blocking_twin(Schedule, AsyncFlowFabric.create_schedule)
+    pause_lane = blocking(AsyncFlowFabric.pause_lane)
+    drain_lane = blocking(AsyncFlowFabric.drain_lane)
+    disable_lane = blocking(AsyncFlowFabric.disable_lane)
+    resume_lane = blocking(AsyncFlowFabric.resume_lane)
 
     @property
     def engine(self) -> Engine:
@@ -65,7 +72,7 @@ class FlowFabric(Registering):
             RuntimeError: this object was not started; use ``with``.
         """
         if not self._portal.is_open:
-            raise RuntimeError("FlowFabric is not started: use `with ff:` or call `ff.start()` first")
+            raise RuntimeError(NOT_STARTED)
         return Engine(self._portal, lambda: self._app.engine)
 
     def start(self, *, scanners: bool = True) -> None:
@@ -144,11 +151,6 @@ class FlowFabric(Registering):
 
         return Feed(self._portal, self._portal.call(begun))
 
-    def submit_flow(self, flow: Flow, *, idempotency_key: str | None = None) -> FlowRun:
-        """Submit a flow as a whole: all its members with their joins, or nothing."""
-        run = self._portal.call(lambda: self._app.submit_flow(flow, idempotency_key=idempotency_key))
-        return FlowRun(self._portal, run)
-
     def flow_run(self, flow_id: str) -> FlowRun:
         """The run of a flow that was submitted before, here or elsewhere."""
         return FlowRun(self._portal, self._app.flow_run(flow_id))
@@ -204,54 +206,13 @@ class FlowFabric(Registering):
         )
         return Runs(self._portal, found)
 
-    def create_budget(
-        self,
-        name: str,
-        *,
-        hard: Amounts | None = None,
-        soft: Amounts | None = None,
-        on_hard_limit: str = "deny",
-        reset_every: timedelta | float | None = None,
-        **options: Any,
-    ) -> Budget:
-        """Create a budget, unless there is the same one already; see ``flowfabric.FlowFabric``."""
-        made = self._portal.call(
-            lambda: self._app.create_budget(
-                name, hard=hard, soft=soft, on_hard_limit=on_hard_limit, reset_every=reset_every, **options
-            )
-        )
-        return Budget(self._portal, made)
-
     def budget(self, name: str) -> Budget:
         """The budget of this name: its status, reports, releases, resets and limits."""
         return Budget(self._portal, self._app.budget(name))
 
-    def create_quota(
-        self, name: str, *, per: timedelta | float = 60, max_requests: int = 0, max_concurrent: int = 0
-    ) -> Quota:
-        """Create a quota policy, unless there is the same one already; see ``flowfabric.FlowFabric``."""
-        made = self._portal.call(
-            lambda: self._app.create_quota(
-                name, per=per, max_requests=max_requests, max_concurrent=max_concurrent
-            )
-        )
-        return Quota(self._portal, made)
-
     def quota(self, name: str) -> Quota:
         """The quota policy of this name."""
         return Quota(self._portal, self._app.quota(name))
-
-    def create_schedule(
-        self,
-        name: str,
-        when: Cron | Every,
-        handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the word users know
-        **options: Unpack[SubmitOptions],
-    ) -> Schedule:
-        """Create a schedule, unless there is the same one already; see ``flowfabric.FlowFabric``."""
-        self._portal.call(lambda: self._app.create_schedule(name, when, handler, input, **options))
-        return self.schedule(name)
 
     def schedule(self, name: str) -> Schedule:
         """The schedule of this name. One that a handler declares is named like the handler."""
@@ -264,22 +225,6 @@ class FlowFabric(Registering):
             return [Schedule(self._portal, schedule) async for schedule in self._app.schedules()]
 
         return self._portal.call(listed)
-
-    def pause_lane(self, lane: str, *, reason: str = "") -> None:
-        """Give none of a lane's work to workers. What runs goes on, and submissions are taken."""
-        self._portal.call(lambda: self._app.pause_lane(lane, reason=reason))
-
-    def drain_lane(self, lane: str, *, reason: str = "") -> None:
-        """Take no submissions to a lane (``LaneClosed``), and finish what is in it."""
-        self._portal.call(lambda: self._app.drain_lane(lane, reason=reason))
-
-    def disable_lane(self, lane: str, *, reason: str = "") -> None:
-        """Take no submissions to a lane and give none of its work to workers. What runs goes on."""
-        self._portal.call(lambda: self._app.disable_lane(lane, reason=reason))
-
-    def resume_lane(self, lane: str, *, reason: str = "") -> None:
-        """Let a lane take and give work again."""
-        self._portal.call(lambda: self._app.resume_lane(lane, reason=reason))
 
     def run_worker(self, *, handle_signals: bool = False, **options: Any) -> None:
         """Run a worker in this process until it is interrupted.

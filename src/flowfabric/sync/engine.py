@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack
 
+from flowfabric.blocking.portal import Each
 from flowfabric.contracts.events import FeedEvent
 
 if TYPE_CHECKING:
@@ -46,16 +47,7 @@ class Feed(Generic[E]):
         return self
 
     def __next__(self) -> E:
-        found = self._portal.call(self._step)
-        if not found:
-            raise StopIteration
-        return found[0]
-
-    async def _step(self) -> tuple[E, ...]:
-        try:
-            return (await anext(self._feed),)
-        except StopAsyncIteration:
-            return ()
+        return next(Each(self._portal, self._feed))
 
 
 class Engine:

@@ -538,7 +538,7 @@ class SyncSimulation:
 
     def waits(self, run: sync.Run[Any]) -> list[str]:
         """See ``Simulation.waits``."""
-        return self._portal.call(lambda: self._simulation.waits(run._run))
+        return self._portal.call(lambda: self._simulation.waits(run._inner))
 
     def crash(self) -> None:
         """See ``Simulation.crash``."""
