@@ -16,13 +16,14 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.core import audit as checks
-from flowfabric.core.audit import Held, HeldFlow, Violation, latest_life
+from flowfabric.core.audit import Finding, Held, HeldFlow, Violation, latest_life
 from flowfabric.core.frames import PARTS, stream_key
 from flowfabric.core.indexes import WAITPOINTS, IndexRow, index_rows
 from flowfabric.core.inline_graphs import derive
 from flowfabric.core.records import (
     RECORD_TYPES,
     Admission,
+    AnyRecord,
     Budget,
     BudgetLedger,
     BudgetUsage,
@@ -36,15 +37,16 @@ from flowfabric.core.records import (
     FlowProgress,
     Key,
     Keyring,
+    Message,
     PastAttempt,
     Payload,
     QuotaPolicy,
     QuotaWindow,
     Record,
     Reservation,
+    Signal,
     StreamMeta,
     Suspension,
-    Waitpoint,
     WorkerRegistration,
     flow_identity,
     key_for,
@@ -53,7 +55,7 @@ from flowfabric.core.records import (
 from flowfabric.stores import scan
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Sequence
+    from collections.abc import AsyncIterator, Iterable
 
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.stores.base import Store
@@ -160,71 +162,77 @@ class _Auditor:
                 await self._look_at_row(row)
 
     async def _load(self, keys: Iterable[Key]) -> dict[Key, Any]:
-        """The records that there are; none if one of them cannot be read."""
-        wanted = sorted(set(keys))
-        try:
-            rows = (await self.store.load(wanted)).rows if wanted else ()
-        except errors.StoreCorrupt:
-            return {}
-        return {key: record for key, _, record in rows if record is not None}
+        """The records that exist and can be read. A damaged one is reported where it is looked at itself."""
+        wanted, found = list(dict.fromkeys(keys)), dict[Key, Any]()
+        for start in range(0, len(wanted), PAGE):
+            page = wanted[start : start + PAGE]
+            try:
+                found |= {key: record for key, _, record in (await self.store.load(page)).rows}
+            except errors.StoreCorrupt:
+                for key in page if len(page) > 1 else ():
+                    found |= await self._load([key])
+        return {key: found[key] for key in wanted if found.get(key)}
+
+    async def _by_id(self, kind: type[AnyRecord], ids: Iterable[str]) -> dict[str, AnyRecord]:
+        found = await self._load(key_for(kind, identity) for identity in ids)
+        return {key.partition("/")[2]: record for key, record in found.items()}
+
+    async def _find(self, kind: type[AnyRecord], identity: str) -> AnyRecord | None:
+        return (await self._by_id(kind, [identity])).get(identity)
+
+    async def _keys_of(self, kind: type[Record], owner: str) -> list[Key]:
+        return [key async for keys in scan.key_pages(self.store, key_for(kind, f"{owner}/")) for key in keys]
+
+    async def _all(self, kind: type[AnyRecord], owner: str) -> tuple[AnyRecord, ...]:
+        return tuple((await self._load(await self._keys_of(kind, owner))).values())
 
     # Looking at one record, again if it changes meanwhile
 
     async def _look(self, key: Key) -> None:
-        violations: list[Violation] = []
-        seen: tuple[int, list[Violation]] | None = None
-        for _ in range(LOOKS_MAX):
-            version, record, violations = await self._read(key)
-            if record is not None:
-                owner = await self._owner(record)
-                if not self._concerns(record, owner):
+        seen = None
+        for _ in range(LOOKS_MAX):  # of a record that never stands still nothing can be said
+            try:
+                [(_, version, record)] = (await self.store.load([key])).rows
+            except errors.StoreCorrupt as error:
+                detail = f"cannot be read: {type(error).__name__}"
+                version, violations = -1, [Violation(invariant="readable", subject=key, detail=detail)]
+            else:
+                if record is None or not self._concerns(record, owner := await self._owner(record)):
                     return
                 violations = await self._check_record(record, owner)
-            elif not violations:
-                return
             if not violations or (version, violations) == seen:
+                self.found += violations
                 break
             seen = version, violations
-        else:
-            violations = []  # it never stood still, so nothing can be said about it
         self.checked[kind_of(key)] += 1
-        self.found += violations
-
-    async def _read(self, key: Key) -> tuple[int, Record | None, list[Violation]]:
-        try:
-            [(_, version, record)] = (await self.store.load([key])).rows
-        except errors.StoreCorrupt as error:
-            detail = f"cannot be read: {type(error).__name__}"
-            return -1, None, [Violation(invariant="readable", subject=key, detail=detail)]
-        return version, record, []
 
     async def _check_record(self, record: Record, owner: Execution | None) -> list[Violation]:
-        found: list[Violation] = []
-        if checks.owner_id(record) is not None and not await self._is_being_removed(record):
-            found += checks.check_owned(record, owner)
-        if isinstance(record, (Execution, Flow)) and record.removing_since is not None:
-            pass  # most of what belongs to it is gone already
-        elif isinstance(record, Execution):
-            found += checks.check_execution(await self._held(record))
-        elif isinstance(record, Flow):
-            found += checks.check_flow(await self._held_flow(record))
-        elif isinstance(record, Reservation):
-            found += checks.check_reservation(record, owner, await self.store.now())
-        elif isinstance(record, Keyring):
-            found += checks.check_keyring(record)
-        elif isinstance(record, Budget):
-            found += checks.check_budget(
-                record,
-                await self._find(BudgetUsage, record.identity),
-                [found async for found in self._all(BudgetLedger, f"{record.identity}/{record.period}")],
-            )
-        elif isinstance(record, QuotaPolicy):
-            found += await self._check_quota(record)
-        elif isinstance(record, WorkerRegistration):
-            found += checks.check_worker(record)
-        elif isinstance(record, StreamMeta) and owner is not None:
-            found += await self._check_stream(record, owner)
-        return found + await self._missing_rows(record)
+        found: list[Finding] = []
+        if owner is None and checks.owner_id(record) is not None and not await self._is_being_removed(record):
+            found.append(("no_orphans", "its execution is gone"))
+        match record:  # of what is being removed, most is gone already
+            case Execution(removing_since=None):
+                found += checks.check_all(checks.INVARIANTS, await self._held(record))
+            case Flow(removing_since=None):
+                found += checks.check_all(checks.FLOW_INVARIANTS, await self._held_flow(record))
+            case Reservation():
+                found += checks.check_reservation(record, owner, await self.store.now())
+            case Keyring():
+                found += checks.check_keyring(record)
+            case Budget():
+                usage = await self._find(BudgetUsage, record.identity)
+                ledgers = await self._all(BudgetLedger, f"{record.identity}/{record.period}")
+                found += checks.check_budget(record, usage, ledgers)
+            case QuotaPolicy():
+                admissions = len(await self._keys_of(Admission, record.identity))
+                found += checks.check_quota(record, admissions, await self._all(QuotaWindow, record.identity))
+            case WorkerRegistration():
+                found += checks.check_worker(record)
+            case StreamMeta() if owner is not None:
+                found += await self._check_stream(record, owner)
+        unseen = sorted(row for row in _rows_or_none(record) if row not in self._rows_seen)
+        found += [checks.missing_row(row) for row in unseen if not await self._has_row(row)]
+        return [Violation(invariant=name, subject=record.key, detail=detail) for name, detail in found]
 
     async def _is_being_removed(self, record: Record) -> bool:
         """Whether a flow goes whose members went before their places."""
@@ -241,38 +249,24 @@ class _Auditor:
 
     def _concerns(self, record: Record, owner: Execution | None) -> bool:
         """Whether the record belongs to the namespace that is audited."""
-        if self.namespace is None:
-            return True
-        namespace: str | None = getattr(record, "namespace", None)
-        if owner is not None:
-            namespace = owner.namespace
-        return namespace == self.namespace
-
-    async def _find(self, record_type: type[Any], identity: str) -> Any:
-        try:
-            return (await self.store.load([key_for(record_type, identity)])).rows[0][2]
-        except errors.StoreCorrupt:
-            return None  # it is reported where it is looked at itself
+        return self.namespace in (None, getattr(owner or record, "namespace", None))
 
     # Everything about one execution
 
     async def _held(self, execution: Execution) -> Held:
-        execution_id = execution.execution_id
-        events = latest_life([stored.event async for stored in scan.all_events(self.store, execution_id)])
+        own = execution.execution_id
+        events = latest_life([stored.event async for stored in scan.all_events(self.store, own)])
         suspension_id = execution.suspension_id or execution.resumed_suspension_id
+        waitpoints = [checks.owner_key(row) async for row in scan.rows_of(self.store, [(WAITPOINTS, own)])]
+        signals = await self._keys_of(Signal, own)
         return Held(
             execution=execution,
-            payload=await self._find(Payload, execution_id),
-            has_result=await self._find(ExecutionResult, f"{execution_id}/{execution.replay_count}")
-            is not None,
-            past_attempts=tuple([found async for found in self._all(PastAttempt, execution_id)]),
-            suspension=None
-            if suspension_id is None
-            else await self._find(Suspension, f"{execution_id}/{suspension_id}"),
-            waitpoints=tuple(await self._waitpoints(execution_id)),
-            signal_sequences=frozenset(
-                [int(key.rpartition("/")[2]) async for key in self._keys_of("signal", execution_id)]
-            ),
+            payload=await self._find(Payload, own),
+            has_result=await self._find(ExecutionResult, f"{own}/{execution.replay_count}") is not None,
+            past_attempts=await self._all(PastAttempt, own),
+            suspension=await self._find(Suspension, f"{own}/{suspension_id}") if suspension_id else None,
+            waitpoints=tuple((await self._load(waitpoints)).values()),
+            signal_sequences=frozenset(int(key.rpartition("/")[2]) for key in signals),
             events=events,
             history_is_whole=await self._log_reaches_back_to(execution.created_at),
         )
@@ -286,7 +280,7 @@ class _Auditor:
         places = [f"{flow.identity}/{place}" for place in range(flow.node_count)]
         members = list(map((derived(FlowMember) | await self._by_id(FlowMember, places)).get, places))
         ids = [member.execution_id for member in members if member is not None]
-        edges = [*derived(Edge).values(), *[edge async for edge in self._all(Edge, flow.identity)]]
+        edges = [*derived(Edge).values(), *await self._all(Edge, flow.identity)]
         return HeldFlow(
             flow=flow,
             progress=progress,
@@ -296,38 +290,9 @@ class _Auditor:
             groups=derived(EdgeGroup) | await self._by_id(EdgeGroup, ids),
             edges={edge.edge_id: edge for edge in edges},
             with_messages=frozenset(
-                [found for found in (*ids, flow.identity) if await self._has_keys("message", found)]
+                [found for found in (*ids, flow.identity) if await self._keys_of(Message, found)]
             ),
         )
-
-    async def _by_id(self, record_type: type[Any], ids: list[str]) -> dict[str, Any]:
-        found: dict[str, Any] = {}
-        for start in range(0, len(ids), PAGE):
-            page = ids[start : start + PAGE]
-            try:
-                rows = (await self.store.load([key_for(record_type, one) for one in page])).rows
-                found |= {key.partition("/")[2]: record for key, _, record in rows}
-            except errors.StoreCorrupt:
-                found |= {one: await self._find(record_type, one) for one in page}
-        return {one: found[one] for one in ids if found[one] is not None}
-
-    async def _has_keys(self, kind: str, execution_id: str) -> bool:
-        return bool(await self.store.list_keys(f"{kind}/{execution_id}/", limit=1))
-
-    async def _keys_of(self, kind: str, execution_id: str) -> AsyncIterator[Key]:
-        async for keys in scan.key_pages(self.store, f"{kind}/{execution_id}/"):
-            for key in keys:
-                yield key
-
-    async def _all(self, record_type: type[Any], execution_id: str) -> AsyncIterator[Any]:
-        async for keys in scan.key_pages(self.store, f"{record_type.KIND}/{execution_id}/"):
-            for record in (await self._by_id(record_type, [key.partition("/")[2] for key in keys])).values():
-                yield record
-
-    async def _waitpoints(self, execution_id: str) -> list[Waitpoint]:
-        rows = [row async for row in scan.rows_of(self.store, [(WAITPOINTS, execution_id)])]
-        found = [await self._find(Waitpoint, f"{execution_id}/{member}") for _, _, _, member in rows]
-        return [waitpoint for waitpoint in found if waitpoint is not None]
 
     async def _log_reaches_back_to(self, at_ms: int) -> bool:
         """Whether no event since this instant has been trimmed, as far as is certain."""
@@ -335,7 +300,7 @@ class _Auditor:
         oldest = await self.store.read_events(trimmed, limit=1) if trimmed else []
         return not trimmed or any(stored.event.at_ms < at_ms for stored in oldest)
 
-    async def _check_stream(self, stream: StreamMeta, owner: Execution) -> Sequence[Violation]:
+    async def _check_stream(self, stream: StreamMeta, owner: Execution) -> Iterable[Finding]:
         counts: dict[str, int] = {}
         in_order = True
         for part in PARTS:
@@ -345,20 +310,9 @@ class _Auditor:
             newest = (stream.last_ms, stream.last_seq)
             strictly = all(left < right for left, right in pairwise(positions))
             in_order = in_order and strictly and all(position <= newest for position in positions[-1:])
-        return list(checks.check_stream(stream, owner, counts, in_order=in_order))
-
-    async def _check_quota(self, quota: QuotaPolicy) -> Iterable[Violation]:
-        admissions = [key async for key in self._keys_of(Admission.KIND, quota.identity)]
-        windows = [window async for window in self._all(QuotaWindow, quota.identity)]
-        windows.sort(key=lambda window: window.piece)
-        instants = [instant for window in windows for instant in window.instants]
-        return checks.check_quota(quota, len(admissions), instants)
+        return checks.check_stream(stream, owner, counts, in_order=in_order)
 
     # Index rows, both ways
-
-    async def _missing_rows(self, record: Record) -> list[Violation]:
-        unseen = sorted(row for row in _rows_or_none(record) if row not in self._rows_seen)
-        return [checks.missing_row(row, record.key) for row in unseen if not await self._has_row(row)]
 
     async def _has_row(self, row: IndexRow) -> bool:
         index, scope, sort, member = row
@@ -373,8 +327,11 @@ class _Auditor:
         return False
 
     async def _look_at_row(self, row: IndexRow) -> None:
+        key = checks.owner_key(row)
         for _ in range(LOOKS_MAX):
-            owner = await self._row_owner(row)
+            owner = (await self._load([key])).get(key)
+            if row[0] in checks.SUSPENSION_INDEXES and owner is not None:
+                owner = await self._find(Suspension, f"{owner.execution_id}/{owner.suspension_id}")
             if owner is not None and not self._concerns(owner, await self._owner(owner)):
                 return
             if owner is None and self.namespace is not None and not checks.in_namespace(row, self.namespace):
@@ -384,15 +341,9 @@ class _Auditor:
             if not await self._has_row(row):
                 return
         else:
-            self.found.append(checks.orphaned_row(row))
+            detail = f"no record has this row: {key}"
+            self.found.append(Violation(invariant="no_orphans", subject=repr(row), detail=detail))
         self.checked["row"] += 1
-
-    async def _row_owner(self, row: IndexRow) -> Record | None:
-        _, _, identity = checks.owner_key(row).partition("/")
-        owner: Record | None = await self._find(RECORD_TYPES[kind_of(checks.owner_key(row))], identity)
-        if row[0] in checks.SUSPENSION_INDEXES and isinstance(owner, Execution):
-            owner = await self._find(Suspension, f"{owner.execution_id}/{owner.suspension_id}")
-        return owner
 
 
 async def _pages(items: AsyncIterator[T], size: int) -> AsyncIterator[list[T]]:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
@@ -39,6 +40,7 @@ from flowfabric.core.records import (
     Payload,
     PendingRelease,
     QuotaPolicy,
+    QuotaWindow,
     Reservation,
     Schedule,
     StreamMeta,
@@ -67,11 +69,15 @@ from flowfabric.core.state import situation_of
 from flowfabric.core.vocabulary import BlockerKind, GrantKind, LeaseState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator
 
     from flowfabric.core.events import Event
     from flowfabric.core.indexes import IndexRow
     from flowfabric.core.records import Key, Keyring, Record
+
+H = TypeVar("H")
+Finding = tuple[str, str]
+"""The name of an invariant, and how a record breaks it."""
 
 PAUSABLE: Final = (LifecyclePhase.ACTIVE, LifecyclePhase.SUSPENDED)
 """The phases in which a pause waits until the execution is runnable again."""
@@ -121,11 +127,9 @@ def latest_life(events: list[Event]) -> tuple[Event, ...]:
     return tuple(events[created[-1] :] if created else events)
 
 
-def check_execution(held: Held) -> Iterator[Violation]:
-    """Every way in which one execution breaks an invariant."""
-    for invariant, broken in INVARIANTS.items():
-        for detail in broken(held):
-            yield Violation(invariant=invariant, subject=held.execution.key, detail=detail)
+def check_all(invariants: Mapping[str, Callable[[H], Iterable[str]]], held: H) -> list[Finding]:
+    """Every way in which one execution, or one flow, breaks its invariants."""
+    return [(name, detail) for name, broken in invariants.items() for detail in broken(held)]
 
 
 # State
@@ -417,13 +421,6 @@ class HeldFlow(msgspec.Struct, frozen=True, kw_only=True):
     """The members about which a message is on its way, and the flow if there is one about it."""
 
 
-def check_flow(held: HeldFlow) -> Iterator[Violation]:
-    """Every way in which one flow breaks an invariant."""
-    for invariant, broken in FLOW_INVARIANTS.items():
-        for detail in broken(held):
-            yield Violation(invariant=invariant, subject=held.flow.key, detail=detail)
-
-
 def _members_without_gaps(held: HeldFlow) -> Iterator[str]:
     for position, member in enumerate(held.members):
         execution = None if member is None else held.executions.get(member.execution_id)
@@ -435,16 +432,9 @@ def _members_without_gaps(held: HeldFlow) -> Iterator[str]:
 
 def _graph_is_mirrored(held: HeldFlow) -> Iterator[str]:
     """Every edge is at both of its ends, and nothing else is."""
-    outgoing = {
-        (link.edge_id, node.execution_id, link.execution_id)
-        for node in held.nodes.values()
-        for link in node.outgoing
-    }
-    incoming = {
-        (link.edge_id, link.execution_id, node.execution_id)
-        for node in held.nodes.values()
-        for link in node.incoming
-    }
+    nodes = held.nodes.items()
+    outgoing = {(link.edge_id, name, link.execution_id) for name, node in nodes for link in node.outgoing}
+    incoming = {(link.edge_id, link.execution_id, name) for name, node in nodes for link in node.incoming}
     edges = {
         (edge.edge_id, edge.upstream_execution_id, edge.downstream_execution_id)
         for edge in held.edges.values()
@@ -512,12 +502,9 @@ def _one_verdict(held: HeldFlow) -> Iterator[str]:
         if not ended and child.unresolved_dependencies != open_dependencies(group):
             yield f"{name} waits for {child.unresolved_dependencies} of {open_dependencies(group)}"
         must_wait = bool(child.unresolved_dependencies) and child.rollback is None  # a rollback never waits
-        if child.phase is LifecyclePhase.RUNNABLE and _is_held(child) is not must_wait:
+        waits = any(blocker.kind is BlockerKind.DEPENDENCIES for blocker in child.blockers)
+        if child.phase is LifecyclePhase.RUNNABLE and waits is not must_wait:
             yield f"{name} has {child.unresolved_dependencies} open dependencies and {child.blockers}"
-
-
-def _is_held(child: Execution) -> bool:
-    return any(blocker.kind is BlockerKind.DEPENDENCIES for blocker in child.blockers)
 
 
 def _cancelled_with_its_members(held: HeldFlow) -> Iterator[str]:
@@ -584,65 +571,51 @@ FLOW_INVARIANTS: Final[dict[str, Callable[[HeldFlow], Iterable[str]]]] = {
 # Records that are not about one execution alone
 
 
-def check_reservation(reservation: Reservation, execution: Execution | None, now: int) -> Iterator[Violation]:
+def check_reservation(reservation: Reservation, execution: Execution | None, now: int) -> Iterator[Finding]:
     """An idempotency key is kept in its own place and names one execution of its namespace."""
     if reservation.identity != reservation_identity(reservation.namespace, reservation.idempotency_key):
-        yield _violation("create_once", reservation, "kept in the wrong place")
+        yield "create_once", "kept in the wrong place"
     is_due = reservation.outlived or reservation.expires_at <= now
     if reservation.confirmed and execution is None and not is_due:
-        yield _violation("create_once", reservation, f"its execution {reservation.execution_id} is gone")
+        yield "create_once", f"its execution {reservation.execution_id} is gone"
     # One that is not confirmed may have been made for an id that another namespace used since.
     if reservation.confirmed and execution is not None and execution.namespace != reservation.namespace:
-        yield _violation("namespaces_agree", reservation, f"its execution is in {execution.namespace!r}")
+        yield "namespaces_agree", f"its execution is in {execution.namespace!r}"
 
 
-def check_keyring(ring: Keyring) -> Iterator[Violation]:
+def check_keyring(ring: Keyring) -> Iterator[Finding]:
     """One key signs, and it has no expiry; all others have one."""
     kids = [key.kid for key in ring.keys]
     if len(set(kids)) < len(kids) or ring.current_kid not in kids:
-        yield _violation("kid_ring", ring, f"the current key is {ring.current_kid!r} of {kids}")
+        yield "kid_ring", f"the current key is {ring.current_kid!r} of {kids}"
     for key in ring.keys:
         if (key.kid == ring.current_kid) is (key.expires_at is not None):
-            yield _violation("kid_ring", ring, f"{key.kid!r} expires at {key.expires_at}")
+            yield "kid_ring", f"{key.kid!r} expires at {key.expires_at}"
 
 
-def check_worker(worker: WorkerRegistration) -> Iterator[Violation]:
+def check_worker(worker: WorkerRegistration) -> Iterator[Finding]:
     """A worker on record claims from some lane and counts as alive for its own time after a heartbeat."""
     if worker.expires_at != min(worker.last_heartbeat_at + worker.ttl_ms, SAFE_INTEGER_MAX):
         detail = f"heard of at {worker.last_heartbeat_at}, alive until {worker.expires_at}"
-        yield _violation("worker_is_sound", worker, detail)
+        yield "worker_is_sound", detail
     if not worker.registered_at <= worker.last_heartbeat_at:
-        yield _violation(
-            "worker_is_sound", worker, f"registered at {worker.registered_at}, after it was heard of"
-        )
+        yield "worker_is_sound", f"registered at {worker.registered_at}, after it was heard of"
     if not worker.lanes or list(worker.capabilities) != sorted(set(worker.capabilities)):
-        yield _violation(
-            "worker_is_sound", worker, f"lanes {worker.lanes}, capabilities {worker.capabilities}"
-        )
-
-
-def check_owned(record: Record, owner: Execution | None) -> Iterator[Violation]:
-    """A record that belongs to an execution has one."""
-    if owner is None:
-        yield _violation("no_orphans", record, "its execution is gone")
+        yield "worker_is_sound", f"lanes {worker.lanes}, capabilities {worker.capabilities}"
 
 
 def check_stream(
     stream: StreamMeta, owner: Execution, counts: dict[str, int], *, in_order: bool
-) -> Iterator[Violation]:
+) -> Iterator[Finding]:
     """The frames that are kept are those that the stream's record tells of, and in order."""
     if stream.attempt_index >= owner.attempt_count:
-        yield _violation("frames_match", stream, "there is no such attempt")
+        yield "frames_match", "there is no such attempt"
     for part, count in counts.items():
         recorded = getattr(stream, f"{part}_retained")
         if count != recorded:
-            yield _violation("frames_match", stream, f"{count} {part} frames of {recorded}")
+            yield "frames_match", f"{count} {part} frames of {recorded}"
     if not in_order:
-        yield _violation("frames_match", stream, "not in strict order, or beyond its newest entry")
-
-
-def _violation(invariant: str, record: Record, detail: str) -> Violation:
-    return Violation(invariant=invariant, subject=record.key, detail=detail)
+        yield "frames_match", "not in strict order, or beyond its newest entry"
 
 
 # Budgets and quota policies
@@ -650,16 +623,10 @@ def _violation(invariant: str, record: Record, detail: str) -> Violation:
 
 def check_budget(
     budget: Budget, usage: BudgetUsage | None, ledgers: Iterable[BudgetLedger]
-) -> Iterator[Violation]:
-    """The usage of a period is the sum of its ledgers, and a limit that is reached is enforced.
-
-    Args:
-        budget: the budget.
-        usage: its counters.
-        ledgers: those of the current period.
-    """
+) -> Iterator[Finding]:
+    """The usage of the current period is the sum of its ledgers, and a limit that is reached is enforced."""
     if usage is None:
-        yield _violation("conservation", budget, "its counters are gone")
+        yield "conservation", "its counters are gone"
         return
     total: Counter[str] = Counter()
     reserved: Counter[str] = Counter()
@@ -667,40 +634,33 @@ def check_budget(
         total.update(ledger.spent)
         reserved.update(ledger.reserved)
     if dict(reserved) != usage.reserved:
-        yield _violation("conservation", budget, f"{usage.reserved} reserved, {dict(reserved)} in ledgers")
+        yield "conservation", f"{usage.reserved} reserved, {dict(reserved)} in ledgers"
     for name in sorted(total.keys() | usage.usage.keys()):
         if usage.usage.get(name, 0) != total[name]:
-            yield _violation(
-                "conservation", budget, f"{name}: {usage.usage.get(name, 0)} used, {total[name]} in ledgers"
-            )
+            yield "conservation", f"{name}: {usage.usage.get(name, 0)} used, {total[name]} in ledgers"
     exhausted = exhausted_dimension(budget, usage.usage)
     if exhausted and budget.closed_at is None:
-        yield _violation("hard_limit", budget, f"the limit of {exhausted} is reached, and it is open")
+        yield "hard_limit", f"the limit of {exhausted} is reached, and it is open"
     if budget.enforcement_mode is EnforcementMode.ADVISORY and budget.closed_at is not None:
-        yield _violation("hard_limit", budget, "it is closed although its limits are not enforced")
+        yield "hard_limit", "it is closed although its limits are not enforced"
 
 
-def check_quota(quota: QuotaPolicy, admissions: int, instants: Sequence[int]) -> Iterator[Violation]:
-    """The counter is the number of admissions, and no window has more than it may have.
-
-    Args:
-        quota: the policy.
-        admissions: how many are on record.
-        instants: what is in the ring, from its first place on.
-    """
+def check_quota(quota: QuotaPolicy, admissions: int, windows: Iterable[QuotaWindow]) -> Iterator[Finding]:
+    """The counter is the number of admissions on record, and no window has more than it may have."""
     if quota.active != admissions:
-        yield _violation("quota", quota, f"{quota.active} active, {admissions} admissions")
+        yield "quota", f"{quota.active} active, {admissions} admissions"
     if quota.concurrent_max and admissions > quota.concurrent_max:
-        yield _violation("quota", quota, f"{admissions} admissions of {quota.concurrent_max}")
+        yield "quota", f"{admissions} admissions of {quota.concurrent_max}"
     if not quota.requests_max:
         return
+    instants = [at for window in sorted(windows, key=lambda one: one.piece) for at in window.instants]
     if len(instants) != min(quota.admitted, quota.requests_max):
-        yield _violation("quota", quota, f"{len(instants)} instants in the window of {quota.admitted}")
+        yield "quota", f"{len(instants)} instants in the window of {quota.admitted}"
         return
     start = quota.admitted % quota.requests_max if quota.admitted > quota.requests_max else 0
     in_order = [*instants[start:], *instants[:start]]
     if in_order != sorted(in_order):
-        yield _violation("quota", quota, "the instants in the window are not in order")
+        yield "quota", "the instants in the window are not in order"
 
 
 # Index rows
@@ -760,26 +720,14 @@ _OWNERS: Final[dict[str, type[Record]]] = {
 }
 
 
-def invariant_of_index(index: str) -> str:
-    """What is broken when a row of this index is missing."""
+def missing_row(row: IndexRow) -> Finding:
+    """What is broken when a record lacks this row."""
+    index, detail = row[0], f"no row {row[:3]} in {row[0]}"
     if index in indexes.PRIMARY:
-        return "one_primary_index"
+        return "one_primary_index", detail
     if index == indexes.WORKER_LEASES:
-        return "worker_leases"
-    return "timers_match" if index.startswith("due_") else "rows_match"
-
-
-def missing_row(row: IndexRow, key: Key) -> Violation:
-    """A row that a record should have."""
-    detail = f"no row {row[:3]} in {row[0]}"
-    return Violation(invariant=invariant_of_index(row[0]), subject=key, detail=detail)
-
-
-def orphaned_row(row: IndexRow) -> Violation:
-    """A row that no record should have."""
-    return Violation(
-        invariant="no_orphans", subject=repr(row), detail=f"no record has this row: {owner_key(row)}"
-    )
+        return "worker_leases", detail
+    return "timers_match" if index.startswith("due_") else "rows_match", detail
 
 
 def in_namespace(row: IndexRow, namespace: str) -> bool:
