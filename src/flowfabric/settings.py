@@ -419,7 +419,7 @@ WORKER: Final = (
         variable="FF_DRAIN_TIMEOUT",
         read=duration_ms,
         default_shown="30s",
-        summary="how long handlers may take to finish when the worker is file to stop",
+        summary="how long handlers may take to finish when the worker is told to stop",
         has_flag=True,
     ),
 )

@@ -148,52 +148,34 @@ def require_store(url: str) -> None:
 
 
 def pending_migrations(url: str) -> tuple[str, ...]:
-    """The schema changes that the store still lacks, oldest first. Nothing is changed.
-
-    Raises:
-        InvalidInput: the URL names no store.
-        StoreError: the store cannot be read, or is newer than this program.
-    """
-    store = store_for(url)
-    if _is_postgres(url):
-        from flowfabric.stores import postgres
-
-        return _names(asyncio.run(postgres.pending(cast("PostgresStore", store).settings)))
-    if _is_valkey(url):
-        from flowfabric.stores import valkey
-
-        return asyncio.run(valkey.pending(cast("ValkeyStore", store).settings))
-    path = _file_of(url)
-    if path is None:
-        return ()
+    """The schema changes that the store still lacks, oldest first. Nothing is changed."""
     require_store(url)
-    from flowfabric.stores.sqlite import pending
-
-    return _names(pending(path))
+    return _migrations(url, apply=False)
 
 
 def apply_migrations(url: str) -> tuple[str, ...]:
-    """Bring the store's schema up to date. Returns the changes that were made, oldest first.
+    """Bring the store's schema up to date. Returns the changes that were made, oldest first."""
+    return _migrations(url, apply=True)
 
-    Raises:
-        InvalidInput: the URL names no store.
-        StoreError: the store cannot be written, or is newer than this program.
-    """
-    store = store_for(url)
-    if _is_postgres(url):
-        from flowfabric.stores import postgres
 
-        return _names(asyncio.run(postgres.migrate(cast("PostgresStore", store).settings)))
-    if _is_valkey(url):
+def _migrations(url: str, *, apply: bool) -> tuple[str, ...]:
+    """Raises ``StoreError`` if the store cannot be read or written, or is newer than this program."""
+    store, scheme = store_for(url), url.partition("://")[0]
+    found: Sequence[SqliteMigration | PostgresMigration] = ()
+    if scheme in VALKEY_SCHEMES:
         from flowfabric.stores import valkey
 
-        return asyncio.run(valkey.migrate(cast("ValkeyStore", store).settings))
-    path = _file_of(url)
-    if path is None:
-        return ()
-    from flowfabric.stores.sqlite import migrate
+        return asyncio.run((valkey.migrate if apply else valkey.pending)(cast("ValkeyStore", store).settings))
+    if scheme in POSTGRES_SCHEMES:
+        from flowfabric.stores import postgres
 
-    return _names(migrate(path))
+        settings = cast("PostgresStore", store).settings
+        found = asyncio.run(postgres.migrate(settings) if apply else postgres.pending(settings))
+    elif path := _file_of(url):
+        from flowfabric.stores import sqlite
+
+        found = sqlite.migrate(path) if apply else sqlite.pending(path)
+    return tuple(f"{migration.number} {migration.name}" for migration in found)
 
 
 def back_up_store(url: str, file: str, progress: Callable[[int, int], None]) -> None:
@@ -214,7 +196,7 @@ def back_up_store(url: str, file: str, progress: Callable[[int, int], None]) -> 
     target = shlex.quote(file)
     parts = urlsplit(url)
     place = parts.netloc.rpartition("@")[2]
-    if _is_postgres(url):
+    if parts.scheme in POSTGRES_SCHEMES:
         user = f"{parts.username}@" if parts.username else ""
         schema = cast("PostgresStore", store).settings.schema
         database = shlex.quote(f"postgresql://{user}{place}{parts.path}")
@@ -222,7 +204,7 @@ def back_up_store(url: str, file: str, progress: Callable[[int, int], None]) -> 
             f"PostgreSQL makes its own backups: pg_dump --format=custom --schema={schema} --file={target} "
             f"{database}"
         )
-    if _is_valkey(url):
+    if parts.scheme in VALKEY_SCHEMES:
         of_each = "each primary of the cluster" if "+cluster" in parts.scheme else "the server"
         address = f"-h {parts.hostname or 'localhost'} -p {_port(url, 6379)}"
         raise Unavailable(f"Valkey makes its own backups, for {of_each}: valkey-cli {address} --rdb {target}")
@@ -235,18 +217,6 @@ def back_up_store(url: str, file: str, progress: Callable[[int, int], None]) -> 
     back_up(path, file, progress)
 
 
-def _names(migrations: Sequence[SqliteMigration] | Sequence[PostgresMigration]) -> tuple[str, ...]:
-    return tuple(f"{migration.number} {migration.name}" for migration in migrations)
-
-
-def _is_postgres(url: str) -> bool:
-    return url.partition("://")[0] in POSTGRES_SCHEMES
-
-
-def _is_valkey(url: str) -> bool:
-    return url.partition("://")[0] in VALKEY_SCHEMES
-
-
 def _file_of(url: str) -> str | None:
     """The file that a URL names; None for a store in memory."""
     path: str = getattr(store_for(url), "path", MEMORY)
@@ -257,12 +227,8 @@ def _sqlite_store(url: str, rest: str) -> Store:
     from flowfabric.stores.sqlite import SqliteStore
 
     path, _, query = rest.partition("?")
-    options = dict(parse_qsl(query, keep_blank_values=True))
-    synchronous = options.pop("synchronous", "FULL").upper()
-    required_level = _durability(url, options)
-    options.pop("durability", None)
-    if options:
-        raise _refused(url, f"unknown option {min(options)!r}; known: durability, synchronous")
+    options = _options(url, query, ("durability", "synchronous"))
+    synchronous = options.get("synchronous", "FULL").upper()
     if synchronous not in ("FULL", "NORMAL"):
         raise _refused(url, "synchronous must be FULL or NORMAL")
     level = cast('Literal["FULL", "NORMAL"]', synchronous)
@@ -270,15 +236,12 @@ def _sqlite_store(url: str, rest: str) -> Store:
         if not path.startswith("/") or len(path) == 1:
             raise _refused(url, "name a file, as in sqlite:///work.db")
         path = path[1:]
-    return SqliteStore(path, synchronous=level, required_level=required_level)
+    return SqliteStore(path, synchronous=level, required_level=options.get("durability"))
 
 
 def _postgres_store(url: str) -> Store:
     parts = urlsplit(url)
-    given = dict(parse_qsl(parts.query, keep_blank_values=True))
-    unknown = given.keys() - {*POSTGRES_OPTIONS, *POSTGRES_DRIVER_OPTIONS}
-    if unknown:
-        raise _refused(url, f"unknown option {min(unknown)!r}; known: {', '.join(POSTGRES_OPTIONS)}")
+    given = _options(url, parts.query, POSTGRES_OPTIONS, POSTGRES_DRIVER_OPTIONS)
     schema = given.get("schema", "flowfabric")
     if not _SCHEMA.fullmatch(schema):
         raise _refused(url, "schema must be 1 to 48 small letters, digits and underscores, and no pg_ name")
@@ -293,7 +256,7 @@ def _postgres_store(url: str) -> Store:
         urlunsplit(parts._replace(scheme="postgresql", query=urlencode(driver_options))),
         direct_url=given.get("direct_url"),
         schema=schema,
-        required_level=_durability(url, given),
+        required_level=given.get("durability"),
         connections_max=_whole_number(url, given, "connections", 8),
         timeout_ms=_whole_number(url, given, "timeout_ms", 30_000),
         pooler=_switch(url, given, "pooler", "off"),
@@ -309,13 +272,17 @@ def _valkey_store(url: str) -> Store:
             f"{missing.name} is not installed. Install flowfabric[valkey] to use Valkey."
         ) from missing
     parts = urlsplit(url)
-    options = _valkey_options(url)
+    options, database = _options(url, parts.query, VALKEY_OPTIONS), parts.path.removeprefix("/") or "0"
+    if not _PREFIX.fullmatch(options.get("prefix", "ff")):
+        raise _refused(url, "prefix must be 1 to 48 small letters, digits and underscores")
+    if not (database.isascii() and database.isdigit()):
+        raise _refused(url, "the database must be a number, as in valkey://localhost:6379/0")
     return ValkeyStore(
         Settings(
             host=parts.hostname or "localhost",
             port=_port(url, 6379),
             socket=options.get("socket"),
-            database=_database(url),
+            database=int(database),
             username=unquote(parts.username) if parts.username else None,
             password=None if parts.password is None else unquote(parts.password),
             cluster=parts.scheme.endswith("+cluster"),
@@ -333,23 +300,13 @@ def _valkey_store(url: str) -> Store:
     )
 
 
-def _valkey_options(url: str) -> dict[str, str]:
-    given = dict(parse_qsl(urlsplit(url).query, keep_blank_values=True))
-    unknown = given.keys() - set(VALKEY_OPTIONS)
-    if unknown:
-        raise _refused(url, f"unknown option {min(unknown)!r}; known: {', '.join(VALKEY_OPTIONS)}")
-    if not _PREFIX.fullmatch(given.get("prefix", "ff")):
-        raise _refused(url, "prefix must be 1 to 48 small letters, digits and underscores")
-    _durability(url, given)
-    return given
-
-
-def _durability(url: str, options: dict[str, str]) -> str | None:
-    """The level that is asked for; None where the URL leaves it to the store."""
-    level = options.get("durability")
-    if level is not None and level not in DURABILITY_LEVELS:
+def _options(url: str, query: str, known: Sequence[str], of_driver: Sequence[str] = ()) -> dict[str, str]:
+    given = dict(parse_qsl(query, keep_blank_values=True))
+    if unknown := given.keys() - {*known, *of_driver}:
+        raise _refused(url, f"unknown option {min(unknown)!r}; known: {', '.join(known)}")
+    if given.get("durability") not in (None, *DURABILITY_LEVELS):
         raise _refused(url, f"durability must be one of {', '.join(DURABILITY_LEVELS)}")
-    return level
+    return given
 
 
 def _seeds(url: str, text: str | None) -> Iterator[tuple[str, int]]:
@@ -358,13 +315,6 @@ def _seeds(url: str, text: str | None) -> Iterator[tuple[str, int]]:
         if not (host and port.isascii() and port.isdigit()):
             raise _refused(url, "seeds must look like host:6379,other:6379")
         yield host, int(port)
-
-
-def _database(url: str) -> int:
-    name = urlsplit(url).path.removeprefix("/") or "0"
-    if not (name.isascii() and name.isdigit()):
-        raise _refused(url, "the database must be a number, as in valkey://localhost:6379/0")
-    return int(name)
 
 
 def _port(url: str, default: int) -> int:

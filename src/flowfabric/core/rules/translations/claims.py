@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.handles import HandleKind
 from flowfabric.contracts.leases import (
     ClaimedExecution,
@@ -26,6 +27,7 @@ from flowfabric.contracts.leases import (
 from flowfabric.contracts.policy import parse_policy
 from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase
 from flowfabric.core.policies import adopt_policy
+from flowfabric.core.projection import S, project
 from flowfabric.core.records import Attempt, Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.claiming import (
@@ -64,21 +66,8 @@ def claim_execution(work: Work, args: ClaimExecutionArgs) -> ClaimExecutionResul
     adopt_policy(execution, parse_policy(args.attempt_policy_json))
     if execution.deadline_at is None and args.execution_deadline_at and execution.rollback is None:
         execution.deadline_at = args.execution_deadline_at
-    claimant = _claimant(
-        args, args.lease_id, args.attempt_id, args.attempt_policy_json, args.attempt_timeout_ms
-    )
-    lease = start_attempt(work, execution, claimant)
-    attempt = current_attempt(execution)
-    return ClaimedExecution(
-        execution_id=args.execution_id,
-        lease_id=args.lease_id,
-        lease_epoch=lease.epoch,
-        attempt_index=attempt.attempt_index,
-        attempt_id=args.attempt_id,
-        attempt_type=attempt.attempt_type,
-        lease_expires_at=lease.expires_at,
-        handle=handle_of(work, execution, HandleKind.FRESH, lease, attempt),
-    )
+    start_attempt(work, execution, _claimant(args, args.attempt_policy_json, args.attempt_timeout_ms))
+    return _claimed(ClaimedExecution, work, execution, HandleKind.FRESH)
 
 
 @rule(ClaimResumedExecutionArgs)
@@ -100,19 +89,9 @@ def claim_resumed_execution(work: Work, args: ClaimResumedExecutionArgs) -> Clai
     _require_index(execution, args.current_attempt_index, attempt.attempt_index)
     require_grant(work, execution, GrantKind.RESUME, args.worker_id)
     execution = work.edit(execution)
-    claimant = _claimant(
-        args, args.lease_id, attempt.attempt_id, timeout_ms=args.remaining_attempt_timeout_ms
-    )
-    lease = resume_attempt(work, execution, claimant)
-    return ClaimedResumedExecution(
-        execution_id=args.execution_id,
-        lease_id=args.lease_id,
-        lease_epoch=lease.epoch,
-        attempt_index=attempt.attempt_index,
-        attempt_id=attempt.attempt_id,
-        lease_expires_at=lease.expires_at,
-        handle=handle_of(work, execution, HandleKind.RESUMED, lease, attempt),
-    )
+    claimant = _claimant(args, timeout_ms=args.remaining_attempt_timeout_ms, attempt_id=attempt.attempt_id)
+    resume_attempt(work, execution, claimant)
+    return _claimed(ClaimedResumedExecution, work, execution, HandleKind.RESUMED)
 
 
 @rule(IssueGrantAndClaimArgs)
@@ -144,40 +123,24 @@ def issue_grant_and_claim(work: Work, args: IssueGrantAndClaimArgs) -> IssueGran
     resumed = execution.continuation is Continuation.RESUME
     execution = work.edit(execution)
     adopt_policy(execution, parse_policy(args.attempt_policy_json))
-    claimant = _claimant(args, args.lease_id, args.attempt_id, args.attempt_policy_json)
-    claim = resume_attempt if resumed else start_attempt
-    lease = claim(work, execution, claimant)
-    attempt = current_attempt(execution)
-    kind = HandleKind.RESUMED if resumed else HandleKind.FRESH
-    return GrantedAndClaimed(
-        execution_id=args.execution_id,
-        lease_id=args.lease_id,
-        lease_epoch=lease.epoch,
-        attempt_index=attempt.attempt_index,
-        attempt_id=attempt.attempt_id,
-        attempt_type=attempt.attempt_type,
-        resumed=resumed,
-        lease_expires_at=lease.expires_at,
-        handle=handle_of(work, execution, kind, lease, attempt),
-    )
+    claim, kind = (resume_attempt, HandleKind.RESUMED) if resumed else (start_attempt, HandleKind.FRESH)
+    claim(work, execution, _claimant(args, args.attempt_policy_json))
+    return _claimed(GrantedAndClaimed, work, execution, kind, resumed=resumed)
 
 
 def _claimant(
-    args: ClaimExecutionArgs | ClaimResumedExecutionArgs | IssueGrantAndClaimArgs | ReclaimExecutionArgs,
-    lease_id: str,
-    attempt_id: str,
-    policy_json: str = "",
-    timeout_ms: int | None = None,
+    args: Command[Any], policy_json: str = "", timeout_ms: int | None = None, **fields: str
 ) -> Claimant:
-    return Claimant(
-        worker_id=args.worker_id,
-        worker_instance_id=args.worker_instance_id,
-        lease_id=lease_id,
-        attempt_id=attempt_id,
-        lease_ttl_ms=args.lease_ttl_ms,
-        policy_json=policy_json,
-        attempt_timeout_ms=timeout_ms or None,
-    )
+    return project(Claimant, args, policy_json=policy_json, attempt_timeout_ms=timeout_ms or None, **fields)
+
+
+def _claimed(answer: type[S], work: Work, execution: Execution, kind: HandleKind, **fields: object) -> S:
+    """The answer to a claim that was just made."""
+    lease, attempt = execution.lease, current_attempt(execution)
+    assert lease is not None
+    fields |= {"lease_id": lease.lease_id, "lease_epoch": lease.epoch, "lease_expires_at": lease.expires_at}
+    handle = handle_of(work, execution, kind, lease, attempt)
+    return project(answer, attempt, execution_id=execution.execution_id, handle=handle, **fields)
 
 
 def current_attempt(execution: Execution) -> Attempt:
@@ -236,8 +199,7 @@ def reclaim_execution(work: Work, args: ReclaimExecutionArgs) -> ReclaimExecutio
     if is_given_up(execution, args.max_reclaim_count):
         fail_at_reclaim_cap(work, execution)
         return ReclaimCapExceeded(execution_id=args.execution_id, reclaim_count=execution.reclaim_count)
-    claimant = _claimant(args, args.lease_id, args.attempt_id, args.attempt_policy_json)
-    lease = reclaim_attempt(work, execution, claimant)
+    lease = reclaim_attempt(work, execution, _claimant(args, args.attempt_policy_json))
     attempt = current_attempt(execution)
     return ExecutionReclaimed(
         new_attempt_index=attempt.attempt_index,

@@ -31,7 +31,7 @@ from flowfabric.contracts.reads import (
     StateSummary,
 )
 from flowfabric.core.commands import ExpireLeaseArgs
-from flowfabric.core.records import Execution, Lease
+from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.attributes import set_execution_tags
 from flowfabric.core.rules.blocking import block_for_reason
@@ -153,32 +153,28 @@ def read_exec_core_fields(work: Work, args: ReadExecCoreFieldsArgs) -> ExecCoreF
 
 def core_fields(execution: Execution) -> dict[str, object]:
     """The fields of an execution by the names that callers know them under."""
-    found: dict[str, object] = {name: getattr(execution, name) for name in OWN_FIELDS}
-    found |= {name: getattr(execution, field) for name, field in RENAMED_FIELDS.items()}
-    found |= {
+    known: dict[str, object] = {
+        **{name: getattr(execution, name) for name in OWN_FIELDS},
+        **{name: getattr(execution, field) for name, field in RENAMED_FIELDS.items()},
+        **msgspec.structs.asdict(state_vector(execution)),
         "partition_id": partition_of(execution.execution_id),
         "current_attempt_index": current_attempt_index(execution),
         "current_attempt_id": None if execution.attempt is None else execution.attempt.attempt_id,
         "delay_until": max((b.until_ms for b in execution.blockers if b.until_ms is not None), default=None),
     }
-    found |= _lease_fields(execution.lease)
-    return found | msgspec.structs.asdict(state_vector(execution))
-
-
-def _lease_fields(lease: Lease | None) -> dict[str, object]:
-    if lease is None:
-        return {}
-    return {
-        "current_lease_id": lease.lease_id,
-        "current_worker_id": lease.worker_id,
-        "current_worker_instance_id": lease.worker_instance_id,
-        "lease_acquired_at": lease.acquired_at,
-        "lease_expires_at": lease.expires_at,
-        "lease_last_renewed_at": lease.last_renewed_at,
-        "lease_expired_at": lease.ended_at if lease.state is LeaseState.EXPIRED else None,
-        "lease_revoked_at": lease.ended_at if lease.state is LeaseState.REVOKED else None,
-        "lease_revoke_reason": lease.revoke_reason,
-    }
+    if (lease := execution.lease) is not None:
+        known |= {
+            "current_lease_id": lease.lease_id,
+            "current_worker_id": lease.worker_id,
+            "current_worker_instance_id": lease.worker_instance_id,
+            "lease_acquired_at": lease.acquired_at,
+            "lease_expires_at": lease.expires_at,
+            "lease_last_renewed_at": lease.last_renewed_at,
+            "lease_expired_at": lease.ended_at if lease.state is LeaseState.EXPIRED else None,
+            "lease_revoked_at": lease.ended_at if lease.state is LeaseState.REVOKED else None,
+            "lease_revoke_reason": lease.revoke_reason,
+        }
+    return known
 
 
 def _text(value: object) -> str | None:
