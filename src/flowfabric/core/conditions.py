@@ -73,11 +73,19 @@ def apply_signal(condition: ResumeCondition, satisfiers: Satisfiers, arrival: Ar
         (path, node) for path, node in signal_nodes(condition) if arrival.waitpoint_key in _keys_of(node)
     ]
     accepting = [(path, node) for path, node in candidates if _accepts(node.matcher, arrival)]
+    if not accepting and not isinstance(condition, Composite):
+        return Applied(effect=SignalEffect.NO_OP, satisfiers=satisfiers)
+    if not candidates:
+        return Applied(effect=SignalEffect.SIGNAL_IGNORED_NOT_IN_CONDITION, satisfiers=satisfiers)
     if not accepting:
-        return Applied(effect=_refusal(condition, named=bool(candidates)), satisfiers=satisfiers)
+        return Applied(effect=SignalEffect.SIGNAL_IGNORED_MATCHER_FAILED, satisfiers=satisfiers)
     grown = dict(satisfiers)
     for path, node in accepting:
-        _add_satisfier(grown, path, node, arrival)
+        before = grown.get(path, ())
+        if isinstance(node, Single):
+            grown[path] = before or (arrival.signal_id,)
+        elif (satisfier := _counted(node.count_kind, arrival)) not in before:
+            grown[path] = (*before, satisfier)
     if grown == satisfiers:
         return Applied(effect=SignalEffect.APPENDED_TO_WAITPOINT_DUPLICATE, satisfiers=satisfiers)
     if is_met(condition, grown):
@@ -191,27 +199,6 @@ def _keys_of(node: Single | Count) -> tuple[str, ...]:
 
 def _accepts(matcher: SignalMatcher | None, arrival: Arrival) -> bool:
     return not isinstance(matcher, ByName) or matcher.name == arrival.signal_name
-
-
-def _refusal(condition: ResumeCondition, *, named: bool) -> SignalEffect:
-    """Why no node accepted the signal; a condition that is no composite has one word for it."""
-    if not isinstance(condition, Composite):
-        return SignalEffect.NO_OP
-    if named:
-        return SignalEffect.SIGNAL_IGNORED_MATCHER_FAILED
-    return SignalEffect.SIGNAL_IGNORED_NOT_IN_CONDITION
-
-
-def _add_satisfier(satisfiers: Satisfiers, path: str, node: Single | Count, arrival: Arrival) -> None:
-    """Note the signal at its node: the first one at a single, each different one at a count."""
-    before = satisfiers.get(path, ())
-    if isinstance(node, Single):
-        if not before:
-            satisfiers[path] = (arrival.signal_id,)
-        return
-    satisfier = _counted(node.count_kind, arrival)
-    if satisfier not in before:
-        satisfiers[path] = (*before, satisfier)
 
 
 def _counted(kind: CountKind, arrival: Arrival) -> str:

@@ -24,18 +24,16 @@ from flowfabric.contracts.states import WaitpointState
 from flowfabric.core.questions import is_approval, is_decided, is_overdue, may_answer, people_missing
 from flowfabric.core.records import (
     Execution,
-    JournalRecord,
     Key,
     Question,
     Signal,
     Vote,
     Waitpoint,
-    journal_identity,
     key_for,
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.fencing import fenced
-from flowfabric.core.rules.journal import resume_signal
+from flowfabric.core.rules.journal import journal_once, resume_signal
 from flowfabric.core.rules.payloads import put_aside
 from flowfabric.core.rules.resuming import OUTCOMES, RESUMED, resume
 from flowfabric.core.rules.transitions import close_waitpoints
@@ -165,22 +163,9 @@ def count_vote(waitpoint: Waitpoint, person: str, sequence: int, payload: bytes 
 def record_decision(work: Work, execution: Execution, waitpoint: Waitpoint) -> None:
     """Journal the answers, close the approval, and wake the handler. Both records must be copies."""
     assert waitpoint.question is not None
-    name, ordinal = waitpoint.question.place
-    answers = _answers(work, waitpoint)
-    identity = journal_identity(execution.execution_id, execution.journal_generation, name, ordinal)
-    if work.read_new(JournalRecord, identity) is None:
-        work.add(
-            JournalRecord(
-                execution_id=execution.execution_id,
-                generation=execution.journal_generation,
-                name=name,
-                ordinal=ordinal,
-                kind=JournalKind.WAIT,
-                recorded_at=work.now,
-                value=msgspec.msgpack.encode([resume_signal(signal) for signal in answers]),
-                is_checked=bool(waitpoint.payload_schema),
-            )
-        )
+    answers = [resume_signal(signal) for signal in _answers(work, waitpoint)]
+    is_checked = bool(waitpoint.payload_schema)
+    journal_once(work, execution, waitpoint.question.place, answers, JournalKind.WAIT, is_checked=is_checked)
     if waitpoint.state == WaitpointState.ACTIVE:
         resume(work, execution, RESUMED, cause="signal", closer_signal_id=answers[-1].signal_id)
     close_waitpoints(work, execution, (waitpoint.waitpoint_id,), RESUMED)

@@ -25,13 +25,8 @@ ROUND_MS: Final = 10_000
 KEPT_MS: Final = 7 * DAY_MS
 
 
-def bulk_key(args: Any) -> Key:
-    """The key of the bulk action that a command names."""
-    return key_for(Bulk, spread_identity(args.bulk_id))
-
-
 def _reads(args: Any) -> tuple[Key, ...]:
-    return (bulk_key(args),)
+    return (key_for(Bulk, spread_identity(args.bulk_id)),)
 
 
 @rule(StartBulkArgs, subject=no_subject, reads=_reads)

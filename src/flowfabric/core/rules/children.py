@@ -32,7 +32,6 @@ from flowfabric.contracts.children import (
     SubmitChildrenResult,
 )
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
-from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import (
     BUDGETS_PER_EXECUTION_MAX,
     CHILD_DEPTH_MAX,
@@ -61,6 +60,7 @@ from flowfabric.core.rules.branches import child_group, wake
 from flowfabric.core.rules.creation import create_execution
 from flowfabric.core.rules.ending import cancel
 from flowfabric.core.rules.fencing import fenced
+from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.reading import read_run
 from flowfabric.core.rules.replaying import replay_execution
 from flowfabric.core.rules.transitions import (
@@ -191,7 +191,7 @@ def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> Chil
         attempt_index=args.attempt_index,
         lineage=args.lineage,
     )
-    _journal(work, parent, args.name, args.ordinal, (msgspec.json.encode(entry), "json"))
+    journal_once(work, parent, (args.name, args.ordinal), (msgspec.json.encode(entry), "json"))
     return entry
 
 
@@ -254,21 +254,6 @@ def _depth(execution: Execution) -> int:
     return 0 if execution.parent is None else execution.parent.depth
 
 
-def _journal(work: Work, parent: Execution, name: str, ordinal: int, value: tuple[bytes, str]) -> None:
-    """Record a value with its encoding, as a step would that had returned it."""
-    record = JournalRecord(
-        execution_id=parent.execution_id,
-        generation=parent.journal_generation,
-        name=name,
-        ordinal=ordinal,
-        kind=JournalKind.STEP,
-        recorded_at=work.now,
-        value=msgspec.msgpack.encode(value),
-    )
-    if work.read_new(JournalRecord, record.identity) is None:
-        work.add(record)
-
-
 # Ends
 
 
@@ -300,7 +285,7 @@ def follow_child(work: Work, child: Execution) -> None:
         view = _view_for_parent(work, child)
         data = b"null" if view.result is None else view.result
         if len(data) <= JOURNALLED_RESULT_BYTES_MAX:
-            _journal(work, parent, group.result_name, 0, (data, view.result_encoding or "json"))
+            journal_once(work, parent, (group.result_name, 0), (data, view.result_encoding or "json"))
     publish(work, parent, Family.EXECUTION, "children_ended", group=group.first)
     if group.first in parent.awaited_groups:
         wake(work, work.edit(parent), "children")

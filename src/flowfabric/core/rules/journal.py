@@ -253,6 +253,31 @@ def journal_wait(
     )
 
 
+def journal_once(
+    work: Work,
+    execution: Execution,
+    place: tuple[str, int],
+    value: object,
+    kind: JournalKind = JournalKind.STEP,
+    *,
+    is_checked: bool = False,
+) -> bool:
+    """Record a step's bytes with their encoding, or a wait's signals. False if the place has an entry."""
+    record = JournalRecord(
+        execution_id=execution.execution_id,
+        generation=execution.journal_generation,
+        name=place[0],
+        ordinal=place[1],
+        kind=kind,
+        recorded_at=work.now,
+        value=msgspec.msgpack.encode(value),
+        is_checked=is_checked,
+    )
+    if is_new := work.read_new(JournalRecord, record.identity) is None:
+        work.add(record)
+    return is_new
+
+
 def satisfying_signals(work: Work, suspension: Suspension) -> tuple[ResumeSignal, ...]:
     """The signals that met the suspension's condition, in the order of their arrival."""
     sequences = sorted(suspension.satisfier_signals)

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import msgspec
-
 from flowfabric import errors
-from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import NOTES_BYTES_MAX
 from flowfabric.contracts.notes import NotesDocument, NotesWritten, ReadNotesArgs, WriteNotesArgs
 from flowfabric.core.merge_patch import EMPTY_DOCUMENT, patch_document
-from flowfabric.core.records import Execution, JournalRecord, Key, Notes, key_for
+from flowfabric.core.records import Execution, Key, Notes, key_for
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.fencing import fenced
+from flowfabric.core.rules.journal import journal_once
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -34,18 +32,9 @@ def write_notes(work: Work, args: WriteNotesArgs) -> NotesWritten:
     execution = work.execution(args.execution_id)
     fenced(work, execution, args.fence, attempt_index=args.attempt_index)
     if args.journal_name is not None:
-        entry = JournalRecord(
-            execution_id=args.execution_id,
-            generation=execution.journal_generation,
-            name=args.journal_name,
-            ordinal=args.journal_ordinal,
-            kind=JournalKind.STEP,
-            recorded_at=work.now,
-            value=msgspec.msgpack.encode((args.notes, "json")),
-        )
-        if work.read_new(JournalRecord, entry.identity) is not None:
+        place = args.journal_name, args.journal_ordinal
+        if not journal_once(work, execution, place, (args.notes, "json")):
             return NotesWritten()
-        work.add(entry)
     document = patch_document(notes_of(work, execution) or EMPTY_DOCUMENT, args.notes)
     if len(document) > NOTES_BYTES_MAX:
         raise errors.InvalidInput(

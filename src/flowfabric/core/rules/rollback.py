@@ -24,6 +24,7 @@ from flowfabric.contracts.rollback import (
     RollbackNotPending,
 )
 from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase, TerminalOutcome
+from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, Rollback
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.fencing import check_lease, has_lapsed, is_stopping
@@ -164,11 +165,4 @@ def fail_for_good(work: Work, execution: Execution, reason: str, category: str, 
 def rollback_info(execution: Execution) -> RollbackInfo | None:
     """The rollback as callers see it."""
     rollback = execution.rollback
-    if rollback is None:
-        return None
-    return RollbackInfo(
-        outcome=rollback.outcome,
-        requested_at=rollback.requested_at,
-        done=rollback.done,
-        total=execution.compensations,
-    )
+    return None if rollback is None else project(RollbackInfo, rollback, total=execution.compensations)

@@ -94,7 +94,7 @@ def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
     if args.existing_only:
         raise not_declared("schedule", args.name)
     require_known(work, args.submission.policy, args.namespace)
-    schedule = _editable(work, args, existing)
+    schedule = work.edit(existing or Schedule(namespace=args.namespace, name=args.name, ended=True))
     schedule.version = 0
     _define(work, schedule, args.timing, template)
     _log(work, "schedule_created", args, new=str(args.timing), kind=schedule.execution_kind)
@@ -116,7 +116,7 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
     if existing is not None and not 0 < existing.version <= args.version:
         return UNCHANGED
 
-    schedule = _editable(work, args, existing)
+    schedule = work.edit(existing or Schedule(namespace=args.namespace, name=args.name, ended=True))
     schedule.version = args.version
     old = "" if schedule.ended else str(schedule.timing)
     if args.timing is not None and args.submission is not None:
@@ -269,11 +269,6 @@ def _the_schedule(work: Work, args: NamesSchedule) -> Schedule:
     if schedule is None or schedule.ended:
         raise errors.ScheduleNotFound(name=args.name)
     return schedule
-
-
-def _editable(work: Work, args: NamesSchedule, existing: Schedule | None) -> Schedule:
-    """A copy of the record, or a new one that submits nothing yet."""
-    return work.edit(existing or Schedule(namespace=args.namespace, name=args.name, ended=True))
 
 
 def _template(args: NamesSchedule, submission: CreateExecutionArgs, delay_ms: int = 0) -> ScheduleTemplate:

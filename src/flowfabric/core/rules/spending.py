@@ -111,11 +111,6 @@ def remembered_as(budget_id: str, dedup_key: str | None, request_id: str) -> tup
     return f"{budget_identity(budget_id)}/request", request_id
 
 
-def digest_of(spender: str, deltas: Deltas) -> bytes:
-    """What tells one report from another under the same key."""
-    return content_digest((spender, sorted(deltas.items())))
-
-
 @rule(ReportUsageArgs, subject=usage_subject, reads=_report_keys, idempotent=False)
 def report_usage(work: Work, args: ReportUsageArgs) -> ReportUsageResult:
     """Count what the holder of a lease has spent.
@@ -170,7 +165,7 @@ def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsa
     """Check a report against the limits, then count it. What was spent already counts beyond them, too."""
     budget, deltas = report.budget, report.deltas
     scope, key = remembered_as(budget.budget_id, dedup_key, work.envelope.request_id)
-    digest = digest_of(report.spender, deltas)
+    digest = content_digest((report.spender, sorted(deltas.items())))
     was_counted = recall(work, scope, key, digest) is not None
     if was_counted and not report.already_spent:
         return UsageAlreadyApplied()
