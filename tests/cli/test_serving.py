@@ -99,8 +99,8 @@ def test_metrics_without_their_library_say_what_to_install(
 
 
 def test_the_entry_of_a_new_token_is_toml_whatever_its_name(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["new-token", 'ana "the boss"', "--role", "read", "--namespace", "demo"]) == 0
+    assert main(["new-token", 'ana "the boss" 🦊', "--role", "read", "--namespace", "demo"]) == 0
     printed = capsys.readouterr()
     [entry] = tomllib.loads(printed.err)["token"]
-    assert (entry["name"], entry["roles"], entry["namespace"]) == ('ana "the boss"', ["read"], "demo")
+    assert (entry["name"], entry["roles"], entry["namespace"]) == ('ana "the boss" 🦊', ["read"], "demo")
     assert printed.out.strip() not in printed.err

@@ -71,6 +71,8 @@ def test_a_file_with_a_wrong_line_submits_nothing(shell: Shell) -> None:
         ["submit", "greet", "@absent.json"],
         ["submit", "greet", "1", "--many", "x"],
         ["submit", "greet", "1", "--timeout", "1s"],
+        ["submit", "greet", "[" * 100_000],
+        ["flow", "members", "any", "--cursor", "next"],
         ["signal", NOBODY, "go", "--token", "k1:00"],
         ["worker", "cli_app"],
         ["worker", "no_such_module:ff"],

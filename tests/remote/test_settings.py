@@ -44,6 +44,7 @@ def test_what_can_be_no_token_is_told_as_a_wrong_setting(token: str) -> None:
         ("https://ana:secret@flows.example", "no user and no password"),
         ("https://flows.example/?namespace=team", "nothing behind the path"),
         ("https://", "the address of a server"),
+        ("https://[::1", "the address of a server"),
         ("https://flows.example:90900", "the address of a server"),
         ("ftp://flows.example", "the address of a server"),
     ],

@@ -10,8 +10,8 @@ from contextlib import contextmanager, redirect_stdout
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.cli.exits import OK, REFUSED
-from flowfabric.cli.output import print_json, print_note, printable
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.output import print_note, print_result, printable
+from flowfabric.cli.session import open_engine, pages, run
 from flowfabric.cli.working import load_app
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
@@ -50,10 +50,8 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
             return None
 
     async with open_engine(arguments) as engine:
-        cursor: str | None = ""
-        while cursor is not None:
-            wanted = ExecutionFilter(open=True, kind=arguments.kind)
-            page = await engine.execute(ListExecutionSummariesArgs(filter=wanted, cursor=cursor or None))
+        wanted = ExecutionFilter(open=True, kind=arguments.kind)
+        async for page in pages(engine, ListExecutionSummariesArgs(filter=wanted)):
             rows = [row for row in page.executions if row.execution_kind in app.handlers]
             other_kinds.update(
                 row.execution_kind for row in page.executions if row.execution_kind not in app.handlers
@@ -66,19 +64,12 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
                 held_back += finding.held_back
                 unchecked += not finding.held_back
                 line = printable(f"{row.execution_id}  {row.execution_kind}: {finding.reason}")
-                if not finding.held_back:
-                    print_note(f"not checked: {line}")
-                elif arguments.json:
-                    print_json(
-                        {
-                            "execution_id": row.execution_id,
-                            "kind": row.execution_kind,
-                            "reason": finding.reason,
-                        }
-                    )
+                if finding.held_back:
+                    named = {"execution_id": row.execution_id, "kind": row.execution_kind}
+                    print_result(arguments, named | {"reason": finding.reason}, line)
                 else:
-                    print(line)
-            checked, cursor = checked + len(rows), page.next_cursor
+                    print_note(f"not checked: {line}")
+            checked += len(rows)
     for kind, count in sorted(other_kinds.items()):
         print_note(f"not checked: {count} of kind {kind!r}, for which this app has no handler")
     print_note(f"{checked - unchecked} open executions checked, {held_back} would be held back")

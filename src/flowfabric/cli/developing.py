@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import os
 import socket
+from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.cli.exits import INTERRUPTED, OK, REFUSED, UsageError
+from flowfabric.cli.exits import REFUSED, UsageError
+from flowfabric.cli.output import print_result
 from flowfabric.cli.reloading import ReloadingWorker, import_app_module
-from flowfabric.cli.signals import stop_on_signals
+from flowfabric.cli.serving import settings_of
+from flowfabric.cli.session import run_until_stopped, stop_on_signals
+from flowfabric.engine.engine import Engine
+from flowfabric.engine.scanners import Scanners
+from flowfabric.engine.scanners.duties import duties
+from flowfabric.opening import seed_signing_key
+from flowfabric.registering import Registering
+from flowfabric.urls import is_in_memory, is_server, store_for
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -56,22 +65,14 @@ def init(arguments: Namespace) -> int:
             file.write(FIRST_APP)
     except OSError as error:
         raise UsageError(f"{path} was not written: {error.strerror}. Name another file.") from error
-    if arguments.json:
-        from flowfabric.cli.output import print_json
-
-        print_json({"file": str(path)})
-    else:
-        print(f"Wrote {path}. Start it, and submit work from a second terminal:\n")
-        print(f"  flowfabric dev {path}\n  flowfabric submit greet '\"Ada\"'")
-    return OK
+    text = f"Wrote {path}. Start it, and submit work from a second terminal:\n\n"
+    text += f"  flowfabric dev {path}\n  flowfabric submit greet '\"Ada\"'"
+    return print_result(arguments, {"file": str(path)}, text)
 
 
 def dev(arguments: Namespace) -> int:
     """Carry out ``dev``. The server lives in this process, so the page stays up while the code is broken."""
-    from flowfabric.cli.serving import settings_of
-    from flowfabric.cli.session import run
     from flowfabric.observability.logs import configure_logging
-    from flowfabric.urls import is_in_memory, is_server
 
     settings = settings_of(arguments)
     configure_logging(settings.log_format, "warning")
@@ -94,11 +95,9 @@ def dev(arguments: Namespace) -> int:
             options += ["--namespace", arguments.namespace_given]
         defaults = {"FF_PUBLIC_URL": address, "FF_LOG_LEVEL": "warning", "PYTHONUNBUFFERED": "1"}
         worker = ReloadingWorker(folder, f"{module_name}:{attribute}", options, {**defaults, **os.environ})
-        try:
-            run(_serve(url, settings, listener, worker, address=address, as_json=arguments.json))
-        except asyncio.CancelledError:
-            return INTERRUPTED
-    return OK
+        text = f"FlowFabric is running {worker.app} at {address}/ (Ctrl-C stops it)"
+        announce = partial(print_result, arguments, {"started": {"address": f"{address}/"}}, text)
+        return run_until_stopped(_serve(url, settings, listener, worker, announce))
 
 
 def _locate(app: str) -> tuple[Path, str, str]:
@@ -114,7 +113,6 @@ def _locate(app: str) -> tuple[Path, str, str]:
 
 
 def _name_of_app(module: ModuleType, attribute: str) -> str:
-    from flowfabric.registering import Registering
 
     apps = {
         id(value): name
@@ -148,17 +146,9 @@ async def _serve(
     settings: Settings,
     listener: socket.socket,
     worker: ReloadingWorker,
-    *,
-    address: str,
-    as_json: bool,
+    announce: Callable[[], int],
 ) -> None:
-    from flowfabric.cli.output import print_json
-    from flowfabric.engine.engine import Engine
-    from flowfabric.engine.scanners import Scanners
-    from flowfabric.engine.scanners.duties import duties
-    from flowfabric.opening import seed_signing_key
     from flowfabric.server.serving import make_server
-    from flowfabric.urls import store_for
 
     async with Engine(store_for(url)) as engine:
         await seed_signing_key(engine)
@@ -166,10 +156,7 @@ async def _serve(
         scanners = Scanners(engine, duties(retention_ms=None))
         server = make_server(engine, settings, scanners)
         stop_on_signals(server.stop)
-        if as_json:
-            print_json({"started": {"address": f"{address}/"}})
-        else:
-            print(f"FlowFabric is running {worker.app} at {address}/ (Ctrl-C stops it)", flush=True)
+        announce()
         scanners.start()
         try:
             async with worker.running():

@@ -47,6 +47,15 @@ def invalid_as_usage() -> Iterator[None]:
         raise UsageError(str(error)) from error
 
 
+@contextmanager
+def needing_extra(extra: str) -> Iterator[None]:
+    """Say what to install if an import in here fails."""
+    try:
+        yield
+    except ModuleNotFoundError as missing:
+        raise UsageError(f"{missing.name} is not installed. Install flowfabric[{extra}].") from missing
+
+
 def run_guarded(carry_out: Callable[[], int]) -> int:
     """Run a verb and turn whatever it raises into a line and an exit code."""
     for stream in (sys.stdout, sys.stderr):
@@ -55,72 +64,43 @@ def run_guarded(carry_out: Callable[[], int]) -> int:
     try:
         code = carry_out()
         sys.stdout.flush()
-    except BrokenPipeError:
-        return _reader_is_gone()
+    except BrokenPipeError:  # the reader has had enough, which is no failure; nothing more can be written
+        nowhere = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(nowhere, sys.stdout.fileno())
+        os.close(nowhere)
+        return OK
     except KeyboardInterrupt:
         return INTERRUPTED
     except Exception as error:  # noqa: BLE001 - the last place that can say it in words
         if os.environ.get("FF_DEBUG"):
             sys.__excepthook__(type(error), error, error.__traceback__)
         print_failure(error)
-        return exit_code_of(error)
+        return _codes_of(error)[1]
     return code
-
-
-def _reader_is_gone() -> int:
-    """Whoever read our output has had enough, which is no failure; nothing more can be written."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, sys.stdout.fileno())
-    os.close(nowhere)
-    return OK
 
 
 def print_failure(error: Exception, *, subject: str = "") -> None:
     """Say on standard error what went wrong, in one line, and with what where there are several."""
     named = f"{subject}: " if subject else ""
-    print(f"error: {named}{describe_failure(error)}", file=sys.stderr)
-
-
-def describe_failure(error: Exception) -> str:
-    """What happened and what to do, with the code in brackets."""
-    code = failure_code(error)
-    text = str(error)
+    code, text = _codes_of(error)[0], str(error)
     if code == "internal_error":
         text = f"unexpected {type(error).__name__}: {text}. Set FF_DEBUG=1 to see where it comes from."
-    return f"{' '.join(text.split())} [{code}]"
+    print(f"error: {named}{' '.join(text.split())} [{code}]", file=sys.stderr)
 
 
-def failure_code(error: Exception) -> str:
-    """The wire code of an error, or a word of our own for what is not the engine's."""
-    from flowfabric.errors import FlowFabricError
+def _codes_of(error: Exception) -> tuple[str, int]:
+    """The wire code of an error, or a word of our own for what is not the engine's; and the exit code."""
+    from flowfabric.errors import FlowFabricError, StoreError
 
-    match error:
-        case FlowFabricError():
-            return error.code
-        case UsageError():
-            return "usage"
-        case TimeoutError():
-            return "timeout"
-        case _:
-            return "internal_error"
+    if isinstance(error, UsageError):
+        return "usage", USAGE
+    word, code = ("timeout", TIMED_OUT) if isinstance(error, TimeoutError) else ("internal_error", REFUSED)
+    if isinstance(error, FlowFabricError):
+        return error.code, STORE if isinstance(error, StoreError) else code
+    return word, code
 
 
 def failure_to_wire(error: Exception) -> dict[str, Any]:
     """An error as ``--json`` shows it in place of an outcome."""
     details = getattr(error, "details", {})
-    return {"error": {"code": failure_code(error), "message": str(error), "details": details}}
-
-
-def exit_code_of(error: Exception) -> int:
-    """The exit code that tells this kind of failure apart."""
-    from flowfabric.errors import StoreError
-
-    match error:
-        case UsageError():
-            return USAGE
-        case StoreError():
-            return STORE
-        case TimeoutError():
-            return TIMED_OUT
-        case _:
-            return REFUSED
+    return {"error": {"code": _codes_of(error)[0], "message": str(error), "details": details}}

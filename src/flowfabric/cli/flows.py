@@ -8,15 +8,15 @@ import msgspec
 
 from flowfabric.cli.exits import OK, REFUSED, UsageError
 from flowfabric.cli.output import (
-    print_fields,
-    print_json,
+    field_lines,
     print_note,
+    print_page,
     print_result,
-    print_table,
     shown_age,
+    table,
     table_lines,
 )
-from flowfabric.cli.session import execute, open_engine, run
+from flowfabric.cli.session import execute, open_engine, read_with_time, run
 from flowfabric.cli.values import json_payload
 from flowfabric.contracts.flows import (
     AnyOfEdges,
@@ -24,7 +24,6 @@ from flowfabric.contracts.flows import (
     EdgeGroupSnapshot,
     FlowCancellationPolicy,
     FlowMemberInfo,
-    FlowSnapshot,
     IncomingEdges,
     ListEdgesArgs,
     ListFlowMembersArgs,
@@ -35,7 +34,7 @@ from flowfabric.contracts.flows import (
 from flowfabric.core.instants import shown_time
 from flowfabric.errors import FlowNotFound
 from flowfabric.flow_documents import read_flow
-from flowfabric.flows import FAILURES_TOLD, Flow, FlowRun
+from flowfabric.flows import FAILURES_TOLD, FlowRun
 from flowfabric.submissions import Submissions
 
 if TYPE_CHECKING:
@@ -60,104 +59,85 @@ def manage_flows(arguments: Namespace) -> int:
     return run(_ACTIONS[arguments.action](arguments))
 
 
-# Submitting
-
-
 async def _submit(arguments: Namespace) -> int:
-    flow = _read_flow(arguments.subject)
+    path = arguments.subject
+    try:
+        flow = read_flow(json_payload(path if path == "-" else f"@{path}", "the flow"), creator="cli")
+    except ValueError as error:
+        raise UsageError(f"{path} has no flow: {error}. Nothing was submitted.") from error
     async with open_engine(arguments, create=True) as engine:
         submissions = Submissions({}, arguments.namespace)
         command, ids = await flow.command(engine, submissions, arguments.idempotency_key)
         submitted = flow.run(lambda: engine, submissions, await engine.execute(command), ids)
-    if arguments.json:
-        print_json({"flow_id": submitted.flow_id, "duplicate": submitted.duplicate, "members": ids})
-        return OK
-    if submitted.duplicate:
-        print_note("this was submitted before; here is the id of the first submission")
-    print(submitted.flow_id)
-    return OK
-
-
-def _read_flow(path: str) -> Flow:
-    """The flow in a file.
-
-    Raises:
-        UsageError: the file cannot be read, or what is in it is no flow.
-    """
-    data = json_payload(path if path == "-" else f"@{path}", "the flow")
-    try:
-        return read_flow(data, creator="cli")
-    except ValueError as error:
-        raise UsageError(f"{path} has no flow: {error}. Nothing was submitted.") from error
-
-
-# Looking
+    document = {"flow_id": submitted.flow_id, "duplicate": submitted.duplicate, "members": ids}
+    note = "this was submitted before; here is the id of the first submission" if submitted.duplicate else ""
+    return print_result(arguments, document, submitted.flow_id, note=note)
 
 
 async def _list(arguments: Namespace) -> int:
-    async with open_engine(arguments) as engine:
-        page = await engine.execute(ListFlowsArgs(cursor=arguments.cursor, limit=arguments.limit))
-        now = await engine.now()
-    if arguments.json:
-        print_json(page)
-        return OK
-    table = [
-        [
-            row.flow_id,
-            row.public_flow_state,
-            row.flow_kind,
-            f"{row.ended_count}/{row.node_count}",
-            shown_age(row.created_at, now),
-        ]
-        for row in page.flows
-    ]
-    print_table(["FLOW", "STATE", "KIND", "ENDED", "CREATED"], table, flexible=2)
-    if page.next_cursor is not None:
-        print_note(f"there is more: add --cursor '{page.next_cursor}'")
-    return OK
+    page, now = await read_with_time(arguments, ListFlowsArgs(cursor=arguments.cursor, limit=arguments.limit))
+    rows = []
+    for flow in page.flows:
+        ended, created = f"{flow.ended_count}/{flow.node_count}", shown_age(flow.created_at, now)
+        rows.append([flow.flow_id, flow.public_flow_state, flow.flow_kind, ended, created])
+    lines = table(["FLOW", "STATE", "KIND", "ENDED", "CREATED"], rows, flexible=2)
+    return print_page(arguments, page, lines, page.next_cursor)
 
 
 async def _show(arguments: Namespace) -> int:
+    flow_id = arguments.subject
     async with open_engine(arguments) as engine:
-        view = await FlowRun(lambda: engine, arguments.namespace, arguments.subject).view()
-        page = await _page(engine, arguments.subject, None, MEMBERS_DRAWN_MAX)
-        upstreams = await _upstreams(engine, arguments.subject, page.members)
-    if arguments.json:
-        members = [{**msgspec.to_builtins(m), "after": upstreams[m.execution_id]} for m in page.members]
-        print_json({"flow": view, "members": members})
-        return OK
-    failed = [member for member in page.members if member.public_state in ("failed", "expired")]
-    reasons = [f"#{member.position} {member.execution_kind}: {member.failure_reason}" for member in failed]
-    print_fields([*_fields(view), *(("failed", reason) for reason in reasons[:FAILURES_TOLD])])
-    print()
-    for line in picture(page.members, upstreams):
-        print(line)
-    if page.next_cursor is not None:
-        print_note(f"there are more members: flowfabric flow members {arguments.subject}")
-    return OK
+        view = await FlowRun(lambda: engine, arguments.namespace, flow_id).view()
+        page = await _page(engine, flow_id, None, MEMBERS_DRAWN_MAX)
+        upstreams: dict[str, list[str]] = {member.execution_id: [] for member in page.members}
+        for joining in (member.execution_id for member in page.members if member.join is not None):
+            incoming = ListEdgesArgs(flow_id=flow_id, direction=IncomingEdges(to_node=joining))
+            upstreams[joining] = [one.upstream_execution_id for one in (await engine.execute(incoming)).edges]
+    failed = [one for one in page.members if one.public_state in ("failed", "expired")][:FAILURES_TOLD]
+    fields = [
+        ("flow", view.flow_id),
+        ("kind", view.flow_kind),
+        ("state", view.public_flow_state),
+        ("members", f"{view.node_count}, {view.edge_count} edges"),
+        ("ended", ", ".join(f"{count} {word}" for word, count in sorted(view.outcomes.items()))),
+        ("created", shown_time(view.created_at)),
+        ("cancelled", shown_time(view.cancelled_at)),
+        ("because", view.cancel_reason),
+        *(("failed", f"#{one.position} {one.execution_kind}: {one.failure_reason}") for one in failed),
+    ]
+    members = [{**msgspec.to_builtins(one), "after": upstreams[one.execution_id]} for one in page.members]
+    lines = [*field_lines(fields), "", *_graph_lines(page.members, upstreams)]
+    note = "" if page.next_cursor is None else f"there are more members: flowfabric flow members {flow_id}"
+    return print_result(arguments, {"flow": view, "members": members}, *lines, note=note)
+
+
+def _graph_lines(members: tuple[FlowMemberInfo, ...], upstreams: dict[str, list[str]]) -> list[str]:
+    """The graph as text: a line for each member, indented behind what it comes after."""
+    numbers = {member.execution_id: f"#{member.position}" for member in members}
+    depths: dict[str, int] = {}
+    rows = []
+    for member in members:
+        above = upstreams[member.execution_id]
+        # One that was added before what it comes after stands at the depth that is known so far.
+        depth = depths[member.execution_id] = max((depths.get(one, 0) + 1 for one in above), default=0)
+        names = " ".join(numbers[one] for one in above if one in numbers)
+        after = "" if member.join is None else f"{names}: {shown_join(member.join)}"
+        rows.append([f"{'  ' * depth}#{member.position} {member.execution_kind}", member.public_state, after])
+    return table_lines(["MEMBER", "STATE", "AFTER"], rows, flexible=2, width=None)
 
 
 async def _members(arguments: Namespace) -> int:
-    cursor = None if arguments.cursor is None else int(arguments.cursor)
+    cursor = arguments.cursor
+    if cursor and not cursor.isdecimal():
+        raise UsageError(f"{cursor!r} is no cursor of members; write the number that the page before gave.")
     async with open_engine(arguments) as engine:
-        page = await _page(engine, arguments.subject, cursor, arguments.limit)
-    if arguments.json:
-        print_json(page)
-        return OK
+        page = await _page(engine, arguments.subject, cursor and int(cursor), arguments.limit)
     rows = [
-        [
-            str(member.position),
-            member.execution_id,
-            member.public_state,
-            member.execution_kind,
-            shown_join(member.join),
-        ]
-        for member in page.members
+        [one.position, one.execution_id, one.public_state, one.execution_kind, shown_join(one.join)]
+        for one in page.members
     ]
-    print_table(["#", "EXECUTION", "STATE", "KIND", "JOIN"], rows, flexible=3)
-    if page.next_cursor is not None:
-        print_note(f"there is more: add --cursor {page.next_cursor}")
-    return OK
+    lines = table(["#", "EXECUTION", "STATE", "KIND", "JOIN"], rows, flexible=3)
+    return print_page(arguments, page, lines, page.next_cursor)
 
 
 async def _page(engine: AnyEngine, flow_id: Any, cursor: int | None, limit: int) -> Any:
@@ -165,60 +145,6 @@ async def _page(engine: AnyEngine, flow_id: Any, cursor: int | None, limit: int)
     if page is None:
         raise FlowNotFound(flow_id=flow_id)
     return page
-
-
-async def _upstreams(
-    engine: AnyEngine, flow_id: Any, members: tuple[FlowMemberInfo, ...]
-) -> dict[str, list[str]]:
-    """For each member the execution ids that it comes after."""
-    found: dict[str, list[str]] = {}
-    for member in members:
-        if member.join is None:
-            found[str(member.execution_id)] = []
-            continue
-        direction = IncomingEdges(to_node=member.execution_id)
-        edges = await engine.execute(ListEdgesArgs(flow_id=flow_id, direction=direction))
-        found[str(member.execution_id)] = [str(edge.upstream_execution_id) for edge in edges.edges]
-    return found
-
-
-def _fields(view: FlowSnapshot) -> list[tuple[str, str]]:
-    ended = ", ".join(f"{count} {word}" for word, count in sorted(view.outcomes.items()))
-    fields = [
-        ("flow", view.flow_id),
-        ("kind", view.flow_kind),
-        ("state", view.public_flow_state),
-        ("members", f"{view.node_count}, {view.edge_count} edges"),
-        ("ended", ended),
-        ("created", shown_time(view.created_at)),
-        ("cancelled", shown_time(view.cancelled_at)),
-        ("because", view.cancel_reason or ""),
-    ]
-    return [(name, value) for name, value in fields if value]
-
-
-def picture(members: tuple[FlowMemberInfo, ...], upstreams: dict[str, list[str]]) -> list[str]:
-    """The graph as text: a line for each member, indented behind what it comes after."""
-    number = {str(member.execution_id): member.position for member in members}
-    depth: dict[str, int] = {}
-    for member in members:
-        # One that was added before what it comes after stands at the depth that is known so far.
-        above = [depth.get(upstream, 0) + 1 for upstream in upstreams[str(member.execution_id)]]
-        depth[str(member.execution_id)] = max(above, default=0)
-    labels = [
-        f"{'  ' * depth[str(member.execution_id)]}#{member.position} {member.execution_kind}"
-        for member in members
-    ]
-    states = [str(member.public_state) for member in members]
-    after = [_after(member, upstreams[str(member.execution_id)], number) for member in members]
-    return table_lines(
-        ["MEMBER", "STATE", "AFTER"], zip(labels, states, after, strict=True), flexible=2, width=None
-    )
-
-
-def _after(member: FlowMemberInfo, upstreams: list[str], number: dict[str, int]) -> str:
-    names = " ".join(f"#{number[upstream]}" for upstream in upstreams if upstream in number)
-    return "" if member.join is None else f"{names}: {shown_join(member.join)}"
 
 
 def shown_join(join: EdgeGroupSnapshot | None) -> str:
@@ -233,9 +159,6 @@ def shown_join(join: EdgeGroupSnapshot | None) -> str:
         case _:
             needs = f"all of {join.total_deps}"
     return f"{needs} ({join.satisfied_count} succeeded, {join.group_state})"
-
-
-# Cancelling
 
 
 async def _cancel(arguments: Namespace) -> int:

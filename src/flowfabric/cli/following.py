@@ -1,14 +1,14 @@
-"""``events``: what happened, in order, and what happens; ``log``: what operators did."""
+"""``events``: what happened, and what happens; ``log``: what operators did; ``tail``: what a run writes."""
 
 from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
-from msgspec.structs import replace
+import msgspec
 
 from flowfabric.cli.exits import OK, UsageError
-from flowfabric.cli.output import print_json, print_note, printable
+from flowfabric.cli.output import print_each, print_note, print_result, printable, shown_payload
 from flowfabric.cli.session import open_engine
 from flowfabric.contracts.events import (
     FROM_NOW,
@@ -24,13 +24,14 @@ from flowfabric.contracts.events import (
 )
 from flowfabric.core.instants import shown_time
 from flowfabric.errors import StoreError
+from flowfabric.following import Update
+from flowfabric.run import Run
 
 if TYPE_CHECKING:
     from argparse import Namespace
     from collections.abc import AsyncIterator
 
     from flowfabric.contracts.events import AnyEvent
-    from flowfabric.engine.interface import AnyEngine
 
 
 AGAIN_S: Final = 1.0
@@ -45,15 +46,23 @@ async def log(arguments: Namespace) -> int:
 
 async def events(arguments: Namespace) -> int:
     """Carry out ``events``."""
-    options = _options(arguments)
+    try:
+        families = frozenset(map(Family, arguments.family or Family))
+    except ValueError as error:
+        raise UsageError(f"{error}. Name some of: {', '.join(sorted(Family))}.") from error
+    only = {"execution_id": arguments.execution, "tag": arguments.tag}
     async with open_engine(arguments, everywhere=arguments.everywhere) as engine:
-        if not arguments.follow:
-            await _print_what_happened(engine, TailEventsArgs(**options), as_json=arguments.json)
+        if arguments.follow:
+            feed = engine.subscribe(*families, after=arguments.cursor or FROM_NOW, **only)
+            while (event := await next_event(feed)) is not None:
+                print_result(arguments, event, event_line(event))
             return OK
-        feed = engine.subscribe(*options.pop("families"), **options)
-        while (event := await next_event(feed)) is not None:
-            _print_event(event, as_json=arguments.json)
-    return OK
+        before, cursor = "", arguments.cursor or FROM_START
+        while cursor != before:  # it stays the same at the end of the log
+            page = await engine.execute(TailEventsArgs(families=families, after=cursor, **only))
+            print_each(arguments, page.events, *map(event_line, page.events))
+            before, cursor = cursor, page.next_cursor
+    return print_each(arguments, [], note=f"continue with --cursor {cursor}")
 
 
 async def next_event(feed: AsyncIterator[AnyEvent]) -> AnyEvent | None:
@@ -73,51 +82,16 @@ async def next_event(feed: AsyncIterator[AnyEvent]) -> AnyEvent | None:
         await asyncio.sleep(AGAIN_S)
 
 
-def _options(arguments: Namespace) -> dict[str, Any]:
-    beginning = FROM_NOW if arguments.follow else FROM_START
-    options = {
-        "families": _families(arguments.family),
-        "after": arguments.cursor or beginning,
-        "execution_id": arguments.execution,
-        "tag": arguments.tag,
-    }
-    return {name: value for name, value in options.items() if value is not None}
-
-
-def _families(names: tuple[str, ...]) -> frozenset[Family]:
-    try:
-        return frozenset(map(Family, names)) or frozenset(Family)
-    except ValueError as error:
-        known = ", ".join(sorted(Family))
-        raise UsageError(f"{error}. Name some of: {known}.") from error
-
-
-async def _print_what_happened(engine: AnyEngine, args: TailEventsArgs, *, as_json: bool) -> None:
-    """Print what is kept behind the cursor, up to the end of the log."""
-    cursor = ""
-    while cursor != args.after:
-        cursor = args.after
-        page = await engine.execute(args)
-        for event in page.events:
-            _print_event(event, as_json=as_json)
-        args = replace(args, after=page.next_cursor)
-    if not as_json:
-        print_note(f"continue with --cursor {cursor}")
-
-
-def _print_event(event: AnyEvent, *, as_json: bool) -> None:
-    if as_json:
-        print_json(event)
-    else:
-        print(event_line(event), flush=True)
-
-
 def event_line(event: AnyEvent) -> str:
     """When, what, about which execution, and the details that tell most."""
     name, details = format_event(event)
-    shown = " ".join(f"{key}={value}" for key, value in details.items() if value not in (None, ""))
-    subject = event.execution_id or event.flow_id
+    subject, shown = event.execution_id or event.flow_id, shown_details(details)
     return printable(f"{shown_time(event.at_ms)}  {family_of(event)} {name}  {subject}  {shown}").rstrip()
+
+
+def shown_details(details: dict[str, Any]) -> str:
+    """The details of an event that say something."""
+    return " ".join(f"{key}={value}" for key, value in details.items() if value not in (None, ""))
 
 
 def format_event(event: AnyEvent) -> tuple[str, dict[str, Any]]:
@@ -138,3 +112,40 @@ def format_event(event: AnyEvent) -> tuple[str, dict[str, Any]]:
             return event.change, dict(event.changed)
         case HistoryEvent():
             return event.name, dict(event.data)
+
+
+async def tail(arguments: Namespace) -> int:
+    """Carry out ``tail``."""
+    async with open_engine(arguments) as engine:
+        followed = Run[Any](lambda: engine, arguments.execution_id, arguments.namespace)
+        await followed.view()
+        if arguments.all:
+            async for update in followed.follow():
+                print_result(arguments, msgspec.to_builtins(update), _update_line(update))
+            return OK
+        async for frame in followed.stream(arguments.attempt):
+            at, kind = shown_time(int(frame.id.partition("-")[0])), frame.fields.get("frame_type", "")
+            print_result(
+                arguments, frame, printable(f"{at}  {kind}  {shown_payload(frame.payload)}").rstrip()
+            )
+    return OK
+
+
+def _update_line(update: Update) -> str:
+    content = update.content
+    match update.name:
+        case "frame":
+            parts = [content["type"], _as_text(content["payload"])]
+        case "progress":
+            parts = [content["percent"] is not None and f"{content['percent']}%", content["message"]]
+        case "note":
+            parts = [f"{name}={_as_text(value)}" for name, value in content.items()]
+        case _:
+            parts = [content["state"], content["failure_reason"] or content["cancellation_reason"]]
+    return printable(f"{update.name:<8}  {'  '.join(filter(None, parts))}")
+
+
+def _as_text(value: Any) -> str:
+    if isinstance(value, str):
+        return value
+    return shown_payload(value if isinstance(value, bytes) else msgspec.json.encode(value))

@@ -6,15 +6,13 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.cli.exits import OK, UsageError, invalid_as_usage
 from flowfabric.cli.output import (
-    print_json,
-    print_note,
+    print_page,
     print_refusal,
     print_result,
-    print_table,
-    printable,
     shown_age,
+    table,
 )
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.session import open_engine, pages, read_with_time, run
 from flowfabric.contracts.lanes import LaneStateUnchanged, SetLaneStateArgs
 from flowfabric.contracts.reads import ListLanesArgs
 from flowfabric.contracts.states import LaneState
@@ -23,8 +21,6 @@ from flowfabric.core.collisions import report_collisions
 if TYPE_CHECKING:
     from argparse import Namespace
 
-    from flowfabric.contracts.reads import ListLanesPage
-    from flowfabric.core.collisions import CollisionReport
 
 STATE_OF_ACTION: Final = {
     "pause": LaneState.PAUSED,
@@ -46,30 +42,9 @@ def manage_lanes(arguments: Namespace) -> int:
 
 
 async def _list(arguments: Namespace) -> int:
-    cursor = arguments.cursor
-    async with open_engine(arguments) as engine:
-        page = await engine.execute(ListLanesArgs(cursor=cursor, limit=arguments.limit))
-        now = await engine.now()
-    if arguments.json:
-        print_json(page)
-        return OK
-    _print_page(page, now)
-    if page.next_cursor is not None:
-        print_note(f"there are more: --cursor {page.next_cursor!r}")
-    return OK
-
-
-def _print_page(page: ListLanesPage, now: int) -> None:
-    rows = [
-        [
-            lane.lane_id,
-            lane.state,
-            "" if lane.changed_at is None else shown_age(lane.changed_at, now),
-            printable(lane.reason),
-        ]
-        for lane in page.details
-    ]
-    print_table(["LANE", "STATE", "SET", "REASON"], rows, flexible=3)
+    page, now = await read_with_time(arguments, ListLanesArgs(cursor=arguments.cursor, limit=arguments.limit))
+    rows = [[lane.lane_id, lane.state, shown_age(lane.changed_at, now), lane.reason] for lane in page.details]
+    return print_page(arguments, page, table(["LANE", "STATE", "SET", "REASON"], rows), page.next_cursor)
 
 
 async def _set(arguments: Namespace) -> int:
@@ -96,31 +71,13 @@ async def _set(arguments: Namespace) -> int:
 
 
 async def _show_collisions(arguments: Namespace) -> int:
-    lanes = arguments.lanes or await _all_lanes(arguments)
+    lanes = arguments.lanes
+    if not lanes:
+        async with open_engine(arguments) as engine:
+            lanes = [lane async for page in pages(engine, ListLanesArgs()) for lane in page.lanes]
     with invalid_as_usage():
         report = report_collisions(lanes, arguments.partitions)
-    if arguments.json:
-        print_json(report)
-    else:
-        _print_collisions(report)
-    return OK
-
-
-async def _all_lanes(arguments: Namespace) -> list[str]:
-    """The lanes of the namespace, page by page."""
-    found: list[str] = []
-    cursor: str | None = None
-    async with open_engine(arguments) as engine:
-        while True:
-            page = await engine.execute(ListLanesArgs(cursor=cursor))
-            found += page.lanes
-            cursor = page.next_cursor
-            if cursor is None:
-                return found
-
-
-def _print_collisions(report: CollisionReport) -> None:
-    rows = [[place.lane_id, str(place.partition), ", ".join(place.shared_with)] for place in report.lanes]
-    print_table(["LANE", "PARTITION", "SHARED WITH"], rows, flexible=2)
+    rows = [[lane.lane_id, lane.partition, ", ".join(lane.shared_with)] for lane in report.lanes]
     counted = f"{report.colliding} of {len(report.lanes)} lanes share one of {report.partitions} partitions"
-    print_note(f"{report.severity}: {counted}. {report.severity.advice}")
+    note = f"{report.severity}: {counted}. {report.severity.advice}"
+    return print_result(arguments, report, *table(["LANE", "PARTITION", "SHARED WITH"], rows), note=note)

@@ -1,16 +1,16 @@
-"""``list``: a page of executions."""
+"""``list``: a page of executions, and the filter that it shares with the verbs that act on many."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from flowfabric.cli.exits import OK
-from flowfabric.cli.filters import filter_of
-from flowfabric.cli.output import print_json, print_note, print_table, shown_age
+from flowfabric.cli.exits import UsageError
+from flowfabric.cli.output import iso_times, print_page, shown_age, table
 from flowfabric.cli.session import open_engine
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, ListExecutionSummariesArgs
+from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.wire import to_wire
-from flowfabric.core.instants import shown_time
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -32,23 +32,8 @@ async def list_executions(arguments: Namespace) -> int:
             if (cursor := page.next_cursor) is None:
                 break
     page = ListExecutionsResult(executions=tuple(rows), total_returned=len(rows), next_cursor=cursor)
-    if arguments.json:
-        print_json(to_wire(page) | {"executions": [_row_to_wire(row) for row in rows]})
-    else:
-        _print_page(page, now)
-    return OK
-
-
-def _row_to_wire(row: ExecutionSummary) -> dict[str, Any]:
-    instants = {"changed_at": row.changed_at, "started_at": row.started_at, "ended_at": row.ended_at}
-    return {
-        **to_wire(row),
-        **{name: shown_time(at).replace(" ", "T") or None for name, at in instants.items()},
-    }
-
-
-def _print_page(page: ListExecutionsResult, now: int) -> None:
-    rows = [
+    documents = [to_wire(row) | iso_times(row, "changed_at", "started_at", "ended_at") for row in rows]
+    cells = [
         [
             entry.execution_id,
             entry.public_state,
@@ -56,13 +41,33 @@ def _print_page(page: ListExecutionsResult, now: int) -> None:
             entry.lane_id,
             str(entry.priority),
             shown_age(entry.created_at, now),
-            "" if entry.ended_at is None else shown_age(entry.ended_at, now),
+            shown_age(entry.ended_at, now),
             "; ".join(filter(None, (entry.blocking_detail, entry.reason))),
         ]
-        for entry in page.executions
+        for entry in rows
     ]
-    print_table(
-        ["EXECUTION", "STATE", "KIND", "LANE", "PRIORITY", "CREATED", "ENDED", "WHY"], rows, flexible=7
+    lines = table(["EXECUTION", "STATE", "KIND", "LANE", "PRIORITY", "CREATED", "ENDED", "WHY"], cells)
+    return print_page(arguments, to_wire(page) | {"executions": documents}, lines, cursor)
+
+
+def filter_of(arguments: Namespace) -> ExecutionFilter:
+    """The filter that the command line says.
+
+    Raises:
+        UsageError: a tag is given with two values.
+    """
+    if len(dict(arguments.tag)) < len(set(arguments.tag)):
+        raise UsageError("A tag has one value, and all conditions must hold. Give each key of --tag once.")
+    return ExecutionFilter(
+        kind=arguments.kind,
+        state=None if arguments.state is None else PublicState(arguments.state),
+        lane=arguments.lane,
+        reason=arguments.failure_reason,
+        tags=dict(arguments.tag),
+        since=arguments.since,
+        schedule=arguments.schedule,
+        version=arguments.version,
+        parent_id=arguments.parent,
+        open=arguments.open,
+        retrying=arguments.retrying,
     )
-    if page.next_cursor is not None:
-        print_note(f"there is more: add --cursor '{page.next_cursor}'")

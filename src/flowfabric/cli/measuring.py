@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
-from flowfabric.cli.exits import UsageError, invalid_as_usage
+from flowfabric.cli.exits import invalid_as_usage, needing_extra
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -18,19 +18,11 @@ if TYPE_CHECKING:
 
 
 def make_metrics() -> Metrics:
-    """Make the metrics of this process, which is ours alone.
-
-    Raises:
-        UsageError: the library for it is not installed.
-    """
-    try:
+    """Make the metrics of this process, which is ours alone."""
+    with needing_extra("metrics"):
         from prometheus_client import disable_created_metrics
 
         from flowfabric.observability.metrics import Metrics
-    except ModuleNotFoundError as missing:
-        raise UsageError(
-            f"{missing.name} is not installed. Install flowfabric[metrics] to serve metrics."
-        ) from missing
     disable_created_metrics()  # type: ignore[no-untyped-call]
     metrics = Metrics()
     metrics.observe_process()
@@ -38,19 +30,11 @@ def make_metrics() -> Metrics:
 
 
 def make_tracing() -> Tracing:
-    """Send the traces of this process to where the variables of OpenTelemetry say.
-
-    Raises:
-        UsageError: the library for it is not installed.
-    """
-    try:
+    """Send the traces of this process to where the variables of OpenTelemetry say."""
+    with needing_extra("otel"):
         from flowfabric.observability.tracing import Tracing
 
         return Tracing.exporting()
-    except ModuleNotFoundError as missing:
-        raise UsageError(
-            f"{missing.name} is not installed. Install flowfabric[otel] to send traces."
-        ) from missing
 
 
 @contextmanager

@@ -7,9 +7,9 @@ import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.cli.exits import OK, REFUSED, UsageError
-from flowfabric.cli.filters import filter_of
+from flowfabric.cli.listing import filter_of
 from flowfabric.cli.output import print_note, print_refusal, print_result, printable
-from flowfabric.cli.session import execute, open_engine, run
+from flowfabric.cli.session import execute, open_engine, pages, run
 from flowfabric.cli.values import json_payload
 from flowfabric.contracts.blocking import (
     ExecutionPaused,
@@ -133,14 +133,10 @@ async def _prepare(arguments: Namespace, wanted: ExecutionFilter) -> tuple[Start
             reason=getattr(arguments, "reason", ""),
             as_of=now,
         )
-        count, oldest_at, cursor = 0, now, None
-        while True:
-            part = await engine.execute(
-                PreviewBulkArgs(act=request.act, filter=request.filter, cursor=cursor)
-            )
-            count, oldest_at = count + part.count, min(oldest_at, part.oldest_at or now)
-            if (cursor := part.next_cursor) is None:
-                return request, count, oldest_at
+        parts = [
+            part async for part in pages(engine, PreviewBulkArgs(act=request.act, filter=request.filter))
+        ]
+    return request, sum(part.count for part in parts), min(part.oldest_at or now for part in parts)
 
 
 async def _complete(arguments: Namespace, request: StartBulkArgs) -> BulkView:

@@ -16,7 +16,7 @@ import msgspec
 
 from flowfabric.cli.exits import OK, REFUSED, failure_to_wire, print_failure
 from flowfabric.contracts.wire import to_wire
-from flowfabric.core.instants import shown_duration
+from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.errors import StoreError
 
 if TYPE_CHECKING:
@@ -27,13 +27,28 @@ GAP: Final = "  "
 COLUMN_WIDTH_MIN: Final = 8
 
 
-def print_result(arguments: Namespace, outcome: Any, text: str) -> int:
-    """Print an outcome as JSON or as this text, as the command line asks. Returns the exit code."""
+def print_result(arguments: Namespace, outcome: Any, *lines: str, note: str = "") -> int:
+    """Print an outcome as JSON, or as these lines with a note on standard error. Returns the exit code."""
+    return print_each(arguments, [outcome], *lines, note=note)
+
+
+def print_each(arguments: Namespace, outcomes: Iterable[Any], *lines: str, note: str = "") -> int:
+    """The same for many outcomes, of which each is a line of JSON."""
     if arguments.json:
-        print_json(outcome)
-    else:
-        print(text)
+        for outcome in outcomes:
+            print_json(outcome)
+        return OK
+    if lines:
+        print(*lines, sep="\n", flush=True)
+    if note:
+        print_note(note)
     return OK
+
+
+def print_page(arguments: Namespace, page: Any, lines: list[str], cursor: object) -> int:
+    """The same for a page of a list, and how to get the next one."""
+    note = "" if cursor is None else f"there is more: add --cursor {str(cursor)!r}"
+    return print_result(arguments, page, *lines, note=note)
 
 
 def print_refusal(arguments: Namespace, refusal: Exception, subject: str = "") -> int:
@@ -59,10 +74,10 @@ def print_json(value: Any) -> None:
     sys.stdout.flush()
 
 
-def print_table(headers: Sequence[str], rows: Iterable[Sequence[str]], *, flexible: int) -> None:
-    """Print aligned columns; the flexible one is cut where the terminal is too narrow."""
-    for line in table_lines(headers, rows, flexible=flexible, width=_terminal_width()):
-        print(line)
+def table(headers: Sequence[str], rows: Iterable[Sequence[object]], *, flexible: int = -1) -> list[str]:
+    """Aligned columns; the flexible one is cut where the terminal is too narrow."""
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
+    return table_lines(headers, ([str(cell) for cell in row] for row in rows), flexible=flexible, width=width)
 
 
 def table_lines(
@@ -85,12 +100,11 @@ def _line(row: Sequence[str], widths: Sequence[int]) -> str:
     return GAP.join(shorten(cell, size).ljust(size) for cell, size in zip(row, widths, strict=True)).rstrip()
 
 
-def print_fields(fields: Iterable[tuple[str, str]]) -> None:
-    """Print names and values, one pair a line, with the values aligned."""
-    pairs = [(name, printable(value)) for name, value in fields]
+def field_lines(fields: Iterable[tuple[str, object]]) -> list[str]:
+    """Names and values, one pair a line, with the values aligned. Empty values are left out."""
+    pairs = [(name, printable(str(value))) for name, value in fields if value not in (None, "")]
     size = max((len(name) for name, _ in pairs), default=0)
-    for name, value in pairs:
-        print(f"{name.ljust(size)}{GAP}{value}".rstrip())
+    return [f"{name.ljust(size)}{GAP}{value}".rstrip() for name, value in pairs]
 
 
 def print_note(text: str) -> None:
@@ -108,10 +122,6 @@ def end_progress() -> None:
     """Leave the line that ``print_progress`` wrote."""
     if sys.stderr.isatty():
         print(file=sys.stderr, flush=True)
-
-
-def _terminal_width() -> int | None:
-    return shutil.get_terminal_size().columns if sys.stdout.isatty() else None
 
 
 def shorten(text: str, size: int) -> str:
@@ -148,8 +158,15 @@ def shown_payload(data: bytes | None, size: int | None = None) -> str:
     return text if size is None else shorten(text, size)
 
 
-def shown_age(at_ms: int, now_ms: int) -> str:
+def shown_age(at_ms: int | None, now_ms: int) -> str:
     """How far an instant lies in the past or in the future."""
+    if at_ms is None:
+        return ""
     if at_ms <= now_ms:
         return f"{shown_duration(now_ms - at_ms)} ago"
     return f"in {shown_duration(at_ms - now_ms)}"
+
+
+def iso_times(row: object, *names: str) -> dict[str, str | None]:
+    """Some instants of a row in ISO 8601, for ``--json``."""
+    return {name: shown_time(getattr(row, name)).replace(" ", "T") or None for name in names}

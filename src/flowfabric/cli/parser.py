@@ -59,6 +59,23 @@ class Parser(argparse.ArgumentParser):
         super().__init__(**options)
         self.register("type", None, values.filled)
 
+    def add(self, usage: str, meaning: str, read: Any = None, **options: Any) -> argparse.Action:
+        """Add an argument as a usage line spells it. ``read`` turns its text into a value.
+
+        Options are ``--flag``, ``--option VALUE`` or ``--repeated VALUE...``; positional arguments are
+        ``NAME``, ``[OPTIONAL]`` or ``[ANY...]``.
+        """
+        flag, _, value = usage.rpartition(" ")
+        if value.startswith("--"):
+            return self.add_argument(value, help=meaning, **{"action": "store_true", **options})
+        if value.startswith("["):
+            options["nargs"] = "*" if "..." in value else "?"
+        elif "..." in value:
+            options.update(action="append", default=[])
+        value = value.strip("[].")
+        name = flag or options.pop("dest", value.lower())
+        return self.add_argument(name, metavar=value, type=read, help=meaning, **options)
+
     def error(self, message: str) -> NoReturn:
         """Say what is wrong and where to read more, and leave."""
         print(f"error: {message}. See '{self.prog} --help'. [usage]", file=sys.stderr)
@@ -102,31 +119,13 @@ def build_parser() -> Parser:
         title="verbs", dest="verb", metavar="VERB", required=True, parser_class=Parser
     )
     verbs.type = str  # it also gets what follows the verb, which its own parser judges
-    for add in (
-        _init,
-        _dev,
-        _worker,
-        _check,
-        _submit,
-        _list,
-        _show,
-        _explain,
-        _tail,
-        _events,
-        _cancel,
-        _replay,
-        _fork,
-        _approve,
-        _approvals,
-        _signal,
-        _token,
-        _link,
-    ):
-        add(verbs)
-    for add in (_pause, _unpause, _budget, _quota, _flow, _lane, _workers, _audit, _retention, _migrate):
-        add(verbs)
-    for add in (_schedule, _backup, _log, _keys, _server, _new_token):
-        add(verbs)
+    _running_verbs(verbs)
+    _reading_verbs(verbs)
+    _operating_verbs(verbs)
+    _signal_verbs(verbs)
+    _limit_verbs(verbs)
+    _resource_verbs(verbs)
+    _store_verbs(verbs)
     return parser
 
 
@@ -161,8 +160,298 @@ def _common_options() -> argparse.ArgumentParser:
     return common
 
 
-def _verb(verbs: Any, name: str, summary: str, carried_out_by: str) -> argparse.ArgumentParser:
-    parser: argparse.ArgumentParser = verbs.add_parser(
+def _running_verbs(verbs: Any) -> None:
+    verb = _verb(verbs, "init", "write a small app to begin with", "developing:init")
+    verb.add("[FILE]", "the new file (app.py)", default="app.py")
+
+    summary = "run an app with the web page and a worker that reloads when code changes"
+    verb = _verb(verbs, "dev", summary, "developing:dev")
+    verb.add("[APP]", "a file, or module:attribute (app.py)", default="app.py")
+    verb.add("--listen ADDRESS", "where the page is (127.0.0.1:9090, or the next free port)")
+    verb.set_defaults(config=None)
+
+    summary = "run the handlers of an app until SIGTERM or SIGINT, then drain"
+    verb = _verb(verbs, "worker", summary, "working:work")
+    verb.add("APP", "module:attribute of a FlowFabric, such as app:ff")
+    verb.add("--lanes NAMES", "lanes to claim from (those of the handlers)", values.names)
+    verb.add("--concurrency N", "handlers that run at the same time (16)", values.positive)
+    verb.add("--processes N", "processes for process=True (one a core)", values.positive)
+    verb.add("--capabilities NAMES", "what this worker offers", values.names)
+    verb.add("--lease-ttl TIME", "how long a silent worker keeps its work (30s)", values.duration_ms)
+    verb.add("--drain-timeout TIME", "time to finish when told to stop (30s)", values.duration_ms)
+    verb.add("--worker-id NAME", "the logical name, shared by workers that are alike (worker)")
+    _process_options(verb)
+
+    summary = "list the open executions that an app would hold back, and write nothing"
+    verb = _verb(verbs, "check", summary, "checking:check")
+    verb.add("APP", "module:attribute of a FlowFabric, such as app:ff")
+    verb.add("--kind KIND", "only executions of this kind")
+
+    verb = _verb(verbs, "submit", "submit work, and wait for its result if asked to", "submitting:submit")
+    verb.add("KIND", "the execution kind: a handler's name")
+    verb.add("[INPUT]", "JSON text, @file, or - for standard input (null)")
+    verb.add("--many FILE", "submit one execution for each line of JSON in FILE (- for standard input)")
+    verb.add("--lane NAME", "where it waits for a worker (default)", default="default")
+    verb.add("--priority N", "0 to 9000, higher is claimed first (0)", int, default=0)
+    verb.add("--idempotency-key KEY", "submitting again with this key finds the first submission")
+    verb.add("--key-window TIME", "for so long after its end (1d)", values.duration_ms)
+    verb.add("--quota-key KEY", "each key has the limits of the handler's quota for itself")
+    verb.add("--delay TIME", "how long it may not be claimed yet", values.duration_ms)
+    verb.add("--tag KEY=VALUE...", "a label; may be repeated", values.tag)
+    verb.add("--wait", "wait for the end, print the result, and fail if it did not complete")
+    verb.add("--timeout TIME", "how long --wait waits at most", values.duration_ms)
+
+
+def _reading_verbs(verbs: Any) -> None:
+    verb = _verb(verbs, "list", "list executions, the newest first", "listing:list_executions")
+    _filter_options(verb, by_reason=True)
+    _page_options(verb)
+
+    summary = "show one execution: state, attempts, waitpoints, timeline, result"
+    verb = _verb(verbs, "show", summary, "showing:show")
+    _id(verb)
+
+    summary = "say why one execution does not run, and what would change it"
+    verb = _verb(verbs, "explain", summary, "showing:explain")
+    _id(verb)
+
+    summary = "print frames as they are written, until the execution ends"
+    verb = _verb(verbs, "tail", summary, "following:tail")
+    _id(verb)
+    either = verb.add_mutually_exclusive_group()
+    either.add_argument("--attempt", type=int, metavar="N", help="only this attempt, counted from 0")
+    either.add_argument("--all", action="store_true", help="also the state, the progress and the notes")
+
+    verb = _verb(verbs, "events", "print what happened, in order, and what happens", "following:events")
+    verb.add("--family NAMES", f"only these: {', '.join(FAMILIES)} (all)", values.names, default=())
+    verb.add("--tag KEY=VALUE", "only executions that had this tag", values.tag)
+    _event_options(verb)
+
+    verb = _verb(verbs, "log", "print what operators did, who it was, and why", "following:log")
+    _event_options(verb)
+
+
+def _operating_verbs(verbs: Any) -> None:
+    verb = _verb(verbs, "cancel", "cancel executions that have not ended", "operating:cancel")
+    _ids_or_filter(verb)
+    verb.add("--reason TEXT", "why, for the record", default="cancelled by an operator")
+    verb.add("--no-rollback", "end at once, and run no compensations")
+
+    verb = _verb(verbs, "replay", "run ended executions again", "operating:replay")
+    _ids_or_filter(verb, by_reason=True)
+    verb.add("--keep-journal", "do not run again what was recorded")
+
+    verb = _verb(verbs, "fork", "submit a copy of an execution that goes on from a step", "operating:fork")
+    _id(verb)
+    verb.add("STEP", "the first step that runs again")
+    verb.add("--input INPUT", "JSON text, @file, or - (that of the original)")
+
+    verb = _verb(verbs, "pause", "keep executions from being claimed until unpaused", "operating:pause")
+    _ids_or_filter(verb)
+    verb.add("--reason TEXT", "why, for the record", default="paused by an operator")
+
+    verb = _verb(verbs, "unpause", "end the pause of executions", "operating:unpause")
+    _ids_or_filter(verb)
+
+
+def _signal_verbs(verbs: Any) -> None:
+    for name, approved in (("approve", True), ("refuse", False)):
+        verb = _verb(verbs, name, f"{name} what an execution waits for", "signalling:approve")
+        verb.set_defaults(approved=approved)
+        _id(verb)
+        verb.add("--signal NAME", "the approval or signal (approval)", default="approval")
+        plain = '{"approved": true}' if approved else '{"approved": false}'
+        verb.add("--payload JSON", f"the answer: JSON text, @file or - ({plain})", default=plain)
+        verb.add("--as WHO", "who decides (the token's name, else the user's)", dest="identity")
+
+    verb = _verb(verbs, "approvals", "list the approvals that wait for answers", "signalling:list_approvals")
+    verb.add("--of PERSON", "only those that wait for this person")
+    acts = verb.add_subparsers(
+        metavar="[ACT]", parser_class=Parser, help="revoke ID NAME PERSON [--reason TEXT]"
+    )
+    summary = "take a person out of an approval, with answer and link"
+    verb = _verb(acts, "revoke", summary, "signalling:revoke")
+    _id(verb)
+    verb.add("NAME", "the approval")
+    verb.add("PERSON", "who has no more say in it")
+    verb.add("--reason TEXT", "why, for the record")
+
+    verb = _verb(verbs, "signal", "send a signal to an execution", "signalling:send_signal")
+    verb.add("ID", "the execution's full id; left out with --key", dest="execution_id")
+    # Not [ID]: argparse would then take the id for the name whenever an option follows it.
+    verb.add("NAME", "the signal's name").required = False
+    verb.add("--key KEY", "name the execution by the idempotency key it was submitted with")
+    verb.add("--payload JSON", "JSON text, @file, or - for standard input")
+    verb.add(
+        "--waitpoint ID",
+        "only to this waitpoint; without it, to what waits for NAME, now or later",
+        values.uuid,
+    )
+    verb.add("--token TOKEN", "present this token instead of looking one up; needs --waitpoint")
+    verb.add("--idempotency-key KEY", "a signal with the same key counts once")
+    verb.add("--as WHO", "who sends it, for the record", dest="identity")
+
+    summary = "print the token of an open waitpoint; whoever has it may signal"
+    verb = _verb(verbs, "token", summary, "signalling:token")
+    _id(verb)
+    verb.add("[WAITPOINT]", "its id (the only one)", values.uuid)
+
+    summary = "print the link that answers a waitpoint in a browser, once"
+    verb = _verb(verbs, "link", summary, "signalling:link")
+    _id(verb)
+    verb.add("NAME", "the signal that it sends")
+    verb.add("--question TEXT", "what is asked, as the page shows it", str, default="")
+    verb.add(
+        "--choice LABEL=JSON...",
+        "something to choose, with what it sends; may be repeated (a text is asked for)",
+        values.choice,
+        dest="choices",
+    )
+    verb.add("--person WHO", "the only name under which the link answers")
+    verb.add("--public-url URL", "where outsiders reach the server (FF_PUBLIC_URL)")
+
+
+def _limit_verbs(verbs: Any) -> None:
+    summary = "create, list, show, limit or reset budgets; see who spends"
+    verb = _verb(verbs, "budget", summary, "budgets:manage_budget")
+    _actions(verb, "create", "list", "show", "top", "limit", "reset")
+    # As [NAME], a name behind an option would be refused.
+    verb.add("NAME", "the budget's name or id; none for list").required = False
+    verb.add("--reason TEXT", "limit: why, for the record", str, default="")
+    verb.add("--dimension NAME", "top: what to rank by (the one nearest to its hard limit)")
+    verb.add("--limit N", "top: how many spenders (10)", values.positive, default=10)
+    for kind, meaning in (("hard", "may not be passed"), ("soft", "is told of when passed")):
+        verb.add(
+            f"--{kind} NAME=NUMBER...", f"a limit that {meaning}; 0 for none; may be repeated", values.amount
+        )
+    verb.add(
+        "--on-hard-limit WORD",
+        "what a refused report does to attached work: deny, pause or cancel (deny)",
+        choices=("deny", "pause", "cancel"),
+        default="deny",
+    )
+    verb.add("--advisory", "count and tell, refuse nothing")
+    verb.add("--reset-every TIME", "how long a period is (for ever)", values.duration_ms)
+
+    verb = _verb(verbs, "quota", "create or show a quota policy", "budgets:manage_quota")
+    _actions(verb, "create", "show")
+    verb.add("NAME", "the quota policy's name or id")
+    verb.add("--per TIME", "the sliding window (1m)", values.duration_ms, default=60_000)
+    verb.add("--requests N", "claims in one window (no limit)", values.whole, default=0)
+    verb.add("--concurrent N", "how many run at once (no limit)", values.whole, default=0)
+
+
+def _resource_verbs(verbs: Any) -> None:
+    verb = _verb(verbs, "flow", "submit, list, show or cancel flows", "flows:manage_flows")
+    _actions(verb, "submit", "list", "show", "members", "cancel")
+    verb.add("[SUBJECT]", "the file to submit (- for standard input), or the id")
+    verb.add("--idempotency-key KEY", "submitting again with this key finds the first flow")
+    _page_options(verb)
+    verb.add("--reason TEXT", "why, for the record", default="cancelled by an operator")
+    verb.add(
+        "--policy POLICY",
+        "which members to cancel: cancel_all, cancel_pending or cancel_flow_only (cancel_all)",
+        choices=("cancel_all", "cancel_pending", "cancel_flow_only"),
+        default="cancel_all",
+    )
+
+    summary = "list lanes, pause, resume, drain or disable some, or say which share a partition"
+    verb = _verb(verbs, "lane", summary, "lanes:manage_lanes")
+    verb.add(
+        "ACTION",
+        "list; pause: give no work to workers; drain: take no new work; disable: neither; "
+        "resume: both again; collisions: say which share a partition when ids are minted beside their lane",
+        choices=("list", "pause", "resume", "drain", "disable", "collisions"),
+    )
+    verb.add("[NAME...]", "the lanes to act on; collisions: all that there are", dest="lanes")
+    verb.add("--reason TEXT", "why, for the record and for those who wait", str, default="")
+    verb.add("--limit N", "how many to list at most (100)", values.positive, default=100)
+    verb.add("--cursor NAME", "list the lanes behind this one")
+    verb.add("--partitions N", "collisions: among how many partitions (256)", values.positive, default=256)
+
+    summary = "list workers, or take the work of a dead one away"
+    verb = _verb(verbs, "workers", summary, "workers:manage_workers")
+    verb.add("ACTION", "list, or dead to mark one as dead", choices=("list", "dead"))
+    verb.add("[INSTANCE]", "the instance id of the dead worker, as list shows it")
+    verb.add("--lane NAME", "list only workers that claim from this lane")
+    _page_options(verb)
+    verb.add("--reason TEXT", "why it is dead, for the record", default="marked by an operator")
+
+    summary = "create, show and operate schedules, or say when a cron expression runs"
+    verb = _verb(verbs, "schedule", summary, "schedules:manage_schedules")
+    _actions(
+        verb, "list", "show", "create", "change", "pause", "resume", "trigger", "backfill", "delete", "next"
+    )
+    verb.add("[NAME]", "the schedule; next: a cron expression, which needs no store")
+    verb.add("[KIND/START]", "create: what to submit; backfill: from when (ISO 8601)", dest="first")
+    verb.add("[INPUT/END]", "create: JSON, @file or - (null); backfill: until (now)", dest="second")
+    verb.add("--cron EXPRESSION", "when it runs: five fields")
+    verb.add("--tz ZONE", "the zone of the expression (UTC)")
+    verb.add("--every TIME", "when it runs: a period", values.duration_ms)
+    verb.add("--overlap WORD", "skip, queue, cancel or allow (skip)", default="skip")
+    verb.add("--catch-up WORD", "missed times: latest, none or all (latest)", default="latest")
+    verb.add("--jitter TIME", "begin up to so much later", values.duration_ms, default=0)
+    verb.add("--lane NAME", "where its runs wait for a worker (default)")
+    verb.add("--priority N", "of its runs, 0 to 9000 (0)", int)
+    verb.add("--quota-key KEY", "the quota key of its runs")
+    verb.add("--tag KEY=VALUE...", "a label of its runs", values.tag)
+    verb.add("--reason TEXT", "why, for the record", str, default="")
+    verb.add("--after INSTANT", "next: from when on, in ISO 8601 with a zone (now)")
+    verb.add("--count N", "next: how many times (5)", values.positive, default=5)
+
+
+def _store_verbs(verbs: Any) -> None:
+    verb = _verb(verbs, "audit", "check the invariants of everything stored", "maintenance:run_audit")
+    verb.add("--everywhere", "all namespaces, not only this one")
+
+    summary = "remove what ended long ago, in all namespaces, in one pass"
+    verb = _verb(verbs, "retention", summary, "maintenance:trim")
+    verb.add(
+        "--older-than TIME",
+        "what ended longer ago (FF_RETENTION, else 1d; for failures FF_FAILED_RETENTION, else 30d)",
+        values.duration_ms,
+    )
+    verb.add("--limit N", "how many at most, up to 1000", values.positive, default=1000)
+
+    verb = _verb(verbs, "migrate", "bring the store's schema up to date", "maintenance:migrate")
+    verb.add("--check", "only say what is pending, and fail if something is")
+
+    verb = _verb(verbs, "backup", "copy a SQLite store that is in use into a new file", "maintenance:back_up")
+    verb.add("FILE", "the copy; it appears once it is complete and checked")
+
+    summary = "list, seed or rotate the keys that sign waitpoint tokens"
+    verb = _verb(verbs, "keys", summary, "keyring:manage_keys")
+    _actions(verb, "list", "seed", "rotate")
+    verb.add("--kid NAME", "the new key's id (k1 for the first, else a new name)")
+    verb.add("--grace TIME", "old tokens stay valid so long (1d)", values.duration_ms, default=86_400_000)
+
+    verb = _verb(verbs, "server", "serve the store over HTTP", "serving:serve")
+    verb.add("--listen ADDRESS", "where to listen (127.0.0.1:9090)")
+    verb.add("--tokens FILE", "the tokens that are let in; see `new-token`")
+    verb.add(
+        "--insecure", "listen to other machines although no token is set", action="store_const", const="on"
+    )
+    _process_options(verb)
+
+    summary = "make a token for the server; it is shown only this once"
+    verb = _verb(verbs, "new-token", summary, "serving:make_token")
+    verb.add("NAME", "whose it is, for the record")
+    verb.add(
+        "--role ROLE",
+        f"what it may do; may be repeated: {', '.join(ROLES)}",
+        dest="roles",
+        action="append",
+        choices=ROLES,
+        required=True,
+    )
+    verb.add("--everywhere", "for all namespaces, not only this one")
+
+
+# What verbs share
+
+
+def _verb(verbs: Any, name: str, summary: str, carried_out_by: str) -> Parser:
+    parser: Parser = verbs.add_parser(
         name,
         help=summary,
         description=summary[:1].upper() + summary[1:] + ".",
@@ -173,529 +462,60 @@ def _verb(verbs: Any, name: str, summary: str, carried_out_by: str) -> argparse.
     return parser
 
 
-def _id(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "execution_id", metavar="ID", type=values.execution_id, help="the execution's full id"
-    )
+def _id(verb: Parser) -> None:
+    verb.add("ID", "the execution's full id", values.execution_id, dest="execution_id")
 
 
-def _init(verbs: Any) -> None:
-    parser = _verb(verbs, "init", "write a small app to begin with", "developing:init")
-    parser.add_argument("file", metavar="FILE", nargs="?", default="app.py", help="the new file (app.py)")
-
-
-def _dev(verbs: Any) -> None:
-    summary = "run an app with the web page and a worker that reloads when code changes"
-    parser = _verb(verbs, "dev", summary, "developing:dev")
-    add = parser.add_argument
-    add("app", metavar="APP", nargs="?", default="app.py", help="a file, or module:attribute (app.py)")
-    add("--listen", metavar="ADDRESS", help="where the page is (127.0.0.1:9090, or the next free port)")
-    parser.set_defaults(config=None)
-
-
-def _worker(verbs: Any) -> None:
-    parser = _verb(
-        verbs, "worker", "run the handlers of an app until SIGTERM or SIGINT, then drain", "working:work"
-    )
-    add = parser.add_argument
-    add("app", metavar="APP", help="module:attribute of a FlowFabric, such as app:ff")
-    add("--lanes", type=values.names, metavar="NAMES", help="lanes to claim from (those of the handlers)")
-    add("--concurrency", type=values.positive, metavar="N", help="handlers that run at the same time (16)")
-    add("--processes", type=values.positive, metavar="N", help="processes for process=True (one a core)")
-    add("--capabilities", type=values.names, metavar="NAMES", help="what this worker offers")
-    add(
-        "--lease-ttl",
-        type=values.duration_ms,
-        metavar="TIME",
-        help="how long a silent worker keeps its work (30s)",
-    )
-    add(
-        "--drain-timeout",
-        type=values.duration_ms,
-        metavar="TIME",
-        help="time to finish when told to stop (30s)",
-    )
-    add("--worker-id", metavar="NAME", help="the logical name, shared by workers that are alike (worker)")
-    _process_options(parser)
-
-
-def _check(verbs: Any) -> None:
-    summary = "list the open executions that an app would hold back, and write nothing"
-    add = _verb(verbs, "check", summary, "checking:check").add_argument
-    add("app", metavar="APP", help="module:attribute of a FlowFabric, such as app:ff")
-    add("--kind", metavar="KIND", help="only executions of this kind")
-
-
-def _process_options(parser: argparse.ArgumentParser) -> None:
+def _process_options(verb: Parser) -> None:
     """What every process that stays can be told."""
-    add = parser.add_argument
-    add("--config", metavar="FILE", help="a TOML file with settings; flags and environment win over it")
-    add("--log-format", choices=("text", "json"), metavar="FORMAT", help="text or json (text)")
-    add("--log-level", metavar="LEVEL", help="debug, info, warning or error (info)")
-    add(
-        "--metrics-listen",
-        metavar="ADDRESS",
-        help="answer GET /metrics there, such as 127.0.0.1:9464 (FF_METRICS_LISTEN_ADDR)",
+    verb.add("--config FILE", "a TOML file with settings; flags and environment win over it")
+    verb.add("--log-format FORMAT", "text or json (text)", choices=("text", "json"))
+    verb.add("--log-level LEVEL", "debug, info, warning or error (info)")
+    verb.add(
+        "--metrics-listen ADDRESS",
+        "answer GET /metrics there, such as 127.0.0.1:9464 (FF_METRICS_LISTEN_ADDR)",
     )
 
 
-def _submit(verbs: Any) -> None:
-    parser = _verb(verbs, "submit", "submit work, and wait for its result if asked to", "submitting:submit")
-    add = parser.add_argument
-    add("kind", metavar="KIND", help="the execution kind: a handler's name")
-    add("input", metavar="INPUT", nargs="?", help="JSON text, @file, or - for standard input (null)")
-    add(
-        "--many",
-        metavar="FILE",
-        help="submit one execution for each line of JSON in FILE (- for standard input)",
-    )
-    add("--lane", metavar="NAME", default="default", help="where it waits for a worker (default)")
-    add("--priority", type=int, metavar="N", default=0, help="0 to 9000, higher is claimed first (0)")
-    add("--idempotency-key", metavar="KEY", help="submitting again with this key finds the first submission")
-    add("--key-window", type=values.duration_ms, metavar="TIME", help="for so long after its end (1d)")
-    add("--quota-key", metavar="KEY", help="each key has the limits of the handler's quota for itself")
-    add("--delay", type=values.duration_ms, metavar="TIME", help="how long it may not be claimed yet")
-    add(
-        "--tag",
-        type=values.tag,
-        metavar="KEY=VALUE",
-        action="append",
-        default=[],
-        help="a label; may be repeated",
-    )
-    add(
-        "--wait",
-        action="store_true",
-        help="wait for the end, print the result, and fail if it did not complete",
-    )
-    add("--timeout", type=values.duration_ms, metavar="TIME", help="how long --wait waits at most")
-
-
-def _list(verbs: Any) -> None:
-    parser = _verb(verbs, "list", "list executions, the newest first", "listing:list_executions")
-    add = parser.add_argument
-    _filter_options(parser, by_reason=True)
-    add("--limit", type=values.positive, metavar="N", default=50, help="how many at most (50)")
-    add("--cursor", metavar="CURSOR", help="continue behind a list that said there is more")
-
-
-def _filter_options(parser: argparse.ArgumentParser, *, by_reason: bool) -> None:
-    """The conditions that choose executions; ``cli.filters`` reads them."""
-    add = parser.add_argument
-    add("--kind", metavar="KIND", help="only this kind")
-    add("--state", choices=STATES, metavar="STATE", help=f"only this state: {', '.join(STATES)}")
-    add("--lane", metavar="NAME", help="only this lane")
-    parser.set_defaults(failure_reason=None)
+def _filter_options(verb: Parser, *, by_reason: bool) -> None:
+    """The conditions that choose executions; ``listing.filter_of`` reads them."""
+    verb.add("--kind KIND", "only this kind")
+    verb.add("--state STATE", f"only this state: {', '.join(STATES)}", choices=STATES)
+    verb.add("--lane NAME", "only this lane")
+    verb.set_defaults(failure_reason=None)
     if by_reason:
-        add("--reason", dest="failure_reason", metavar="TEXT", help="only with this text in the reason")
-    add("--tag", type=values.tag, metavar="KEY=VALUE", action="append", default=[], help="only with this tag")
-    add(
-        "--since",
-        type=values.since,
-        metavar="TIME",
-        help="only what ended, or else was submitted, since then: 3d, or ISO 8601 with a zone",
+        verb.add("--reason TEXT", "only with this text in the reason", dest="failure_reason")
+    verb.add("--tag KEY=VALUE...", "only with this tag", values.tag)
+    verb.add(
+        "--since TIME",
+        "only what ended, or else was submitted, since then: 3d, or ISO 8601 with a zone",
+        values.since,
     )
-    add("--version", type=values.whole, metavar="N", help="only what began with this version of its handler")
-    add("--parent", type=values.execution_id, metavar="ID", help="only the children of this execution")
-    add("--schedule", metavar="NAME", help="only what this schedule has submitted")
-    add("--open", action="store_true", help="only what has not ended")
-    add("--retrying", action="store_true", help="only what has failed an attempt and tries again")
+    verb.add("--version N", "only what began with this version of its handler", values.whole)
+    verb.add("--parent ID", "only the children of this execution", values.execution_id)
+    verb.add("--schedule NAME", "only what this schedule has submitted")
+    verb.add("--open", "only what has not ended")
+    verb.add("--retrying", "only what has failed an attempt and tries again")
 
 
-def _ids_or_filter(parser: argparse.ArgumentParser, *, by_reason: bool = False) -> None:
-    add = parser.add_argument
-    add(
-        "execution_ids",
-        metavar="ID",
-        nargs="*",
-        type=values.execution_id,
-        help="ids, unless there is a filter",
-    )
-    _filter_options(parser, by_reason=by_reason)
-    add("--yes", action="store_true", help="act on all that fit the filter without asking")
+def _ids_or_filter(verb: Parser, *, by_reason: bool = False) -> None:
+    verb.add("[ID...]", "ids, unless there is a filter", values.execution_id, dest="execution_ids")
+    _filter_options(verb, by_reason=by_reason)
+    verb.add("--yes", "act on all that fit the filter without asking")
 
 
-def _show(verbs: Any) -> None:
-    _id(
-        _verb(
-            verbs, "show", "show one execution: state, attempts, waitpoints, timeline, result", "showing:show"
-        )
-    )
-
-
-def _explain(verbs: Any) -> None:
-    _id(
-        _verb(
-            verbs,
-            "explain",
-            "say why one execution does not run, and what would change it",
-            "explaining:explain",
-        )
-    )
-
-
-def _workers(verbs: Any) -> None:
-    parser = _verb(
-        verbs, "workers", "list workers, or take the work of a dead one away", "workers:manage_workers"
-    )
-    add = parser.add_argument
-    add("action", choices=("list", "dead"), metavar="ACTION", help="list, or dead to mark one as dead")
-    add(
-        "instance", metavar="INSTANCE", nargs="?", help="the instance id of the dead worker, as list shows it"
-    )
-    add("--lane", metavar="NAME", help="list only workers that claim from this lane")
-    add("--limit", type=values.positive, metavar="N", default=50, help="how many at most (50)")
-    add("--cursor", metavar="CURSOR", help="continue behind a list that said there is more")
-    add("--reason", default="marked by an operator", metavar="TEXT", help="why it is dead, for the record")
-
-
-def _tail(verbs: Any) -> None:
-    parser = _verb(
-        verbs, "tail", "print frames as they are written, until the execution ends", "tailing:tail"
-    )
-    _id(parser)
-    add = parser.add_mutually_exclusive_group().add_argument
-    add("--attempt", type=int, metavar="N", help="only this attempt, counted from 0")
-    add("--all", action="store_true", help="also the state, the progress and the notes")
-
-
-def _events(verbs: Any) -> None:
-    parser = _verb(verbs, "events", "print what happened, in order, and what happens", "following:events")
-    add = parser.add_argument
-    add(
-        "--family",
-        type=values.names,
-        metavar="NAMES",
-        default=(),
-        help=f"only these: {', '.join(FAMILIES)} (all)",
-    )
-    add("--tag", type=values.tag, metavar="KEY=VALUE", help="only executions that had this tag")
-    _add_place(parser)
-
-
-def _log(verbs: Any) -> None:
-    _add_place(_verb(verbs, "log", "print what operators did, who it was, and why", "following:log"))
-
-
-def _add_place(parser: argparse.ArgumentParser) -> None:
+def _event_options(verb: Parser) -> None:
     """Which part of the log of events is printed."""
-    add = parser.add_argument
-    add("--follow", action="store_true", help="go on until interrupted; without a cursor, from now on")
-    add("--cursor", metavar="CURSOR", help="continue behind the event that had this cursor")
-    add("--execution", metavar="ID", type=values.execution_id, help="only this execution")
-    add("--everywhere", action="store_true", help="all namespaces, not only this one")
+    verb.add("--follow", "go on until interrupted; without a cursor, from now on")
+    verb.add("--cursor CURSOR", "continue behind the event that had this cursor")
+    verb.add("--execution ID", "only this execution", values.execution_id)
+    verb.add("--everywhere", "all namespaces, not only this one")
 
 
-def _cancel(verbs: Any) -> None:
-    parser = _verb(verbs, "cancel", "cancel executions that have not ended", "operating:cancel")
-    _ids_or_filter(parser)
-    parser.add_argument(
-        "--reason", default="cancelled by an operator", metavar="TEXT", help="why, for the record"
-    )
-    parser.add_argument("--no-rollback", action="store_true", help="end at once, and run no compensations")
+def _actions(verb: Parser, *actions: str) -> None:
+    verb.add("ACTION", f"{', '.join(actions[:-1])} or {actions[-1]}", choices=actions)
 
 
-def _replay(verbs: Any) -> None:
-    parser = _verb(verbs, "replay", "run ended executions again", "operating:replay")
-    _ids_or_filter(parser, by_reason=True)
-    parser.add_argument("--keep-journal", action="store_true", help="do not run again what was recorded")
-
-
-def _fork(verbs: Any) -> None:
-    parser = _verb(verbs, "fork", "submit a copy of an execution that goes on from a step", "operating:fork")
-    _id(parser)
-    parser.add_argument("step", metavar="STEP", help="the first step that runs again")
-    parser.add_argument("--input", metavar="INPUT", help="JSON text, @file, or - (that of the original)")
-
-
-def _pause(verbs: Any) -> None:
-    parser = _verb(verbs, "pause", "keep executions from being claimed until unpaused", "operating:pause")
-    _ids_or_filter(parser)
-    parser.add_argument(
-        "--reason", default="paused by an operator", metavar="TEXT", help="why, for the record"
-    )
-
-
-def _unpause(verbs: Any) -> None:
-    parser = _verb(verbs, "unpause", "end the pause of executions", "operating:unpause")
-    _ids_or_filter(parser)
-
-
-def _budget(verbs: Any) -> None:
-    parser = _verb(
-        verbs, "budget", "create, list, show, limit or reset budgets; see who spends", "budgets:manage_budget"
-    )
-    add = parser.add_argument
-    actions = ("create", "list", "show", "top", "limit", "reset")
-    add("action", choices=actions, metavar="ACTION", help=f"{', '.join(actions[:-1])} or {actions[-1]}")
-    # With nargs="?" a name behind an option would be refused.
-    add("name", metavar="NAME", help="the budget's name or id; none for list").required = False
-    add("--reason", type=str, default="", metavar="TEXT", help="limit: why, for the record")
-    add("--dimension", metavar="NAME", help="top: what to rank by (the one nearest to its hard limit)")
-    add("--limit", type=values.positive, metavar="N", default=10, help="top: how many spenders (10)")
-    for kind, meaning in (("hard", "may not be passed"), ("soft", "is told of when passed")):
-        add(
-            f"--{kind}",
-            type=values.amount,
-            metavar="NAME=NUMBER",
-            action="append",
-            default=[],
-            help=f"a limit that {meaning}; 0 for none; may be repeated",
-        )
-    add(
-        "--on-hard-limit",
-        choices=("deny", "pause", "cancel"),
-        metavar="WORD",
-        default="deny",
-        help="what a refused report does to attached work: deny, pause or cancel (deny)",
-    )
-    add("--advisory", action="store_true", help="count and tell, refuse nothing")
-    add("--reset-every", type=values.duration_ms, metavar="TIME", help="how long a period is (for ever)")
-
-
-def _quota(verbs: Any) -> None:
-    parser = _verb(verbs, "quota", "create or show a quota policy", "budgets:manage_quota")
-    add = parser.add_argument
-    add("action", choices=("create", "show"), metavar="ACTION", help="create or show")
-    add("name", metavar="NAME", help="the quota policy's name or id")
-    add("--per", type=values.duration_ms, metavar="TIME", default=60_000, help="the sliding window (1m)")
-    add("--requests", type=values.whole, metavar="N", default=0, help="claims in one window (no limit)")
-    add("--concurrent", type=values.whole, metavar="N", default=0, help="how many run at once (no limit)")
-
-
-def _approve(verbs: Any) -> None:
-    for verb, approved in (("approve", True), ("refuse", False)):
-        parser = _verb(verbs, verb, f"{verb} what an execution waits for", "signalling:approve")
-        parser.set_defaults(approved=approved)
-        _id(parser)
-        add = parser.add_argument
-        add("--signal", default="approval", metavar="NAME", help="the approval or signal (approval)")
-        plain = '{"approved": true}' if approved else '{"approved": false}'
-        add("--payload", default=plain, metavar="JSON", help=f"the answer: JSON text, @file or - ({plain})")
-        add("--as", dest="identity", metavar="WHO", help="who decides (the token's name, else the user's)")
-
-
-def _approvals(verbs: Any) -> None:
-    parser = _verb(verbs, "approvals", "list the approvals that wait for answers", "approvals:list_approvals")
-    parser.add_argument("--of", metavar="PERSON", help="only those that wait for this person")
-    acts = parser.add_subparsers(
-        metavar="[ACT]", parser_class=Parser, help="revoke ID NAME PERSON [--reason TEXT]"
-    )
-    revoke = _verb(
-        acts, "revoke", "take a person out of an approval, with answer and link", "approvals:revoke"
-    )
-    _id(revoke)
-    revoke.add_argument("name", metavar="NAME", help="the approval")
-    revoke.add_argument("person", metavar="PERSON", help="who has no more say in it")
-    revoke.add_argument("--reason", metavar="TEXT", help="why, for the record")
-
-
-def _signal(verbs: Any) -> None:
-    parser = _verb(verbs, "signal", "send a signal to an execution", "signalling:send_signal")
-    add = parser.add_argument
-    add("execution_id", metavar="ID", help="the execution's full id; left out with --key")
-    # Not nargs="?" for the id: argparse would then take it for the name whenever an option follows it.
-    add("name", metavar="NAME", help="the signal's name").required = False
-    add("--key", metavar="KEY", help="name the execution by the idempotency key it was submitted with")
-    add("--payload", metavar="JSON", help="JSON text, @file, or - for standard input")
-    add(
-        "--waitpoint",
-        type=values.uuid,
-        metavar="ID",
-        help="only to this waitpoint; without it, to what waits for NAME, now or later",
-    )
-    add("--token", metavar="TOKEN", help="present this token instead of looking one up; needs --waitpoint")
-    add("--idempotency-key", metavar="KEY", help="a signal with the same key counts once")
-    add("--as", dest="identity", metavar="WHO", help="who sends it, for the record")
-
-
-def _token(verbs: Any) -> None:
-    parser = _verb(
-        verbs, "token", "print the token of an open waitpoint; whoever has it may signal", "signalling:token"
-    )
-    _id(parser)
-    parser.add_argument(
-        "waitpoint", metavar="WAITPOINT", nargs="?", type=values.uuid, help="its id (the only one)"
-    )
-
-
-def _link(verbs: Any) -> None:
-    parser = _verb(
-        verbs, "link", "print the link that answers a waitpoint in a browser, once", "signalling:link"
-    )
-    _id(parser)
-    add = parser.add_argument
-    add("name", metavar="NAME", help="the signal that it sends")
-    add("--question", type=str, default="", metavar="TEXT", help="what is asked, as the page shows it")
-    add(
-        "--choice",
-        dest="choices",
-        action="append",
-        default=[],
-        type=values.choice,
-        metavar="LABEL=JSON",
-        help="something to choose, with what it sends; may be repeated (a text is asked for)",
-    )
-    add("--person", metavar="WHO", help="the only name under which the link answers")
-    add("--public-url", metavar="URL", help="where outsiders reach the server (FF_PUBLIC_URL)")
-
-
-def _schedule(verbs: Any) -> None:
-    summary = "create, show and operate schedules, or say when a cron expression runs"
-    add = _verb(verbs, "schedule", summary, "schedules:manage_schedules").add_argument
-    actions = ("list", "show", "create", "change", "pause", "resume", "trigger", "backfill", "delete", "next")
-    add("action", choices=actions, metavar="ACTION", help=f"{', '.join(actions[:-1])} or {actions[-1]}")
-    add("name", metavar="NAME", nargs="?", help="the schedule; next: a cron expression, which needs no store")
-    add(
-        "first",
-        metavar="KIND/START",
-        nargs="?",
-        help="create: what to submit; backfill: from when (ISO 8601)",
-    )
-    add(
-        "second",
-        metavar="INPUT/END",
-        nargs="?",
-        help="create: JSON, @file or - (null); backfill: until (now)",
-    )
-    add("--cron", metavar="EXPRESSION", help="when it runs: five fields")
-    add("--tz", metavar="ZONE", help="the zone of the expression (UTC)")
-    add("--every", type=values.duration_ms, metavar="TIME", help="when it runs: a period")
-    add("--overlap", default="skip", metavar="WORD", help="skip, queue, cancel or allow (skip)")
-    add("--catch-up", default="latest", metavar="WORD", help="missed times: latest, none or all (latest)")
-    add("--jitter", type=values.duration_ms, default=0, metavar="TIME", help="begin up to so much later")
-    add("--lane", metavar="NAME", help="where its runs wait for a worker (default)")
-    add("--priority", type=int, metavar="N", help="of its runs, 0 to 9000 (0)")
-    add("--quota-key", metavar="KEY", help="the quota key of its runs")
-    add(
-        "--tag", type=values.tag, metavar="KEY=VALUE", action="append", default=[], help="a label of its runs"
-    )
-    add("--reason", type=str, default="", metavar="TEXT", help="why, for the record")
-    add("--after", metavar="INSTANT", help="next: from when on, in ISO 8601 with a zone (now)")
-    add("--count", type=values.positive, default=5, metavar="N", help="next: how many times (5)")
-
-
-def _lane(verbs: Any) -> None:
-    parser = _verb(
-        verbs,
-        "lane",
-        "list lanes, pause, resume, drain or disable some, or say which share a partition",
-        "lanes:manage_lanes",
-    )
-    add = parser.add_argument
-    add(
-        "action",
-        choices=("list", "pause", "resume", "drain", "disable", "collisions"),
-        metavar="ACTION",
-        help="list; pause: give no work to workers; drain: take no new work; disable: neither; "
-        "resume: both again; collisions: say which share a partition when ids are minted beside their lane",
-    )
-    add("lanes", metavar="NAME", nargs="*", help="the lanes to act on; collisions: all that there are")
-    add("--reason", type=str, default="", metavar="TEXT", help="why, for the record and for those who wait")
-    add("--limit", type=values.positive, metavar="N", default=100, help="how many to list at most (100)")
-    add("--cursor", metavar="NAME", help="list the lanes behind this one")
-    add(
-        "--partitions",
-        type=values.positive,
-        metavar="N",
-        default=256,
-        help="collisions: among how many partitions (256)",
-    )
-
-
-def _flow(verbs: Any) -> None:
-    parser = _verb(verbs, "flow", "submit, list, show or cancel flows", "flows:manage_flows")
-    add = parser.add_argument
-    actions = ("submit", "list", "show", "members", "cancel")
-    add("action", choices=actions, metavar="ACTION", help="submit, list, show, members or cancel")
-    add("subject", metavar="SUBJECT", nargs="?", help="the file to submit (- for standard input), or the id")
-    add("--idempotency-key", metavar="KEY", help="submitting again with this key finds the first flow")
-    add("--limit", type=values.positive, metavar="N", default=50, help="how many at most (50)")
-    add("--cursor", metavar="CURSOR", help="continue behind a list that said there is more")
-    add("--reason", default="cancelled by an operator", metavar="TEXT", help="why, for the record")
-    add(
-        "--policy",
-        choices=("cancel_all", "cancel_pending", "cancel_flow_only"),
-        metavar="POLICY",
-        default="cancel_all",
-        help="which members to cancel: cancel_all, cancel_pending or cancel_flow_only (cancel_all)",
-    )
-
-
-def _audit(verbs: Any) -> None:
-    parser = _verb(verbs, "audit", "check the invariants of everything stored", "auditing:run_audit")
-    parser.add_argument("--everywhere", action="store_true", help="all namespaces, not only this one")
-
-
-def _retention(verbs: Any) -> None:
-    parser = _verb(
-        verbs, "retention", "remove what ended long ago, in all namespaces, in one pass", "retaining:trim"
-    )
-    add = parser.add_argument
-    add(
-        "--older-than",
-        type=values.duration_ms,
-        metavar="TIME",
-        help="what ended longer ago (FF_RETENTION, else 1d; for failures FF_FAILED_RETENTION, else 30d)",
-    )
-    add("--limit", type=values.positive, metavar="N", default=1_000, help="how many at most, up to 1000")
-
-
-def _migrate(verbs: Any) -> None:
-    parser = _verb(verbs, "migrate", "bring the store's schema up to date", "migrating:migrate")
-    parser.add_argument(
-        "--check", action="store_true", help="only say what is pending, and fail if something is"
-    )
-
-
-def _backup(verbs: Any) -> None:
-    parser = _verb(verbs, "backup", "copy a SQLite store that is in use into a new file", "backup:back_up")
-    parser.add_argument("file", metavar="FILE", help="the copy; it appears once it is complete and checked")
-
-
-def _keys(verbs: Any) -> None:
-    parser = _verb(
-        verbs, "keys", "list, seed or rotate the keys that sign waitpoint tokens", "keyring:manage_keys"
-    )
-    add = parser.add_argument
-    add("action", choices=("list", "seed", "rotate"), metavar="ACTION", help="list, seed or rotate")
-    add("--kid", metavar="NAME", help="the new key's id (k1 for the first, else a new name)")
-    add(
-        "--grace",
-        type=values.duration_ms,
-        metavar="TIME",
-        default=86_400_000,
-        help="old tokens stay valid so long (1d)",
-    )
-
-
-def _server(verbs: Any) -> None:
-    parser = _verb(verbs, "server", "serve the store over HTTP", "serving:serve")
-    add = parser.add_argument
-    add("--listen", metavar="ADDRESS", help="where to listen (127.0.0.1:9090)")
-    add("--tokens", metavar="FILE", help="the tokens that are let in; see `new-token`")
-    add(
-        "--insecure",
-        action="store_const",
-        const="on",
-        help="listen to other machines although no token is set",
-    )
-    _process_options(parser)
-
-
-def _new_token(verbs: Any) -> None:
-    parser = _verb(
-        verbs, "new-token", "make a token for the server; it is shown only this once", "serving:make_token"
-    )
-    add = parser.add_argument
-    add("name", metavar="NAME", help="whose it is, for the record")
-    add(
-        "--role",
-        dest="roles",
-        action="append",
-        choices=ROLES,
-        metavar="ROLE",
-        required=True,
-        help=f"what it may do; may be repeated: {', '.join(ROLES)}",
-    )
-    add("--everywhere", action="store_true", help="for all namespaces, not only this one")
+def _page_options(verb: Parser) -> None:
+    verb.add("--limit N", "how many at most (50)", values.positive, default=50)
+    verb.add("--cursor CURSOR", "continue behind a list that said there is more")

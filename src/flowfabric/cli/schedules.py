@@ -8,7 +8,14 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from flowfabric.cli.exits import OK, UsageError, invalid_as_usage
-from flowfabric.cli.output import print_fields, print_json, print_note, print_result, print_table, printable
+from flowfabric.cli.output import (
+    field_lines,
+    print_each,
+    print_json,
+    print_result,
+    printable,
+    table,
+)
 from flowfabric.cli.session import execute, open_engine, run
 from flowfabric.cli.values import json_payload
 from flowfabric.contracts.schedules import DeleteScheduleArgs, DescribeScheduleArgs
@@ -43,40 +50,29 @@ def manage_schedules(arguments: Namespace) -> int:
 async def _list(arguments: Namespace) -> None:
     async with open_engine(arguments) as engine:
         views = [view_of(info, str) async for info in all_schedules(engine, arguments.namespace)]
-    if arguments.json:
-        for view in views:
-            print_json(msgspec.to_builtins(view))
-    elif views:
-        rows = [
-            [one.name, one.kind, one.when, _next(one), str(one.missed), str(one.skipped)] for one in views
-        ]
-        print_table(["NAME", "KIND", "WHEN", "NEXT", "MISSED", "SKIPPED"], rows, flexible=1)
-    else:
-        print_note("there are no schedules")
+    rows = [[one.name, one.kind, one.when, _next(one), one.missed, one.skipped] for one in views]
+    lines = table(["NAME", "KIND", "WHEN", "NEXT", "MISSED", "SKIPPED"], rows, flexible=1) if rows else []
+    print_each(arguments, msgspec.to_builtins(views), *lines, note="" if rows else "there are no schedules")
 
 
 async def _show(arguments: Namespace) -> None:
     info = await execute(arguments, DescribeScheduleArgs(namespace=arguments.namespace, name=arguments.name))
     view = view_of(info, str)
-    if arguments.json:
-        print_json(msgspec.to_builtins(view))
-        return
-    print_fields(
-        [
-            ("name", view.name + (" (declared in code)" if view.declared else "")),
-            ("kind", view.kind),
-            ("when", view.when),
-            ("options", f"overlap {view.overlap}, catch up {view.catch_up}, jitter {view.jitter:g}s"),
-            ("next", _next(view)),
-            *(("", str(moment)) for moment in view.upcoming[1:]),
-            ("last run", view.last_run or "none"),
-            ("not run", f"{view.queued} queued, {view.missed} missed, {view.skipped} skipped"),
-            *(
-                (one.what, f"{one.count} from {one.first_at} to {one.last_at}: {one.reason}")
-                for one in view.omissions
-            ),
-        ]
-    )
+    fields = [
+        ("name", view.name + (" (declared in code)" if view.declared else "")),
+        ("kind", view.kind),
+        ("when", view.when),
+        ("options", f"overlap {view.overlap}, catch up {view.catch_up}, jitter {view.jitter:g}s"),
+        ("next", _next(view)),
+        *(("", str(moment)) for moment in view.upcoming[1:]),
+        ("last run", view.last_run or "none"),
+        ("not run", f"{view.queued} queued, {view.missed} missed, {view.skipped} skipped"),
+        *(
+            (one.what, f"{one.count} from {one.first_at} to {one.last_at}: {one.reason}")
+            for one in view.omissions
+        ),
+    ]
+    print_result(arguments, msgspec.to_builtins(view), *field_lines(fields))
 
 
 async def _create(arguments: Namespace) -> None:

@@ -1,22 +1,23 @@
-"""``server``: serve a store over HTTP until told to stop. ``tokens``: make a token for it."""
+"""``server``: serve a store over HTTP until told to stop. ``new-token``: make a token for it."""
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import logging
 import os
-import sys
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import asdict
 
 from flowfabric.cli.configuring import settings_file, settings_flags, warn_of_unread_variables
-from flowfabric.cli.exits import INTERRUPTED, OK, UsageError, invalid_as_usage
+from flowfabric.cli.exits import invalid_as_usage, needing_extra
+from flowfabric.cli.maintenance import configured_retention_ms
 from flowfabric.cli.measuring import exposing, make_metrics, make_tracing
-from flowfabric.cli.output import print_json
-from flowfabric.cli.retaining import configured_retention_ms
-from flowfabric.cli.session import run
-from flowfabric.cli.signals import stop_on_signals
+from flowfabric.cli.output import print_json, print_result
+from flowfabric.cli.session import run_until_stopped, stop_on_signals
 from flowfabric.cli.working import SURVIVES
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.scanners import Scanners
@@ -31,10 +32,12 @@ if TYPE_CHECKING:
     from argparse import Namespace
 
     from flowfabric.observability.metrics import Metrics
-    from flowfabric.server.access import TokenEntry
     from flowfabric.server.settings import Settings
 
 log = logging.getLogger("flowfabric.cli")
+
+YOUNG_OBJECTS_MAX: Final = 10_000
+"""When garbage is collected. Python's own bound is passed by every batch of requests, which leave none."""
 
 
 def serve(arguments: Namespace) -> int:
@@ -43,11 +46,7 @@ def serve(arguments: Namespace) -> int:
     configure_logging(settings.log_format, settings.log_level)
     kept_ms, failed_ms = configured_retention_ms()
     chosen = duties(retention_ms=kept_ms, failed_retention_ms=failed_ms)
-    try:
-        run(_serve(arguments, settings, chosen))
-    except asyncio.CancelledError:
-        return INTERRUPTED
-    return OK
+    return run_until_stopped(_serve(arguments, settings, chosen))
 
 
 def make_token(arguments: Namespace) -> int:
@@ -57,27 +56,16 @@ def make_token(arguments: Namespace) -> int:
     token = new_token()
     namespace = None if arguments.everywhere else arguments.namespace
     entry = entry_for(token, arguments.name, [Role(word) for word in arguments.roles], namespace)
-    if arguments.json:
-        print_json({"token": token, "entry": entry})
-        return OK
-    print(token)
-    print("\n".join(_toml_of(entry)), file=sys.stderr)
-    return OK
-
-
-def _toml_of(entry: TokenEntry) -> list[str]:
-    """The entry as a table of the tokens file. A JSON string is a TOML string too."""
-    fields = {"name": entry.name, "sha256": entry.sha256, "roles": entry.roles, "namespace": entry.namespace}
-    told = {name: json.dumps(value) for name, value in fields.items() if value is not None}
-    return ["[[token]]", *(f"{name} = {text}" for name, text in told.items())]
+    # JSON is TOML too, as long as it does not escape a character as a pair of surrogates.
+    fields = {name: json.dumps(value, ensure_ascii=False) for name, value in asdict(entry).items() if value}
+    toml = "\n".join(["[[token]]", *(f"{name} = {text}" for name, text in fields.items())])
+    return print_result(arguments, {"token": token, "entry": entry}, token, note=toml)
 
 
 def settings_of(arguments: Namespace) -> Settings:
     """The settings of a server. What its file says, an app finds in the environment."""
-    try:
+    with needing_extra("server"):
         from flowfabric.server.settings import read_settings
-    except ModuleNotFoundError as missing:
-        raise UsageError(f"{missing.name} is not installed. Install flowfabric[server].") from missing
     file = settings_file(arguments)
     with invalid_as_usage():
         settings = read_settings(settings_flags(arguments), os.environ, file)
@@ -100,14 +88,16 @@ async def _serve(arguments: Namespace, settings: Settings, chosen: tuple[Duty, .
             tracing.backend = engine.durability.store
         done = with_intervals(chosen, settings.intervals)
         scanners = Scanners(engine, done)
-        scanners.start()
         with exposing(metrics, engine, done, settings.metrics_listen) as exposed:
+            scanners.start()
             try:
                 server = make_server(engine, settings, scanners, exposed, tracing)
                 stopped = stop_on_signals(server.stop)
                 _announce(engine, settings, address_of(url), as_json=arguments.json)
                 replaced = asyncio.create_task(engine.replaced.wait())
                 replaced.add_done_callback(lambda _: server.stop())
+                gc.freeze()  # what was imported stays, so the garbage collector need not walk over it
+                gc.set_threshold(YOUNG_OBJECTS_MAX)
                 await server.serve()
                 replaced.cancel()
                 if engine.replaced.is_set():

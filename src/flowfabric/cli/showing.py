@@ -1,28 +1,30 @@
-"""``show``: one execution from all sides, and in one sentence what it waits for."""
+"""``show``: one execution from all sides; ``explain``: the one reason why it does not run."""
 
 from __future__ import annotations
 
-from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from collections import Counter
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
+from msgspec.structs import asdict
 
 from flowfabric import errors
-from flowfabric.cli.exits import OK
-from flowfabric.cli.following import format_event
+from flowfabric.cli.following import format_event, shown_details
 from flowfabric.cli.journal import JOURNAL_HEADERS, journal_rows
 from flowfabric.cli.output import (
-    print_fields,
-    print_json,
-    print_table,
+    field_lines,
+    print_result,
     printable,
     shown_age,
     shown_payload,
+    table,
 )
-from flowfabric.cli.session import open_engine
+from flowfabric.cli.session import execute, open_engine, pages
 from flowfabric.cli.submitting import run_to_wire
-from flowfabric.cli.trees import Tree, read_tree
 from flowfabric.cli.values import decoded_json
+from flowfabric.contracts.base import Command
+from flowfabric.contracts.children import ListChildrenArgs
 from flowfabric.contracts.events import ListEventsArgs, family_of
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.history import AttemptInfo, ListAttemptsArgs
@@ -37,6 +39,7 @@ from flowfabric.contracts.reads import (
     ReadExecutionInfoArgs,
 )
 from flowfabric.contracts.runs import ReadRunArgs, RunView
+from flowfabric.contracts.spending import Cost, ReadCostArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.suspensions import KeptSignal, ListPendingWaitpointsArgs, PendingWaitpointInfo
 from flowfabric.core.instants import shown_time
@@ -45,178 +48,134 @@ if TYPE_CHECKING:
     from argparse import Namespace
 
     from flowfabric.contracts.events import AnyEvent
-    from flowfabric.contracts.ids import ExecutionId
     from flowfabric.engine.interface import AnyEngine
+
+T = TypeVar("T")
 
 ATTEMPTS_SHOWN: Final = 20
 EVENTS_SHOWN: Final = 20
 EVENTS_READ_MAX: Final = 10_000
 RESULT_CHARS: Final = 2_000
 DETAIL_CHARS: Final = 100
+ENTRY_FIELDS: Final = (
+    "name",
+    "ordinal",
+    "kind",
+    "recorded_at",
+    "wake_at",
+    "timed_out",
+    "started_at",
+    "failed_try",
+    "compensation",
+    "process",
+)
+"""What is shown of a journal entry. Not its value: a step may have returned a waitpoint's token."""
 
 
-class Portrait(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that is shown of one execution."""
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that is shown of one execution, under the names of ``--json``."""
 
-    now: int
-    info: ExecutionInfo
+    execution: ExecutionInfo
     snapshot: ExecutionSnapshot
-    view: RunView
+    run: RunView
     input: bytes
-    attempts: tuple[AttemptInfo, ...]
     explanation: Explanation
+    parent_id: str | None
+    children: Counter[str]
+    cost: Cost
+    attempts: tuple[AttemptInfo, ...]
     waitpoints: tuple[PendingWaitpointInfo, ...]
     mailbox: tuple[KeptSignal, ...]
     notes: bytes
     journal: tuple[JournalEntry, ...]
-    timeline: tuple[AnyEvent, ...]
-    tree: Tree
+    timeline: list[dict[str, Any]]
+
+
+async def explain(arguments: Namespace) -> int:
+    """Carry out ``explain``."""
+    found = await execute(arguments, ExplainExecutionArgs(execution_id=arguments.execution_id))
+    if found is None:
+        raise errors.ExecutionNotFound(arguments.execution_id)
+    advice = [f"What would change it: {found.would_change_it}"] if found.would_change_it else []
+    return print_result(arguments, found, *map(printable, [found.sentence, *advice]))
 
 
 async def show(arguments: Namespace) -> int:
     """Carry out ``show``."""
     async with open_engine(arguments) as engine:
-        portrait = await gather(engine, arguments.execution_id)
-    if arguments.json:
-        print_json(portrait_to_wire(portrait))
-    else:
-        _print_portrait(portrait)
-    return OK
+        report, now = await _read(engine, arguments.execution_id), await engine.now()
+    document = asdict(report) | {
+        "run": run_to_wire(report.run),
+        "input": decoded_json(report.input, None),
+        "required_capabilities": list(report.snapshot.required_capabilities),
+        "notes": msgspec.json.decode(report.notes),
+        "journal": [{name: getattr(entry, name) for name in ENTRY_FIELDS} for entry in report.journal],
+    }
+    why = filter(None, [report.explanation.sentence, report.explanation.would_change_it])
+    lines = [*field_lines(_fields(report, now)), "", *map(printable, why)]
+    for title, headers, rows in _tables(report):
+        lines += ["", title, *table(headers, rows)] if rows else []
+    lines += ["", "input", shown_payload(report.input, RESULT_CHARS)]
+    failed = [attempt for attempt in report.attempts if attempt.failure_traceback]
+    if failed and report.run.public_state is not PublicState.COMPLETED:
+        lines += ["", f"traceback of attempt {failed[-1].attempt_index}"]
+        lines += map(printable, failed[-1].failure_traceback.splitlines())
+    if report.run.result is not None:
+        lines += ["", "result", shown_payload(report.run.result, RESULT_CHARS)]
+    return print_result(arguments, document, *lines)
 
 
-async def gather(engine: AnyEngine, execution_id: ExecutionId) -> Portrait:
-    """Read everything that is shown of one execution.
+async def _read(engine: AnyEngine, execution_id: str) -> Report:
+    async def read(kind: Callable[..., Command[T | None]], **fields: Any) -> T:
+        found = await engine.execute(kind(execution_id=execution_id, **fields))
+        if found is None:
+            raise errors.ExecutionNotFound(execution_id)
+        return found
 
-    Raises:
-        ExecutionNotFound: there is no such execution.
-    """
-    info = await engine.execute(ReadExecutionInfoArgs(execution_id=execution_id))
-    snapshot = await engine.execute(DescribeExecutionArgs(execution_id=execution_id))
-    explanation = await engine.execute(ExplainExecutionArgs(execution_id=execution_id))
-    if info is None or snapshot is None or explanation is None:
-        raise errors.ExecutionNotFound(execution_id)
-    waitpoints = await engine.execute(ListPendingWaitpointsArgs(execution_id=execution_id))
-    journal = await engine.execute(ReadJournalArgs(execution_id=execution_id))
-    return Portrait(
-        now=await engine.now(),
-        info=info,
+    snapshot, waitpoints = await read(DescribeExecutionArgs), await read(ListPendingWaitpointsArgs)
+    left_out = snapshot.total_attempt_count - ATTEMPTS_SHOWN
+    after = left_out - 1 if left_out > 0 else None
+    attempts = await read(ListAttemptsArgs, cursor=after, limit=ATTEMPTS_SHOWN, with_tracebacks=True)
+
+    children: Counter[str] = Counter()
+    async for family in pages(engine, ListChildrenArgs(execution_id=execution_id, limit=500), "after"):
+        children.update(str(child.public_state) for child in family.children)
+
+    events: list[AnyEvent] = []
+    async for page in pages(engine, ListEventsArgs(execution_id=execution_id, limit=PAGE_ROWS_MAX)):
+        events += page.events
+        if len(events) >= EVENTS_READ_MAX:  # the log can only be read forwards
+            break
+    timeline = [
+        {"cursor": event.cursor, "family": family_of(event), "name": name, "at_ms": event.at_ms, "data": data}
+        for event in events[-EVENTS_SHOWN:]
+        for name, data in [format_event(event)]
+    ]
+    return Report(
+        execution=await read(ReadExecutionInfoArgs),
         snapshot=snapshot,
-        view=await engine.execute(ReadRunArgs(execution_id=execution_id)),
-        input=(await engine.execute(ReadExecutionContextArgs(execution_id=execution_id))).input_payload,
-        attempts=await _latest_attempts(engine, execution_id, snapshot.total_attempt_count),
-        explanation=explanation,
+        run=await read(ReadRunArgs),
+        input=(await read(ReadExecutionContextArgs)).input_payload,
+        explanation=await read(ExplainExecutionArgs),
+        parent_id=family.parent_id,
+        children=children,
+        cost=await read(ReadCostArgs),
+        attempts=attempts.attempts,
         waitpoints=waitpoints.entries,
         mailbox=waitpoints.mailbox,
-        notes=(await engine.execute(ReadNotesArgs(execution_id=execution_id))).document,
-        journal=journal.entries,
-        timeline=await _latest_events(engine, execution_id),
-        tree=await read_tree(engine, execution_id),
+        notes=(await read(ReadNotesArgs)).document,
+        journal=(await read(ReadJournalArgs)).entries,
+        timeline=timeline,
     )
 
 
-async def _latest_attempts(engine: AnyEngine, execution_id: str, count: int) -> tuple[AttemptInfo, ...]:
-    cursor = count - ATTEMPTS_SHOWN - 1 if count > ATTEMPTS_SHOWN else None
-    ask = ListAttemptsArgs(
-        execution_id=execution_id, cursor=cursor, limit=ATTEMPTS_SHOWN, with_tracebacks=True
-    )
-    return (await engine.execute(ask)).attempts
-
-
-async def _latest_events(engine: AnyEngine, execution_id: str) -> tuple[AnyEvent, ...]:
-    """The last events. The log is read forwards, so only so many are looked at."""
-    found: deque[AnyEvent] = deque(maxlen=EVENTS_SHOWN)
-    cursor: str | None = None
-    for _ in range(EVENTS_READ_MAX // PAGE_ROWS_MAX):
-        page = await engine.execute(
-            ListEventsArgs(execution_id=execution_id, cursor=cursor, limit=PAGE_ROWS_MAX)
-        )
-        found.extend(page.events)
-        cursor = page.next_cursor
-        if cursor is None:
-            break
-    return tuple(found)
-
-
-def portrait_to_wire(portrait: Portrait) -> dict[str, Any]:
-    """The JSON document of ``show``."""
-    return {
-        "execution": portrait.info,
-        "snapshot": portrait.snapshot,
-        "run": run_to_wire(portrait.view),
-        "input": decoded_json(portrait.input, None),
-        "explanation": portrait.explanation,
-        "required_capabilities": list(portrait.snapshot.required_capabilities),
-        **msgspec.structs.asdict(portrait.tree),
-        "attempts": list(portrait.attempts),
-        "waitpoints": list(portrait.waitpoints),
-        "mailbox": list(portrait.mailbox),
-        "notes": msgspec.json.decode(portrait.notes),
-        "journal": [_entry_fields(entry) for entry in portrait.journal],
-        "timeline": [_event_fields(event) for event in portrait.timeline],
-    }
-
-
-def _entry_fields(entry: JournalEntry) -> dict[str, Any]:
-    """An entry without what it holds: a step may have returned a waitpoint's token."""
-    return {
-        "name": entry.name,
-        "ordinal": entry.ordinal,
-        "kind": entry.kind,
-        "recorded_at": entry.recorded_at,
-        "wake_at": entry.wake_at,
-        "timed_out": entry.timed_out,
-        "started_at": entry.started_at,
-        "failed_try": entry.failed_try,
-        "compensation": entry.compensation,
-        "process": entry.process,
-    }
-
-
-def _event_fields(event: AnyEvent) -> dict[str, Any]:
-    name, details = format_event(event)
-    return {
-        "cursor": event.cursor,
-        "family": family_of(event),
-        "name": name,
-        "at_ms": event.at_ms,
-        "data": details,
-    }
-
-
-def _print_portrait(portrait: Portrait) -> None:
-    print_fields(_main_fields(portrait))
-    print(f"\n{printable(portrait.explanation.sentence)}")
-    if portrait.explanation.would_change_it:
-        print(printable(portrait.explanation.would_change_it))
-    _print_section(
-        "attempts", ["#", "TYPE", "STATE", "STARTED", "ENDED", "WORKER", "FAILURE"], _attempt_rows(portrait)
-    )
-    _print_section(
-        "open waitpoints", ["WAITPOINT", "KEY", "STATE", "SIGNALS", "TOKEN"], _waitpoint_rows(portrait)
-    )
-    _print_section("signals that nothing has waited for", ["SIGNAL", "NAME", "FROM"], _mailbox_rows(portrait))
-    _print_section("journal", JOURNAL_HEADERS, journal_rows(portrait.journal))
-    _print_section("cost of steps", ["STEP", "COST"], portrait.tree.step_rows())
-    _print_section("timeline", ["AT", "FAMILY", "EVENT", "DETAIL"], _event_rows(portrait))
-    print(f"\ninput\n{shown_payload(portrait.input, RESULT_CHARS)}")
-    failed = [attempt for attempt in portrait.attempts if attempt.failure_traceback]
-    if failed and portrait.view.public_state is not PublicState.COMPLETED:
-        print(f"\ntraceback of attempt {failed[-1].attempt_index}")
-        print(*map(printable, failed[-1].failure_traceback.splitlines()), sep="\n")
-    if portrait.view.result is not None:
-        print(f"\nresult\n{shown_payload(portrait.view.result, RESULT_CHARS)}")
-
-
-def _print_section(title: str, headers: list[str], rows: list[list[str]]) -> None:
-    if rows:
-        print(f"\n{title}")
-        print_table(headers, rows, flexible=len(headers) - 1)
-
-
-def _main_fields(portrait: Portrait) -> list[tuple[str, str]]:
-    info, view, vector = portrait.info, portrait.view, portrait.info.state_vector
-    progress = "" if view.progress_pct is None else f"{view.progress_pct}% {view.progress_message or ''}"
-    fields = [
+def _fields(report: Report, now: int) -> list[tuple[str, object]]:
+    info, view, vector = report.execution, report.run, report.execution.state_vector
+    lease = report.snapshot.current_lease
+    holder = lease and f"{lease.worker_instance_id}, ends {shown_age(lease.expires_at, now)}"
+    percent = "" if view.progress_pct is None else f"{view.progress_pct}% "
+    stage = "rolling back" if view.completed_at is None else "rolled back"
+    return [
         ("execution", info.execution_id),
         ("kind", info.execution_kind),
         ("state", vector.public_state),
@@ -228,76 +187,70 @@ def _main_fields(portrait: Portrait) -> list[tuple[str, str]]:
         ("outcome", vector.terminal_outcome),
         ("lane", info.lane_id),
         ("namespace", info.namespace),
-        ("priority", str(info.priority)),
-        ("capabilities", ", ".join(portrait.snapshot.required_capabilities)),
-        ("tags", ", ".join(f"{key}={value}" for key, value in sorted(portrait.snapshot.tags.items()))),
-        *portrait.tree.fields(),
+        ("priority", info.priority),
+        ("capabilities", ", ".join(report.snapshot.required_capabilities)),
+        ("tags", ", ".join(f"{key}={value}" for key, value in sorted(report.snapshot.tags.items()))),
+        ("parent", report.parent_id),
+        ("children", _counted(report.children)),
+        ("cost", _counted(report.cost.own)),
+        ("cost with children", _counted(report.cost.tree) if report.children else ""),
+        ("limits", _counted(report.cost.limits)),
         ("created", shown_time(info.created_at)),
         ("started", shown_time(info.started_at)),
         ("ended", shown_time(info.completed_at)),
-        ("lease", _lease_text(portrait)),
-        ("notes", shown_payload(portrait.notes, RESULT_CHARS) if view.notes_version else ""),
-        ("progress", progress or (view.progress_message or "")),
-        ("failure", " ".join(part for part in (view.failure_category, view.failure_reason) if part)),
+        ("lease", lease and f"epoch {lease.lease_epoch}, {holder}"),
+        ("notes", shown_payload(report.notes, RESULT_CHARS) if view.notes_version else ""),
+        ("progress", percent + (view.progress_message or "")),
+        ("failure", _failure(view)),
         ("failed in step", view.failure_step),
         ("cancelled because", view.cancellation_reason),
-        _rollback_field(view),
+        ("rollback", view.rollback and f"{stage}: {view.rollback.done} of {view.rollback.total}"),
     ]
-    return [(name, value) for name, value in fields if value]
 
 
-def _lease_text(portrait: Portrait) -> str:
-    lease = portrait.snapshot.current_lease
-    if lease is None:
-        return ""
-    ends = shown_age(lease.expires_at, portrait.now)
-    return f"epoch {lease.lease_epoch}, {lease.worker_instance_id}, ends {ends}"
-
-
-def _attempt_rows(portrait: Portrait) -> list[list[str]]:
-    return [
+def _tables(report: Report) -> list[tuple[str, list[str], list[list[str]]]]:
+    """The title, the headers and the rows of each table."""
+    attempts = [
         [
-            str(attempt.attempt_index),
-            attempt.attempt_type,
-            attempt.attempt_state,
-            shown_time(attempt.started_at),
-            shown_time(attempt.ended_at),
-            attempt.worker_instance_id,
-            " ".join(part for part in (attempt.failure_category, attempt.failure_reason) if part),
+            str(one.attempt_index),
+            one.attempt_type,
+            one.attempt_state,
+            shown_time(one.started_at),
+            shown_time(one.ended_at),
+            one.worker_instance_id,
+            _failure(one),
         ]
-        for attempt in portrait.attempts
+        for one in report.attempts
     ]
-
-
-def _waitpoint_rows(portrait: Portrait) -> list[list[str]]:
-    return [
+    waitpoints = [
         [
-            waitpoint.waitpoint_id,
-            waitpoint.waitpoint_key,
-            waitpoint.state,
-            ", ".join(waitpoint.required_signal_names) or "any",
-            f"{waitpoint.token_kid}:{waitpoint.token_fingerprint}…",
+            one.waitpoint_id,
+            one.waitpoint_key,
+            one.state,
+            ", ".join(one.required_signal_names) or "any",
+            f"{one.token_kid}:{one.token_fingerprint}…",
         ]
-        for waitpoint in portrait.waitpoints
+        for one in report.waitpoints
+    ]
+    signals = [[kept.signal_id, kept.signal_name, kept.source_identity] for kept in report.mailbox]
+    costs = [[step, _counted(spent)] for step, spent in report.cost.steps.items() if spent]
+    events = [
+        [shown_time(one["at_ms"]), one["family"], one["name"], shown_details(one["data"])[:DETAIL_CHARS]]
+        for one in report.timeline
+    ]
+    return [
+        ("attempts", ["#", "TYPE", "STATE", "STARTED", "ENDED", "WORKER", "FAILURE"], attempts),
+        ("open waitpoints", ["WAITPOINT", "KEY", "STATE", "SIGNALS", "TOKEN"], waitpoints),
+        ("signals that nothing has waited for", ["SIGNAL", "NAME", "FROM"], signals),
+        ("journal", JOURNAL_HEADERS, journal_rows(report.journal)),
+        ("cost of steps", ["STEP", "COST"], costs),
+        ("timeline", ["AT", "FAMILY", "EVENT", "DETAIL"], events),
     ]
 
 
-def _mailbox_rows(portrait: Portrait) -> list[list[str]]:
-    return [[kept.signal_id, kept.signal_name, kept.source_identity] for kept in portrait.mailbox]
+def _failure(ended: RunView | AttemptInfo) -> str:
+    return " ".join(filter(None, (ended.failure_category, ended.failure_reason)))
 
 
-def _rollback_field(view: RunView) -> tuple[str, str]:
-    if view.rollback is None:
-        return "rollback", ""
-    stage = "rolling back" if view.completed_at is None else "rolled back"
-    return "rollback", f"{stage}: {view.rollback.done} of {view.rollback.total}"
-
-
-def _event_rows(portrait: Portrait) -> list[list[str]]:
-    return [_event_row(event) for event in portrait.timeline]
-
-
-def _event_row(event: AnyEvent) -> list[str]:
-    name, details = format_event(event)
-    shown = " ".join(f"{key}={value}" for key, value in details.items() if value not in (None, ""))
-    return [shown_time(event.at_ms), family_of(event), name, shown[:DETAIL_CHARS]]
+def _counted(amounts: dict[str, int]) -> str:
+    return ", ".join(f"{amount} {name}" for name, amount in sorted(amounts.items()))

@@ -1,4 +1,4 @@
-"""``approve``, ``refuse``, ``signal``, ``token`` and ``link``: telling an execution what it waits for.
+"""``approve``, ``refuse``, ``approvals``, ``signal``, ``token`` and ``link``: answering what waits.
 
 Without a token the server looks one up, which is for operators: whoever can open the store may
 do that. With a token nothing is looked up, so a wrong one is refused like anyone else's.
@@ -13,14 +13,15 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric import errors
+from flowfabric.approvals import open_approvals
 from flowfabric.cli import values
-from flowfabric.cli.exits import OK, UsageError, invalid_as_usage
-from flowfabric.cli.output import print_json, print_note, print_result
-from flowfabric.cli.session import open_engine, run, user_name
+from flowfabric.cli.exits import UsageError, invalid_as_usage
+from flowfabric.cli.output import print_each, print_note, print_result, printable, table
+from flowfabric.cli.session import execute, open_engine, run, user_name
 from flowfabric.cli.values import json_payload
 from flowfabric.contracts.ids import ExecutionId, WaitpointId
 from flowfabric.contracts.keyring import WaitpointToken
-from flowfabric.contracts.questions import AnswerQuestionArgs
+from flowfabric.contracts.questions import AnswerQuestionArgs, RevokeAnswerArgs
 from flowfabric.contracts.reads import DescribeExecutionArgs
 from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.contracts.signals import (
@@ -75,7 +76,7 @@ async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
             answering = AnswerQuestionArgs(
                 execution_id=arguments.execution_id, name=arguments.signal, by=by, payload=answer
             )
-            return _report(await engine.execute(answering), as_json=arguments.json)
+            return _report(arguments, await engine.execute(answering))
         snapshot = await engine.execute(DescribeExecutionArgs(execution_id=arguments.execution_id))
         if snapshot is None:
             raise errors.ExecutionNotFound(arguments.execution_id)
@@ -92,7 +93,7 @@ async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
                 payload_encoding="json",
             )
         )
-    return _report(outcome, as_json=arguments.json)
+    return _report(arguments, outcome)
 
 
 async def send_signal(arguments: Namespace) -> int:
@@ -132,7 +133,7 @@ async def send_signal(arguments: Namespace) -> int:
             outcome = await engine.execute(
                 DeliverSignalArgs(**said, waitpoint_id=arguments.waitpoint, waitpoint_token=held)
             )
-    return _report(outcome, as_json=arguments.json)
+    return _report(arguments, outcome)
 
 
 async def token(arguments: Namespace) -> int:
@@ -207,13 +208,41 @@ async def read_token(
     return held
 
 
-def _report(outcome: DeliverSignalResult, *, as_json: bool) -> int:
-    if as_json:
-        print_json(outcome)
-    elif isinstance(outcome, SignalDuplicate):
-        print_note("this signal was received before; nothing was changed")
-        print(outcome.existing_signal_id)
+def _report(arguments: Namespace, outcome: DeliverSignalResult) -> int:
+    if isinstance(outcome, SignalDuplicate):
+        note, signal_id = "this signal was received before; nothing was changed", outcome.existing_signal_id
     else:
-        print_note(EFFECTS[outcome.effect])
-        print(outcome.signal_id)
-    return OK
+        note, signal_id = EFFECTS[outcome.effect], outcome.signal_id
+    if not arguments.json:
+        print_note(note)
+    return print_result(arguments, outcome, signal_id)
+
+
+async def list_approvals(arguments: Namespace) -> int:
+    """Carry out ``approvals``."""
+    async with open_engine(arguments) as engine:
+        found = [one async for one in open_approvals(lambda: engine, arguments.namespace, arguments.of)]
+    if not found:
+        return print_each(arguments, [], note="no approval waits for an answer")
+    rows = [
+        [
+            one.execution_id,
+            one.name,
+            f"{len(one.answers)} of {one.quorum}",
+            ", ".join(one.missing) if one.of else "anybody",
+            "" if one.deadline is None else f"{one.deadline:%Y-%m-%d %H:%M} UTC",
+            one.question,
+        ]
+        for one in found
+    ]
+    lines = table(["EXECUTION", "NAME", "APPROVED", "MISSING", "DEADLINE", "QUESTION"], rows)
+    return print_each(arguments, msgspec.to_builtins(found), *lines)
+
+
+async def revoke(arguments: Namespace) -> int:
+    """Carry out ``approvals revoke``."""
+    named = {"execution_id": arguments.execution_id, "name": arguments.name, "person": arguments.person}
+    await execute(arguments, RevokeAnswerArgs(**named, reason=arguments.reason or ""))
+    return print_result(
+        arguments, named, printable(f"{arguments.person} has no more say in {arguments.name!r}")
+    )

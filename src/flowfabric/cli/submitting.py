@@ -10,8 +10,7 @@ from msgspec.structs import replace
 from flowfabric.cli.exits import OK, REFUSED, UsageError
 from flowfabric.cli.output import (
     end_progress,
-    print_fields,
-    print_json,
+    field_lines,
     print_note,
     print_progress,
     print_refusal,
@@ -21,7 +20,6 @@ from flowfabric.cli.output import (
 from flowfabric.cli.session import open_engine, run
 from flowfabric.cli.values import decoded_json, json_lines, json_payload
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
-from flowfabric.contracts.ids import Namespace as NamespaceName
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.wire import to_wire
@@ -85,7 +83,7 @@ async def _submit_many(arguments: Namespace, payloads: list[bytes]) -> int:
             print_progress(f"submitted {len(submitted)} of {len(payloads)}")
         end_progress()
         if arguments.wait:
-            codes += [await _wait(engine, arguments, execution_id) for execution_id in submitted]
+            codes.append(await _wait(engine, arguments, *submitted))
     return max(codes, default=OK)
 
 
@@ -96,7 +94,7 @@ async def _creations(
     delay_ms, window_ms, quota_key = arguments.delay, arguments.key_window, arguments.quota_key
     first = CreateExecutionArgs(
         execution_id=new_execution_id(),
-        namespace=NamespaceName(arguments.namespace),
+        namespace=arguments.namespace,
         lane_id=arguments.lane,
         execution_kind=arguments.kind,
         input_payload=b"",
@@ -115,37 +113,31 @@ async def _creations(
     ]
 
 
-async def _wait(engine: AnyEngine, arguments: Namespace, execution_id: str) -> int:
-    """Wait for the end of one execution and print how it ended.
+async def _wait(engine: AnyEngine, arguments: Namespace, *execution_ids: str) -> int:
+    """Wait for the end of each execution, and print how it ended.
 
     Raises:
-        TimeoutError: the time given was over first; the execution goes on.
+        TimeoutError: the time given was over before the next one ended; they go on.
     """
-    timeout_ms = arguments.timeout
-    try:
-        async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1_000):
-            view = await Run[Any](lambda: engine, execution_id, arguments.namespace).wait()
-    except TimeoutError as error:
-        raise TimeoutError(
-            f"{execution_id} has not ended in the time given; it goes on. "
-            f"Look with: flowfabric show '{execution_id}'"
-        ) from error
-    if arguments.json:
-        print_json(run_to_wire(view))
-    else:
-        _print_end(view)
-    return OK if view.public_state is PublicState.COMPLETED else REFUSED
+    code, timeout_s = OK, None if arguments.timeout is None else arguments.timeout / 1_000
+    for execution_id in execution_ids:
+        try:
+            async with asyncio.timeout(timeout_s):
+                view = await Run[Any](lambda: engine, execution_id, arguments.namespace).wait()
+        except TimeoutError as error:
+            raise TimeoutError(
+                f"{execution_id} has not ended in the time given; it goes on. "
+                f"Look with: flowfabric show '{execution_id}'"
+            ) from error
+        lines = [shown_payload(view.result)]
+        if view.public_state is not PublicState.COMPLETED:
+            reasons = [("because", view.failure_reason), ("because", view.cancellation_reason)]
+            lines = field_lines([("execution", execution_id), ("ended", view.public_state), *reasons])
+            code = REFUSED
+        print_result(arguments, run_to_wire(view), *lines)
+    return code
 
 
 def run_to_wire(view: RunView) -> dict[str, Any]:
     """How an execution stands, with a JSON result decoded beside its bytes."""
     return {**to_wire(view), "result_json": decoded_json(view.result, view.result_encoding)}
-
-
-def _print_end(view: RunView) -> None:
-    if view.public_state is PublicState.COMPLETED:
-        print(shown_payload(view.result))
-        return
-    fields: list[tuple[str, str]] = [("execution", view.execution_id), ("ended", view.public_state)]
-    fields += [("because", reason) for reason in (view.failure_reason, view.cancellation_reason) if reason]
-    print_fields(fields)

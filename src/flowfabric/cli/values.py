@@ -181,7 +181,7 @@ def _fault_of(data: bytes) -> tuple[int, str] | None:
 
     try:
         msgspec.json.decode(data)
-    except (msgspec.DecodeError, UnicodeError) as error:
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         place = _BYTE.search(str(error))
         return data.count(b"\n", 0, int(place[1]) if place else len(data)) + 1, str(error)
     return None
@@ -219,5 +219,5 @@ def decoded_json(data: bytes | None, encoding: str | None) -> Any:
         return None
     try:
         return msgspec.json.decode(data)
-    except (msgspec.DecodeError, UnicodeError):
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
         return None

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flowfabric.cli.exits import OK, REFUSED, UsageError
-from flowfabric.cli.output import print_json, print_note, print_table, shown_age
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.exits import REFUSED, UsageError
+from flowfabric.cli.output import (
+    print_page,
+    print_result,
+    shown_age,
+    table,
+)
+from flowfabric.cli.session import execute, read_with_time, run
 from flowfabric.contracts.workers import ListWorkersArgs, MarkWorkerDeadArgs, WorkerMarkedDead
 
 if TYPE_CHECKING:
     from argparse import Namespace
-
-    from flowfabric.contracts.workers import ListWorkersPage, WorkerInfo
 
 
 def manage_workers(arguments: Namespace) -> int:
@@ -27,29 +30,15 @@ def manage_workers(arguments: Namespace) -> int:
 
 
 async def _list(arguments: Namespace) -> int:
-    async with open_engine(arguments) as engine:
-        page = await engine.execute(
-            ListWorkersArgs(
-                lane_id=arguments.lane,
-                cursor=arguments.cursor,
-                limit=arguments.limit,
-                count_leases=True,
-            )
-        )
-        now = await engine.now()
-    if arguments.json:
-        print_json(page)
-    else:
-        _print_page(page, now)
-    return OK
-
-
-def _print_page(page: ListWorkersPage, now: int) -> None:
+    asked = ListWorkersArgs(
+        lane_id=arguments.lane, cursor=arguments.cursor, limit=arguments.limit, count_leases=True
+    )
+    page, now = await read_with_time(arguments, asked)
     rows = [
         [
             worker.worker_instance_id,
             worker.worker_id,
-            _state(worker),
+            "silent" if not worker.alive else "draining" if worker.draining else "alive",
             f"{worker.held_leases}/{worker.concurrency or '?'}",
             shown_age(worker.last_heartbeat_ms, now),
             ", ".join(worker.capabilities),
@@ -57,31 +46,19 @@ def _print_page(page: ListWorkersPage, now: int) -> None:
         ]
         for worker in page.workers
     ]
-    headers = ["INSTANCE", "WORKER", "STATE", "RUNS", "HEARD OF", "CAPABILITIES", "LANES"]
-    print_table(headers, rows, flexible=len(headers) - 1)
-    if page.next_cursor is not None:
-        print_note(f"there is more: add --cursor '{page.next_cursor}'")
-
-
-def _state(worker: WorkerInfo) -> str:
-    if not worker.alive:
-        return "silent"
-    return "draining" if worker.draining else "alive"
+    lines = table(["INSTANCE", "WORKER", "STATE", "RUNS", "HEARD OF", "CAPABILITIES", "LANES"], rows)
+    return print_page(arguments, page, lines, page.next_cursor)
 
 
 async def _mark_dead(arguments: Namespace) -> int:
-    async with open_engine(arguments) as engine:
-        answer = await engine.execute(
-            MarkWorkerDeadArgs(
-                worker_instance_id=arguments.instance,
-                namespace=arguments.namespace,
-                reason=arguments.reason,
-            )
+    name = arguments.instance
+    mark = MarkWorkerDeadArgs(worker_instance_id=name, namespace=arguments.namespace, reason=arguments.reason)
+    answer = await execute(arguments, mark)
+    if isinstance(answer, WorkerMarkedDead):
+        return print_result(
+            arguments, answer, f"marked {name} as dead; {answer.revoked_leases} leases were revoked"
         )
-    if arguments.json:
-        print_json(answer)
-    elif isinstance(answer, WorkerMarkedDead):
-        print(f"marked {arguments.instance} as dead; {answer.revoked_leases} leases were revoked")
-    else:
-        print_note(f"no worker {arguments.instance} is on record; it may have been silent for too long")
-    return OK if isinstance(answer, WorkerMarkedDead) else REFUSED
+    print_result(
+        arguments, answer, note=f"no worker {name} is on record; it may have been silent for too long"
+    )
+    return REFUSED

@@ -18,9 +18,7 @@ from flowfabric.cli.configuring import warn_of_unread_variables, worker_settings
 from flowfabric.cli.exits import INTERRUPTED, OK, UsageError
 from flowfabric.cli.measuring import exposing, make_metrics, make_tracing
 from flowfabric.cli.output import print_json
-from flowfabric.cli.session import run
-from flowfabric.cli.signals import stop_on_signals
-from flowfabric.contracts.ids import Namespace as NamespaceName
+from flowfabric.cli.session import run_until_stopped, stop_on_signals
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.scanners.duties import DUTIES
 from flowfabric.observability.logs import configure_logging
@@ -58,12 +56,8 @@ def work(arguments: Namespace) -> int:
     if arguments.url_given:
         app.url = arguments.url_given
     if arguments.namespace_given:
-        app.namespace = NamespaceName(arguments.namespace_given)
-    try:
-        run(_serve(app, arguments, settings))
-    except asyncio.CancelledError:
-        return INTERRUPTED
-    return OK
+        app.namespace = arguments.namespace_given
+    return run_until_stopped(_serve(app, arguments, settings))
 
 
 def _leave_hung_threads_behind(code: int) -> None:

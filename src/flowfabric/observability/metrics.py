@@ -14,8 +14,10 @@ The rules this module keeps:
 
 from __future__ import annotations
 
+import re
 import time
 from collections import OrderedDict
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from prometheus_client import (
@@ -77,6 +79,47 @@ QUICK_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.
 LASTING_S: Final = (0.01, 0.05, 0.1, 0.5, 1, 5, 15, 60, 300, 900, 3_600, 14_400, 86_400, 604_800)
 SIZES: Final = (1, 2, 4, 8, 16, 32, 64, 128, 256)
 EVENTS: Final = (0, 1, 10, 100, 1_000, 10_000, 100_000)
+
+_METRICS: Final = {
+    "ff_operation_total{operation,outcome}": "Commands, by what came of them: ok, or the code of the error.",
+    "ff_error_total{kind}": "Commands that were refused or failed, by the code of the error.",
+    "ff_operation_duration_seconds{operation}": "How long commands took.",
+    "ff_budget_hit_total{dimension}": "Reports of usage that passed a limit of a budget.",
+    "ff_quota_hit_total{reason}": "Claims that a quota policy did not admit: rate or concurrency.",
+    "ff_edge_group_policy_total{policy}": "Joins that were given a policy: all_of, any_of or quorum.",
+    "ff_claim_from_grant_duration_seconds{lane}": "How long the request took that claimed an execution, once "
+    "for each execution.",
+    "ff_lease_renewal_total{outcome}": "Renewals of leases: ok or error.",
+    "ff_attempt_outcome_total{lane,outcome}": "Ends of attempts: ok, error, timeout, cancelled, or retry "
+    "where another attempt follows.",
+    "ff_claim_to_complete_seconds{lane}": "From the claim to the end of the attempt.",
+    "ff_submit_to_complete_seconds{lane}": "From the submission to the completion, of executions whose id "
+    "tells when they were submitted.",
+    "ff_worker_at_capacity_total": "Times the worker had no free slot left after it had claimed.",
+    "ff_commit_total{outcome}": "Commits, by what came of them: committed or conflict.",
+    "ff_commit_duration_seconds": "How long commits took.",
+    "ff_commit_batch_size": "How many commands a commit carried.",
+    "ff_event_log_lag_events": "How far readers of the log of events were behind its end.",
+    "ff_scanner_cycle_total{scanner}": "Sweeps of the background duties.",
+    "ff_scanner_cycle_duration_seconds{scanner}": "How long sweeps took.",
+    "ff_scanner_entries_total{scanner}": "What sweeps found to be due.",
+    "ff_scanner_failure_total{scanner}": "Sweeps that failed.",
+    "ff_store_durability_level{store}": "What an acknowledged commit survives: 0 nothing, 1 a killed "
+    "process, 2 power loss, 3 the loss of the host.",
+    "ff_http_requests_total{method,path,status}": "Requests, by the template of their path.",
+    "ff_http_request_duration_seconds{method,path,status}": "How long requests took.",
+    "ff_http_requests_waiting": "Requests that wait for something to happen: claims, tails, changes.",
+    "ff_shutdown_timeout_total": "Ends of the server at which requests were cut off, because they took too "
+    "long.",
+}
+"""What each metric means. Counters end in ``_total``, histograms have buckets, and the rest are gauges."""
+_BUCKETS: Final = {
+    "_duration_seconds": QUICK_S,
+    "_complete_seconds": LASTING_S,
+    "_size": SIZES,
+    "_events": EVENTS,
+}
+"""The buckets of histograms, by the ends of their names."""
 
 
 class Claim(NamedTuple):
@@ -149,94 +192,20 @@ class Metrics:
         self._clock = clock
         self._lanes = Names()
         self._dimensions = Names()
-        self._calls: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
-        self._answers: dict[tuple[str, str, int], tuple[Counter, Histogram]] = {}
         self._claims: OrderedDict[str, Claim] = OrderedDict()
+        families: dict[str, Any] = {}
+        for signature, meaning in _METRICS.items():
+            name, *labels = re.findall(r"\w+", signature)
+            options: Any = next(({"buckets": _BUCKETS[end]} for end in _BUCKETS if name.endswith(end)), {})
+            kind = Histogram if options else Counter if name.endswith("_total") else Gauge
+            families[name] = kind(name, meaning, labels, registry=self.registry, **options)
+            self.definitions.append(Definition(name, kind.__name__.lower(), tuple(labels), meaning))
 
-        self._operations = self._counter(
-            "ff_operation",
-            "Commands, by what came of them: ok, or the code of the error.",
-            "operation",
-            "outcome",
-        )
-        self._errors = self._counter(
-            "ff_error", "Commands that were refused or failed, by the code of the error.", "kind"
-        )
-        self._operation_time = self._histogram(
-            "ff_operation_duration_seconds", "How long commands took.", QUICK_S, "operation"
-        )
-        self._budget_hits = self._counter(
-            "ff_budget_hit", "Reports of usage that passed a limit of a budget.", "dimension"
-        )
-        self._quota_hits = self._counter(
-            "ff_quota_hit", "Claims that a quota policy did not admit: rate or concurrency.", "reason"
-        )
-        self._joins = self._counter(
-            "ff_edge_group_policy", "Joins that were given a policy: all_of, any_of or quorum.", "policy"
-        )
+        @cache  # to look a series up takes longer than to count
+        def series(name: str, *labels: object) -> Any:
+            return families[name].labels(*labels) if labels else families[name]
 
-        self._claim_time = self._histogram(
-            "ff_claim_from_grant_duration_seconds",
-            "How long the request took that claimed an execution, once for each execution.",
-            QUICK_S,
-            "lane",
-        )
-        self._renewals = self._counter("ff_lease_renewal", "Renewals of leases: ok or error.", "outcome")
-        self._outcomes = self._counter(
-            "ff_attempt_outcome",
-            "Ends of attempts: ok, error, timeout, cancelled, or retry where another attempt follows.",
-            "lane",
-            "outcome",
-        )
-        self._running_time = self._histogram(
-            "ff_claim_to_complete_seconds", "From the claim to the end of the attempt.", LASTING_S, "lane"
-        )
-        self._whole_time = self._histogram(
-            "ff_submit_to_complete_seconds",
-            "From the submission to the completion, of executions whose id tells when they were submitted.",
-            LASTING_S,
-            "lane",
-        )
-        self._at_capacity = self._counter(
-            "ff_worker_at_capacity", "Times the worker had no free slot left after it had claimed."
-        )
-
-        self._commits = self._counter(
-            "ff_commit", "Commits, by what came of them: committed or conflict.", "outcome"
-        )
-        self._commit_time = self._histogram("ff_commit_duration_seconds", "How long commits took.", QUICK_S)
-        self._commit_size = self._histogram(
-            "ff_commit_batch_size", "How many commands a commit carried.", SIZES
-        )
-        self._behind = self._histogram(
-            "ff_event_log_lag_events", "How far readers of the log of events were behind its end.", EVENTS
-        )
-        self._cycles = self._counter("ff_scanner_cycle", "Sweeps of the background duties.", "scanner")
-        self._cycle_time = self._histogram(
-            "ff_scanner_cycle_duration_seconds", "How long sweeps took.", QUICK_S, "scanner"
-        )
-        self._swept = self._counter("ff_scanner_entries", "What sweeps found to be due.", "scanner")
-        self._failed_cycles = self._counter("ff_scanner_failure", "Sweeps that failed.", "scanner")
-        self._durability = self._gauge(
-            "ff_store_durability_level",
-            "What an acknowledged commit survives: 0 nothing, 1 a killed process, 2 power loss, "
-            "3 the loss of the host.",
-            "store",
-        )
-
-        self._requests = self._counter(
-            "ff_http_requests", "Requests, by the template of their path.", "method", "path", "status"
-        )
-        self._request_time = self._histogram(
-            "ff_http_request_duration_seconds", "How long requests took.", QUICK_S, "method", "path", "status"
-        )
-        self._waiting = self._gauge(
-            "ff_http_requests_waiting", "Requests that wait for something to happen: claims, tails, changes."
-        )
-        self._late_ends = self._counter(
-            "ff_shutdown_timeout",
-            "Ends of the server at which requests were cut off, because they took too long.",
-        )
+        self._series = series
 
     def layer(self, inner: EntryPoint) -> EntryPoint:
         """Wrap an entry point so that what passes it is counted."""
@@ -251,52 +220,34 @@ class Metrics:
         """Everything, in the text format 0.0.4."""
         return generate_latest(self.registry)
 
-    def _counter(self, name: str, meaning: str, *labels: str) -> Counter:
-        self.definitions.append(Definition(f"{name}_total", "counter", labels, meaning))
-        return Counter(name, meaning, labels, registry=self.registry)
-
-    def _gauge(self, name: str, meaning: str, *labels: str) -> Gauge:
-        self.definitions.append(Definition(name, "gauge", labels, meaning))
-        return Gauge(name, meaning, labels, registry=self.registry)
-
-    def _histogram(self, name: str, meaning: str, buckets: tuple[float, ...], *labels: str) -> Histogram:
-        self.definitions.append(Definition(name, "histogram", labels, meaning))
-        return Histogram(name, meaning, labels, buckets=buckets, registry=self.registry)
-
     # Commands
 
     def record_call(self, method: str, elapsed_s: float, outcome: str) -> None:
         """One command was answered."""
-        answered, time = self._calls.get((method, outcome)) or self._call(method, outcome)
-        answered.inc()
-        time.observe(elapsed_s)
+        self._series("ff_operation_total", method, outcome).inc()
+        self._series("ff_operation_duration_seconds", method).observe(elapsed_s)
         if outcome != "ok":
-            self._errors.labels(outcome).inc()
-
-    def _call(self, method: str, outcome: str) -> tuple[Counter, Histogram]:
-        """What counts such a command, kept at hand: to look it up takes longer than to count."""
-        found = self._operations.labels(method, outcome), self._operation_time.labels(method)
-        self._calls[method, outcome] = found
-        return found
+            self._series("ff_error_total", outcome).inc()
 
     def answered(self, command: Command[Any], answer: Any, elapsed_s: float) -> None:
         """Count what the answer to a command means for attempts, budgets and flows."""
         match command, answer:
             case RenewLeaseArgs(), _:
-                self._renewals.labels("error" if isinstance(answer, BaseException) else "ok").inc()
+                outcome = "error" if isinstance(answer, BaseException) else "ok"
+                self._series("ff_lease_renewal_total", outcome).inc()
             case CheckAdmissionArgs(), AdmissionRateExceeded() | errors.RateLimitExceeded():
-                self._quota_hits.labels("rate").inc()
+                self._series("ff_quota_hit_total", "rate").inc()
             case CheckAdmissionArgs(), AdmissionConcurrencyExceeded() | errors.ConcurrencyLimitExceeded():
-                self._quota_hits.labels("concurrency").inc()
+                self._series("ff_quota_hit_total", "concurrency").inc()
             case ReportUsageArgs() | RecordSpendArgs(), UsageSoftBreach() | UsageHardBreach():
-                self._budget_hits.labels(self._dimensions.of(answer.dimension)).inc()
+                self._series("ff_budget_hit_total", self._dimensions.of(answer.dimension)).inc()
             case _, BaseException():
                 pass
             case SetEdgeGroupPolicyArgs(policy=policy), _:
-                self._joins.labels(policy.__struct_config__.tag).inc()
+                self._series("ff_edge_group_policy_total", policy.__struct_config__.tag).inc()
             case AddEdgesArgs(groups=groups) | SubmitFlowArgs(groups=groups), _:
                 for group in groups:
-                    self._joins.labels(group.policy.__struct_config__.tag).inc()
+                    self._series("ff_edge_group_policy_total", group.policy.__struct_config__.tag).inc()
             case _:
                 self._count_attempts(command, answer, elapsed_s)
 
@@ -305,16 +256,18 @@ class Metrics:
             case ClaimBatchArgs():
                 for work in answer.claims:
                     lane = self._lanes.of(work.lane_id)
-                    self._claim_time.labels(lane).observe(elapsed_s)
+                    self._series("ff_claim_from_grant_duration_seconds", lane).observe(elapsed_s)
                     self._claims[work.execution_id] = Claim(lane, self._clock(), _waited_s(work))
                     if len(self._claims) > CLAIMS_MAX:
                         self._claims.popitem(last=False)
             case CompleteExecutionArgs():
                 if claim := self._ended(command.execution_id, "ok"):
                     running_s = self._clock() - claim.claimed_at
-                    self._running_time.labels(claim.lane).observe(running_s)
+                    self._series("ff_claim_to_complete_seconds", claim.lane).observe(running_s)
                     if claim.waited_s is not None:
-                        self._whole_time.labels(claim.lane).observe(claim.waited_s + running_s)
+                        self._series("ff_submit_to_complete_seconds", claim.lane).observe(
+                            claim.waited_s + running_s
+                        )
             case FailExecutionArgs():
                 self._ended(command.execution_id, "retry" if isinstance(answer, RetryScheduled) else "error")
             case ExpireExecutionArgs() if isinstance(answer, (ExecutionExpired, RetryScheduled)):
@@ -324,67 +277,61 @@ class Metrics:
 
     def _ended(self, execution_id: str, outcome: str) -> Claim | None:
         claim = self._claims.pop(execution_id, None)
-        self._outcomes.labels(UNKNOWN if claim is None else claim.lane, outcome).inc()
+        self._series("ff_attempt_outcome_total", UNKNOWN if claim is None else claim.lane, outcome).inc()
         return claim
 
     # The engine
 
     def committed(self, commands: int, elapsed_s: float) -> None:
         """Count a commit."""
-        self._commits.labels("committed").inc()
-        self._commit_time.observe(elapsed_s)
-        self._commit_size.observe(commands)
+        self._series("ff_commit_total", "committed").inc()
+        self._series("ff_commit_duration_seconds").observe(elapsed_s)
+        self._series("ff_commit_batch_size").observe(commands)
 
     def conflicted(self, commands: int, elapsed_s: float) -> None:
         """Count a commit that changed nothing."""
-        self._commits.labels("conflict").inc()
-        self._commit_time.observe(elapsed_s)
+        self._series("ff_commit_total", "conflict").inc()
+        self._series("ff_commit_duration_seconds").observe(elapsed_s)
 
     def swept(self, duty: str, entries: int, elapsed_s: float) -> None:
         """Count a sweep."""
-        self._cycles.labels(duty).inc()
-        self._cycle_time.labels(duty).observe(elapsed_s)
-        self._swept.labels(duty).inc(entries)
+        self._series("ff_scanner_cycle_total", duty).inc()
+        self._series("ff_scanner_cycle_duration_seconds", duty).observe(elapsed_s)
+        self._series("ff_scanner_entries_total", duty).inc(entries)
 
     def sweep_failed(self, duty: str) -> None:
         """Count a sweep that failed."""
-        self._failed_cycles.labels(duty).inc()
+        self._series("ff_scanner_failure_total", duty).inc()
 
     def tailed(self, events_behind: int) -> None:
         """Count a page of the log of events by how far behind its end is."""
-        self._behind.observe(events_behind)
+        self._series("ff_event_log_lag_events").observe(events_behind)
 
     def attested(self, durability: Durability) -> None:
         """Keep what the store's commits survive."""
-        self._durability.labels(durability.store).set(DURABILITY_LEVELS.get(durability.level, 0))
+        self._series("ff_store_durability_level", durability.store).set(
+            DURABILITY_LEVELS.get(durability.level, 0)
+        )
 
     # The worker and the server
 
     def at_capacity(self) -> None:
         """Count that a worker has no free slot left."""
-        self._at_capacity.inc()
+        self._series("ff_worker_at_capacity_total").inc()
 
     def requested(self, method: str, path: str | None, status: int, elapsed_s: float) -> None:
         """Count an HTTP request by the template of its path, never by the path itself."""
         verb, template = method if method in VERBS else OTHER, path or UNKNOWN
-        answered, time = self._answers.get((verb, template, status)) or self._answer(verb, template, status)
-        answered.inc()
-        time.observe(elapsed_s)
-
-    def _answer(self, verb: str, template: str, status: int) -> tuple[Counter, Histogram]:
-        """What counts such an answer, kept at hand."""
-        labels = (verb, template, str(status))
-        found = self._requests.labels(*labels), self._request_time.labels(*labels)
-        self._answers[verb, template, status] = found
-        return found
+        self._series("ff_http_requests_total", verb, template, status).inc()
+        self._series("ff_http_request_duration_seconds", verb, template, status).observe(elapsed_s)
 
     def watch_waiting(self, count: Callable[[], int]) -> None:
         """Tell how many requests wait, by asking this."""
-        self._waiting.set_function(count)
+        self._series("ff_http_requests_waiting").set_function(count)
 
     def ended_late(self) -> None:
         """Count that requests were cut off when the server ended."""
-        self._late_ends.inc()
+        self._series("ff_shutdown_timeout_total").inc()
 
 
 def _waited_s(work: ClaimedWork) -> float | None:

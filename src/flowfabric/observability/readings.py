@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -56,36 +57,25 @@ STATES: Final = {
 """What executions are counted by, with the index that holds them."""
 
 
-def _gauge(name: str, meaning: str, *labels: str) -> tuple[str, Definition]:
-    return name, Definition(name, "gauge", labels, meaning)
-
-
-GAUGES: Final = dict(
-    (
-        _gauge("ff_queue_depth", "Executions that wait for a worker and may be claimed now.", "lane"),
-        _gauge(
-            "ff_executions",
-            "Executions that have not ended: eligible, delayed, blocked, active or suspended. "
-            "An active one whose lease has lapsed is eligible as well.",
-            "lane",
-            "state",
-        ),
-        _gauge("ff_workers", "Workers on record: live, or silent for longer than they said.", "state"),
-        _gauge("ff_cancel_backlog_depth", "Members of cancelled flows that are still to be cancelled."),
-        _gauge("ff_message_backlog_depth", "Effects on other partitions that are still to be delivered."),
-        _gauge(
-            "ff_scanner_lag_seconds",
-            "How long the oldest entry of a background duty has been due.",
-            "scanner",
-        ),
-        _gauge("ff_event_log_position", "The place of the newest event."),
-        _gauge("ff_event_log_length", "Events that are kept."),
-        _gauge("ff_commands_waiting", "Commands of this process that wait for the next commit."),
-        _gauge("ff_store_up", "1 if the store answered this reading."),
-        _gauge("ff_store_reading_complete", "0 if there was more in the store than one reading may look at."),
-    )
-)
-"""Every gauge that a reading gives, and what it means."""
+_MEANINGS: Final = {
+    "ff_queue_depth{lane}": "Executions that wait for a worker and may be claimed now.",
+    "ff_executions{lane,state}": "Executions that have not ended: eligible, delayed, blocked, active or "
+    "suspended. An active one whose lease has lapsed is eligible as well.",
+    "ff_workers{state}": "Workers on record: live, or silent for longer than they said.",
+    "ff_cancel_backlog_depth": "Members of cancelled flows that are still to be cancelled.",
+    "ff_message_backlog_depth": "Effects on other partitions that are still to be delivered.",
+    "ff_scanner_lag_seconds{scanner}": "How long the oldest entry of a background duty has been due.",
+    "ff_event_log_position": "The place of the newest event.",
+    "ff_event_log_length": "Events that are kept.",
+    "ff_commands_waiting": "Commands of this process that wait for the next commit.",
+    "ff_store_up": "1 if the store answered this reading.",
+    "ff_store_reading_complete": "0 if there was more in the store than one reading may look at.",
+}
+GAUGES: Final = {
+    name: Definition(name, "gauge", tuple(labels), meaning)
+    for signature, meaning in _MEANINGS.items()
+    for name, *labels in [re.findall(r"\w+", signature)]
+}
 
 
 class Sample(NamedTuple):
@@ -169,7 +159,10 @@ async def read_store(engine: Engine, duties: Iterable[Duty], lanes: Names) -> li
         for sample in samples
         if sample.labels["state"] == "eligible"
     ]
-    samples += await _workers(engine.store, now)
+    live = await engine.store.read_index(indexes.DUE_WORKER, "", after=(now, LAST), limit=WORKERS_MAX)
+    silent = await engine.store.read_index(indexes.DUE_WORKER, "", upto=now, limit=WORKERS_MAX)
+    samples.append(Sample("ff_workers", {"state": "live"}, len(live)))
+    samples.append(Sample("ff_workers", {"state": "silent"}, len(silent)))
     samples += await _lags(engine.store, duties, now)
     last, trimmed = await engine.store.last_event(), await engine.store.trimmed_events()
     plain = {
@@ -213,16 +206,6 @@ class Counts:
         return [
             Sample("ff_executions", {"lane": lane, "state": state}, count) for lane, count in found.items()
         ]
-
-
-async def _workers(store: Store, now: int) -> list[Sample]:
-    """The workers whose time has not run out, and those whose has."""
-    live = await store.read_index(indexes.DUE_WORKER, "", after=(now, LAST), limit=WORKERS_MAX)
-    silent = await store.read_index(indexes.DUE_WORKER, "", upto=now, limit=WORKERS_MAX)
-    return [
-        Sample("ff_workers", {"state": state}, len(rows))
-        for state, rows in (("live", live), ("silent", silent))
-    ]
 
 
 async def _lags(store: Store, duties: Iterable[Duty], now: int) -> list[Sample]:

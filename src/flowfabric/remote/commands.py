@@ -169,14 +169,16 @@ class Commands:
         tracing, server = self._tracing, self._connection.url
         span = nullcontext({}) if tracing is None else tracing.asking("POST", path, callers, server=server)
         with span as carried:
-            return await self._connection.post_until_answered(
+            answer = await self._connection.request(
+                "POST",
                 path,
                 waits=waits,
-                is_closing=lambda: self._is_closing,
+                may_repeat=lambda: not self._is_closing,
                 on_answer=None if tracing is None else tracing.answered,
                 content=body,
                 headers={"Content-Type": MSGPACK, **headers, **bounds(namespace), **carried},
             )
+        return answer.content
 
     def _caller(self) -> Any:
         return None if self._tracing is None else self._tracing.caller()

@@ -13,11 +13,11 @@ import logging
 import random
 import re
 import ssl
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 import httpx
-import msgspec
 
 from flowfabric import errors
 from flowfabric.addresses import is_loopback
@@ -38,16 +38,6 @@ FOR_WAITING: Final = httpx.Limits(max_connections=None, max_keepalive_connection
 _VISIBLE: Final = re.compile(r"[!-~]+")
 
 log = logging.getLogger("flowfabric.remote")
-
-
-class Failed(msgspec.Struct):
-    """A request that had no success, and whether to send it again."""
-
-    error: errors.FlowFabricError
-    is_worth_repeating: bool = False
-    retry_after_s: float = 0.0
-    status: int = 0
-    """0 if there was no answer."""
 
 
 class Connection:
@@ -112,102 +102,71 @@ class Connection:
             raise errors.StoreUnusable(f"What answers at {self.url} is no FlowFabric server. Check the URL.")
         return found
 
-    async def request(self, method: str, path: str, *, waits: bool = False, **options: Any) -> httpx.Response:
-        """Send a request once.
-
-        Raises:
-            FlowFabricError: what the server answers instead, or that no answer came.
-        """
-        answered = await self._try(method, path, waits=waits, **options)
-        if isinstance(answered, Failed):
-            raise answered.error
-        return answered
-
-    async def post_until_answered(
+    async def request(
         self,
+        method: str,
         path: str,
         *,
-        waits: bool,
-        is_closing: Callable[[], bool],
-        on_answer: Callable[[int], None] | None,
+        waits: bool = False,
+        may_repeat: Callable[[], bool] = lambda: False,
+        on_answer: Callable[[int], None] | None = None,
         **options: Any,
-    ) -> bytes:
-        """Send commands, and the same request again while that may help, a bounded number of times.
-
-        Every command has its request id in the request, so it is carried out once however often it
-        is sent.
+    ) -> httpx.Response:
+        """Send a request, and again while that may help, a bounded number of times.
 
         Args:
+            method: that of the request.
             path: where to.
             waits: whether the server may answer late.
-            is_closing: whether it is too late to send anything again.
+            may_repeat: whether it may be sent again now. Commands may: their request ids make them act once.
             on_answer: is told the status of each answer.
             options: what ``httpx`` takes.
 
         Raises:
-            FlowFabricError: as ``request`` does.
+            FlowFabricError: what the server answers instead, or that no answer came.
         """
-        for pause_s in (*RETRY_PAUSES_S, None):
-            answered = await self._try("POST", path, waits=waits, **options)
-            status = answered.status if isinstance(answered, Failed) else answered.status_code
-            if on_answer is not None and status:
-                on_answer(status)
-            if not isinstance(answered, Failed):
-                return answered.content
-            if pause_s is None or not answered.is_worth_repeating or is_closing():
-                raise answered.error
-            log.info("%s failed, sending it again: %s", path, answered.error)
+        error: errors.FlowFabricError = errors.Unavailable("The engine was stopped.")
+        pauses = list(RETRY_PAUSES_S)
+        while client := self._waiting_client if waits else self._client:  # it may be closed during a pause
+            try:
+                answer = await client.request(method, path, **options)
+            except httpx.HTTPError as fault:
+                error, retry_after_s = error_of_fault(fault), 0.0
+                may_help = not isinstance(error, errors.StoreTimeout)  # that request has had its time
+            else:
+                if on_answer is not None:
+                    on_answer(answer.status_code)
+                if answer.is_success:
+                    return answer
+                if answer.has_redirect_location:
+                    there = urlsplit(str(answer.headers["location"]))
+                    to = f"{there.scheme}://{there.hostname}"
+                    raise errors.StoreUnusable(f"{self.url} sends requests on to {to}. Use that address.")
+                body = _document_of(answer)
+                error, retry_after_s = error_of(answer.status_code, body), _retry_after_s(answer)
+                # Contention is for the caller to judge: the command may have to be another one now.
+                may_help = answer.status_code in RETRYABLE and may_succeed_later(answer.status_code, body)
+            if not (may_help and pauses and may_repeat()):
+                break
+            log.info("%s failed, sending it again: %s", path, error)
             spread = 1 + random.random()  # noqa: S311 - spreads retries
-            await asyncio.sleep(max(pause_s * spread, answered.retry_after_s))
-        raise AssertionError("the last time around returns or raises")
-
-    async def _try(self, method: str, path: str, *, waits: bool, **options: Any) -> httpx.Response | Failed:
-        client = self._waiting_client if waits else self._client
-        assert client is not None
-        try:
-            answer = await client.request(method, path, **options)
-        except httpx.HTTPError as fault:
-            error = error_of_fault(fault)
-            # A request that was waited for in vain has had its time.
-            return Failed(error, not isinstance(error, errors.StoreTimeout))
-        if answer.is_success:
-            return answer
-        if answer.has_redirect_location:
-            there = urlsplit(str(answer.headers["location"]))
-            message = f"{self.url} sends requests on to {there.scheme}://{there.hostname}. Use that address."
-            return Failed(errors.StoreUnusable(message), status=answer.status_code)
-        body = _document_of(answer)
-        return Failed(
-            error_of(answer.status_code, body),
-            # Contention is for the caller to judge: the command may have to be another one now.
-            answer.status_code in RETRYABLE and may_succeed_later(answer.status_code, body),
-            _retry_after_s(answer),
-            answer.status_code,
-        )
+            await asyncio.sleep(max(pauses.pop(0) * spread, retry_after_s))
+        raise error
 
 
 def _checked_url(text: str) -> str:
     """The address of a server without surrounding whitespace. Credentials and queries are refused."""
-    url = urlsplit(text.strip())
-    shown = f"{url.scheme}://{url.netloc.rpartition('@')[2]}{url.path}"
-    try:
-        is_address = url.scheme in ("http", "https") and bool(url.hostname) and url.port != 0
-        httpx.URL(shown)
-    except (ValueError, httpx.InvalidURL):
-        is_address = False
-    if not is_address:
-        raise errors.InvalidInput(
-            field="url", value=repr(shown), rule="the address of a server, such as https://flows.example"
-        )
-    if url.username is not None:
-        raise errors.InvalidInput(
-            field="url",
-            value=repr(shown),
-            rule="no user and no password: a server knows whom it serves by a token, in FF_TOKEN",
-        )
-    if url.query or url.fragment:
-        raise errors.InvalidInput(field="url", value=repr(shown), rule="nothing behind the path of a server")
-    return shown
+    shown, rule = "", "the address of a server, such as https://flows.example"
+    with suppress(ValueError, httpx.InvalidURL):
+        url = urlsplit(text.strip())
+        shown = f"{url.scheme}://{url.netloc.rpartition('@')[2]}{url.path}"
+        if url.username is not None:
+            rule = "no user and no password: a server knows whom it serves by a token, in FF_TOKEN"
+        elif url.query or url.fragment:
+            rule = "nothing behind the path of a server"
+        elif url.scheme in ("http", "https") and url.port != 0 and httpx.URL(shown).host:
+            return shown
+    raise errors.InvalidInput(field="url", value=shown and repr(shown), rule=rule)
 
 
 def _checked_token(text: str) -> str:

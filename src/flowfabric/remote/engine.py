@@ -62,12 +62,8 @@ class CoreHandler:
     ) -> list[R | Exception]:
         """Send many commands."""
         ids, namespace = options.get("request_ids"), options.get("namespace")
-        tasks = [
-            self.execute(command, request_id=request_id, namespace=namespace)
-            for command, request_id in zip(
-                commands, [None] * len(commands) if ids is None else ids, strict=True
-            )
-        ]
+        asked = list(zip(commands, [None] * len(commands) if ids is None else ids, strict=True))
+        tasks = [self.execute(command, request_id=given, namespace=namespace) for command, given in asked]
         answers: list[Any] = await asyncio.gather(*tasks, return_exceptions=True)
         for answer in answers:
             if isinstance(answer, BaseException) and not isinstance(answer, Exception):
