@@ -15,7 +15,7 @@ from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.core.commands import RemoveFlowArgs, TrimExecutionArgs
 from flowfabric.core.inline_graphs import derive_all
-from flowfabric.core.records import EdgeGroup, Flow, FlowProgress, flow_identity, kind_of
+from flowfabric.core.records import EdgeGroup, Flow, FlowProgress, flow_identity, key_for, kind_of
 from flowfabric.core.rules import submitting
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
@@ -113,6 +113,17 @@ async def test_a_small_flow_that_succeeds_stores_two_records_beside_its_executio
     await flow.run(*"abcd")
     assert await flow.flow_state() == "completed"
     assert await stored_kinds(bed) == {"flow": 1, "flow_progress": 1, "execution": 4, "payload": 4}
+
+
+async def test_a_worker_elsewhere_keeps_a_sealed_flow_and_still_sees_its_cancellation():
+    async with Bed(MemoryStore()) as bed, Bed(bed.store, clock=bed.clock) as worker:
+        flow = Graph(bed)
+        await bed.execute(flow.submission("ab"))
+        await worker.complete(await worker.claim(flow.ids["a"]))
+        assert worker.engine.cache.recall(key_for(Flow, flow_identity(flow.flow_id)))
+        with bed.nothing_delivered():
+            await bed.execute(flow.cancelling())
+        assert isinstance(await worker.refused(worker.claiming(flow.ids["b"])), errors.ExecutionNotEligible)
 
 
 async def test_members_need_not_be_submitted_in_the_order_of_their_edges(bed):

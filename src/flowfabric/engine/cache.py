@@ -1,4 +1,4 @@
-"""The record cache: what an engine has just written or taken, and the lanes that it has met.
+"""The record cache: what an engine has just written or taken, and the lanes and sealed flows it has met.
 
 What happens to an execution comes in quick succession, mostly from one process, so most batches load nothing.
 
@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, get_origin
 
 import msgspec
 
-from flowfabric.core.records import Execution, ExecutionResult, Lane, Payload, key_for, wait_keys
+from flowfabric.core.records import Execution, ExecutionResult, Flow, Lane, Payload, key_for, wait_keys
 from flowfabric.engine.sizes import payload_bytes
 from flowfabric.stores.base import SMALL_BYTES_MAX
 
@@ -135,6 +135,8 @@ class RecordCache:
             if key.startswith(_LANE):  # every submission and claim rests on it, also if it has no record
                 records[key] = version, record
                 self._evict()
+            elif type(record) is Flow and record.sealed_at and self._shared.get(key, 0) <= time.monotonic():
+                self.add([(key, version, _detached(record))])  # every claim and end of a member reads it
             elif found is not None and found[0] < version:
                 # Not taken for a sign of others: it may be a commit of our own that is not answered yet.
                 self._drop(key)
