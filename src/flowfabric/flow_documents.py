@@ -13,7 +13,8 @@ requests.
 
 from __future__ import annotations
 
-from collections import deque
+from contextlib import suppress
+from graphlib import CycleError, TopologicalSorter
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -21,7 +22,6 @@ import msgspec
 from flowfabric.contracts.durations import parse_duration_ms
 from flowfabric.contracts.limits import EDGES_PER_REQUEST_MAX, MEMBERS_PER_REQUEST_MAX
 from flowfabric.flows import Flow, Join, Member, all_of, any_of, quorum
-from flowfabric.submissions import SubmitOptions
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -83,39 +83,39 @@ def build_flow(document: FlowDocument, creator: str) -> Flow:
         ValueError: a member comes after itself, or after one that is not there; or there are more members
             or edges than one request may bring.
     """
-    _require_bounded(document)
-    flow = Flow(document.kind)
-    for name in _in_order(document.members):
-        member = document.members[name]
-        options = _options(member, creator)
-        flow.add(member.kind, member.input, after=_join(member, flow.members), name=name, **options)
-    return flow
-
-
-def _require_bounded(document: FlowDocument) -> None:
-    """Refuse what no request may bring, before any work is done for it."""
     if len(document.members) > MEMBERS_PER_REQUEST_MAX:
         raise ValueError(f"a flow has at most {MEMBERS_PER_REQUEST_MAX:,} members in one document")
     if sum(len(member.upstreams) for member in document.members.values()) > EDGES_PER_REQUEST_MAX:
         raise ValueError(f"a flow has at most {EDGES_PER_REQUEST_MAX:,} edges in one document")
+    flow = Flow(document.kind)
+    for name in _in_order(document.members):
+        member = document.members[name]
+        flow.add(
+            member.kind,
+            member.input,
+            after=_join(member, flow.members),
+            name=name,
+            lane=member.lane,
+            priority=member.priority,
+            delay=None if member.delay is None else parse_duration_ms(member.delay) / 1_000,
+            tags=member.tags,
+            quota_key=member.quota_key,
+            creator=creator,
+        )
+    return flow
 
 
 def _in_order(members: dict[str, MemberDocument]) -> Iterator[str]:
     """The names of all members, upstreams first. It takes as many steps as there are members and edges."""
-    unmet = {name: len(set(member.upstreams)) for name, member in members.items()}
-    downstreams: dict[str, list[str]] = {}
+    order, unmet = TopologicalSorter[str](dict.fromkeys(members, ())), set(members)
     for name, member in members.items():
-        for upstream in set(member.upstreams):
-            downstreams.setdefault(upstream, []).append(name)
-    ready = deque(name for name, count in unmet.items() if not count)
-    while ready:
-        found = ready.popleft()
-        del unmet[found]
-        yield found
-        for name in downstreams.get(found, ()):
-            unmet[name] -= 1
-            if not unmet[name]:
-                ready.append(name)
+        order.add(name, *member.upstreams)
+    with suppress(CycleError):  # what is on a cycle or behind it never gets ready
+        order.prepare()
+    while ready := [name for name in order.get_ready() if name in members]:
+        yield from ready
+        order.done(*ready)
+        unmet.difference_update(ready)
     if unmet:
         raise ValueError(f"member {min(unmet)!r} comes after itself, or after one that is not there")
 
@@ -130,15 +130,3 @@ def _join(member: MemberDocument, members: dict[str, Member[Any]]) -> Join:
     if after.any_of:
         return any_of(*upstreams, cancel_remaining=after.cancel_remaining)
     return quorum(after.quorum, upstreams, cancel_remaining=after.cancel_remaining)
-
-
-def _options(member: MemberDocument, creator: str) -> SubmitOptions:
-    delay = None if member.delay is None else parse_duration_ms(member.delay) / 1_000
-    return SubmitOptions(
-        lane=member.lane,
-        priority=member.priority,
-        delay=delay,
-        tags=member.tags,
-        quota_key=member.quota_key,
-        creator=creator,
-    )

@@ -111,7 +111,7 @@ def any_of(*upstreams: Member[Any] | Iterable[Member[Any]], cancel_remaining: bo
         InvalidInput: there are none.
     """
     policy = AnyOfEdges(on_satisfied=_on_satisfied(cancel_remaining=cancel_remaining))
-    return Join(_required(_members_in(upstreams), 1, "upstreams"), policy)
+    return Join(_required(_members_in(upstreams), 1), policy)
 
 
 def quorum(k: int, upstreams: Iterable[Member[Any]] | Member[Any], *, cancel_remaining: bool = True) -> Join:
@@ -120,7 +120,7 @@ def quorum(k: int, upstreams: Iterable[Member[Any]] | Member[Any], *, cancel_rem
     if type(k) is not int or k < 1:
         raise refusal("k", k, "how many have to succeed, 1 or more")
     policy = QuorumOfEdges(k=k, on_satisfied=_on_satisfied(cancel_remaining=cancel_remaining))
-    return Join(_required(members, k, "upstreams"), policy)
+    return Join(_required(members, k), policy)
 
 
 def _members_in(given: Iterable[Any]) -> tuple[Member[Any], ...]:
@@ -135,9 +135,9 @@ def _members_in(given: Iterable[Any]) -> tuple[Member[Any], ...]:
     return tuple(found)
 
 
-def _required(members: tuple[Member[Any], ...], least: int, name: str) -> tuple[Member[Any], ...]:
+def _required(members: tuple[Member[Any], ...], least: int) -> tuple[Member[Any], ...]:
     if len(members) < least:
-        raise refusal(name, members, f"at least {least} of them, or the join can never be satisfied")
+        raise refusal("upstreams", members, f"at least {least} of them, or the join can never be satisfied")
     return members
 
 
@@ -150,7 +150,7 @@ class _Part(msgspec.Struct, frozen=True):
 
     member: Member[Any]
     value: Any
-    join: Join | None
+    join: Join
     options: SubmitOptions
 
 
@@ -219,8 +219,10 @@ class Flow:
         require_options(options)
         if {"idempotency_key", "execution_id"} & options.keys():
             raise TypeError("a member has no idempotency key and no id of its own; give the flow a key")
-        join = _join_of(after)
-        for upstream in join.upstreams if join else ():
+        join = after if isinstance(after, Join) else all_of(after)
+        if len({upstream.name for upstream in join.upstreams}) < len(join.upstreams):
+            raise ValueError("a member can come after another one only once")
+        for upstream in join.upstreams:
             if self.members.get(upstream.name) is not upstream:
                 raise ValueError(f"{upstream!r} is not a member of this flow")
         member: Member[Any] = Member(self, self._name(handler, name), handler)
@@ -263,14 +265,23 @@ class Flow:
         for part in self._parts:
             options = SubmitOptions(**{**part.options, "execution_id": ids[part.member.name]})
             executions += await submissions.creations(clock, part.member.handler, [part.value], options)
-        joins = [(ids[part.member.name], part.join) for part in self._parts if part.join is not None]
+        joins = [(ids[part.member.name], part.join) for part in self._parts if part.join.upstreams]
         command = SubmitFlowArgs(
             flow_id=flow_id,
             flow_kind=self.kind,
             namespace=submissions.namespace,
             executions=tuple(executions),
             member_names=tuple("".join(filter(str.isprintable, name))[:NAME_CHARS_MAX] for name in ids),
-            edges=tuple(edge for downstream, join in joins for edge in _edges(downstream, join, ids)),
+            edges=tuple(
+                NewEdge(
+                    edge_id=new_uuid4(),
+                    upstream_execution_id=ids[upstream.name],
+                    downstream_execution_id=downstream,
+                    data_passing_ref=upstream.name,
+                )
+                for downstream, join in joins
+                for upstream in join.upstreams
+            ),
             groups=tuple(
                 GroupPolicy(downstream_execution_id=downstream, policy=join.policy)
                 for downstream, join in joins
@@ -301,7 +312,7 @@ class Flow:
     @property
     def last(self) -> tuple[str, ...]:
         """The names of the members that nobody comes after."""
-        waited_for = {up.name for part in self._parts if part.join for up in part.join.upstreams}
+        waited_for = {up.name for part in self._parts for up in part.join.upstreams}
         return tuple(name for name in self.members if name not in waited_for)
 
 
@@ -324,13 +335,6 @@ class _OneInstant:
         return self._now
 
 
-def _join_of(after: After) -> Join | None:
-    join = after if isinstance(after, Join) else all_of(after)
-    if len({upstream.name for upstream in join.upstreams}) < len(join.upstreams):
-        raise ValueError("a member can come after another one only once")
-    return join if join.upstreams else None
-
-
 def _flow_id(namespace: str, idempotency_key: str | None) -> str:
     if not idempotency_key:
         return new_flow_id()
@@ -346,18 +350,6 @@ def _member_id(flow_id: str, name: str, idempotency_key: str | None) -> str:
     if not idempotency_key:
         return new_execution_id(flow_id=flow_id)
     return deterministic_execution_id(str(uuid.uuid5(uuid.UUID(flow_id), name)), flow_id=flow_id)
-
-
-def _edges(downstream: str, join: Join, ids: dict[str, str]) -> list[NewEdge]:
-    return [
-        NewEdge(
-            edge_id=new_uuid4(),
-            upstream_execution_id=ids[upstream.name],
-            downstream_execution_id=downstream,
-            data_passing_ref=upstream.name,
-        )
-        for upstream in join.upstreams
-    ]
 
 
 class FlowRun:
@@ -388,14 +380,10 @@ class FlowRun:
     ) -> None:
         self.flow_id = flow_id
         self.duplicate = duplicate
-        self._engine_now = engine
+        self._engine = engine
         self._namespace = namespace
         self._members = members
         self._last = last
-
-    @property
-    def _engine(self) -> AnyEngine:
-        return self._engine_now()
 
     def __repr__(self) -> str:
         return f"<FlowRun {self.flow_id}>"
@@ -428,7 +416,7 @@ class FlowRun:
         """
         cursor: int | None = None
         while True:
-            page = await self._engine.execute(
+            page = await self._engine().execute(
                 ListFlowMembersArgs(flow_id=self.flow_id, cursor=cursor, limit=PAGE),
                 namespace=self._namespace,
             )
@@ -446,7 +434,9 @@ class FlowRun:
         Raises:
             FlowNotFound: there is no such flow.
         """
-        found = await self._engine.execute(DescribeFlowArgs(flow_id=self.flow_id), namespace=self._namespace)
+        found = await self._engine().execute(
+            DescribeFlowArgs(flow_id=self.flow_id), namespace=self._namespace
+        )
         if found is None:
             raise FlowNotFound(flow_id=self.flow_id)
         return found
@@ -457,7 +447,7 @@ class FlowRun:
 
     async def wait(self) -> FlowSnapshot:
         """Wait for the end, whatever it is. Members of a cancelled flow may still be at work."""
-        with self._engine.notifier.subscribe(flow_topic(self.flow_id)) as changes:
+        with self._engine().notifier.subscribe(flow_topic(self.flow_id)) as changes:
             view = await self.view()
             if view.public_flow_state not in ENDED:
                 async with waiting_for_others():
@@ -538,7 +528,7 @@ class FlowRun:
         except ValueError as error:
             known = ", ".join(FlowCancellationPolicy)
             raise InvalidInput(field="policy", value=repr(policy), rule=f"one of {known}") from error
-        return await self._engine.execute(
+        return await self._engine().execute(
             CancelFlowArgs(flow_id=self.flow_id, reason=reason, cancellation_policy=chosen, wait=wait),
             namespace=self._namespace,
         )

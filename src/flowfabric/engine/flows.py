@@ -223,10 +223,8 @@ async def _list_everywhere(engine: Context, args: ListFlowsArgs, envelope: Envel
 async def _summaries(
     engine: Context, identities: list[str], namespace: str | None = None
 ) -> list[FlowSummary]:
-    flows = await load_records(engine.store, [key_for(Flow, identity) for identity in identities])
-    progresses = await load_records(
-        engine.store, [key_for(FlowProgress, identity) for identity in identities]
-    )
+    keys = [key_for(record_type, identity) for identity in identities for record_type in (Flow, FlowProgress)]
+    records = await load_records(engine.store, keys)
     return [
         FlowSummary(
             flow_id=flow.flow_id,
@@ -239,7 +237,7 @@ async def _summaries(
             failed_count=sum(progress.outcomes.get(outcome, 0) for outcome in FAILURES),
             namespace=flow.namespace,
         )
-        for flow, progress in zip(flows, progresses, strict=True)
+        for flow, progress in zip(records[::2], records[1::2], strict=True)
         if isinstance(flow, Flow) and isinstance(progress, FlowProgress) and flow.removing_since is None
         if namespace in (None, flow.namespace)
     ]

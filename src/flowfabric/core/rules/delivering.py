@@ -1,10 +1,10 @@
-"""Messages: what one commit owes to other records, done in commits of its own.
+"""Delivering outbox messages: the effects of one command on other records of its partition.
 
 The rules this module keeps:
 
 - A message says where to look, never what to do: it acts on what is true when it is delivered. So
   delivering twice, or late, does no harm.
-- One commit sees to a bounded number of edges or members, and owes the rest to the next one.
+- One commit sees to a bounded number of edges or members, and leaves the rest to the next one.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.branches import HEADROOM, has_headroom, wake
 from flowfabric.core.rules.children import cancel_some_children, follow_child
-from flowfabric.core.rules.graph import stored
+from flowfabric.core.rules.graph import stored, stored_all
 from flowfabric.core.rules.joins import (
     cancel_if_unneeded,
     count_member,
@@ -54,31 +54,26 @@ def _first_reads(command: DeliverMessageArgs) -> tuple[Key, ...]:
 
 @rule(DeliverMessageArgs, subject=no_subject, reads=_first_reads)
 def deliver_message(work: Work, args: DeliverMessageArgs) -> Settled:
-    """Act on what a commit owed, and remove the message."""
+    """Act on a message, and remove it."""
     message = work.read(Message, args.message_id)
     if message is None:
         return Settled(action="gone")
     work.remove(message)
     if message.about == "cancelled":
         _mark_members(work, message)
-        return Settled(action="delivered")
-    if message.cancellation is not None:
+    elif message.cancellation is not None:
         if (position := cancel_some_children(work, message)) is not None:
             _go_on(work, message, position)
-        return Settled(action="delivered")
-    member = work.read(Execution, message.execution_id)
-    if member is not None and message.about == HEADROOM:
-        if any(has_headroom(work, member, wanted) for wanted in member.awaited_headroom):
-            wake(work, work.edit(member), HEADROOM)
-        return Settled(action="delivered")
-    if member is not None:
-        follow_child(work, member)
-    if member is None or member.flow_id is None:
-        return Settled(action="delivered")
-    if message.about == "unneeded":
-        cancel_if_unneeded(work, member)
-    else:
-        _pass_on(work, message, member)
+    elif (member := work.read(Execution, message.execution_id)) is not None:
+        if message.about == HEADROOM:
+            if any(has_headroom(work, member, wanted) for wanted in member.awaited_headroom):
+                wake(work, work.edit(member), HEADROOM)
+        else:
+            follow_child(work, member)
+            if message.about == "unneeded":
+                cancel_if_unneeded(work, member)
+            elif member.flow_id is not None:
+                _pass_on(work, message, member)
     return Settled(action="delivered")
 
 
@@ -117,9 +112,7 @@ def _succeed_inline(work: Work, flow: Flow, progress: FlowProgress, position: in
     successors = [
         flow.graph.members[edge.downstream] for edge in flow.graph.edges if edge.upstream == position
     ]
-    work.load(*[key_for(Execution, successor) for successor in successors])
-    for successor in successors:
-        child = work.edit(stored(work, Execution, successor))
+    for child in map(work.edit, stored_all(work, Execution, successors)):
         wait_for(work, child, child.unresolved_dependencies - 1)
     progress = work.edit(progress)
     progress.succeeded += (position,)
@@ -144,7 +137,7 @@ def _mark_members(work: Work, message: Message) -> None:
 
 
 def _go_on(work: Work, message: Message, position: int) -> None:
-    """Owe the rest."""
+    """Leave the rest to another message."""
     following = msgspec.structs.replace(message, due_at=work.now, position=position, last_request=None)
     work.read(Message, following.identity)
     work.add(following)

@@ -15,7 +15,7 @@ from flowfabric.contracts.executions import (
     ExpireExecutionResult,
     ExpireReason,
 )
-from flowfabric.contracts.ids import OPERATOR_OVERRIDE, LeaseFence
+from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase, TerminalOutcome
 from flowfabric.core.policies import may_retry
 from flowfabric.core.records import Execution
@@ -55,7 +55,10 @@ def cancel_execution(work: Work, args: CancelExecutionArgs) -> CancelExecutionRe
         return _cancelled(execution)
     if is_terminal(execution):
         raise not_active(execution)
-    _require_right(work, execution, fence, args.source)
+    if fence is not None:
+        check_lease(work, execution, fence)
+    elif execution.phase is LifecyclePhase.ACTIVE and args.source not in UNFENCED:
+        raise errors.FenceRequired(execution_id=execution.execution_id, source=args.source)
     if execution.rollback is not None and args.rollback:
         return _cancelled(execution)
     phase = execution.phase
@@ -72,14 +75,6 @@ def cancel_execution(work: Work, args: CancelExecutionArgs) -> CancelExecutionRe
             rollback=None if args.rollback else "skipped",
         )
     return _cancelled(execution)
-
-
-def _require_right(work: Work, execution: Execution, fence: LeaseFence | None, source: str) -> None:
-    """A fence that is given has to be current; running work needs one, except from above."""
-    if fence is not None:
-        check_lease(work, execution, fence)
-    elif execution.phase is LifecyclePhase.ACTIVE and source not in UNFENCED:
-        raise errors.FenceRequired(execution_id=execution.execution_id, source=source)
 
 
 def cancel(work: Work, execution: Execution, reason: str, source: str, *, rollback: bool = True) -> None:

@@ -176,7 +176,7 @@ def add_member(work: Work, flow: Flow, execution: Execution, name: str = "") -> 
 
 @rule(CancelFlowHeaderArgs, subject=flow_subject)
 def cancel_flow_header(work: Work, args: CancelFlowHeaderArgs) -> CancelFlowHeader:
-    """Mark the flow as cancelled, and owe the cancelling of every member that its policy may cancel.
+    """Mark the flow as cancelled, and send the message that cancels the members which its policy reaches.
 
     From this commit on such members are not given out any more; they are cancelled one by one.
 

@@ -90,6 +90,12 @@ def stored(work: Work, record_type: type[AnyRecord], identity: str) -> AnyRecord
     return record
 
 
+def stored_all(work: Work, record_type: type[AnyRecord], identities: list[str]) -> list[AnyRecord]:
+    """The same for several, which are loaded together."""
+    work.load(*[key_for(record_type, identity) for identity in identities])
+    return [stored(work, record_type, identity) for identity in identities]
+
+
 def flow_state(flow: Flow, progress: FlowProgress) -> str:
     """The public state of a flow: a pure function, so that nothing can leave it stale.
 
@@ -222,7 +228,7 @@ def _reached(work: Work, flow: Flow, starts: set[str], nodes_max: int) -> dict[s
     front = list(starts)
     for depth in count():
         if not front or len(reached) > nodes_max:
-            return reached
+            break
         if depth == STEPS_LOADED_ALONE:
             members = members_of(work, flow)
             work.read_all(FlowNode, [member.execution_id for member in members])

@@ -45,7 +45,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.ending import cancel
-from flowfabric.core.rules.graph import DROPPED, GOOD, edges_of, flow_of, stored
+from flowfabric.core.rules.graph import DROPPED, GOOD, edges_of, flow_of, stored, stored_all
 from flowfabric.core.rules.resuming import abandon_suspension
 from flowfabric.core.rules.rollback import roll_back_first
 from flowfabric.core.rules.transitions import (
@@ -175,24 +175,23 @@ def _skip(work: Work, child: Execution) -> None:
 
 
 def _release_upstreams(work: Work, group: EdgeGroup) -> None:
-    """Owe every upstream that is still at work the news that this join does not wait for it."""
+    """Send every upstream that is still at work a message that this join does not wait for it."""
     if isinstance(group.policy, AllOfEdges) or _lets_run(group.policy):
         return
-    edges = [edge for edge in edges_at(work, group.flow_id, incoming(work, group)) if edge.state == PENDING]
     cause = f"unneeded/{group.execution_id}"
     messages = [
         Message(execution_id=edge.upstream_execution_id, about="unneeded", cause=cause, due_at=work.now)
-        for edge in edges
+        for edge in _incoming(work, group, PENDING)
     ]
     work.read_all(Message, [message.identity for message in messages])
     for message in messages:
         work.add(message)
 
 
-def incoming(work: Work, group: EdgeGroup) -> tuple[Link, ...]:
-    """The edges of a group."""
-    node = work.read(FlowNode, group.execution_id)
-    return () if node is None else node.incoming
+def _incoming(work: Work, group: EdgeGroup, state: str) -> list[Edge]:
+    """Those edges of a join that are in this state."""
+    links = stored(work, FlowNode, group.execution_id).incoming
+    return [edge for edge in edges_at(work, group.flow_id, links) if edge.state == state]
 
 
 def edges_at(work: Work, flow_id: str, links: Iterable[Link]) -> list[Edge]:
@@ -201,9 +200,7 @@ def edges_at(work: Work, flow_id: str, links: Iterable[Link]) -> list[Edge]:
     Raises:
         StoreCorrupt: an edge is gone.
     """
-    identities = [f"{flow_identity(flow_id)}/{link.edge_id}" for link in links]
-    work.load(*[key_for(Edge, identity) for identity in identities])
-    return [stored(work, Edge, identity) for identity in identities]
+    return stored_all(work, Edge, [f"{flow_identity(flow_id)}/{link.edge_id}" for link in links])
 
 
 def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) -> tuple[int, int]:
@@ -218,7 +215,11 @@ def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) ->
     work.load(*[key for link in links for key in _keys_behind(flow, link)])
     has_ended, downstreams = is_terminal(upstream), []
     for found in edges_at(work, upstream.flow_id, links):
-        edge = _reopened_in_time(work, found, upstream) if found.state == IMPOSSIBLE else found
+        edge = found
+        if edge.state == IMPOSSIBLE and not _is_lost(upstream):
+            group = stored(work, EdgeGroup, edge.downstream_execution_id)
+            if group.state is EdgeGroupState.PENDING:  # the upstream was replayed before the join was decided
+                edge = _reopen_edge(work, edge, work.edit(group))
         if not has_ended or edge.state != PENDING:
             continue
         if edge.applied_at is None and work.now < edge.created_at + STAGED_GRACE_MS:
@@ -303,15 +304,13 @@ def cancel_if_unneeded(work: Work, member: Execution) -> None:
     if is_terminal(member) or node is None or member.flow_id is None:
         return
     pending = [edge for edge in edges_at(work, member.flow_id, node.outgoing) if edge.state == PENDING]
-    groups = work.read_all(EdgeGroup, [edge.downstream_execution_id for edge in pending])
-    if pending and all(group is not None and _can_do_without(group) for group in groups):
-        satisfied = any(group is not None and group.state is EdgeGroupState.SATISFIED for group in groups)
+    groups = stored_all(work, EdgeGroup, [edge.downstream_execution_id for edge in pending])
+    if pending and all(
+        group.state is not EdgeGroupState.PENDING and not _lets_run(group.policy) for group in groups
+    ):
+        satisfied = any(group.state is EdgeGroupState.SATISFIED for group in groups)
         reason = SIBLING_QUORUM_SATISFIED if satisfied else SIBLING_QUORUM_IMPOSSIBLE
         cancel(work, work.edit(member), reason, JOIN_DECIDED)
-
-
-def _can_do_without(group: EdgeGroup) -> bool:
-    return group.state is not EdgeGroupState.PENDING and not _lets_run(group.policy)
 
 
 def _lets_run(policy: EdgeDependencyPolicy) -> bool:
@@ -347,17 +346,16 @@ def read_parent_results(work: Work, args: ReadParentResultsArgs) -> ParentResult
     identities = [f"{edge.upstream_execution_id}/{edge.upstream_generation}" for edge in edges]
     results = work.read_all(ExecutionResult, identities)
     return ParentResults(
-        results=tuple(_parent_result(edge, result) for edge, result in zip(edges, results, strict=True))
-    )
-
-
-def _parent_result(edge: Edge, result: ExecutionResult | None) -> ParentResult:
-    return ParentResult(
-        edge_id=edge.edge_id,
-        upstream_execution_id=edge.upstream_execution_id,
-        name=edge.data_passing_ref or "",
-        result=None if result is None else result.data,
-        encoding=None if result is None else result.encoding,
+        results=tuple(
+            ParentResult(
+                edge_id=edge.edge_id,
+                upstream_execution_id=edge.upstream_execution_id,
+                name=edge.data_passing_ref or "",
+                result=None if result is None else result.data,
+                encoding=None if result is None else result.encoding,
+            )
+            for edge, result in zip(edges, results, strict=True)
+        )
     )
 
 
@@ -383,7 +381,7 @@ def reopen_join(work: Work, child: Execution) -> None:
     if group is None or group.state is not EdgeGroupState.IMPOSSIBLE:
         return
     group = work.edit(group)
-    lost = [edge for edge in edges_at(work, group.flow_id, incoming(work, group)) if edge.state == IMPOSSIBLE]
+    lost = _incoming(work, group, IMPOSSIBLE)
     upstreams = work.read_all(Execution, [edge.upstream_execution_id for edge in lost])
     for edge, upstream in zip(lost, upstreams, strict=True):
         if upstream is None or _is_lost(upstream):
@@ -402,14 +400,6 @@ def reopen_join(work: Work, child: Execution) -> None:
 
 def _is_lost(upstream: Execution) -> bool:
     return is_terminal(upstream) and upstream.outcome is not TerminalOutcome.SUCCESS
-
-
-def _reopened_in_time(work: Work, edge: Edge, upstream: Execution) -> Edge:
-    """The edge, waiting again if it was lost and its upstream was replayed before the join was decided."""
-    group = stored(work, EdgeGroup, edge.downstream_execution_id)
-    if group.state is not EdgeGroupState.PENDING or _is_lost(upstream):
-        return edge
-    return _reopen_edge(work, edge, work.edit(group))
 
 
 def _reopen_edge(work: Work, edge: Edge, group: EdgeGroup) -> Edge:

@@ -46,8 +46,6 @@ from flowfabric.core.rules.graph import flow_subject, progress_of, the_flow
 from flowfabric.core.rules.joins import wait_for
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from flowfabric.core.work import Work
 
 
@@ -56,11 +54,17 @@ INLINE_SIZE_MAX: Final = 128
 
 
 def _touched(args: SubmitFlowArgs) -> tuple[Key, ...]:
-    """What is there before the flow is, all of it read together.
+    """What it makes, and the budgets and quota policies that its members name, to be loaded together.
 
     Were it asked for member by member, the rule would run once more for each of them.
     """
-    return (*_made(args), *dict.fromkeys(_policies_named(args)))
+    keys = list(_made(args))
+    for execution in args.executions:
+        if policy := resolve_names(execution.policy, execution.namespace):
+            keys += [key_for(Budget, budget_identity(budget_id)) for budget_id in policy.budget_ids or ()]
+            if policy.quota_policy_id is not None:
+                keys.append(key_for(QuotaPolicy, quota_identity(policy.quota_policy_id)))
+    return tuple(dict.fromkeys(keys))
 
 
 def _made(args: SubmitFlowArgs) -> tuple[Key, ...]:
@@ -72,17 +76,6 @@ def _made(args: SubmitFlowArgs) -> tuple[Key, ...]:
         keys += [key_for(record_type, member) for record_type in (FlowNode, EdgeGroup) for member in members]
         keys += [key_for(Edge, f"{flow}/{edge.edge_id}") for edge in args.edges]
     return tuple(keys)
-
-
-def _policies_named(args: SubmitFlowArgs) -> Iterator[Key]:
-    """The budgets and quota policies that the members name."""
-    for execution in args.executions:
-        policy = resolve_names(execution.policy, execution.namespace)
-        if policy is None:
-            continue
-        yield from (key_for(Budget, budget_identity(budget_id)) for budget_id in policy.budget_ids or ())
-        if policy.quota_policy_id is not None:
-            yield key_for(QuotaPolicy, quota_identity(policy.quota_policy_id))
 
 
 @rule(SubmitFlowArgs, subject=flow_subject, reads=_touched, creates=_made)
