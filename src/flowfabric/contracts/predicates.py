@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from operator import is_
 from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 from weakref import WeakValueDictionary
@@ -21,6 +22,7 @@ from flowfabric.contracts.ids import LANE_PATTERN, NO_CONTROL_PATTERN, TEXT_PATT
 from flowfabric.contracts.keyring import Secret
 from flowfabric.contracts.policy import ExecutionPolicy
 
+_MANY = 8
 _RULES = ("ge", "gt", "le", "lt", "min_length", "max_length", "pattern")
 _predicates: dict[type[msgspec.Struct], Callable[[Any], bool]] = {}
 _good_policies: WeakValueDictionary[int, ExecutionPolicy] = WeakValueDictionary()
@@ -78,7 +80,13 @@ def _term(hint: Any, first: str, var: str, names: dict[str, Any]) -> str:
         tests += _range_tests(rules, var)
     elif origin in (tuple, frozenset):
         item = _term(get_args(plain)[0], "i" + var, "i" + var, names)
-        tests += [*_length_tests(rules, var), f"(not {var} or all({item} for i{var} in {var}))"]
+        each = f"all({item} for i{var} in {var})"
+        each = (
+            _unless_passed(each, f"(*{var},)", var, names)
+            if origin is frozenset
+            else f"(not {var} or {each})"
+        )
+        tests += [*_length_tests(rules, var), each]
     elif origin is dict:
         tests += [*_length_tests(rules, var), _entries_test(get_args(plain), var, names)]
     elif issubclass(origin, msgspec.Struct):
@@ -107,7 +115,30 @@ def _union_of(kinds: list[Any], first: str, var: str, names: dict[str, Any]) -> 
 def _entries_test(parts: tuple[Any, ...], var: str, names: dict[str, Any]) -> str:
     key, value = f"k{var}", f"w{var}"
     tests = f"{_term(parts[0], key, key, names)} and {_term(parts[1], value, value, names)}"
-    return f"(not {var} or all({tests} for {key}, {value} in {var}.items()))"
+    each = f"all({tests} for {key}, {value} in {var}.items())"
+    return _unless_passed(each, f"(*{var}, *{var}.values())", var, names)
+
+
+def _unless_passed(test: str, entries: str, var: str, names: dict[str, Any]) -> str:
+    passed = _named(_Passed(), names)
+    remembered = f"{passed}.has({entries}) or ({test} and {passed}.keep({entries}))"
+    return f"(not {var} or ({test} if len({var}) < {_MANY} else {remembered}))"
+
+
+class _Passed:
+    """The entries with which a large collection passed last: a worker names all its kinds in every claim."""
+
+    entries: tuple[object, ...] = ()
+
+    def has(self, entries: tuple[object, ...]) -> bool:
+        known = self.entries
+        return len(entries) == len(known) and all(map(is_, entries, known))
+
+    def keep(self, entries: tuple[object, ...]) -> bool:
+        with suppress(TypeError):
+            hash(entries)  # fails if one of them may be changed later
+            self.entries = entries
+        return True
 
 
 def _length_tests(rules: dict[str, Any], var: str) -> list[str]:

@@ -277,8 +277,8 @@ def requirement_of(capabilities: Sequence[str]) -> str:
     return "" if len(named) <= REQUIREMENT_BYTES_MAX else DIGEST_MARK + hashlib.sha256(named).hexdigest()
 
 
-def _eligible_row(execution: Execution) -> IndexRow:
-    # What is eligible became so by its latest transition.
+def eligible_row(execution: Execution) -> IndexRow:
+    """The place of claimable work in its queue. It became claimable by its latest transition."""
     returns = (
         execution.continuation is Continuation.RESUME
         or execution.phase is LifecyclePhase.ACTIVE
@@ -344,7 +344,7 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
     if phase is LifecyclePhase.ACTIVE:
         rows |= _active_rows(execution, lane)
     elif phase is LifecyclePhase.RUNNABLE:
-        rows |= _blocked_rows(execution, lane) if execution.blockers else {_eligible_row(execution)}
+        rows |= _blocked_rows(execution, lane) if execution.blockers else {eligible_row(execution)}
         if execution.quota_key and (queued := quota_queue_row(execution)):
             rows.add(queued)
     if timers := timers_of(execution):
@@ -403,7 +403,7 @@ def _active_rows(execution: Execution, lane: str) -> set[IndexRow]:
     else:
         rows.add((LAPSED, "", lease.expires_at, member))
         if lease.reclaimable_at is None and execution.pause_reason is None:
-            rows.add(_eligible_row(execution))
+            rows.add(eligible_row(execution))
     return rows
 
 

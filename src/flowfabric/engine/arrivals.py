@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from weakref import WeakSet
 
 from flowfabric import errors
-from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR, index_rows
+from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR, eligible_row, index_rows
 from flowfabric.core.records import Execution, Payload, key_for
+from flowfabric.core.state import is_eligible
 from flowfabric.engine.sizes import payload_bytes
 from flowfabric.stores.base import SMALL_BYTES_MAX
 from flowfabric.stores.notices import queue_digest
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from flowfabric.core.indexes import IndexRow
+    from flowfabric.core.work import WorkingSet
     from flowfabric.engine.cache import RecordCache
     from flowfabric.engine.reach import QueueMatcher
     from flowfabric.stores.base import Store
@@ -109,6 +111,21 @@ class Arrivals:
                     backlog.waiting[member] = Candidate(order, member, scope, scope.split(SEPARATOR)[1])
                 else:
                     backlog.forget()
+
+    def wanted_of(self, batch: WorkingSet) -> list[IndexRow]:
+        """The rows that a batch will add to followed queues, of work that has never run."""
+        if not self._backlogs:
+            return []
+        new = [
+            record
+            for key, record in batch.current.items()
+            if type(record) is Execution
+            and record.attempt is None
+            and is_eligible(record)
+            and not (isinstance(before := batch.loaded.get(key), Execution) and is_eligible(before))
+        ]
+        rows = map(eligible_row, new) if len(new) <= WAITING_MAX else ()
+        return [row for row in rows if any(backlog.is_known for backlog in self._following(row[1]))]
 
     async def load(self, work: dict[str, str]) -> list[IndexRow] | None:
         """The rows of what others have named, with its records in the cache; None if queues must be read."""

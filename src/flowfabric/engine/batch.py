@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
 from flowfabric.contracts.check import check
+from flowfabric.core.commands import ClaimCandidateArgs
+from flowfabric.core.records import Execution, key_for
 from flowfabric.core.registry import RULES
 from flowfabric.core.work import Missing, Work, WorkingSet
 from flowfabric.engine import outbox
@@ -33,12 +35,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
     from flowfabric.contracts.base import Command
+    from flowfabric.core.indexes import IndexRow
     from flowfabric.core.records import Key
     from flowfabric.core.work import Envelope
     from flowfabric.engine.cache import RecordCache
+    from flowfabric.engine.claims import ClaimPlanner
     from flowfabric.engine.notifier import Notifier
     from flowfabric.engine.observing import Observer
-    from flowfabric.stores.base import Commit, RecordStore, Store, Take
+    from flowfabric.stores.base import Commit, RecordStore, Store
 
 CONFLICTS_MAX: Final = 64
 """After so many conflicts a command is answered with ``Contention``."""
@@ -94,7 +98,7 @@ class Batcher:
         cache: records that need not be loaded.
         notifier: wakes those who wait for what a commit has done.
         envelope: makes the envelope for a command of the engine's own, given an actor.
-        takes: says which queues the next commit shall read along, for the claims that follow it.
+        planner: offers new work to idle workers, and says which queues the next commit shall read along.
         listeners: are called with every commit, before anybody is woken.
         observer: is told how every commit went.
     """
@@ -106,7 +110,7 @@ class Batcher:
         notifier: Notifier,
         *,
         envelope: Callable[[str], Envelope],
-        takes: Callable[[], list[Take]],
+        planner: ClaimPlanner,
         listeners: Sequence[Callable[[Commit], None]],
         observer: Observer | None,
     ) -> None:
@@ -114,7 +118,7 @@ class Batcher:
         self._cache = cache
         self._notifier = notifier
         self._envelope = envelope
-        self._takes = takes
+        self._planner = planner
         self._listeners = listeners
         self._observer = observer
         self._queue: list[Request] = []
@@ -204,8 +208,7 @@ class Batcher:
             for request in batch:
                 request.finish(error)
         except BaseException:
-            for request in batch:
-                request.finish(errors.Unavailable("The engine was cancelled. Whether it acted is not known."))
+            _abandon(batch)
             raise
 
     async def _run_in_shard(
@@ -217,6 +220,9 @@ class Batcher:
                 async with self._deciding[shard]:
                     await decide(self._store, batch, working_set, self._cache)
                     decided = batch + await self._decide_messages(batch, working_set)
+                    if offered := self._planner.arrivals.wanted_of(working_set):
+                        claims = await self._decide_claims(offered, working_set)
+                        batch, decided = batch + claims, decided + claims
                 with self._cache.writing([key for request in decided for key in request.work.writes]):
                     commit, done, again = await self._commit(decided, working_set)
                 if commit is not None:
@@ -235,6 +241,8 @@ class Batcher:
                     await self._run_in_shard(shard, [request], backlog)
                 else:
                     request.finish(error)
+        finally:
+            _abandon(batch)
 
     async def _decide_messages(self, batch: list[Request], working_set: WorkingSet) -> list[Request]:
         """Deliver messages within the shard in the commit that sends them, so that they are never stored.
@@ -258,6 +266,27 @@ class Batcher:
             await _load(self._store, wanted - working_set.loaded.keys(), working_set, self._cache)
         return changing
 
+    async def _decide_claims(self, offered: list[IndexRow], working_set: WorkingSet) -> list[Request]:
+        """Let idle workers of this engine claim work in the very commit that makes it claimable.
+
+        They get one turn of the event loop. A claim that is late, refused or lacks a record stays in the
+        queue.
+        """
+        self._planner.arrivals.note((), offered)
+        self._notifier.publish_work(offered)
+        await asyncio.sleep(0)
+        self._planner.arrivals.note(offered, ())
+        keys = {key_for(Execution, row[3]) for row in offered} - {request.subject for request in self._held}
+        claims: list[Request] = []
+        for request in self._queue[:LOOKED_AT_MAX]:
+            if request.subject in keys:
+                keys.remove(request.subject)  # it overtakes no other command about its execution
+                is_claim = type(request.command) is ClaimCandidateArgs
+                if is_claim and not _run_rule(request, working_set) and request.work.changed:
+                    claims.append(request)
+                    self._queue.remove(request)
+        return claims
+
     async def _commit(
         self, batch: list[Request], working_set: WorkingSet
     ) -> tuple[Commit | None, list[Request], list[Request]]:
@@ -269,7 +298,7 @@ class Batcher:
         again: list[Request] = []
         outdated: set[Key] = set()
         while commit := build_commit(works := [request.work for request in batch], working_set):
-            commit.takes, began = self._takes(), time.perf_counter()
+            commit.takes, began = self._planner.takes(), time.perf_counter()
             try:
                 self._cache.keep(commit, await self._store.commit(commit))
             except Conflict as conflict:
@@ -377,6 +406,11 @@ def _enqueue(
         request.waiter = waiter
         queue.append(request)
     return waiter
+
+
+def _abandon(batch: list[Request]) -> None:
+    for request in batch:
+        request.finish(errors.Unavailable("The engine was cancelled. Whether it acted is not known."))
 
 
 def _may_be_caused_by_data(error: Exception) -> bool:

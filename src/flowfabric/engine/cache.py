@@ -13,7 +13,6 @@ The rules this module keeps:
 from __future__ import annotations
 
 import asyncio
-import copy
 import time
 from collections import OrderedDict
 from contextlib import contextmanager
@@ -149,10 +148,12 @@ class RecordCache:
 
 def _detached(record: Record) -> Record:
     """The record, or a copy if it has parts that whoever holds them could change in place."""
+    if type(record) is Execution and not record.tags:
+        return record
     detached = record
     for name in _dict_fields(type(record)):
         if filled := getattr(record, name):
-            detached = copy.copy(detached)
+            detached = detached.__copy__()  # type: ignore[attr-defined]
             setattr(detached, name, dict(filled))
     return detached
 

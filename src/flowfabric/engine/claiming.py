@@ -36,12 +36,13 @@ from flowfabric.core.indexes import SEPARATOR
 from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.admission import NO_HEADROOM, block_for_headroom, claim_admitted, decide_admitted
 from flowfabric.engine.arrivals import Candidate
-from flowfabric.engine.claims import Row
+from flowfabric.engine.claims import Plan, Row
 from flowfabric.engine.journal import read_ahead, with_journal
 from flowfabric.engine.operations import operation
 from flowfabric.engine.reach import kind_in
 from flowfabric.engine.topics import EVENTS, claimable_topic
 from flowfabric.minting import new_attempt_id, new_lease_id
+from flowfabric.stores.base import RESERVED_MS
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
@@ -80,9 +81,7 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
     A fault is raised only if nothing was claimed, which would otherwise wait for its lease to lapse. A
     damaged record keeps only its own work from being claimed.
     """
-    planner = engine.planner
-    offers = frozenset(args.worker_capabilities), frozenset(args.kinds), tuple(args.versions.items())
-    plan = planner.plan(envelope.namespace, tuple(args.lanes), *offers)
+    planner, plan = engine.planner, _plan_of(engine, args, envelope)
     behind, plan.passed = plan.passed, {}
     has_skipped_head = bool(behind)
     claims: list[ClaimedWork] = []
@@ -97,9 +96,8 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
                 )
                 page, has_more = await planner.look(plan, size, behind)
             else:
-                is_informed = engine.notifier.is_informed(args.worker_instance_id)
-                arrived = planner.arrived(plan, args.limit - len(claims)) if is_informed else None
-                page, has_more = arrived or await planner.next(plan, args.limit)
+                wanted = args.limit - len(claims)
+                page, has_more = planner.arrived(plan, wanted) or await planner.next(plan, args.limit)
             offered += len(page)
             refusals = await _claim_page(engine, page, args, envelope, claims)
             faults += [one for one in refusals if isinstance(one, errors.StoreCorrupt)]
@@ -124,11 +122,23 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
             plan.snapshot = None  # it lacks what was passed over, and may be outdated in more than that
         if offered > len(claims) + lost:
             plan.backlog.forget()
+        while plan.left_to_others:
+            engine.notifier.publish_later(claimable_topic(*plan.left_to_others.pop()), RESERVED_MS)
     if faults and not claims:
         raise faults[0]
     if faults:
         log.warning("the search for work met a fault, with %d claimed: %s", len(claims), faults[0])
     return ClaimBatchResult(claims=tuple(claims))
+
+
+def _plan_of(engine: Context, args: ClaimBatchArgs, envelope: Envelope) -> Plan:
+    offers = frozenset(args.worker_capabilities), frozenset(args.kinds), tuple(args.versions.items())
+    listener = engine.notifier.workers.get(args.worker_instance_id)
+    plan = engine.planner.plan(envelope.namespace, tuple(args.lanes), *offers, listens=listener is not None)
+    if listener is not None and not listener.is_informed:
+        listener.is_informed = True
+        plan.backlog.forget()
+    return plan
 
 
 async def _claim_page(

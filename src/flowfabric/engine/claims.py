@@ -103,8 +103,12 @@ class ScopePage:
 class Plan:
     """What the claims of all workers share that serve the same queues."""
 
-    def __init__(self, reach: QueueMatcher) -> None:
+    def __init__(self, reach: QueueMatcher, *, listens: bool) -> None:
         self.reach = reach
+        self.listens = listens
+        """Whether they are workers of this engine, which it can wake."""
+        self.left_to_others: set[LaneOfNamespace] = set()
+        """Lanes in which they have to look again when the reservations of others have run out."""
         self.lock = asyncio.Lock()
         self.snapshot: Snapshot | None = None
         self.backlog = Backlog(reach)
@@ -137,7 +141,7 @@ class ClaimPlanner:
     def reset(self) -> None:
         """Begin anew: the event loop may be another one from now on, and so may the process."""
         self._name = secrets.token_hex(8)
-        self._arrivals = Arrivals(self._store, self._cache)
+        self.arrivals = Arrivals(self._store, self._cache)
         self._numbers = itertools.count()
         self._plans: dict[Hashable, Plan] = {}
         self._served: dict[LaneOfNamespace, int] = {}
@@ -149,10 +153,10 @@ class ClaimPlanner:
         self._contended_until = 0.0
         self.is_shared = False
 
-    def plan(self, *serves: Any) -> Plan:
+    def plan(self, *serves: Any, listens: bool = False) -> Plan:
         """The plan of the workers with these arguments of ``QueueMatcher``, which are hashable."""
-        plan = self._plans.get(serves) or Plan(QueueMatcher(*serves))
-        _remember(self._plans, serves, plan)
+        plan = self._plans.get((serves, listens)) or Plan(QueueMatcher(*serves), listens=listens)
+        _remember(self._plans, (serves, listens), plan)
         return plan
 
     def arrived(self, plan: Plan, limit: int) -> tuple[list[Candidate], bool] | None:
@@ -176,12 +180,13 @@ class ClaimPlanner:
                     ahead = snapshot.worth_reading() if snapshot else 0
                     if ahead < READ_AHEAD_MAX:
                         await asyncio.sleep(0)  # whoever else was woken in this turn shares the read
-                    self._arrivals.follow(plan.backlog)
+                    if plan.listens:
+                        self.arrivals.follow(plan.backlog)
                     snapshot = plan.snapshot = await self._read(
                         plan, asked, limit, max(plan.wanted, ahead), None
                     )
                     is_whole = not (snapshot.cut_at or snapshot.is_partial or snapshot.is_contended)
-                    if is_whole and len(snapshot.offered) <= WAITING_MAX:
+                    if plan.listens and is_whole and len(snapshot.offered) <= WAITING_MAX:
                         self._prune(snapshot)
                         plan.backlog.complete(itertools.chain(*snapshot.lanes.values()))
                 chosen = self._choose(plan, snapshot, limit)
@@ -220,7 +225,7 @@ class ClaimPlanner:
         gone = [row[3] for row in removed]
         if added := [row for row in commit.rows_added if row[0] in (ELIGIBLE, LANES)]:
             self._pages = {}
-        self._arrivals.note(removed, added)
+        self.arrivals.note(removed, added)
         now = time.monotonic()
         for snapshot, reach in list(self._snapshots.items()):
             if commit.taken and commit.takes is snapshot.refill:
@@ -238,12 +243,12 @@ class ClaimPlanner:
     async def note_foreign(self, work: NewWork) -> list[IndexRow] | None:
         """Take in commits of other processes. Returns the rows that they added to queues, if known."""
         self.is_shared = True
-        rows = None if work is None else await self._arrivals.load(work)
+        rows = None if work is None else await self.arrivals.load(work)
         self._pages = {}
         if rows is None:
-            self._arrivals.forget()
+            self.arrivals.forget()
         else:
-            self._arrivals.note((), rows)
+            self.arrivals.note((), rows)
         return rows
 
     def _answers(self, snapshot: Snapshot, limit: int, asked: int) -> bool:
@@ -326,9 +331,12 @@ class ClaimPlanner:
                 snapshot.is_contended = True
                 enough = min(max(needed, plan.wanted) + len(self.in_flight), rows)  # for all who share it
                 if all(len(taken[scope].rows) < enough for scope in scopes):
-                    if (others := max(taken[scope].contended for scope in reserved)) > 1:
-                        await asyncio.sleep(min(others * GIVE_WAY_S, READ_AHEAD_S))
-                    taken |= await self._take(reserved, rows, behind, stealing=True)
+                    others = max(taken[scope].contended for scope in reserved)
+                    if others > 1 and plan.listens:
+                        plan.left_to_others.update(map(_lane_of, reserved))
+                    else:
+                        await asyncio.sleep(min(others * GIVE_WAY_S, READ_AHEAD_S) if others > 1 else 0)
+                        taken |= await self._take(reserved, rows, behind, stealing=True)
         except BaseException:
             del self._snapshots[snapshot]
             raise

@@ -124,7 +124,7 @@ class Engine(Subscribing, BaseEngine):
             self.cache,
             self.notifier,
             envelope=self._unrestricted_envelope,
-            takes=self.planner.takes,
+            planner=self.planner,
             listeners=self.commit_listeners,
             observer=observer,
         )

@@ -110,7 +110,9 @@ class Notifier:
         self._waiters: dict[str, set[Subscription]] = {}
         self._kinds: Counter[str] = Counter()
         """How many topics of each kind somebody waits for."""
-        self._workers: dict[str, Subscription] = {}
+        self.workers: dict[str, Subscription] = {}
+        """The workers that listen here, by instance id."""
+        self._planned: set[str] = set()
         self._serving: dict[str, list[Subscription]] = {}
         """Who waits for work in a queue, by its scope."""
         self._closed = False
@@ -144,13 +146,16 @@ class Notifier:
             for waiter in self._serving[scope]:
                 waiter.waker.set()
 
-    def is_informed(self, worker: str) -> bool:
-        """Whether a worker listens here, and only ``publish_work`` has woken it since this was last asked."""
-        subscription = self._workers.get(worker)
-        if subscription is None:
-            return False
-        is_informed, subscription.is_informed = subscription.is_informed, True
-        return is_informed
+    def publish_later(self, topic: str, delay_ms: int) -> None:
+        """Publish a topic after a delay, unless that is planned already."""
+
+        def publish() -> None:
+            self._planned.discard(topic)
+            self.publish([topic])
+
+        if topic not in self._planned:
+            self._planned.add(topic)
+            asyncio.get_running_loop().call_later(delay_ms / 1_000, publish)
 
     def publish_all(self) -> None:
         """Wake everyone: another process may have changed anything."""
@@ -182,6 +187,7 @@ class Notifier:
     def open(self) -> None:
         """Begin, or begin again after the engine was stopped."""
         self._closed = False
+        self._planned.clear()
         self._loop = running_loop()
 
     def close(self) -> None:
@@ -204,7 +210,7 @@ class Notifier:
 
     def _add(self, subscription: Subscription) -> None:
         if subscription.worker:
-            self._workers[subscription.worker] = subscription
+            self.workers[subscription.worker] = subscription
         for topic in subscription.topics:
             if topic.startswith(CLAIMABLE):
                 self._serving.clear()
@@ -223,7 +229,7 @@ class Notifier:
             _call_in(self._loop, self._remove, subscription)
 
     def _remove(self, subscription: Subscription) -> None:
-        self._workers.pop(subscription.worker, None)
+        self.workers.pop(subscription.worker, None)
         for topic in subscription.topics:
             if topic.startswith(CLAIMABLE):
                 self._serving.clear()
@@ -274,6 +280,7 @@ class Subscription:
         self.worker = ""
         """The instance id of the worker that claims whenever this wakes it."""
         self.is_informed = False
+        """Whether nothing but ``publish_work`` has woken it since its last claim, not even a timeout."""
         self._notifier = notifier
 
     def __enter__(self) -> Self:
