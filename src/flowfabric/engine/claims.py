@@ -76,8 +76,8 @@ class Snapshot:
         """The last row that was read of each queue that may have more."""
         self.is_partial = False
         """Whether there are more queues than were read."""
-        self.is_contended = False
-        """Whether rows may have been left out because others have reserved them."""
+        self.has_gaps = False
+        """Whether rows may have been left out because others have reserved them, or their lane is closed."""
         self.offered: set[str] = set()
         self.gone: set[str] = set()
         self.used = 0
@@ -185,7 +185,7 @@ class ClaimPlanner:
                     snapshot = plan.snapshot = await self._read(
                         plan, asked, limit, max(plan.wanted, ahead), None
                     )
-                    is_whole = not (snapshot.cut_at or snapshot.is_partial or snapshot.is_contended)
+                    is_whole = not (snapshot.cut_at or snapshot.is_partial or snapshot.has_gaps)
                     if plan.listens and is_whole and len(snapshot.offered) <= WAITING_MAX:
                         self._prune(snapshot)
                         plan.backlog.complete(itertools.chain(*snapshot.lanes.values()))
@@ -328,7 +328,7 @@ class ClaimPlanner:
             taken |= await self._take([scope for scope in scopes if scope not in taken], rows, behind)
             if reserved := [scope for scope in scopes if taken[scope].contended]:
                 self._contended_until = time.monotonic() + CONTENDED_S
-                snapshot.is_contended = True
+                snapshot.has_gaps = True
                 enough = min(max(needed, plan.wanted) + len(self.in_flight), rows)  # for all who share it
                 if all(len(taken[scope].rows) < enough for scope in scopes):
                     others = max(taken[scope].contended for scope in reserved)
@@ -420,7 +420,8 @@ class ClaimPlanner:
             served = [
                 one for one in page if reach.may_serve(one) and reach.serves(one, self._requirements.known)
             ]
-            found += await self._of_open_lanes(served)
+            found += (of_open_lanes := await self._of_open_lanes(served))
+            snapshot.has_gaps |= of_open_lanes != served
             position = reach.behind(page[-1]) if len(page) == SCOPES_PER_READ else None
             if position is None or len(found) >= SCOPES_MAX:
                 break
