@@ -176,6 +176,7 @@ MIGRATIONS: Final = (
         replaced="fca0eb18f345e9a42cdd2fcc07ad51292ba44e6bd89387829abc8c7ecdcc0ed9",
     ),
     Migration(4, "one row for an execution", _EXECUTIONS + _FUNCTIONS),
+    Migration(5, "small flows in one record, which older programs cannot read", "SELECT"),
 )
 
 _MIGRATION_TABLE: Final = """

@@ -166,6 +166,7 @@ MIGRATIONS: Final = (
     Migration(2, "events by namespace, and a log that is trimmed", _FEEDS),
     Migration(3, "one log entry for a commit, and reservations in queues", _LOG_ENTRIES),
     Migration(4, "one row for an execution", _EXECUTIONS),
+    Migration(5, "small flows in one record, which older programs cannot read", "SELECT 1;"),
 )
 
 _MIGRATION_TABLE: Final = (

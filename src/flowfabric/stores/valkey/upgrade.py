@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.keys import Keys, Shards
 
 FORMAT_1_LAYOUT: Final = 2
-LAYOUT: Final = 4
+LAYOUT: Final = 5
 """How the keys are laid out. A program refuses a store with a layout that it does not know."""
 EARLIER_STATES: Final = ("state", "counters")
-"""The key of a shard's state in layouts 2 and 3. Each layout needs its own: only opening reads the number."""
+"""The key of a shard's state in layouts 2 and 3. Only moving it stops programs that are running."""
 MOVED_AT_ONCE: Final = 500
 FORMAT_1_TIMERS: Final = ("due_delay", "due_lease", "due_reclaim", "due_attempt", "due_deadline")
 
