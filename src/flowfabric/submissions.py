@@ -203,7 +203,7 @@ class Submissions:
 
 def require_options_for_many(options: SubmitOptions) -> None:
     """Refuse options that name one execution where many are submitted."""
-    if {"idempotency_key", "execution_id"} & options.keys():
+    if "idempotency_key" in options or "execution_id" in options:
         raise TypeError("an idempotency key or an execution id names one execution; submit one by one")
 
 

@@ -137,6 +137,8 @@ def to_wire(value: Any) -> Any:
         return value
     if isinstance(value, msgspec.Struct):
         return _struct_to_wire(value)
+    if isinstance(value, Enum):
+        return value.value
     if isinstance(value, bytes):
         return list(value)
     if isinstance(value, (tuple, list)):
@@ -145,7 +147,7 @@ def to_wire(value: Any) -> Any:
         return sorted(value)
     if isinstance(value, dict):
         return {key: to_wire(item) for key, item in value.items()}
-    return value.value if isinstance(value, Enum) else value
+    return value
 
 
 def reclaim_grant_to_wire(result: IssueReclaimGrantOutcome) -> dict[str, Any]:

@@ -11,7 +11,6 @@ import json
 import re
 from collections import Counter
 from collections.abc import Awaitable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -141,7 +140,7 @@ class Call:
     async def execute(self, command: Command[R]) -> R:
         """Carry out a command for whoever asks, within the bounds of their token."""
         outcome = await self.execute_unseen(as_principal(self.principal, command))
-        return await self.masked(command, outcome)
+        return outcome if self.principal.may(KNOW_TOKENS) else await self.masked(command, outcome)
 
     def execute_unseen(self, command: Command[R]) -> Awaitable[R]:
         """The same, for an outcome that is not told to whoever asks."""
@@ -342,12 +341,14 @@ def _split_payload(data: bytes) -> tuple[bytes, dict[str, bytes]]:
 def _require_unambiguous(data: bytes, decoded: Any = None) -> None:
     """Refuse JSON that others may read differently than we do. Its decoded value saves parsing it again."""
     has_long_digits = b"0" * (_INTEGER_DIGITS_MAX + 1) in data.translate(_DIGITS_AS_ZEROS)
-    with suppress(ValueError, RecursionError):  # whoever decodes it says what is wrong
+    try:
         if has_long_digits:
             _NAMES_AND_NUMBERS.decode(data.decode())
         # Decoding drops a repeated name together with its colon, and only an escape can add one.
         elif b"\\" in data or data.count(b":") != msgspec.json.encode(decoded).count(b":"):
             _NAMES.decode(data.decode())
+    except (ValueError, RecursionError):
+        return  # whoever decodes it says what is wrong
 
 
 def _require_distinct(pairs: list[tuple[str, Any]]) -> None:

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import socket
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 import httptools
 import uvicorn
@@ -38,6 +38,38 @@ BODY_IN_FIRST_READ: Final = 256 * 1_024
 VERSIONS: Final = ("1.0", "1.1")
 
 
+class CorkedTransport:
+    """Sends the head and the body of an answer in one packet; uvicorn writes each by itself."""
+
+    def __init__(self, transport: asyncio.Transport, loop: asyncio.AbstractEventLoop) -> None:
+        self._transport = transport
+        self._loop = loop
+        self._held = b""
+        self.is_closing = transport.is_closing
+
+    def write(self, data: bytes) -> None:
+        """Keep bytes until the next write, or the end of this turn."""
+        if self._held:
+            self.flush(data)
+        else:
+            self._held = data
+            self._loop.call_soon(self.flush)
+
+    def flush(self, more: bytes = b"") -> None:
+        """Send what is kept."""
+        data, self._held = self._held + more, b""
+        if data and not self.is_closing():
+            self._transport.write(data)
+
+    def close(self) -> None:
+        """Send what is kept, then close."""
+        self.flush()
+        self._transport.close()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
+
 class GuardedProtocol(HttpToolsProtocol):
     """One connection whose requests have to begin in good time, with heads of a bounded size.
 
@@ -50,6 +82,8 @@ class GuardedProtocol(HttpToolsProtocol):
     def connection_made(self, transport: Any) -> None:
         """Begin to wait for the first request."""
         super().connection_made(transport)
+        self._abort = transport.abort
+        self.transport = cast("asyncio.Transport", CorkedTransport(transport, self.loop))
         self._head_bytes = 0
         self._head_timer: asyncio.TimerHandle | None = None
         self._rest_timer: asyncio.TimerHandle | None = None
@@ -81,7 +115,7 @@ class GuardedProtocol(HttpToolsProtocol):
         """A request begins."""
         super().on_message_begin()
         self._is_arriving = self._is_in_head = True
-        self.scope[ABORT] = self.transport.abort  # type: ignore[typeddict-unknown-key]
+        self.scope[ABORT] = self._abort  # type: ignore[typeddict-unknown-key]
 
     def on_headers_complete(self) -> None:
         """The head is there.
