@@ -39,37 +39,13 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.base import Command
 
-WORDS: Final = {
-    BulkAct.REPLAY: ("Run them again?", "replayed"),
-    BulkAct.CANCEL: ("Cancel them?", "cancelled"),
-    BulkAct.PAUSE: ("Pause them?", "paused"),
-    BulkAct.UNPAUSE: ("Let them go on?", "unpaused"),
+ACTS: Final[dict[str, tuple[Callable[..., Command[Any]], str, str]]] = {
+    BulkAct.REPLAY: (ReplayExecutionArgs, "Run them again?", "replayed"),
+    BulkAct.CANCEL: (CancelExecutionArgs, "Cancel them?", "cancelled"),
+    BulkAct.PAUSE: (PauseExecutionArgs, "Pause them?", "paused"),
+    BulkAct.UNPAUSE: (UnpauseExecutionArgs, "Let them go on?", "unpaused"),
 }
-"""What is asked before an act, and what is said after it."""
-
-
-def cancel(arguments: Namespace) -> int:
-    """Carry out ``cancel``."""
-    if arguments.no_rollback and not arguments.execution_ids:
-        raise UsageError("--no-rollback takes ids: what it leaves in place has to be undone by hand.")
-    return _operate(
-        arguments, CancelExecutionArgs, reason=arguments.reason, rollback=not arguments.no_rollback
-    )
-
-
-def replay(arguments: Namespace) -> int:
-    """Carry out ``replay``."""
-    return _operate(arguments, ReplayExecutionArgs, keep_journal=arguments.keep_journal)
-
-
-def pause(arguments: Namespace) -> int:
-    """Carry out ``pause``."""
-    return _operate(arguments, PauseExecutionArgs, reason=arguments.reason)
-
-
-def unpause(arguments: Namespace) -> int:
-    """Carry out ``unpause``."""
-    return _operate(arguments, UnpauseExecutionArgs)
+"""The command of each act, what is asked before it, and what is said after it."""
 
 
 async def fork(arguments: Namespace) -> int:
@@ -82,11 +58,18 @@ async def fork(arguments: Namespace) -> int:
     return print_result(arguments, forked, forked.execution_id)
 
 
-def _operate(arguments: Namespace, kind: Callable[..., Command[Any]], **fields: Any) -> int:
-    wanted = filter_of(arguments)
-    if bool(arguments.execution_ids) == (wanted != ExecutionFilter()):
+def operate(arguments: Namespace) -> int:
+    """Carry out ``cancel``, ``replay``, ``pause`` and ``unpause``."""
+    ids, wanted = arguments.execution_ids, filter_of(arguments)
+    fields = {name: getattr(arguments, name) for name in ("reason", "keep_journal") if name in arguments}
+    if getattr(arguments, "no_rollback", False):
+        if not ids:
+            raise UsageError("--no-rollback takes ids: what it leaves in place has to be undone by hand.")
+        fields["rollback"] = False
+    if bool(ids) == (wanted != ExecutionFilter()):
         raise UsageError(f"{arguments.verb} takes either ids or a filter, such as --kind invoice.")
-    commands = [kind(execution_id=execution_id, **fields) for execution_id in arguments.execution_ids]
+    kind, _, _ = ACTS[arguments.verb]
+    commands = [kind(execution_id=execution_id, **fields) for execution_id in ids]
     return run(_execute_each(arguments, commands)) if commands else _act_on_filter(arguments, wanted)
 
 
@@ -105,7 +88,7 @@ async def _execute_each(arguments: Namespace, commands: list[Command[Any]]) -> i
 def _act_on_filter(arguments: Namespace, wanted: ExecutionFilter) -> int:
     """Count, ask, and act on what was counted: nothing that ends or is submitted while somebody thinks."""
     request, count, oldest_at = run(_prepare(arguments, wanted))
-    question, done = WORDS[request.act]
+    _, question, done = ACTS[request.act]
     meant = f"{_executions(count)}, the oldest of {shown_time(oldest_at)}."
     if count and not arguments.yes and not _is_confirmed(meant, question):
         return REFUSED

@@ -232,12 +232,12 @@ def _reading_verbs(verbs: Any) -> None:
 
 
 def _operating_verbs(verbs: Any) -> None:
-    verb = _verb(verbs, "cancel", "cancel executions that have not ended", "operating:cancel")
+    verb = _verb(verbs, "cancel", "cancel executions that have not ended", "operating:operate")
     _ids_or_filter(verb)
     verb.add("--reason TEXT", "why, for the record", default="cancelled by an operator")
     verb.add("--no-rollback", "end at once, and run no compensations")
 
-    verb = _verb(verbs, "replay", "run ended executions again", "operating:replay")
+    verb = _verb(verbs, "replay", "run ended executions again", "operating:operate")
     _ids_or_filter(verb, by_reason=True)
     verb.add("--keep-journal", "do not run again what was recorded")
 
@@ -246,11 +246,11 @@ def _operating_verbs(verbs: Any) -> None:
     verb.add("STEP", "the first step that runs again")
     verb.add("--input INPUT", "JSON text, @file, or - (that of the original)")
 
-    verb = _verb(verbs, "pause", "keep executions from being claimed until unpaused", "operating:pause")
+    verb = _verb(verbs, "pause", "keep executions from being claimed until unpaused", "operating:operate")
     _ids_or_filter(verb)
     verb.add("--reason TEXT", "why, for the record", default="paused by an operator")
 
-    verb = _verb(verbs, "unpause", "end the pause of executions", "operating:unpause")
+    verb = _verb(verbs, "unpause", "end the pause of executions", "operating:operate")
     _ids_or_filter(verb)
 
 

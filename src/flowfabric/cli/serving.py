@@ -18,7 +18,7 @@ from flowfabric.cli.maintenance import configured_retention_ms
 from flowfabric.cli.measuring import exposing, make_metrics, make_tracing
 from flowfabric.cli.output import print_json, print_result
 from flowfabric.cli.session import run_until_stopped, stop_on_signals
-from flowfabric.cli.working import SURVIVES
+from flowfabric.cli.working import shown_store
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.scanners import Scanners
 from flowfabric.engine.scanners.duties import Duty, duties, with_intervals
@@ -26,7 +26,8 @@ from flowfabric.errors import StoreReplaced
 from flowfabric.observability.logs import configure_logging
 from flowfabric.opening import seed_signing_key
 from flowfabric.settings import DEFAULT_URL, fill_environment, read_file, require_chosen_store, variable
-from flowfabric.urls import address_of, store_for
+from flowfabric.stores.base import Durability
+from flowfabric.urls import store_for
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -93,7 +94,7 @@ async def _serve(arguments: Namespace, settings: Settings, chosen: tuple[Duty, .
             try:
                 server = make_server(engine, settings, scanners, exposed, tracing)
                 stopped = stop_on_signals(server.stop)
-                _announce(engine, settings, address_of(url), as_json=arguments.json)
+                _announce(engine.durability, settings, url, as_json=arguments.json)
                 replaced = asyncio.create_task(engine.replaced.wait())
                 replaced.add_done_callback(lambda _: server.stop())
                 gc.freeze()  # what was imported stays, so the garbage collector need not walk over it
@@ -121,21 +122,10 @@ async def _stop(scanners: Scanners, patience_ms: int, metrics: Metrics | None) -
             metrics.ended_late()
 
 
-def _announce(engine: Engine, settings: Settings, address: str, *, as_json: bool) -> None:
+def _announce(durability: Durability | None, settings: Settings, url: str, *, as_json: bool) -> None:
     """Say once what is served, where, and for whom."""
-    durability = engine.durability
-    assert durability is not None
     who = f"{len(settings.options.tokens)} token(s)" if settings.options.tokens else "everybody"
-    log.info(
-        "serving %s %s, durability %s (%s), on %s:%d for %s",
-        durability.store,
-        durability.settings.get("path") or address,
-        durability.level,
-        SURVIVES[durability.level],
-        settings.host,
-        settings.port,
-        who,
-    )
+    log.info("serving %s, on %s:%d for %s", shown_store(durability, url), settings.host, settings.port, who)
     now_ms = time.time_ns() // 1_000_000
     for token in settings.options.tokens:
         if token.expires_at is not None and token.expires_at <= now_ms:

@@ -69,21 +69,18 @@ async def open_engine(
         StoreError: the store cannot be used, or the server not reached.
     """
     namespace = None if everywhere else arguments.namespace
-    if not is_server(arguments.url):
-        with invalid_as_usage():
+    with invalid_as_usage():
+        if is_server(arguments.url):
+            engine = server_engine(arguments.url, None, namespace=namespace)
+        else:
             if not create:
                 require_store(arguments.url)
-            store = store_for(arguments.url)
-        async with Engine(store, namespace=namespace, actor=user_name()) as engine:
-            yield engine
-        return
-    with invalid_as_usage():
-        remote = server_engine(arguments.url, None, namespace=namespace)
-    await remote.start()
+            engine = Engine(store_for(arguments.url), namespace=namespace, actor=user_name())
+    await engine.start()
     try:
-        yield remote
+        yield engine
     finally:
-        await remote.stop()
+        await engine.stop()
 
 
 async def execute(arguments: Namespace, command: Command[T], **options: bool) -> T:

@@ -78,18 +78,16 @@ def names(text: str) -> tuple[str, ...]:
     return found
 
 
+def whole(text: str, least: int = 0) -> int:
+    """Read a whole number."""
+    if not (text.isascii() and text.isdigit() and int(text) >= least):
+        raise ArgumentTypeError(f"{text!r} is not a whole number from {least}")
+    return int(text)
+
+
 def positive(text: str) -> int:
     """Read a whole number from 1."""
-    if not (text.isascii() and text.isdigit() and int(text) > 0):
-        raise ArgumentTypeError(f"{text!r} is not a whole number from 1")
-    return int(text)
-
-
-def whole(text: str) -> int:
-    """Read a whole number from 0."""
-    if not (text.isascii() and text.isdigit()):
-        raise ArgumentTypeError(f"{text!r} is not a whole number from 0")
-    return int(text)
+    return whole(text, 1)
 
 
 def tag(text: str) -> tuple[str, str]:

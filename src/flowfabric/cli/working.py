@@ -22,15 +22,14 @@ from flowfabric.cli.session import run_until_stopped, stop_on_signals
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.scanners.duties import DUTIES
 from flowfabric.observability.logs import configure_logging
+from flowfabric.stores.base import Durability
 from flowfabric.sync.app import FlowFabric as BlockingFlowFabric
 from flowfabric.sync.app import async_app_of
 from flowfabric.urls import address_of
 
 if TYPE_CHECKING:
     from argparse import Namespace
-    from collections.abc import Mapping
 
-    from flowfabric.worker import Worker
 
 SURVIVES: Final = {
     "D0": "nothing survives this process",
@@ -127,54 +126,37 @@ async def _serve(app: FlowFabric, arguments: Namespace, settings: dict[str, Any]
 
 
 async def _run_worker(app: FlowFabric, settings: dict[str, Any], *, as_json: bool) -> None:
-    worker = app.worker(**worker_options(settings))
+    """Run a worker with the options that were set. It says where it works, and what survives there."""
+    options = {name: settings[name] for name in ("lanes", "concurrency", "processes", "worker_id")} | {
+        "capabilities": frozenset(settings["capabilities"] or ()),
+        "lease_ttl_ms": settings["lease_ttl"],
+        "drain_timeout_s": settings["drain_timeout"] and settings["drain_timeout"] / 1_000,
+    }
+    worker = app.worker(**{name: value for name, value in options.items() if value is not None})
     stopped = stop_on_signals(worker.stop)
-    _announce(app, worker, as_json=as_json)
+    lanes, concurrency, handlers = worker.options.lanes, worker.options.concurrency, sorted(app.handlers)
+    log.info(
+        "worker %s on %s; namespace %s, lanes %s, concurrency %d; handlers: %s",
+        worker.instance_id,
+        shown_store(app.engine.durability, app.url),
+        app.namespace,
+        ",".join(lanes),
+        concurrency,
+        ", ".join(handlers) or "none",
+    )
+    who = {"worker_instance_id": worker.instance_id}
+    if as_json:
+        what = {"namespace": app.namespace, "lanes": lanes, "concurrency": concurrency, "handlers": handlers}
+        print_json({"started": {**who, **what, "durability": app.engine.durability}})
     await worker.run()
     log.info("worker %s stopped%s", worker.instance_id, f" by {stopped[0].name}" if stopped else "")
     if as_json:
-        print_json({"stopped": {"worker_instance_id": worker.instance_id}})
+        print_json({"stopped": who})
 
 
-def worker_options(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """The options that were set; all others keep their defaults."""
-    drain_ms = settings["drain_timeout"]
-    options = {
-        "lanes": settings["lanes"],
-        "concurrency": settings["concurrency"],
-        "processes": settings["processes"],
-        "capabilities": frozenset(settings["capabilities"] or ()),
-        "worker_id": settings["worker_id"],
-        "lease_ttl_ms": settings["lease_ttl"],
-        "drain_timeout_s": None if drain_ms is None else drain_ms / 1_000,
-    }
-    return {name: value for name, value in options.items() if value is not None}
-
-
-def _announce(app: FlowFabric, worker: Worker, *, as_json: bool) -> None:
-    """Say once where this worker works and what an acknowledged command survives there."""
-    durability = app.engine.durability
+def shown_store(durability: Durability | None, url: str) -> str:
+    """Which store is open, and what an acknowledged command survives there."""
     assert durability is not None
-    options = worker.options
-    log.info(
-        "worker %s on %s %s, durability %s (%s); namespace %s, lanes %s, concurrency %d; handlers: %s",
-        worker.instance_id,
-        durability.store,
-        durability.settings.get("path") or address_of(app.url),
-        durability.level,
-        SURVIVES.get(durability.level, "more than this version knows"),
-        app.namespace,
-        ",".join(options.lanes),
-        options.concurrency,
-        ", ".join(sorted(app.handlers)) or "none",
-    )
-    if as_json:
-        started = {
-            "worker_instance_id": worker.instance_id,
-            "namespace": app.namespace,
-            "lanes": list(options.lanes),
-            "concurrency": options.concurrency,
-            "handlers": sorted(app.handlers),
-            "durability": durability,
-        }
-        print_json({"started": started})
+    where = durability.settings.get("path") or address_of(url)
+    survives = SURVIVES.get(durability.level, "more than this version knows")
+    return f"{durability.store} {where}, durability {durability.level} ({survives})"

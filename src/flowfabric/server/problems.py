@@ -20,51 +20,42 @@ from flowfabric import errors
 
 log = logging.getLogger("flowfabric.server")
 
-FOUND_SATISFIED: Final = frozenset(
-    {"already_satisfied", "stream_already_closed", "lease_expired", "lease_revoked"}
-)
-"""State refusals that clients know by one word: what was asked for is so, or over, already."""
-CONFLICT_KINDS: Final = frozenset(
+OWN_KINDS: Final = frozenset(
     {
         "active_attempt_exists",
         "budget_attach_conflict",
+        "budget_exceeded",
+        "budget_soft_exceeded",
         "cycle_detected",
         "dependency_already_exists",
         "execution_already_in_flow",
-        "quota_attach_conflict",
-        "rotation_conflict",
-        "self_referencing_edge",
-        "waitpoint_already_exists",
-    }
-)
-STATE_KINDS: Final = frozenset(
-    {
-        "budget_exceeded",
-        "budget_soft_exceeded",
         "execution_not_terminal",
         "flow_already_terminal",
         "max_replays_exhausted",
         "not_runnable",
+        "quota_attach_conflict",
         "replay_not_allowed",
+        "rotation_conflict",
+        "self_referencing_edge",
         "terminal",
+        "waitpoint_already_exists",
     }
 )
-CONTENDED: Final = frozenset(
-    {
-        "execution_not_active",
-        "execution_not_eligible",
-        "execution_not_in_eligible_set",
-        "execution_not_reclaimable",
-        "no_active_lease",
-    }
+"""Refusals whose code is their kind."""
+SATISFIED: Final = ("already_satisfied", "stream_already_closed", "lease_expired", "lease_revoked")
+"""State refusals that clients know by one word: what was asked for is so, or over, already."""
+CONTENDED: Final = (
+    "execution_not_active",
+    "execution_not_eligible",
+    "execution_not_in_eligible_set",
+    "execution_not_reclaimable",
+    "no_active_lease",
+    "waitpoint_not_found",
 )
-"""State refusals that are answered as contention: another caller was faster, and may be again."""
-STORE_KINDS: Final = {
-    "store_timeout": "timeout",
-    "store_corrupt": "protocol",
-}
-INPUT_LIMITS: Final = frozenset({"signal_limit_exceeded", "flow_too_large"})
+"""Refusals that are answered as contention: another caller was faster, and may be again."""
+INPUT_LIMITS: Final = ("signal_limit_exceeded", "flow_too_large")
 """Caps that a request breaks by what it asks for; waiting does not help."""
+STORE_KINDS: Final = {"store_timeout": "timeout", "store_corrupt": "protocol"}
 RETRY_AFTER_S: Final = 1
 FAULTS: Final = 500
 """Statuses from here on are faults of the server. What they tell is in its log, not in the answer."""
@@ -135,48 +126,24 @@ def report(error: Exception, what: str, *, log_known: bool = True) -> Problem:
 
 
 def _class_of(error: errors.FlowFabricError) -> tuple[int, str | None, bool | None]:
-    """The status, the kind and whether to try again."""
+    """The status, the kind and whether to try again, by the first row that fits."""
     code = error.code
-    match error:
-        case errors.NotFound() if code != "waitpoint_not_found":
-            return 404, None, None
-        case errors.Unauthorized():
-            return 403, None, None
-        case errors.InvalidInput():
-            return 400, None, None
-        case errors.Conflict():
-            return 409, code if code in CONFLICT_KINDS else "conflict", False
-        case errors.Contention() | errors.WaitpointNotFound():
-            return 409, "contention", True
-        case errors.StateRefusal():
-            return _class_of_state(code)
-        case errors.LimitExceeded():
-            return _class_of_limit(error)
-        case errors.Unavailable():
-            return 503, "unavailable", False
-        case errors.StoreUnreachable():
-            return 500, "transport", True
-        case errors.StoreError():
-            return 500, STORE_KINDS.get(code, "other"), error.retryable
-    return 500, None, None
-
-
-def _class_of_state(code: str) -> tuple[int, str, bool]:
-    if code in CONTENDED:
-        return 409, "contention", True
-    if code in FOUND_SATISFIED:
-        return 409, "already_satisfied", False
-    return 409, code if code in STATE_KINDS else "state_conflict", False
-
-
-def _class_of_limit(error: errors.LimitExceeded) -> tuple[int, str | None, bool | None]:
-    if error.code in INPUT_LIMITS:
-        return 400, None, None
-    if error.code in STATE_KINDS:
-        return 409, error.code, False
-    if isinstance(error, errors.RetryExhausted):
-        return 500, error.code, False
-    return 429, error.code, True
+    rows = (
+        (code in OWN_KINDS, 409, code, False),
+        (code in SATISFIED, 409, "already_satisfied", False),
+        (code in CONTENDED or isinstance(error, errors.Contention), 409, "contention", True),
+        (isinstance(error, errors.NotFound), 404, None, None),
+        (isinstance(error, errors.Unauthorized), 403, None, None),
+        (code in INPUT_LIMITS or isinstance(error, errors.InvalidInput), 400, None, None),
+        (isinstance(error, errors.Conflict), 409, "conflict", False),
+        (isinstance(error, errors.StateRefusal), 409, "state_conflict", False),
+        (isinstance(error, errors.RetryExhausted), 500, code, False),
+        (isinstance(error, errors.LimitExceeded), 429, code, True),
+        (isinstance(error, errors.Unavailable), 503, "unavailable", False),
+        (isinstance(error, errors.StoreUnreachable), 500, "transport", True),
+        (isinstance(error, errors.StoreError), 500, STORE_KINDS.get(code, "other"), error.retryable),
+    )
+    return next((row[1:] for row in rows if row[0]), (500, None, None))
 
 
 def _headline(error: errors.FlowFabricError) -> str:

@@ -169,19 +169,16 @@ class ExecutionSource(RunSource):
         return messages
 
 
-class FlowSource:
+class FlowSource(EventSource):
     """A flow: its state, and the events of the flow and of its members.
 
     It is over when the flow has ended and everything that led there was told.
     """
 
     def __init__(self, call: Call, flow_id: str, asked: TailEventsArgs) -> None:
-        self._call = call
+        super().__init__(call, replace(asked, flow_id=flow_id))
         self._flow_id = flow_id
-        self._asked = replace(asked, flow_id=flow_id, limit=PAGE_ROWS)
         self._state: Any = None
-        self.place = asked.after
-        self.over = False
 
     async def look(self, block_ms: int) -> list[Message]:
         """What has changed.
@@ -208,14 +205,12 @@ class FlowSource:
         flow = await self._call.execute(DescribeFlowArgs(flow_id=self._flow_id))
         if flow is None:
             raise errors.FlowNotFound(flow_id=self._flow_id)
-        page = await self._call.execute(replace(self._asked, after=self.place))
-        told = [Message(family_of(event), event, event.cursor) for event in page.events]
-        self.place = page.next_cursor
+        messages = await super().look(0)
+        self.over = flow.public_flow_state in ENDED_FLOWS and not messages
         state = {name: getattr(flow, name) for name in FLOW_STATE}
         if state != self._state:
-            told.append(Message("state", state, self.place))
+            messages.append(Message("state", state, self.place))
         self._state = state
-        if flow.public_flow_state in ENDED_FLOWS and not page.events:
-            self.over = True
-            told.append(Message("ended", state, END))
-        return told
+        if self.over:
+            messages.append(Message("ended", state, END))
+        return messages

@@ -93,10 +93,6 @@ async def bulk(visit: Visit) -> Context:
 async def stop(visit: Visit) -> Dialog:
     """Stop a bulk action."""
     found = await _progress(visit)
-
-    async def act(reason: str) -> Said:
-        await visit.execute(StopBulkArgs(bulk_id=found.bulk_id, reason=reason))
-        return Said("The bulk action is stopped.")
-
+    act = visit.act(StopBulkArgs(bulk_id=found.bulk_id), Said("The bulk action is stopped."))
     text = "What it has done stays done. The remaining executions are left as they are."
     return Dialog(title=f"Stop this bulk {found.act}?", text=text, button="Stop", act=act)

@@ -104,17 +104,11 @@ async def _history(visit: Visit, run: RunView, created_at: int) -> Context:
         word, _, tone = look(run.public_state)
         is_wait = run.public_state is not PublicState.ACTIVE
         current = Bar(key="now", name=word, start=created_at, end=visit.now, tone=tone, is_wait=is_wait)
+    failed = [one for one in listed.attempts[-1:] if one.failure_reason and one.generation == run.generation]
     return {
         "timeline": timeline(entries[start:end], listed.attempts, run.completed_at or visit.now, current),
         "earlier_steps": start,
-        "retried": next(
-            (
-                one
-                for one in listed.attempts[-1:]
-                if one.failure_reason and one.generation == run.generation and current
-            ),
-            None,
-        ),
+        "retried": failed[0] if failed and current else None,
     }
 
 
@@ -167,14 +161,9 @@ def _event_words(event: AnyEvent) -> tuple[str, str]:
 async def replay(visit: Visit) -> Dialog:
     """Run an execution again."""
     run = await visit.read(ReadRunArgs(execution_id=visit.execution_id))
-
-    async def act(reason: str) -> Said:
-        keep_journal = visit.form.get("journal") == "keep"
-        await visit.execute(
-            ReplayExecutionArgs(execution_id=run.execution_id, keep_journal=keep_journal, reason=reason)
-        )
-        return Said(f"{run.execution_kind} runs again.")
-
+    keep_journal = visit.form.get("journal") == "keep"
+    command = ReplayExecutionArgs(execution_id=run.execution_id, keep_journal=keep_journal)
+    act = visit.act(command, Said(f"{run.execution_kind} runs again."))
     return Dialog(title=f"Replay {run.execution_kind}?", button="Replay", act=act, template="replay_dialog")
 
 

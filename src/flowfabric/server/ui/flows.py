@@ -121,11 +121,8 @@ async def replay(visit: Visit) -> Dialog:
 async def cancel(visit: Visit) -> Dialog:
     """Cancel a flow with its members."""
     found = await visit.read(DescribeFlowArgs(flow_id=visit.path_id("flow_id")))
-
-    async def act(reason: str) -> Said:
-        policy = FlowCancellationPolicy.CANCEL_ALL
-        await visit.execute(CancelFlowArgs(flow_id=found.flow_id, reason=reason, cancellation_policy=policy))
-        return Said(f"{found.flow_kind} is cancelled.")
-
+    policy = FlowCancellationPolicy.CANCEL_ALL
+    command = CancelFlowArgs(flow_id=found.flow_id, reason="", cancellation_policy=policy)
+    act = visit.act(command, Said(f"{found.flow_kind} is cancelled."))
     text = "Every member that has not ended is cancelled. To run the flow again, you have to submit it again."
     return Dialog(title=f"Cancel {found.flow_kind}?", text=text, button="Cancel the flow", act=act)

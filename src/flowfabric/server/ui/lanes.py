@@ -95,16 +95,8 @@ async def lanes(visit: Visit) -> Context:
         bars = bars_of(
             series, BAR_MINUTES, (one for one in series.points if (one.namespace, one.lane_id) == key)
         )
-        rows.append(
-            (
-                lane,
-                loads.get(key),
-                sum(one.concurrency or 0 for one in serving),
-                bars,
-                failed.get(key, 0),
-                advice.get(key),
-            )
-        )
+        slots = sum(one.concurrency or 0 for one in serving)
+        rows.append((lane, loads.get(key), slots, bars, failed.get(key, 0), advice.get(key)))
     return {
         "lanes": sorted(rows, key=lambda row: row[-1] is None),
         "more_lanes": listed.next_cursor is not None,
@@ -123,13 +115,6 @@ async def set_lane_state(visit: Visit) -> Dialog:
     if state not in _CHANGES:
         raise refused(400, f"The state of a lane is one of {', '.join(_CHANGES)}.")
     verb, outcome, effect = _CHANGES[state]
-
-    async def act(reason: str) -> Said:
-        await visit.execute(
-            SetLaneStateArgs(
-                namespace=lane.namespace, lane_id=lane.lane_id, state=LaneState(state), reason=reason
-            )
-        )
-        return Said(f"Lane {lane.lane_id} is {outcome}.", undo=visit.here(state=lane.state))
-
+    change = SetLaneStateArgs(namespace=lane.namespace, lane_id=lane.lane_id, state=LaneState(state))
+    act = visit.act(change, Said(f"Lane {lane.lane_id} is {outcome}.", undo=visit.here(state=lane.state)))
     return Dialog(title=f"{verb} lane {lane.lane_id}?", text=effect, button=verb, act=act)

@@ -29,13 +29,9 @@ async def schedule(visit: Visit) -> Context:
 async def trigger(visit: Visit) -> Dialog:
     """Run a schedule once, now."""
     found = await _named(visit)
-
-    async def act(reason: str) -> Said:
-        run = await visit.execute(
-            TriggerScheduleArgs(namespace=found.namespace, name=found.name, reason=reason)
-        )
-        return Said(f"{found.execution_kind} was submitted.", link=visit.execution_url(run.execution_id))
-
+    command = TriggerScheduleArgs(namespace=found.namespace, name=found.name)
+    done = f"{found.execution_kind} was submitted."
+    act = visit.act(command, lambda run: Said(done, link=visit.execution_url(run.execution_id)))
     text = "This is one extra run, even if the last one has not ended. The scheduled times stay."
     return Dialog(title=f"Run {found.name} now?", text=text, button="Run now", act=act)
 
@@ -44,13 +40,10 @@ async def trigger(visit: Visit) -> Dialog:
 async def pause(visit: Visit) -> Dialog:
     """Pause a schedule."""
     found = await _named(visit)
-
-    async def act(reason: str) -> Said:
-        await visit.execute(PauseScheduleArgs(namespace=found.namespace, name=found.name, reason=reason))
-        return Said(
-            f"{found.name} is paused.", undo=visit.url("schedule/resume", name=found.name, back=visit.back)
-        )
-
+    said = Said(
+        f"{found.name} is paused.", undo=visit.url("schedule/resume", name=found.name, back=visit.back)
+    )
+    act = visit.act(PauseScheduleArgs(namespace=found.namespace, name=found.name), said)
     text = "Times that pass during the pause are not made up for."
     return Dialog(title=f"Pause {found.name}?", text=text, button="Pause", act=act)
 
@@ -59,13 +52,10 @@ async def pause(visit: Visit) -> Dialog:
 async def resume(visit: Visit) -> Dialog:
     """End the pause of a schedule."""
     found = await _named(visit)
-
-    async def act(reason: str) -> Said:
-        await visit.execute(ResumeScheduleArgs(namespace=found.namespace, name=found.name, reason=reason))
-        return Said(
-            f"{found.name} is resumed.", undo=visit.url("schedule/pause", name=found.name, back=visit.back)
-        )
-
+    said = Said(
+        f"{found.name} is resumed.", undo=visit.url("schedule/pause", name=found.name, back=visit.back)
+    )
+    act = visit.act(ResumeScheduleArgs(namespace=found.namespace, name=found.name), said)
     return Dialog(
         title=f"Resume {found.name}?", text="It runs again from its next time on.", button="Resume", act=act
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import inspect
 import re
+from collections.abc import Awaitable, Callable
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import parse_qsl, quote, urlencode
@@ -99,6 +100,15 @@ class Visit(Call):
                 404, "It is in another namespace, was removed after its retention, or never existed."
             )
         return found
+
+    def act(self, command: Command[R], said: Said | Callable[[R], Said]) -> Callable[[str], Awaitable[Said]]:
+        """The usual act of a dialog: carry out a command with the reason given, and say what came of it."""
+
+        async def act(reason: str) -> Said:
+            outcome = await self.execute(msgspec.structs.replace(command, reason=reason))
+            return said if isinstance(said, Said) else said(outcome)
+
+        return act
 
     def forget_reads(self) -> None:
         """Let ``read`` ask again. A stream does so each time it compares."""
