@@ -238,3 +238,13 @@ def test_a_policy_that_was_changed_after_it_passed_is_refused():
     command.policy.limits["tokens"] = -1
     with pytest.raises(InvalidInput, match=r"policy\.limits"):
         check(command)
+
+
+def test_many_entries_that_were_changed_after_they_passed_are_refused():
+    versions = {f"kind-{number}": 1 for number in range(20)}
+    worker = {"worker_id": "w", "worker_instance_id": "i", "lease_ttl_ms": 30_000}
+    command = c.ClaimBatchArgs(lanes=("a",), versions=versions, **worker)
+    check(command)
+    versions["kind-7"] = True
+    with pytest.raises(InvalidInput, match="kind-7"):
+        check(command)
