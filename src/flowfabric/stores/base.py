@@ -24,7 +24,7 @@ from flowfabric.core.indexes import ELIGIBLE
 from flowfabric.core.records import decode_record
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Awaitable, Collection, Iterable
 
     from flowfabric.core.events import Event, Family, StoredEvent
     from flowfabric.core.indexes import IndexRow
@@ -306,6 +306,15 @@ async def take_by_reading(store: Store, takes: list[Take]) -> list[Taken]:
     reads = [store.read_index(ELIGIBLE, take.scope, after=take.after, limit=take.limit) for take in takes]
     found = [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads)
     return [Taken(rows, [], contended=0) for rows in found]
+
+
+async def take_beside(commit: Commit, writing: Awaitable[int], taking: Awaitable[list[Taken]]) -> int:
+    """Write a commit while its takes are read. If only they fail, the next claim reads, and reports."""
+    version, taken = await asyncio.gather(writing, taking, return_exceptions=True)
+    if isinstance(version, BaseException):
+        raise version
+    commit.taken = [] if isinstance(taken, BaseException) else taken
+    return version
 
 
 def loaded_row(key: Key, version: int = 0, data: bytes | None = None) -> tuple[Key, int, Record | None]:

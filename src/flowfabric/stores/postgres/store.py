@@ -20,7 +20,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.core.work import Frame
-from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned
+from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned, take_beside
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
@@ -281,17 +281,8 @@ class PostgresStore(PackedLog):
     async def commit(self, commit: Commit) -> int:
         if not commit.takes:
             return await self._write(commit)
-        # Beside the commit and not in it: sending a long answer to a client that is stopped would hold the
-        # lock.
-        number, taken = await asyncio.gather(
-            self._write(commit), self.take(commit.takes), return_exceptions=True
-        )
-        if isinstance(number, BaseException):
-            raise number
-        commit.taken = (
-            [] if isinstance(taken, BaseException) else taken
-        )  # then the next claim reads, and reports
-        return number
+        # Not in the commit: sending a long answer to a client that is stopped would hold the lock.
+        return await take_beside(commit, self._write(commit), self.take(commit.takes))
 
     async def _write(self, commit: Commit) -> int:
         changes = self._open_changes()

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from flowfabric import errors
 from flowfabric.core.indexes import ELIGIBLE
-from flowfabric.core.records import Execution, Payload, key_for
-from flowfabric.stores.base import RESERVED_MS, SMALL_BYTES_MAX, Take, Taken
+from flowfabric.core.records import Execution, Key, Payload, Record, key_for
+from flowfabric.stores.base import RESERVED_MS, SMALL_BYTES_MAX, RecordStore, Take, Taken
 from flowfabric.stores.valkey.keys import row_member, row_of, row_range
 from flowfabric.stores.valkey.library import library
 from flowfabric.stores.valkey.records import loaded_row
@@ -35,13 +36,15 @@ def taken(reply: list[Any]) -> Taken:
     return found
 
 
-async def take_from_shards(client: Client, shards: Shards, takes: list[Take]) -> list[Taken]:
+async def take_from_shards(
+    store: RecordStore, client: Client, shards: Shards, takes: list[Take]
+) -> list[Taken]:
     """Merge what all shards have, and then reserve in each its part of the first rows.
 
-    No records come along: a function of a cluster should touch only keys that it was given.
+    The records are read afterwards: a function of a cluster should touch only keys that it was given.
     """
 
-    async def merged(take: Take) -> Taken:
+    async def merged(take: Take, records: int) -> Taken:
         looking = take._replace(reserves=False)
         replies = await client.read_each([(shard.slot, take_call(shard, looking)) for shard in shards.all])
         rows = _first_rows(replies, take.limit)
@@ -51,9 +54,32 @@ async def take_from_shards(client: Client, shards: Shards, takes: list[Take]) ->
             calls = [(shard.slot, take_call(shard, take._replace(limit=count))) for shard, count in parts]
             reserved = _first_rows(await client.read_each(calls), take.limit)
             rows = reserved if len(reserved) == take.limit else rows  # fewer would say that there is no more
-        return Taken([row_of(row) for row in rows], [], max(reply[0] for reply in replies))
+        found = Taken([row_of(row) for row in rows], [], max(reply[0] for reply in replies))
+        if members := [member for _, member in found.rows[:records]]:
+            with suppress(errors.StoreCorrupt):  # its claim will say so, and fail no other
+                found.records.extend(await _records(store, client, shards, members))
+        return found
 
-    return await asyncio.gather(*(merged(take._replace(records=0)) for take in takes))
+    return await asyncio.gather(*(merged(take._replace(records=0), take.records) for take in takes))
+
+
+async def _records(
+    store: RecordStore, client: Client, shards: Shards, members: list[str]
+) -> list[tuple[Key, int, Record | None]]:
+    """Executions and their small inputs. Loading the former reads the clocks of their shards."""
+    inputs = {key_for(Payload, member): shards.of(member) for member in members}
+    loaded, stored = await asyncio.gather(
+        store.load([key_for(Execution, member) for member in members]),
+        client.read_each(
+            [
+                (shard.slot, ("GETRANGE", shard.record(key), 0, SMALL_BYTES_MAX))
+                for key, shard in inputs.items()
+            ]
+        ),
+    )
+    pairs = zip(inputs, stored, strict=True)
+    small = [loaded_row(key, data) for key, data in pairs if 0 < len(data) <= SMALL_BYTES_MAX]
+    return [*loaded.rows, *small]
 
 
 def _first_rows(replies: list[Any], limit: int) -> list[bytes]:

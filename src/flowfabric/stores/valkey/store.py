@@ -22,7 +22,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.core.records import RECORD_TYPES, kind_of
-from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned
+from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned, take_beside
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
@@ -82,6 +82,7 @@ class ValkeyStore(PackedLog):
         self._changes: Changes | None = None
         self._outboxes: Outboxes | None = None
         self._mark_ms = 0
+        self._comparing: dict[frozenset[Key], asyncio.Task[Loaded]] = {}
         self._opening = False
 
     # Opening and closing
@@ -110,6 +111,7 @@ class ValkeyStore(PackedLog):
         await changes.open()
         self.statistics = Statistics()
         self._mark_ms = 0
+        self._comparing = {}
         self._outboxes = Outboxes(self._client, self._shards, changes.notices.format({}))
         self._outboxes.mark_unverified(self._shards.all)
         self._changes = changes
@@ -135,13 +137,16 @@ class ValkeyStore(PackedLog):
     def _now(self, read: Iterable[list[Any]]) -> int:
         """The time by what some shards answered to the commands that read the clock.
 
-        Each server has a clock of its own, so what this process has committed anywhere counts too.
+        Each server has a clock of its own, so what this process has read or committed anywhere counts too: it
+        may decide about such a record later without reading its shard again.
         """
         states = [records.state_of(fields, time) for *_, fields, time in read]
         mark_ms = max(self._mark_ms, *(state.mark_ms for state in states))
         latest = max(states, key=_clock_of)
         self._server_time.update(mark_ms, latest.clock_offset_ms, latest.clock_ms)
-        return self.clock.read(mark_ms, latest.clock_offset_ms, server_ms=latest.clock_ms)
+        now = self.clock.read(mark_ms, latest.clock_offset_ms, server_ms=latest.clock_ms)
+        self._mark_ms = min(mark_ms, now)
+        return now
 
     async def load(self, keys: Iterable[Key]) -> Loaded:
         wanted: dict[int, list[Key]] = {}
@@ -217,7 +222,7 @@ class ValkeyStore(PackedLog):
             return list(
                 map(queues.taken, await self._read(home, *(queues.take_call(home, one) for one in takes)))
             )
-        return await queues.take_from_shards(self._client, self._shards, takes)
+        return await queues.take_from_shards(self, self._client, self._shards, takes)
 
     async def list_keys(self, prefix: Key, *, after: Key | None = None, limit: int = 100) -> list[Key]:
         kinds = (
@@ -341,6 +346,12 @@ class ValkeyStore(PackedLog):
         return 0 if self._shards.are_one else self._shards.of_record(key).shard
 
     async def commit(self, commit: Commit) -> int | None:
+        if commit.takes and (self.settings.cluster or not self._shards.are_one):
+            writing = self._write(msgspec.structs.replace(commit, takes=[]))
+            return await take_beside(commit, writing, self.take(commit.takes))
+        return await self._write(commit)
+
+    async def _write(self, commit: Commit) -> int:
         changes = self._open_changes()
         shard = self._shard_of(commit)
         home = self._shards.are_one
@@ -349,7 +360,7 @@ class ValkeyStore(PackedLog):
         function, keys, arguments = records.commit_call(
             commit, shard, self.settings, self.clock, changes.notices.format(new_work(commit)), logs=home
         )
-        takes = [queues.take_call(shard, one) for one in commit.takes if home and not self.settings.cluster]
+        takes = [queues.take_call(shard, one) for one in commit.takes]
         wait = waiting(self.settings)
         [done, *answer], *replies = await self._client.invoke(
             shard.slot, function, keys, arguments, *wait, optional=takes
@@ -361,15 +372,13 @@ class ValkeyStore(PackedLog):
         self.statistics.commits += 1
         changes.committed()
         mark_ms, offset_ms, clock_ms, version, outbox_position = (int(number) for number in answer)
-        self._mark_ms = self.clock.read(mark_ms, offset_ms, server_ms=clock_ms)
+        self._mark_ms = self.clock.read(max(mark_ms, self._mark_ms), offset_ms, server_ms=clock_ms)
         self._server_time.update(self._mark_ms, offset_ms, clock_ms)
         if commit.events:
             self._open_outboxes().note(shard, outbox_position)
         require_confirmed(replies[: len(wait)], self.settings)
         commit.taken = list(map(queues.taken, replies[len(wait) :]))
-        # With several shards there is no version to tell: who loads nothing reads no shard's clock, and
-        # what is decided about one shard has to follow the clock of that one.
-        return version if home else None
+        return version
 
     def _shard_of(self, commit: Commit) -> Keys:
         """The only shard that a commit changes."""
@@ -391,13 +400,23 @@ class ValkeyStore(PackedLog):
         elsewhere = {key: version for key, version in commit.relied_on if self.place_of(key) != shard.shard}
         if not elsewhere:
             return commit
-        found = (await self.load(elsewhere)).rows
+        keys = frozenset(elsewhere)
+        if keys not in self._comparing:  # the commits of a batch in all shards rest on the same lane
+            self._comparing[keys] = asyncio.create_task(self._load_shared(keys))
+        found = (await asyncio.shield(self._comparing[keys])).rows
         changed = frozenset(key for key, version, _ in found if version != elsewhere[key])
         if changed:
             self.statistics.conflicts += 1
             raise Conflict(changed)
         here = [(key, version) for key, version in commit.relied_on if key not in elsewhere]
         return msgspec.structs.replace(commit, relied_on=here)
+
+    async def _load_shared(self, keys: frozenset[Key]) -> Loaded:
+        try:
+            await asyncio.sleep(0)
+        finally:
+            del self._comparing[keys]  # whoever comes later needs a read that begins later
+        return await self.load(keys)
 
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
         home = self._shards.home
