@@ -108,6 +108,15 @@ async def test_nothing_runs_of_a_submission_that_was_not_committed(start):
     assert await ran(ff) == [2]
 
 
+async def test_a_claim_whose_reply_was_lost_does_not_wait_for_its_lease_to_lapse(start):
+    store = FaultyStore(MemoryStore())
+    ff = await start(store)
+    store.lost_replies = 1
+    with pytest.raises(errors.StoreUnreachable):
+        await ff.submit("job", 1)
+    assert await ran(ff) == [1]
+
+
 async def test_a_conflict_repeats_the_submission_and_its_claim(start):
     store = FaultyStore(MemoryStore())
     ff = await start(store)

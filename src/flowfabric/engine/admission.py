@@ -49,12 +49,12 @@ async def claim_admitted(
 
     A fault while asking is the answer to the claim: nothing is claimed that was not admitted.
     """
-    answers = await engine.execute_many(commands, namespace=envelope.namespace)
+    answers = await _claim(engine, commands, envelope)
     unasked = [place for place, answer in enumerate(answers) if isinstance(answer, errors.AdmissionMissing)]
     if unasked:
         asking, again = [_question(answers[at]) for at in unasked], [commands[at] for at in unasked]
         admissions = await engine.execute_many(asking, namespace=envelope.namespace)
-        claimed = await engine.execute_many(again, namespace=envelope.namespace)
+        claimed = await _claim(engine, again, envelope)
         for place, admission, answer in zip(unasked, admissions, claimed, strict=True):
             answers[place] = admission if isinstance(admission, Exception) else answer
     refused = [
@@ -64,6 +64,22 @@ async def claim_admitted(
     ]
     if refused:
         await block_for_headroom(engine, refused, envelope)
+    return answers
+
+
+async def _claim(
+    engine: Context, commands: Sequence[ClaimCandidateArgs], envelope: Envelope
+) -> list[ClaimCandidateResult | Exception]:
+    """Ask once more where the reply was lost, or work that was claimed would wait for its lease to lapse."""
+
+    async def ask(asked: Sequence[ClaimCandidateArgs]) -> list[ClaimCandidateResult | Exception]:
+        request_ids = [command.lease_id for command in asked]
+        return await engine.execute_many(asked, request_ids=request_ids, namespace=envelope.namespace)
+
+    answers = await ask(commands)
+    if lost := [at for at, answer in enumerate(answers) if type(answer) is errors.StoreUnreachable]:
+        for at, answer in zip(lost, await ask([commands[at] for at in lost]), strict=True):
+            answers[at] = answer
     return answers
 
 
