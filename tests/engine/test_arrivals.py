@@ -86,6 +86,16 @@ async def test_more_work_than_a_notice_names_is_found(start, kind, tmp_path):
     assert sorted(await ran(ff, len(numbers))) == numbers
 
 
+async def test_a_process_that_stops_right_after_submitting_still_names_its_work(start, tmp_path, monkeypatch):
+    monkeypatch.setattr("flowfabric.stores.postgres.changes.NOTIFY_MS", 300)
+    ff, client = [await start(schemas.store(str(tmp_path)), works=works) for works in (True, False)]
+    await client.submit("job", 1)
+    assert await ran(ff) == [1]
+    await client.submit("job", 2)
+    await client.stop()
+    assert await ran(ff) == [2]
+
+
 async def test_more_work_than_is_followed_is_found(start):
     ff, numbers = await start(MemoryStore()), list(range(2 * arrivals.WAITING_MAX))
     await ff.submit_many("job", numbers)

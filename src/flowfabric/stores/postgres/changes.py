@@ -72,7 +72,9 @@ class Changes:
             raise
 
     async def close(self) -> None:
-        """Stop listening. What was not told yet is told by the counter."""
+        """Send the last notice, without which workers would wait for their poll, and stop listening."""
+        if self._notifying is not None:
+            await asyncio.wait([self._notifying], timeout=CLOSE_TIMEOUT_S)
         tasks = [task for task in (self._notifying, self._mending) if task is not None]
         for task in tasks:
             task.cancel()
