@@ -92,8 +92,8 @@ def stored(work: Work, record_type: type[AnyRecord], identity: str) -> AnyRecord
 
 def stored_all(work: Work, record_type: type[AnyRecord], identities: list[str]) -> list[AnyRecord]:
     """The same for several, which are loaded together."""
-    work.load(*[key_for(record_type, identity) for identity in identities])
-    return [stored(work, record_type, identity) for identity in identities]
+    found = zip(identities, work.read_all(record_type, identities), strict=True)
+    return [record or stored(work, record_type, identity) for identity, record in found]
 
 
 def flow_state(flow: Flow, progress: FlowProgress) -> str:
