@@ -11,6 +11,9 @@ from flowfabric.contracts.ids import ExecutionId, flow_partition, lane_partition
 from flowfabric.contracts.partitions import FLOW_PARTITIONS
 from flowfabric.contracts.suspensions import FreshWaitpoint
 
+STICKY_IDS: Final = 32
+STICKY_S: Final = 0.05
+"""How many submissions share a partition, and for how long: a retry should not meet the same shard."""
 MINTED_AT_ONCE: Final = 256
 
 _FORM: Final = "xxxxxxxx-xxxx-4xxx-vxxx-xxxxxxxxxxxx "
@@ -70,6 +73,25 @@ def new_execution_id(
     elif partition is None:
         partition = _choose_partition(own, lane, flow_id, partitions)
     return f"{{fp:{partition}}}:{own}"
+
+
+class StickyPartition:
+    """Keeps submissions that follow each other closely in one partition, and then picks another.
+
+    Neighbours in a queue are claimed and completed together, and a cluster needs a commit for each shard.
+    """
+
+    def __init__(self) -> None:
+        self._partition = self._left = 0
+        self._until = 0.0
+
+    def next(self) -> int:
+        """The partition of the next submission."""
+        if self._left <= 0 or time.monotonic() >= self._until:
+            self._partition = int.from_bytes(os.urandom(4)) % FLOW_PARTITIONS
+            self._left, self._until = STICKY_IDS, time.monotonic() + STICKY_S
+        self._left -= 1
+        return self._partition
 
 
 def deterministic_execution_id(
