@@ -550,3 +550,14 @@ class TestKeys:
             assert (await bed.execute(again)).execution_id == args.execution_id
             await bed.advance(RESERVATION_GRACE_MS)
             assert (await bed.get(Reservation, place)).confirmed
+
+
+async def test_the_time_is_never_before_what_was_read_of_a_shard_whose_clock_is_ahead(open_store):
+    writer, reader = await open_store(shards=SHARDS), await open_store(shards=SHARDS)
+    record, ahead = counter(tag=tagged(1)), writer._shards.all[1]
+    await writer._client.write(ahead.slot, ("HSET", ahead.state, "clock_offset_ms", 30_000))
+    written_at = (await writer.load([record.key])).now
+    await writer.commit(creation(record))
+    await reader.load([record.key])
+    await reader.commit(creation(counter(tag=tagged(2))))
+    assert (await reader.load([])).now >= written_at

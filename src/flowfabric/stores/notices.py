@@ -15,6 +15,8 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.indexes import ELIGIBLE, LANES
+from flowfabric.core.records import Payload
+from flowfabric.stores.base import SMALL_BYTES_MAX
 
 if TYPE_CHECKING:
     from flowfabric.stores.base import Commit
@@ -67,6 +69,9 @@ def new_work(commit: Commit) -> NewWork:
     rows = [row for row in commit.rows_added if row[0] in (ELIGIBLE, LANES)]
     if len(rows) > NAMED_MAX or any(row[0] == LANES for row in rows):
         return None
+    records = [change.record for change in commit.changes] if rows else []
+    if any(type(record) is Payload and len(record.data) > SMALL_BYTES_MAX for record in records):
+        return None  # every idle process would load it, and none would cache it
     return {member: queue_digest(scope) for _, scope, _, member in rows}
 
 
