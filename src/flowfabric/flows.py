@@ -480,10 +480,10 @@ class FlowRun:
             return await self._results()
 
     async def _failures(self, view: FlowSnapshot) -> str:
-        """Which members have failed, and why; what they skipped comes of that. Or else what was cancelled."""
+        """Which members have failed, and why. Or else which were cancelled, or stay skipped after a replay."""
         names = {run.execution_id: name for name, run in (self._members or {}).items()}
         wanted = [state for state in (PublicState.FAILED, PublicState.EXPIRED) if view.outcomes.get(state)]
-        wanted = wanted or [PublicState.CANCELLED]
+        wanted = wanted or [PublicState.CANCELLED if view.outcomes.get("cancelled") else PublicState.SKIPPED]
         count = sum(view.outcomes.get(state, 0) for state in wanted)
         told: list[str] = []
         async for member in self.members():

@@ -136,6 +136,24 @@ class TestRunning:
         assert failure.value.details == {"flow_id": run.flow_id, "failed": "1", "skipped": "1"}
         assert "'broken' failed: flowfabric.outcomes.Fatal: no such luck" in str(failure.value)
 
+    async def test_a_failed_flow_names_what_stays_skipped_after_a_replay(self, handled: FlowFabric) -> None:
+        faults = [Fatal("once")]
+
+        @handled.handler
+        async def flaky() -> None:
+            if faults:
+                raise faults.pop()
+
+        flow = handled.flow("sums")
+        flow.add("total", after=flow.add(flaky))
+        async with working(handled):
+            run = await handled.submit_flow(flow)
+            await run.wait()
+            await run.member("flaky").replay()
+            await run.member("flaky").result(timeout=60)
+            with pytest.raises(FlowRunFailed, match="'total' skipped"):
+                await run.result(timeout=60)
+
     async def test_a_failed_flow_names_the_first_members_that_failed(self, handled: FlowFabric) -> None:
         flow = handled.flow("sums")
         for place in range(5):
