@@ -44,6 +44,7 @@ SUMMARY_ONLY = {"Bed", "EngineHarness", "SyncSimulation", "SyncTask"}
 INTRODUCTION = """# Python API
 
 `flowfabric.sync` has the same classes with blocking methods: leave out `await` and `async`.
+Its worker is run by `ff.run_worker()`, not by a `with` block.
 The exceptions of `flowfabric.errors` are listed under [errors](errors.md).
 The commands of `flowfabric.contracts` are listed under [operations](operations.md)."""
 
