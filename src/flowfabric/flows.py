@@ -480,7 +480,7 @@ class FlowRun:
             return await self._results()
 
     async def _failures(self, view: FlowSnapshot) -> str:
-        """Which members have failed, and why. Or else which were cancelled, or stay skipped after a replay."""
+        """Which members have failed, and why. Or else which were cancelled, or are still skipped."""
         names = {run.execution_id: name for name, run in (self._members or {}).items()}
         wanted = [state for state in (PublicState.FAILED, PublicState.EXPIRED) if view.outcomes.get(state)]
         wanted = wanted or [PublicState.CANCELLED if view.outcomes.get("cancelled") else PublicState.SKIPPED]
