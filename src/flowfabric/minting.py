@@ -75,7 +75,7 @@ def new_execution_id(
     return f"{{fp:{partition}}}:{own}"
 
 
-class StickyPartition:
+class StickyIds:
     """Keeps submissions that follow each other closely in one partition, and then picks another.
 
     Neighbours in a queue are claimed and completed together, and a cluster needs a commit for each shard.
@@ -85,13 +85,15 @@ class StickyPartition:
         self._partition = self._left = 0
         self._until = 0.0
 
-    def next(self) -> int:
-        """The partition of the next submission."""
+    def mint(self, quota_key: str | None) -> ExecutionId:
+        """The id of the next submission. A quota key has a partition of its own."""
+        if quota_key:
+            return new_execution_id(quota_key=quota_key)
         if self._left <= 0 or time.monotonic() >= self._until:
             self._partition = int.from_bytes(os.urandom(4)) % FLOW_PARTITIONS
             self._left, self._until = STICKY_IDS, time.monotonic() + STICKY_S
         self._left -= 1
-        return self._partition
+        return new_execution_id(partition=self._partition)
 
 
 def deterministic_execution_id(

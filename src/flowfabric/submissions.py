@@ -15,7 +15,7 @@ from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecution
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.handlers import Handler, require_handler
-from flowfabric.minting import StickyPartition, new_execution_id
+from flowfabric.minting import StickyIds
 from flowfabric.run import Run
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 EARLY: Final = ("routing_requirements", "signal_schemas", "timeout_policy", "budget_ids", "quota_policy_id")
 """The parts of a handler's policy that count from the submission on."""
 
-_partitions = StickyPartition()
+_ids = StickyIds()
 
 
 class SubmitOptions(TypedDict, total=False):
@@ -138,11 +138,8 @@ class Submissions:
                 quota_key = known.quota_key_of(payload, encoding)
             if known is not None and quota_key and (policy is None or policy.quota_policy_id is None):
                 raise refusal("quota_key", quota_key, "given together with a quota, here or at the handler")
-            minted = new_execution_id(
-                quota_key=quota_key, partition=None if quota_key else _partitions.next()
-            )
             command = CreateExecutionArgs(
-                execution_id=minted if execution_id is None else execution_id,
+                execution_id=_ids.mint(quota_key) if execution_id is None else execution_id,
                 namespace=self.namespace,
                 lane_id=options.get("lane") or (known.lane if known else "default"),
                 execution_kind=handler if isinstance(handler, str) else handler.kind,

@@ -86,7 +86,7 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
     has_skipped_head = bool(behind)
     claims: list[ClaimedWork] = []
     faults: list[Exception] = []
-    offered = lost = losses = 0
+    offered = gone = losses = 0
     try:
         for _ in range(PAGES_MAX):
             if behind:
@@ -101,7 +101,7 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
             offered += len(page)
             refusals = await _claim_page(engine, page, args, envelope, claims)
             faults += [one for one in refusals if isinstance(one, errors.StoreCorrupt)]
-            lost += sum(isinstance(one, errors.ExecutionNotEligible) for one in refusals)
+            gone += sum(isinstance(one, errors.ExecutionNotEligible) for one in refusals)
             losses = losses + 1 if any(isinstance(one, LOST) for one in refusals) else 0
             if losses:
                 await planner.back_off(losses if has_more and not claims else 1)
@@ -120,8 +120,8 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
     finally:
         if offered > len(claims):
             plan.snapshot = None  # it lacks what was passed over, and may be outdated in more than that
-        if offered > len(claims) + lost:
-            plan.backlog.forget()
+        if offered > len(claims) + gone:
+            plan.backlog.forget()  # it lacks something that may still be claimable
         while plan.left_to_others:
             engine.notifier.publish_later(claimable_topic(*plan.left_to_others.pop()), RESERVED_MS)
     if faults and not claims:
@@ -132,6 +132,7 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
 
 
 def _plan_of(engine: Context, args: ClaimBatchArgs, envelope: Envelope) -> Plan:
+    """The worker's plan. After its poll, or a wake-up that named no work, the queues are read again."""
     offers = frozenset(args.worker_capabilities), frozenset(args.kinds), tuple(args.versions.items())
     listener = engine.notifier.workers.get(args.worker_instance_id)
     plan = engine.planner.plan(envelope.namespace, tuple(args.lanes), *offers, listens=listener is not None)
