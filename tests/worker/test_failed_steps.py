@@ -12,7 +12,7 @@ from flowfabric import FixedBackoff, Retry
 from flowfabric.contracts.executions import ReplayExecutionArgs
 from flowfabric.errors import BudgetExceeded
 from flowfabric.task import SyncTask, Task
-from flowfabric.task.failures import error_of, failure_of
+from flowfabric.task.exceptions import error_of, failure_of
 from tests.worker.stage import run_once
 
 AT_ONCE = FixedBackoff(delay_ms=0)

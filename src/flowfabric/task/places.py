@@ -49,7 +49,8 @@ from flowfabric.leased import Window
 from flowfabric.task.child_groups import Children
 from flowfabric.task.compensations import Compensations, park
 from flowfabric.task.failures import FailedStep, FailedSteps, OnCaught, Place, beside
-from flowfabric.task.steps import NO_OPTIONS, StepOptions, step_bytes, step_value
+from flowfabric.task.step_values import step_bytes, step_value
+from flowfabric.task.steps import NO_OPTIONS, StepOptions
 from flowfabric.task.versions import JournalGuard
 from flowfabric.task.waits import Wait, Waits
 

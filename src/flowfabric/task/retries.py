@@ -37,8 +37,10 @@ from flowfabric.contracts.policy import Backoff, FixedBackoff
 from flowfabric.core.journal_pointer import TRY
 from flowfabric.core.policies import retry_delay_ms
 from flowfabric.outcomes import Fatal, Retry
-from flowfabric.task.failures import Place, beside, leaves, summary
-from flowfabric.task.steps import DEFAULT_BACKOFF, StepOptions, return_type
+from flowfabric.task.exceptions import summary
+from flowfabric.task.failures import Place, beside, leaves
+from flowfabric.task.step_values import return_type
+from flowfabric.task.steps import DEFAULT_BACKOFF, StepOptions
 
 if TYPE_CHECKING:
     import functools
@@ -60,7 +62,7 @@ async def run_step(
     task: Claimed, place: Place, call: functools.partial[Any], *, is_compensation: bool = False
 ) -> Any:
     """Return what a step has recorded; if nothing, try it and record its result first."""
-    returns = Any if is_compensation else return_type(call.func)
+    returns = Any if is_compensation else return_type(call)
     entry = task._entry(*place, JournalKind.STEP)
     if entry is None:
         task._require_recordable(*place, returns)

@@ -24,7 +24,8 @@ from flowfabric.branching.branches import (
 from flowfabric.branching.threads import run_branch_in_thread
 from flowfabric.contracts.journal import CompensationState, JournalKind
 from flowfabric.task.compensations import Compensation
-from flowfabric.task.failures import beside, summary
+from flowfabric.task.exceptions import summary
+from flowfabric.task.failures import beside
 from flowfabric.task.retries import run_step
 
 if TYPE_CHECKING:

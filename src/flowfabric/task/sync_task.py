@@ -27,7 +27,7 @@ from flowfabric.task.places import Claimed
 from flowfabric.task.reservations import Reservation
 from flowfabric.task.retries import Tries
 from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal
-from flowfabric.task.steps import return_type
+from flowfabric.task.step_values import return_type
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
