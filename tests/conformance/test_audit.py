@@ -369,6 +369,11 @@ async def a_signal_that_is_gone(bed):
     await change(bed, Execution, await of(bed, "eligible_signalled"), signal_count=2)
 
 
+@damage("waiters_are_listed")
+async def a_waiter_that_no_end_would_find(bed):
+    await change(bed, Execution, await of(bed, "suspended"), awaited_executions=(await bed.create(),))
+
+
 @damage("namespaces_agree")
 async def a_suspension_of_another_namespace(bed):
     execution_id = await of(bed, "suspended")

@@ -35,6 +35,7 @@ from flowfabric.core.rules.quotas import ADMISSION_GRACE_MS
 from flowfabric.testing.bed import LANE, TTL_MS
 from flowfabric.testing.conformance.admission import quota_creation
 from flowfabric.testing.conformance.budgets import budget_creation, reporting
+from flowfabric.testing.conformance.waiters import waiting_for
 from tests.engine.lost_calls import (
     STORES,
     claimed,
@@ -291,7 +292,19 @@ async def a_child_that_reserves_and_one_that_is_cancelled(caller):
     await completed(caller, child)
 
 
+async def waiting_for_an_execution_in_another_partition(caller):
+    waiter, awaited = (
+        await started(caller),
+        await started(caller, execution_id=caller.bed.new_execution_id(200)),
+    )
+    await caller.ask(waiting_for(caller.bed, waiter, awaited.execution_id))
+    await completed(caller, awaited)
+    await caller.pass_time(0)
+    await completed(caller, await claimed(caller, waiter.execution_id))
+
+
 SCENARIOS = [
+    waiting_for_an_execution_in_another_partition,
     a_child_that_reserves_and_one_that_is_cancelled,
     reporting_usage_side_by_side,
     reporting_usage_without_keys,

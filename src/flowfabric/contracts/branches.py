@@ -21,6 +21,7 @@ from flowfabric.contracts.ids import (
 )
 from flowfabric.contracts.journal import JournalEntry, Ordinal
 from flowfabric.contracts.limits import (
+    AWAITED_EXECUTIONS_MAX,
     BRANCH_WAITS_MAX,
     CHILDREN_MAX,
     SIGNALS_PER_EXECUTION_MAX,
@@ -72,6 +73,8 @@ class BranchesAnswered(Outcome, tag="Answered"):
     """The amounts that fit by now."""
     due: tuple[WaitpointId, ...] = ()
     """The queued waits whose signal or time has come. They end when they are asked for."""
+    executions: tuple[ExecutionId, ...] = ()
+    """The awaited executions that have ended, or that do not exist in the waiter's namespace."""
 
 
 class BranchesSuspended(Outcome, tag="Suspended"):
@@ -93,6 +96,9 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     child_groups: Annotated[tuple[Ordinal, ...], Meta(max_length=CHILDREN_MAX)] = ()
     """The groups of children that are waited for."""
     headroom: Annotated[tuple[HeadroomWait, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
+    executions: Annotated[tuple[ExecutionId, ...], Meta(max_length=AWAITED_EXECUTIONS_MAX)] = ()
+    """Other executions whose end is waited for. Retention keeps them until this execution ends, or is
+    suspended by this command again."""
     wake_at: TimestampMs | None = None
     """When the handler wants to go on at the latest, whatever comes."""
     reason_code: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL
@@ -103,8 +109,11 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
 
     def validate(self) -> None:
         """Check the conditions, which need no clock."""
-        if not (self.waits or self.child_groups or self.headroom):
+        if not (self.waits or self.child_groups or self.headroom or self.executions):
             raise InvalidInput(field="waits", value="()", rule="something to wait for")
+        if self.execution_id in self.executions:
+            rule = "other executions: one that waits for its own end would wait for ever"
+            raise InvalidInput(field="executions", value=self.execution_id, rule=rule)
         for wait in self.waits:
             check_matchers(wait.resume_condition)
             validate_composite(wait.resume_condition)

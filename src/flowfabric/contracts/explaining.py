@@ -23,6 +23,7 @@ class WaitingReason(Word):
     LANE_NOT_OPEN = "lane_not_open"
     UPSTREAMS_OPEN = "upstreams_open"
     CHILDREN_OPEN = "children_open"
+    EXECUTIONS_OPEN = "executions_open"
     SIBLINGS_FIRST = "siblings_first"
     NOT_DUE = "not_due"
     BUDGET_EXHAUSTED = "budget_exhausted"

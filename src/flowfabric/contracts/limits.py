@@ -71,6 +71,8 @@ CHILDREN_PER_COMMIT = 50
 CHILD_DEPTH_MAX = 100
 BRANCH_WAITS_MAX = 128
 """How many waits of one handler are open at once. Those beyond it open when others are over."""
+AWAITED_EXECUTIONS_MAX = 1_000
+"""For how many executions that are not its children a handler waits at once."""
 MAX_COMPOSITE_DEPTH: Final = 4
 
 RETRIES_DEFAULT = 3

@@ -369,6 +369,15 @@ def _signals_without_gaps(held: Held) -> Iterator[str]:
         yield f"{held.execution.signal_count} signals; missing or too many: {sorted(wrong)[:10]}"
 
 
+def _waiters_are_listed(held: Held) -> Iterator[str]:
+    """An execution is in the index of waiters for all that it waits for, and only an end wakes waiters."""
+    execution = held.execution
+    if unlisted := set(execution.awaited_executions) - set(execution.retained_executions):
+        yield f"nothing wakes it when {sorted(unlisted)[:3]} end"
+    if execution.waiters_due_at is not None and execution.phase is not LifecyclePhase.TERMINAL:
+        yield f"its waiters are to be woken although it is {execution.phase}"
+
+
 def _namespaces_agree(held: Held) -> Iterator[str]:
     own = held.execution.namespace
     if held.suspension is not None and held.suspension.namespace != own:
@@ -394,6 +403,7 @@ INVARIANTS: Final[dict[str, Callable[[Held], Iterable[str]]]] = {
     "waitpoints_match": _waitpoints_match,
     "resume_has_a_cause": _resume_has_a_cause,
     "signals_without_gaps": _signals_without_gaps,
+    "waiters_are_listed": _waiters_are_listed,
     "namespaces_agree": _namespaces_agree,
 }
 """What holds for one execution, by name."""

@@ -186,6 +186,34 @@ class DeliverMessageArgs(Command[Settled]):
     message_id: str
 
 
+class FlagAwaitedArgs(Command[Settled]):
+    """Note on an execution that another one is about to wait for its end."""
+
+    execution_id: ExecutionId
+
+
+class WakeWaitersArgs(Command[Settled]):
+    """Wake the executions that wait for one that has ended."""
+
+    ended_id: ExecutionId
+    first_page_only: bool = False
+
+
+class WakeWaiterArgs(Command[Settled]):
+    """Wake one of them: a step of ``WakeWaitersArgs``."""
+
+    execution_id: ExecutionId
+    ended_id: ExecutionId
+
+
+class SettleWaitersArgs(Command[Settled]):
+    """Record that all waiters of an execution were woken."""
+
+    execution_id: ExecutionId
+    generation: int
+    """How often it had been replayed before they were read."""
+
+
 class RetentionSettled(Outcome, tag="Settled"):
     """It was ``removed``, or is being removed (``removing``), is ``kept``, or was ``gone`` before."""
 
@@ -212,8 +240,8 @@ class RemoveExecutionArgs(Command[RetentionSettled]):
     keys: tuple[str, ...] = ()
     last: bool = False
     """True if these, with its own, are the last records it has."""
-    is_tree_open: bool | None = None
-    """Whether any of its descendants has not ended; None if nobody has looked."""
+    is_needed: bool | None = None
+    """Whether it has waiters, or its limits bound a descendant that has not ended; None if nobody looked."""
 
 
 class TrimFlowArgs(Command[RetentionSettled]):

@@ -247,6 +247,9 @@ def _suspended(facts: Facts) -> Reason:
         wanted = " and ".join(map(_unmet_words, unmet[:NAMES_SHOWN_MAX]))
     if facts.child_groups:
         wanted += f", or for {_open_children(facts)[0]}"
+    if awaited := facts.execution.awaited_executions:
+        wanted += f", or for the end of {_first_ids(awaited)}"
+        details["executions"] = awaited[:NAMES_SHOWN_MAX]
     kept = () if facts.mailbox is None else tuple(signal.signal_name for signal in facts.mailbox.buffered)
     others = ", ".join(map(repr, dict.fromkeys(kept[:NAMES_SHOWN_MAX])))
     came = f" What has come is not waited for: {others}." if others else ""
@@ -273,6 +276,8 @@ def _asking(facts: Facts, asked: list[Question], details: dict[str, Detail]) -> 
     for waitpoint in facts.waitpoints:
         if waitpoint.question is None:
             missing += [f"the signal {name!r}" for name in waitpoint.required_signal_names]
+    if awaited := facts.execution.awaited_executions:
+        missing.append(f"the end of {_first_ids(awaited)}")
     deadline = min((one.deadline for one in asked if one.deadline is not None), default=None)
     ends = "" if deadline is None else f" Time is up at {shown_time(deadline)}."
     return Reason(
@@ -420,10 +425,7 @@ def _blocked(facts: Facts, blocker: Blocker) -> Reason:
         case BlockerKind.DEPENDENCIES:
             return _by_dependencies(facts)
         case BlockerKind.CHILDREN:
-            words, details["children"] = _open_children(facts)
-            code, sentence = WaitingReason.CHILDREN_OPEN, f"It waits for {words}."
-            instant = "" if until is None else f" It goes on at {shown_time(until)} in any case."
-            change = f"They end; have one of them explained to see what holds it up.{instant}"
+            return _by_other_executions(facts, blocker, details)
         case BlockerKind.SIBLINGS:
             code, sentence = WaitingReason.SIBLINGS_FIRST, f"It waits for its turn: {blocker.detail}."
             change, details["parent_id"] = "The children before it end.", execution.parent_id
@@ -451,7 +453,7 @@ def _blocked(facts: Facts, blocker: Blocker) -> Reason:
 def _by_dependencies(facts: Facts) -> Reason:
     upstreams = tuple(dict.fromkeys(edge.upstream_execution_id for edge in facts.open_edges))
     needed = facts.execution.unresolved_dependencies
-    shown = ", ".join(upstreams[:3]) + (" and others" if len(upstreams) > 3 else "")  # noqa: PLR2004
+    shown = _first_ids(upstreams)
     return Reason(
         WaitingReason.UPSTREAMS_OPEN,
         f"It waits for {needed} of {len(upstreams)} upstreams that have not ended to succeed: {shown}.",
@@ -465,14 +467,31 @@ def _by_dependencies(facts: Facts) -> Reason:
     )
 
 
+def _by_other_executions(facts: Facts, blocker: Blocker, details: dict[str, Detail]) -> Reason:
+    """A wait for children, for the end of other executions, or for both."""
+    code, wanted, until = WaitingReason.CHILDREN_OPEN, [], blocker.until_ms
+    if awaited := facts.execution.awaited_executions:
+        code, details["executions"] = WaitingReason.EXECUTIONS_OPEN, awaited[:NAMES_SHOWN_MAX]
+        wanted.append(f"the end of {_first_ids(awaited)}")
+    if facts.child_groups:
+        words, details["children"] = _open_children(facts)
+        wanted.append(words)
+    instant = "" if until is None else f" It goes on at {shown_time(until)} in any case."
+    change = f"They end; have one of them explained to see what holds it up.{instant}"
+    return Reason(code, f"It waits for {', or for '.join(wanted)}.", change, details)
+
+
+def _first_ids(execution_ids: tuple[str, ...]) -> str:
+    return ", ".join(execution_ids[:3]) + (" and others" if execution_ids[3:] else "")
+
+
 def _open_children(facts: Facts) -> tuple[str, tuple[str, ...]]:
     """The children that are waited for in words, and the ids of the first ones."""
     groups = facts.child_groups
     total, ended = sum(group.size for group in groups), sum(group.ended_count for group in groups)
     ids = (one.child_id(at) for one in groups for at in range(one.submitted) if not one.has_ended(at))
     children = tuple(islice(ids, NAMES_SHOWN_MAX))
-    shown = ", ".join(children[:3]) + (" and others" if children[3:] else "")
-    return f"{total - ended} of {total} children: {shown}", children
+    return f"{total - ended} of {total} children: {_first_ids(children)}", children
 
 
 def _key_usage(execution: Execution, quota: QuotaPolicyLimits) -> str:

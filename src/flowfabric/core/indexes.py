@@ -99,6 +99,8 @@ ANYBODY: Final = ""
 LANES: Final = "lanes"
 JOURNAL: Final = "journal"
 CHILDREN: Final = "children"
+WAITERS: Final = "waiters"
+"""Executions that wait for the end of another one or have yet to read it, by namespace and that one's id."""
 ATTACHED: Final = "attached"
 WAITING: Final = "waiting"
 WANTED: Final = "wanted"
@@ -136,6 +138,7 @@ DUE_RESERVATION: Final = "due_reservation"
 DUE_DEDUP: Final = "due_dedup"
 DUE_LIVE_FRAMES: Final = "due_live_frames"
 DUE_MESSAGE: Final = "due_message"
+DUE_WAITERS: Final = "due_waiters"
 DUE_MEMBER_CANCEL: Final = "due_member_cancel"
 DUE_BUDGET_RESET: Final = "due_budget_reset"
 DUE_LEDGER: Final = "due_ledger"
@@ -157,7 +160,7 @@ DUE_SCHEDULE: Final = "due_schedule"
 DUE_WORKER: Final = "due_worker"
 DUE_WORKER_DEATH: Final = "due_worker_death"
 
-OUTBOX: Final = frozenset({DUE_MESSAGE, DUE_MEMBER_CANCEL, DUE_PENDING_RELEASE, DUE_HEADROOM})
+OUTBOX: Final = frozenset({DUE_MESSAGE, DUE_MEMBER_CANCEL, DUE_PENDING_RELEASE, DUE_HEADROOM, DUE_WAITERS})
 """What is due in these is dispatched by whoever commits it; their duties only see to what is left."""
 
 PRIMARY: Final = frozenset({ELIGIBLE, DELAYED, BLOCKED, ACTIVE, SUSPENDED, TERMINAL})
@@ -173,6 +176,7 @@ NAMES: Final = PRIMARY | {
     LANES,
     JOURNAL,
     CHILDREN,
+    WAITERS,
     ATTACHED,
     WAITING,
     WANTED,
@@ -199,6 +203,7 @@ NAMES: Final = PRIMARY | {
     DUE_DEDUP,
     DUE_LIVE_FRAMES,
     DUE_MESSAGE,
+    DUE_WAITERS,
     DUE_MEMBER_CANCEL,
     DUE_BUDGET_RESET,
     DUE_LEDGER,
@@ -333,11 +338,13 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
         rows.add((CHILDREN, execution.parent.execution_id, execution.created_at, member))
     if execution.indexed and (execution.tags or execution.reason_id or execution.retry_count):
         rows |= _search_rows(execution)
-    for wanted in execution.awaited_headroom:
-        rows.add((WANTED, scope_of(wanted.budget_id, wanted.dimension), wanted.amount, member))
+    if execution.awaited_headroom or execution.retained_executions:
+        rows |= _awaiting_rows(execution)
     if phase is LifecyclePhase.TERMINAL:
         scope = lane + SEPARATOR + PUBLIC_OF_OUTCOME[execution.outcome]
         rows.add((TERMINAL, scope, execution.completed_at or 0, member))
+        if execution.waiters_due_at is not None:
+            rows.add((DUE_WAITERS, "", execution.waiters_due_at, member))
         return rows | _retention_rows(execution)
 
     # A suspended one has no row of its state here: its suspension knows the timeout, and has that.
@@ -352,6 +359,19 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
     if execution.policy is not None and execution.policy.budget_ids and execution.rollback is None:
         rows |= {(ATTACHED, found, execution.created_at, member) for found in execution.policy.budget_ids}
     return rows
+
+
+def _awaiting_rows(execution: Execution) -> set[IndexRow]:
+    """Where the execution is found when an amount that it waits for is freed, or an execution ends."""
+    member = execution.execution_id
+    rows: set[IndexRow] = {
+        (WANTED, scope_of(wanted.budget_id, wanted.dimension), wanted.amount, member)
+        for wanted in execution.awaited_headroom
+    }
+    return rows | {
+        (WAITERS, scope_of(execution.namespace, awaited), execution.created_at, member)
+        for awaited in execution.retained_executions
+    }
 
 
 def _search_rows(execution: Execution) -> set[IndexRow]:

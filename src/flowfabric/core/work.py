@@ -189,13 +189,19 @@ class Work:
             self._set.assume_absent(key)
         return self.read(record_type, identity)
 
-    def read_all(self, record_type: type[AnyRecord], identities: Iterable[str]) -> list[AnyRecord | None]:
-        """Records of one type, in the order asked for. All that are not loaded are loaded at once."""
+    def read_all(
+        self, record_type: type[AnyRecord], identities: Iterable[str], *, unchecked: bool = False
+    ) -> list[AnyRecord | None]:
+        """Records of one type, in the order asked for. All that are not loaded are loaded at once.
+
+        With ``unchecked`` the commit does not rest on them; see ``read_unchecked``.
+        """
+        read = self.read_unchecked if unchecked else self.read
         found: list[AnyRecord | None] = []
         missing: list[Key] = []
         for identity in identities:
             try:
-                found.append(self.read(record_type, identity))
+                found.append(read(record_type, identity))
             except Missing as one:
                 missing.extend(one.keys)
         if missing:

@@ -24,5 +24,6 @@ from flowfabric.engine import (
     search,
     spending,
     streams,
+    waiters,
     workers,
 )

@@ -19,13 +19,22 @@ from flowfabric.core.commands import (
     DeliverMessageArgs,
     ForgetPendingReleaseArgs,
     ReleaseBlockedWorkArgs,
+    WakeWaitersArgs,
 )
-from flowfabric.core.indexes import DUE_HEADROOM, DUE_MEMBER_CANCEL, DUE_MESSAGE, DUE_PENDING_RELEASE, OUTBOX
+from flowfabric.core.indexes import (
+    DUE_HEADROOM,
+    DUE_MEMBER_CANCEL,
+    DUE_MESSAGE,
+    DUE_PENDING_RELEASE,
+    DUE_WAITERS,
+    OUTBOX,
+)
 from flowfabric.core.records import Message
 from flowfabric.core.rules.transitions import CHANGED
 from flowfabric.core.work import Envelope
 from flowfabric.engine.headroom import release_blocked_work
 from flowfabric.engine.sizes import BATCH_MAX
+from flowfabric.engine.waiters import wake_waiters
 from flowfabric.stores.base import Store
 
 if TYPE_CHECKING:
@@ -79,11 +88,17 @@ def release_first_page(member: str) -> ReleaseBlockedWorkArgs:
     return ReleaseBlockedWorkArgs(subject=member, pages=1)
 
 
+def wake_first_page(member: str) -> WakeWaitersArgs:
+    """The command for the end of an execution that others wait for. One page; a duty does the rest."""
+    return WakeWaitersArgs(ended_id=member, first_page_only=True)
+
+
 DELIVERIES: Final[dict[str, Delivery]] = {
     DUE_MESSAGE: Delivery(deliver),
     DUE_MEMBER_CANCEL: Delivery(cancel_member),
     DUE_PENDING_RELEASE: Delivery(apply_pending_release, forget_pending_release),
     DUE_HEADROOM: Delivery(release_first_page, carry_out=release_blocked_work),
+    DUE_WAITERS: Delivery(wake_first_page, carry_out=wake_waiters),
 }
 
 

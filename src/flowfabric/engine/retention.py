@@ -37,12 +37,20 @@ from flowfabric.core.records import (
     kept_until,
     kind_of,
 )
-from flowfabric.core.rules.retention import KEPT, LOOK_AT_TREE, REMOVING, flow_due_at
+from flowfabric.core.rules.retention import (
+    KEPT,
+    MAY_BE_NEEDED,
+    REMOVING,
+    bounds_others,
+    flow_due_at,
+    look_again_at,
+)
 from flowfabric.core.work import Envelope
 from flowfabric.engine.children import has_open_descendants
 from flowfabric.engine.listing import index_pages, load_all, load_member_ids, load_one, members
 from flowfabric.engine.operations import decide_one, execute_all, operation, unwrap
 from flowfabric.engine.outbox import apply_pending_release, forget_pending_release
+from flowfabric.engine.waiters import has_waiters
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -93,7 +101,7 @@ async def trim_executions(engine: Context, trims: Sequence[Any], envelope: Envel
         settled = {
             place: answer
             for place, answer in zip(steps, decided, strict=True)
-            if isinstance(answer, Exception) or answer.action not in (REMOVING, LOOK_AT_TREE)
+            if isinstance(answer, Exception) or answer.action not in (REMOVING, MAY_BE_NEEDED)
         }
         rest = {
             place: trim_execution(engine, trim, envelope)
@@ -111,10 +119,18 @@ async def trim_executions(engine: Context, trims: Sequence[Any], envelope: Envel
 async def trim_execution(engine: Context, args: TrimExecutionArgs, envelope: Envelope) -> RetentionSettled:
     """Remove an execution whose retention is over, with all its records and frames."""
     answer = await _remove_all(engine, _removal(args), args.execution_id, envelope)
-    if answer.action != LOOK_AT_TREE:
+    if answer.action != MAY_BE_NEEDED:
         return answer
-    asked = replace(_removal(args), is_tree_open=await has_open_descendants(engine, args.execution_id))
+    execution = await load_one(engine.store, Execution, args.execution_id)
+    asked = replace(_removal(args), is_needed=execution is not None and await _is_needed(engine, execution))
     return await _remove_all(engine, asked, args.execution_id, envelope)
+
+
+async def _is_needed(engine: Context, execution: Execution) -> bool:
+    """Whether it has waiters, or its limits bound a descendant that has not ended."""
+    if await has_waiters(engine.store, execution):
+        return True
+    return bounds_others(execution) and await has_open_descendants(engine, execution.execution_id)
 
 
 @operation(TrimFlowArgs)
@@ -124,10 +140,13 @@ async def trim_flow(engine: Context, args: TrimFlowArgs, envelope: Envelope) -> 
     flow, progress = await load_one(store, Flow, identity), await load_one(store, FlowProgress, identity)
     kept = executions = 0
     due_at = flow_due_at(flow, progress, asked) if flow and progress and flow.removing_since is None else None
-    if flow and due_at is not None and due_at <= await store.now():
+    if flow and due_at is not None and due_at <= (now := await store.now()):
         for start in range(0, flow.node_count, PIECE_MAX):
             ids = (await load_member_ids(store, flow, start, PIECE_MAX)).values()
-            kept = max([kept, *map(kept_until, await load_all(store, Execution, ids))])
+            for member in await load_all(store, Execution, ids):
+                kept = max(kept, kept_until(member))
+                if await _is_needed(engine, member):
+                    kept = max(kept, look_again_at(now, args.retention_ms))
     begun = await decide_one(engine, replace(asked, members_kept_until=kept), envelope)
     if begun.action != REMOVING or flow is None:
         return begun

@@ -245,6 +245,14 @@ class Execution(Record, rename=SHORT_NAMES):
     """The groups of children of which any wakes it."""
     awaited_headroom: tuple[HeadroomWait, ...] = ()
     """The amounts of which any wakes it when it fits."""
+    awaited_executions: tuple[str, ...] = ()
+    """The executions of which any wakes it when it ends."""
+    retained_executions: tuple[str, ...] = ()
+    """The executions that it has waited for last. They are kept after the wake-up, for it to read them."""
+    is_awaited: bool = False
+    """Whether another execution has ever waited for its end."""
+    waiters_due_at: int | None = None
+    """When it has ended, until its waiters are woken."""
     adopts_budgets: bool = False
     """Whether its budgets are all its parent's, so that those of its handler are still to be added."""
     fork_ids: tuple[str, ...] = ()

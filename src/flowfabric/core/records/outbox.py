@@ -27,7 +27,8 @@ class Message(Record):
     about: str
     """``changed``: it ended, or runs again. ``unneeded``: a join does not wait for it any more.
     ``cancelled``: the members of the flow are to be cancelled. ``children``: see ``cancellation``.
-    ``headroom``: what the execution has begun to wait for may fit already."""
+    ``headroom``: what the execution has begun to wait for may fit already.
+    ``executions``: an execution that it has begun to wait for may have ended already."""
     cause: str
     """Makes the identity unique."""
     due_at: int

@@ -54,6 +54,7 @@ from flowfabric.core.rules import (
     tallies,
     ticks,
     translations,
+    waiters,
     waitpoints,
     workers,
 )

@@ -82,18 +82,28 @@ from flowfabric.core.rules.transitions import (
     suspend_attempt,
 )
 from flowfabric.core.rules.waitpoints import ask_at, find_waitpoint, open_again, open_waitpoints
+from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 HEADROOM: Final = "headroom"
+EXECUTIONS: Final = "executions"
 
 KEEP_SIGNALS: Final = ResumePolicy(
     consume_matched_signals=False, retain_signal_buffer_until_closed=True, close_waitpoint_on_resume=False
 )
 
 _encode = msgspec.msgpack.Encoder().encode
+
+
+class NotFlagged(Exception):
+    """These executions have to be flagged as awaited first. The engine does that, and asks again."""
+
+    def __init__(self, execution_ids: list[str]) -> None:
+        super().__init__(*execution_ids)
+        self.execution_ids = execution_ids
 
 
 def _branch_keys(args: SuspendBranchesArgs) -> tuple[Key, ...]:
@@ -123,6 +133,7 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
         WaitpointNotFound, WaitpointNotPending, PendingWaitpointExpired, WaitpointNotTokenBound,
         WaitpointAlreadyExists, LimitExceeded, HmacSecretNotInitialized, InvalidSecret: a waitpoint
             cannot be used, or not be opened.
+        NotFlagged: see ``core.rules.waiters``.
     """
     execution = work.execution(args.execution_id)
     if execution.phase is LifecyclePhase.SUSPENDED:
@@ -141,14 +152,22 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
     decided = tuple(group for group in args.child_groups if child_group(work, execution, group).is_decided)
     fitting = tuple(wanted for wanted in args.headroom if has_headroom(work, execution, wanted))
     due = _due(work, execution, args.queued) if args.queued else ()
-    if over or due or decided or fitting or args.keep_lease:
+    ended = ended_executions(work, execution, args.executions)
+    if over or due or decided or fitting or ended or args.keep_lease:
         for waitpoint in waiting:
             waitpoint.state = WaitpointState.PENDING
         if not (over or work.events) and execution.open_waitpoint_ids == before:
             work.discard()  # whoever looks again and again need not write each time
         return BranchesAnswered(
-            entries=tuple(map(journal_entry, over)), child_groups=decided, headroom=fitting, due=due
+            entries=tuple(map(journal_entry, over)),
+            child_groups=decided,
+            headroom=fitting,
+            due=due,
+            executions=ended,
         )
+    awaited = work.read_all(Execution, args.executions, unchecked=True)
+    if unflagged := [one.execution_id for one in awaited if one is not None and not one.is_awaited]:
+        raise NotFlagged(unflagged)
     if waiting:
         _suspend(work, execution, args, waiting)
         execution.awaited_signals = tuple(dict.fromkeys(wait.signal_name for wait in args.queued))
@@ -156,10 +175,12 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
         forget_losses(execution)
         give_lease_up(work, execution, WAITING_CHILDREN, _blocker(work, args))
     execution.awaited_groups, execution.awaited_headroom = args.child_groups, args.headroom
-    if args.headroom:
-        # Whoever frees an amount before this commit does not see the wait yet, so it is looked at once more.
-        cause = f"{HEADROOM}/{execution.lease_epoch}"
-        work.add(Message(execution_id=execution.execution_id, about=HEADROOM, cause=cause, due_at=work.now))
+    execution.awaited_executions = execution.retained_executions = args.executions
+    # Whoever frees an amount or ends before this commit does not see the wait yet, so a message looks again.
+    for about, wanted in ((HEADROOM, args.headroom), (EXECUTIONS, args.executions)):
+        if wanted:
+            cause = f"{about}/{execution.lease_epoch}"
+            work.add(Message(execution_id=execution.execution_id, about=about, cause=cause, due_at=work.now))
     return BranchesSuspended()
 
 
@@ -194,6 +215,16 @@ def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool
     return fits(budget, usage.usage, wanted.dimension, wanted.amount)
 
 
+def ended_executions(work: Work, waiter: Execution, execution_ids: tuple[str, ...]) -> tuple[str, ...]:
+    """Those that have ended or do not exist for the waiter. The commit does not rest on their records."""
+    found = work.read_all(Execution, execution_ids, unchecked=True)
+    return tuple(
+        execution_id
+        for execution_id, one in zip(execution_ids, found, strict=True)
+        if one is None or one.namespace != waiter.namespace or is_terminal(one)
+    )
+
+
 def _due(work: Work, execution: Execution, queued: tuple[QueuedWait, ...]) -> tuple[str, ...]:
     """The waitpoints of the queued waits that would be over at once."""
     mailbox = find_mailbox(work, execution)
@@ -211,7 +242,7 @@ def _due(work: Work, execution: Execution, queued: tuple[QueuedWait, ...]) -> tu
 
 def _blocker(work: Work, args: SuspendBranchesArgs) -> Blocker:
     """What holds an execution that waits for no signal."""
-    if not args.child_groups:
+    if not (args.child_groups or args.executions):
         wanted = args.headroom[0]
         budget = work.read_unchecked(Budget, budget_identity(wanted.budget_id))
         name = (budget and budget.name) or wanted.budget_id
@@ -222,7 +253,10 @@ def _blocker(work: Work, args: SuspendBranchesArgs) -> Blocker:
             until_ms=args.wake_at,
         )
     return Blocker(
-        kind=BlockerKind.CHILDREN, reason=BlockingReason.WAITING_FOR_CHILDREN, until_ms=args.wake_at
+        kind=BlockerKind.CHILDREN,
+        reason=BlockingReason.WAITING_FOR_CHILDREN,
+        detail=f"waits for the end of {args.executions[0]}" if args.executions else "",
+        until_ms=args.wake_at,
     )
 
 

@@ -27,7 +27,7 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.branches import HEADROOM, has_headroom, wake
+from flowfabric.core.rules.branches import EXECUTIONS, HEADROOM, has_headroom, wake
 from flowfabric.core.rules.children import cancel_some_children, follow_child
 from flowfabric.core.rules.graph import stored, stored_all
 from flowfabric.core.rules.joins import (
@@ -37,6 +37,7 @@ from flowfabric.core.rules.joins import (
     follow_upstream,
     wait_for,
 )
+from flowfabric.core.rules.waiters import wake_if_any_ended
 from flowfabric.core.work import Missing
 
 if TYPE_CHECKING:
@@ -68,6 +69,8 @@ def deliver_message(work: Work, args: DeliverMessageArgs) -> Settled:
         if message.about == HEADROOM:
             if any(has_headroom(work, member, wanted) for wanted in member.awaited_headroom):
                 wake(work, work.edit(member), HEADROOM)
+        elif message.about == EXECUTIONS:
+            wake_if_any_ended(work, member)
         else:
             follow_child(work, member)
             if message.about == "unneeded":

@@ -8,6 +8,7 @@ The rules this module keeps:
 - A member goes with its flow, because other members may read its result; a flow goes once it has
   ended and is old itself.
 - A child is kept at least as long as its parent, and a parent as long as its forks.
+- An execution is kept while it has waiters, also after it has woken them.
 - What has failed or expired may be kept longer than the rest, because somebody has to look at it.
 - Nobody's wish shortens the retention of the deployment: a policy's ``retention_ttl_ms`` and the
   window of an idempotency key only lengthen it.
@@ -50,8 +51,8 @@ POSTPONED_FROM_MS: Final = 300_000
 """What is due within this time is left in its place; what is due later is moved there."""
 
 GONE, KEPT, REMOVING, REMOVED = "gone", "kept", "removing", "removed"
-LOOK_AT_TREE: Final = "look_at_tree"
-"""The answer for an execution whose limits may still bound descendants that have outlived it."""
+MAY_BE_NEEDED: Final = "may_be_needed"
+"""The answer for an execution that is due, and of which only an index tells whether others still need it."""
 
 
 def _execution_reads(args: RemoveExecutionArgs) -> tuple[Key, ...]:
@@ -66,8 +67,9 @@ def remove_execution(work: Work, args: RemoveExecutionArgs) -> RetentionSettled:
         return RetentionSettled(action=GONE)
     if execution.removing_since is None and not _may_go(work, execution, args):
         return RetentionSettled(action=KEPT)
-    if execution.removing_since is None and args.is_tree_open is None and _bounds_others(execution):
-        return RetentionSettled(action=LOOK_AT_TREE)
+    may_be_needed = execution.is_awaited or bounds_others(execution)
+    if execution.removing_since is None and args.is_needed is None and may_be_needed:
+        return RetentionSettled(action=MAY_BE_NEEDED)
     if _remove_records(work, args.execution_id, args.keys) and args.last:
         publish_tags(work, execution, "cleared", execution.tags)
         work.remove(execution)
@@ -102,9 +104,9 @@ def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
     while holders:
         holder = holders.pop()
         # When these go does not follow from their own record.
-        may_stay = holder is not execution and (holder.flow_id is not None or _bounds_others(holder))
-        if may_stay or args.is_tree_open or not is_terminal(holder):
-            return min(work.now + max(args.retention_ms, 2 * POSTPONED_FROM_MS), SAFE_INTEGER_MAX)
+        may_stay = holder is not execution and (holder.flow_id is not None or bounds_others(holder))
+        if may_stay or args.is_needed or not is_terminal(holder):
+            return look_again_at(work.now, args.retention_ms)
         has_failed = holder.outcome in (TerminalOutcome.FAILED, TerminalOutcome.EXPIRED)
         kept_ms = _kept_ms(args, has_failed=has_failed)
         due_at = max(due_at, (holder.completed_at or 0) + kept_ms, kept_until(holder))
@@ -113,7 +115,13 @@ def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
     return min(due_at, SAFE_INTEGER_MAX)
 
 
-def _bounds_others(execution: Execution) -> bool:
+def look_again_at(now: int, retention_ms: int) -> int:
+    """When to look again at something that others need for an unknown time."""
+    return min(now + max(retention_ms, 2 * POSTPONED_FROM_MS), SAFE_INTEGER_MAX)
+
+
+def bounds_others(execution: Execution) -> bool:
+    """Whether its limits may still bound descendants that have outlived it."""
     return bool(execution.limits and execution.next_child and execution.flow_id is None)
 
 

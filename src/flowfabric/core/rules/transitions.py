@@ -164,6 +164,7 @@ def cancel_children(
 def forget_awaited(execution: Execution) -> None:
     """The handler goes on or has ended, so what it has waited for wakes it no more."""
     execution.awaited_signals = execution.awaited_groups = execution.awaited_headroom = ()
+    execution.awaited_executions = ()
 
 
 def mark_transition(work: Work, execution: Execution) -> None:
@@ -475,6 +476,9 @@ def end_execution(
     )
     tell_flow(work, execution, MEMBER_ENDED)
     forget_awaited(execution)
+    execution.retained_executions = ()
+    if execution.is_awaited:
+        execution.waiters_due_at = work.now
     if outcome is not TerminalOutcome.SUCCESS:
         execution.reason_id = reason_id_of(execution)
         cancel_children(work, execution, f"its parent has ended as {outcome}")
@@ -502,7 +506,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     if execution.rollback is None:
         execution.cancellation_reason = execution.cancelled_by = ""
     execution.cancelled_from = execution.completed_at = execution.resumed_suspension_id = None
-    execution.retention_from = None
+    execution.retention_from = execution.waiters_due_at = None
     execution.reason_id, execution.restarted_at = "", None
     execution.progress_pct = execution.progress_message = execution.progress_updated_at = None
     execution.has_result = False

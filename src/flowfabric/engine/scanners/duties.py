@@ -99,6 +99,7 @@ _ALWAYS: Final = (
     ),
     Duty("index_backfill", "", 3_600_000, whole=backfill_indexes),
     Duty("message_delivery", indexes.DUE_MESSAGE, 15_000, deliver),
+    Duty("waiter_wakeup", indexes.DUE_WAITERS, 15_000, _each(commands.WakeWaitersArgs)),
     Duty("flow_cancellation", indexes.DUE_MEMBER_CANCEL, 15_000, cancel_member),
     Duty("budget_reset", indexes.DUE_BUDGET_RESET, 15_000, _each(commands.RollBudgetArgs)),
     Duty("reserved_usage", indexes.DUE_RESERVED, 15_000, _each(commands.LapseReservationsArgs)),

@@ -26,6 +26,7 @@ pytest.register_assert_rewrite(
     "flowfabric.testing.conformance.retention",
     "flowfabric.testing.conformance.scenarios",
     "flowfabric.testing.conformance.schedules",
+    "flowfabric.testing.conformance.waiters",
     "flowfabric.testing.conformance.workers",
 )
 
@@ -42,6 +43,7 @@ from flowfabric.testing.conformance.protocol import ProtocolConformance  # noqa:
 from flowfabric.testing.conformance.retention import RetentionConformance  # noqa: E402
 from flowfabric.testing.conformance.scenarios import ScenarioConformance  # noqa: E402
 from flowfabric.testing.conformance.schedules import ScheduleConformance  # noqa: E402
+from flowfabric.testing.conformance.waiters import WaiterConformance  # noqa: E402
 from flowfabric.testing.conformance.workers import DeathConformance, WorkerConformance  # noqa: E402
 
 __all__ = [
@@ -60,6 +62,7 @@ __all__ = [
     "ScenarioConformance",
     "ScheduleConformance",
     "StoreConformance",
+    "WaiterConformance",
     "WorkerConformance",
 ]
 
@@ -77,6 +80,7 @@ class StoreConformance(
     FeedConformance,
     FlowNewsConformance,
     ScheduleConformance,
+    WaiterConformance,
     WorkerConformance,
     DeathConformance,
     ModelConformance,

@@ -16,6 +16,7 @@ from flowfabric.testing.model.generators import (
     search,
     spending,
     streams,
+    waiters,
     waiting,
     workers,
 )
@@ -36,6 +37,7 @@ __all__ = [
     "search",
     "spending",
     "streams",
+    "waiters",
     "waiting",
     "workers",
 ]
