@@ -25,23 +25,30 @@ _uses = Counter()
 def store(place, **options):
     """An unopened store that is empty at first, and has the same data for this place until ``release``."""
     if place not in _lent:
-        if _free:
-            schema = _free.pop()
-            _connection().execute(_reset_script().format(schema=schema))
-        else:
-            schema = schema_of(f"reused {len(_uses)}")
+        schema = _emptied_schema() or schema_of(f"reused {len(_uses)}")
         _lent[place] = schema
         _uses[schema] += 1
     return server().store(place, schema=_lent[place], **options)
 
 
 def release():
-    """Take back the schemas of the test that has ended, but for those that it never opened."""
-    while _lent:
-        _, schema = _lent.popitem()
+    """Take back the schemas of the test that has ended.
+
+    It does not use the server: it runs in a hook of pytest, where an exception ends the whole run.
+    """
+    _free.extend(schema for schema in _lent.values() if _uses[schema] < USES_MAX)
+    _lent.clear()
+
+
+def _emptied_schema():
+    """A schema that was taken back, or None. One whose store was never opened does not exist."""
+    while _free:
+        schema = _free.pop()
         [exists] = _connection().execute("SELECT to_regnamespace(%s)", [schema]).fetchone()
-        if exists and _uses[schema] < USES_MAX:
-            _free.append(schema)
+        if exists:
+            _connection().execute(_reset_script().format(schema=schema))
+            return schema
+    return None
 
 
 @cache
