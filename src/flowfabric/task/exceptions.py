@@ -1,25 +1,37 @@
 """Storing an exception in the journal, and rebuilding it in a later run.
 
-A class is found by name among the modules that the program has imported. Nothing is imported or unpickled, so
-stored data cannot run other code.
+A rebuilt exception has the class, arguments, attributes and cause of the original, without its credentials.
+Where that is not possible, the work is held back. ``stored_errors`` has the parts.
 """
 
 from __future__ import annotations
 
-import sys
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
-from flowfabric.codec import Unencodable, encode_value
-from flowfabric.contracts.limits import TEXT_CHARS_MAX
-from flowfabric.task.local_classes import is_local, local_classes, stand_in
+from flowfabric.contracts.limits import JOURNAL_BYTES_MAX, NAME_CHARS_MAX, TEXT_CHARS_MAX
+from flowfabric.task.stored_errors.classes import ClassFinder
+from flowfabric.task.stored_errors.instances import allocate
+from flowfabric.task.stored_errors.placeholders import HoldBack, NotStored, inspecting
+from flowfabric.task.stored_errors.reader import Reader
+from flowfabric.task.stored_errors.records import TAG, StoredClass, StoredObject
+from flowfabric.task.stored_errors.redaction import Redactor
+from flowfabric.task.stored_errors.writer import Writer, printable
 
 SUMMARY_CHARS_MAX: Final = 1_000
+FAILURE_BYTES_MAX: Final = JOURNAL_BYTES_MAX // 2
+PLAIN_BYTES_MAX: Final = 32 * 1024
+"""For the copy of an exception that workers of earlier releases read."""
 
 
 class StepFailure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An exception as the journal keeps it."""
+    """An exception as the journal keeps it.
+
+    Earlier releases wrote and read only ``classes``, ``text``, ``args``, ``attributes`` and ``members``.
+    These are still written, with the values that are plain JSON, for their workers.
+    """
 
     classes: tuple[tuple[str, str], ...]
     """Module and name of its class and of that one's bases, the nearest first."""
@@ -32,94 +44,109 @@ class StepFailure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """For how long the step had run when it was cancelled, if it was."""
     inner: tuple[tuple[str, int], ...] = ()
     """Where to note that the places inside begin anew, too, which are on record with the same exception."""
+    objects: tuple[StoredObject, ...] = ()
+    """The exception, followed by the objects that it refers to."""
+    object_classes: tuple[StoredClass, ...] = ()
+    lost: tuple[str, ...] = ()
+    """The attributes that could not be stored in full, each with its type, such as ``"lock (RLock)"``."""
 
 
 def summary(error: BaseException) -> str:
     """Class and message of an exception, for people."""
-    text = f"{type(error).__name__}: {_text(error)}".removesuffix(": ")
+    try:
+        message = printable(str(error))[:TEXT_CHARS_MAX]
+    except Exception:  # noqa: BLE001 - what cannot be shown still has a type
+        message = type(error).__name__
+    text = f"{type(error).__name__}: {message}".removesuffix(": ")
     return text.replace("\0", "")[:SUMMARY_CHARS_MAX]
 
 
-def failure_of(error: BaseException) -> StepFailure | None:
-    """What to keep of an exception; None if its class could not be found again by its name."""
-    classes = tuple((kind.__module__, kind.__qualname__) for kind in type(error).__mro__[:-1])
-    if not is_local(type(error).__qualname__) and _class_named(*classes[0]) is not type(error):
-        return None
-    if isinstance(error, BaseExceptionGroup):
-        members = [failure_of(member) for member in error.exceptions]
-        found = tuple(member for member in members if member is not None)
-        if len(found) < len(members):
-            return None
-        return StepFailure(classes=classes, text=_text(error), args=(error.message,), members=found)
-    attributes = {name: value for name, value in vars(error).items() if _is_storable(value)}
-    arguments = tuple(value if _is_storable(value) else _text(value) for value in error.args)
-    return StepFailure(classes=classes, text=_text(error), args=arguments, attributes=attributes)
+def failure_of(error: BaseException) -> StepFailure:
+    """The stored form of an exception, of at most ``FAILURE_BYTES_MAX``. This never raises.
+
+    Call it before the handler sees the exception: the handler may change it, or consume its response.
+    """
+    with inspecting(), suppress(Exception):
+        redactor = Redactor()
+        writer = Writer(error, redactor)
+        if redactor.seen:  # a credential may occur in a text that was written before it was recognised
+            writer = Writer(error, redactor)
+        plain = _plain_failure(writer, 0)
+        if len(msgspec.json.encode(plain)) > PLAIN_BYTES_MAX:
+            plain = StepFailure(classes=plain.classes, text=plain.text, args=(plain.text,))
+        failure = msgspec.structs.replace(
+            plain,
+            objects=tuple(writer.objects),
+            object_classes=tuple(writer.classes),
+            lost=tuple(writer.lost),
+        )
+        if len(msgspec.json.encode(failure)) <= FAILURE_BYTES_MAX:
+            return failure
+    module, name = (
+        printable(str(part))[:NAME_CHARS_MAX] for part in (type(error).__module__, type(error).__qualname__)
+    )
+    return StepFailure(
+        classes=((module, name), ("builtins", "BaseException")),
+        text="",
+        objects=(StoredObject(cls=0, form="omitted"),),
+        object_classes=(StoredClass(mro=((module, name, "name"),)),),
+        lost=(f"all attributes ({name})",),
+    )
 
 
-def error_of(failure: StepFailure, module: str, function: Any = None) -> BaseException:
-    """The exception again, of the same class, or of its nearest base that there is.
+def error_of(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseException:  # noqa: RET503
+    """Rebuild a stored exception.
 
     Args:
-        failure: what was recorded.
-        module: where the step's function is from. A program has another name where it is started itself
-            than where it is imported.
-        function: the step's function, whose closure may have the class.
+        failure: what was stored.
+        function: the step's function, or None. Its variables and imports lead to classes.
+        hold_back: called with a reason, now if the exception cannot be rebuilt, or later when the handler
+            uses an attribute that was not stored.
     """
-    own_class, *bases = failure.classes
-    kind = _class_named(*own_class, module, "__main__")
-    if is_local(own_class[1]):
-        kind = _local_class(failure, module, function)
-    if kind is None:
-        nearest = next(found for name in bases if (found := _class_named(*name)) is not None)
-        return nearest(f"{own_class[1]}: {failure.text}")
+    try:
+        with inspecting():
+            if not failure.objects:
+                return _error_of_plain(failure, ClassFinder(function, hold_back))
+            return Reader(failure.object_classes, failure.objects, function, hold_back).exception(
+                0, is_raised=True
+            )
+    except NotStored as problem:
+        reason = str(problem)
+    except Exception:  # noqa: BLE001 - the message may quote stored values, which a reason must not
+        name = ".".join(failure.classes[0]) if failure.classes else "of a step"
+        reason = f"the caught exception {name} cannot be rebuilt from what was stored"
+    hold_back(reason)
+
+
+def _plain_failure(writer: Writer, index: int) -> StepFailure:
+    def is_plain(form: Any) -> bool:
+        if type(form) is dict:
+            return TAG not in form and all(map(is_plain, form.values()))
+        return type(form) is not list or all(map(is_plain, form))
+
+    stored = writer.objects[index]
+    return StepFailure(
+        classes=tuple(name[:2] for name in writer.classes[stored.cls].mro),
+        text=stored.text or "",
+        args=tuple(form if is_plain(form) else stored.text for form in stored.content or ()),
+        attributes={name: form for name, form in stored.fields.items() if is_plain(form)},
+        members=tuple(_plain_failure(writer, member) for member in stored.members),
+    )
+
+
+def _error_of_plain(failure: StepFailure, finder: ClassFinder) -> BaseException:
+    """Rebuild what an earlier release has stored. It relies on the constructor for native fields."""
+    mro = tuple(
+        (module, name, "generated" if "<locals>" in name else "name") for module, name in failure.classes
+    )
+    kind = finder.find_exception(StoredClass(mro=mro))  # type: ignore[arg-type]
     if failure.members:
-        return kind(*failure.args, [error_of(member, module, function) for member in failure.members])
+        return kind(*failure.args, [_error_of_plain(member, finder) for member in failure.members])
+    error: BaseException
     try:
         error = kind(*failure.args)
     except Exception:  # noqa: BLE001 - it takes other arguments than those it keeps
-        error = kind.__new__(kind, *failure.args)
+        error = allocate(kind, *failure.args)
     error.args = failure.args
     vars(error).update(failure.attributes)
     return error
-
-
-def _local_class(failure: StepFailure, module: str, function: Any) -> type[BaseException]:
-    """A class that was defined inside a function, or a stand-in if there are several of it, or none yet."""
-
-    def candidates(home: str, name: str) -> list[type[BaseException]]:
-        if is_local(name):
-            return local_classes(name, (home, module, "__main__"), function)
-        kind = _class_named(home, name, module, "__main__")
-        return [] if kind is None else [kind]
-
-    own = candidates(*failure.classes[0])
-    bases = [kind for base in failure.classes[1:] for kind in candidates(*base)]
-    if len(own) == 1 and all(issubclass(own[0], base) for base in bases):
-        return own[0]
-    return stand_in(*failure.classes[0], failure.text, own + bases)
-
-
-def _class_named(module: str, name: str, *others: str) -> type[BaseException] | None:
-    """The exception of this name in a module, or in the first of the others that has one."""
-    for place in (module, *others):
-        found: Any = sys.modules.get(place)
-        for part in name.split("."):
-            found = getattr(found, part, None)
-        if isinstance(found, type) and issubclass(found, BaseException):
-            return found
-    return None
-
-
-def _is_storable(value: Any) -> bool:
-    try:
-        encode_value(value)
-    except Unencodable:
-        return False
-    return True
-
-
-def _text(value: Any) -> str:
-    try:
-        return str(value).encode(errors="backslashreplace").decode()[:TEXT_CHARS_MAX]
-    except Exception:  # noqa: BLE001 - what cannot be shown still has a type
-        return type(value).__name__

@@ -1,0 +1,269 @@
+"""Adapters for library objects whose state is native, is a stream, or contains credentials.
+
+Most exceptions need none. A library is never imported here: its classes are recognised by name.
+"""
+
+from __future__ import annotations
+
+import io
+import sys
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from flowfabric.task.stored_errors.imports import package_of
+from flowfabric.task.stored_errors.instances import allocate, attributes_of, set_attributes
+from flowfabric.task.stored_errors.placeholders import NotStored, snapshot_of
+from flowfabric.task.stored_errors.redaction import MASK, Redactor
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+BODY_BYTES_MAX: Final = 128 * 1024
+BODY_TIMEOUT_S: Final = 2.0
+"""For each read of the body of urllib's ``HTTPError``, which is still in the socket when it is raised."""
+
+Fields = dict[str, Any]
+
+
+class Withheld(NamedTuple):
+    """A value that is left out on purpose, so without a warning. It is rebuilt as a placeholder."""
+
+    value: Any
+
+
+class Adapter(NamedTuple):
+    """Replaces ``attributes_of``, and optionally ``allocate`` and ``set_attributes``, for a class."""
+
+    fields: Callable[[Any, Redactor], Fields]
+    build: Callable[[Any, Fields], Any] | None = None
+
+
+def adapter_for(kind: type) -> Adapter | None:
+    """The adapter of a class or of its nearest base that has one."""
+    names = ((package_of(str(base.__module__)), base.__name__) for base in kind.__mro__)
+    return next((_ADAPTERS[name] for name in names if name in _ADAPTERS), None)
+
+
+def simplified(value: Any) -> Any:
+    """A plain value that libraries accept in the place of this one; otherwise the value itself."""
+    names = {(package_of(str(base.__module__)), base.__name__) for base in type(value).__mro__}
+    if ("django", "Promise") in names:  # a lazily translated message
+        return str(value)
+    if not names.isdisjoint(
+        {("psycopg", "PGresult"), ("psycopg_binary", "PGresult"), ("psycopg_c", "PGresult")}
+    ):
+        return {int(code): value.error_field(code) for code in sys.modules["psycopg.pq"].DiagnosticField}
+    return value
+
+
+def without_request_data(fields: Fields, redactor: Redactor) -> Fields:
+    """The fields of any library's HTTP request, without its headers and body."""
+    with suppress(Exception):  # they may be a placeholder already
+        _masked(fields["headers"].items(), redactor)  # a response may repeat their credentials
+    private = ("headers", "unredirected_hdrs", "body", "data", "content", "json", "files", "extensions")
+    return {
+        name: Withheld(value) if name.lstrip("_") in private and value is not None else value
+        for name, value in fields.items()
+    }
+
+
+def _masked(headers: Iterable[tuple[str, str]], redactor: Redactor) -> list[list[str]]:
+    return [[name, MASK if redactor.is_secret_item(name, value) else value] for name, value in headers]
+
+
+def _only(value: Any, stored: str, withheld: str) -> Fields:
+    """The named attributes that an object has."""
+    own = attributes_of(value)
+    fields = {name: own[name] for name in stored.split() if name in own}
+    return fields | {
+        name: None if own[name] is None else Withheld(own[name]) for name in withheld.split() if name in own
+    }
+
+
+# httpx and httpx2, and with them the clients of model providers
+
+
+def _httpx_request(request: Any, redactor: Redactor) -> Fields:
+    fields = _only(request, "method url headers extensions _content", "stream")
+    return without_request_data(fields, redactor)
+
+
+def _httpx_response(response: Any, _: Redactor) -> Fields:
+    stored = (
+        "status_code headers _request next_request history is_closed is_stream_consumed default_encoding "
+        "_encoding _elapsed _num_bytes_downloaded _content"
+    )
+    fields = _only(response, stored, "stream")
+    names = ("http_version", "reason_phrase")
+    fields["extensions"] = {name: response.extensions[name] for name in names if name in response.extensions}
+    if "set-cookie" in response.headers:
+        fields["_cookies"] = Withheld(response.headers)
+    return fields
+
+
+def _httpx_headers(headers: Any, redactor: Redactor) -> Fields:
+    raw = ((name.decode("latin-1"), value.decode("latin-1")) for name, value in headers.raw)
+    return {"items": _masked(raw, redactor)}
+
+
+def _build_httpx_headers(kind: Any, fields: Fields) -> Any:
+    return kind([(name.encode("latin-1"), value.encode("latin-1")) for name, value in fields["items"]])
+
+
+# requests
+
+
+def _requests_request(request: Any, redactor: Redactor) -> Fields:
+    fields = _only(request, "method url headers body data json files params", "_cookies cookies auth hooks")
+    return without_request_data(fields, redactor)
+
+
+def _requests_response(response: Any, _: Redactor) -> Fields:
+    stored = (
+        "status_code headers url history encoding reason elapsed request _next _content_consumed _content"
+    )
+    return _only(response, stored, "raw cookies connection")
+
+
+def _header_items(headers: Any, redactor: Redactor) -> Fields:
+    return {"items": _masked(headers.items(), redactor)}
+
+
+# urllib
+
+
+def _build_http_message(kind: Any, fields: Fields) -> Any:
+    message = kind()
+    for name, value in fields["items"]:
+        message.set_raw(name, value)
+    return message
+
+
+def _urllib_error(error: Any, _: Redactor) -> Fields:
+    fields = {name: value for name, value in attributes_of(error).items() if not callable(value)}
+    for name in ("fp", "file", "_closer", "name", "delete"):
+        fields.pop(name, None)
+    return fields | {"fp": _peek_body(error)}
+
+
+def _peek_body(error: Any) -> Any:
+    """Read the body, and leave it for the handler to read again. Returns the stream if that fails."""
+    stream = error.fp
+    if stream is None or snapshot_of(stream) is not None:
+        return stream
+    if type(stream) is io.BytesIO:
+        return stream if stream.closed else stream.getvalue()[stream.tell() :]
+    if type(stream).__name__ != "HTTPResponse" or (stream.length or 0) > BODY_BYTES_MAX:
+        return stream
+    with suppress(AttributeError):
+        stream.fp.raw._sock.settimeout(BODY_TIMEOUT_S)
+    body, is_whole = b"", False
+    with suppress(Exception):  # the handler meets the same error when it reads on
+        while not is_whole and len(body) <= BODY_BYTES_MAX:
+            part = stream.read1(BODY_BYTES_MAX)
+            body, is_whole = body + part, not part
+    for name in [name for name, value in vars(error).items() if callable(value)]:
+        del vars(error)[name]  # the wrapper caches methods of the old stream
+    error.fp = error.file = io.BytesIO(body) if is_whole else io.BufferedReader(_Prefixed(body, stream))
+    return body if is_whole else error.fp
+
+
+class _Prefixed(io.RawIOBase):
+    """Bytes that were read from a stream, followed by the rest of it."""
+
+    def __init__(self, start: bytes, rest: Any) -> None:
+        self._start, self._rest = io.BytesIO(start), rest
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        return self._start.readinto(buffer) or int(self._rest.readinto(buffer))
+
+
+def _build_urllib_error(kind: Any, fields: Fields) -> Any:
+    body = fields.pop("fp")
+    error = allocate(kind)
+    sys.modules["urllib.error"].HTTPError.__init__(error, "", 0, "", None, io.BytesIO())
+    error.fp = error.file = io.BytesIO(body) if type(body) is bytes else body
+    set_attributes(error, fields)
+    return error
+
+
+# Pydantic
+
+
+def _validation_error(error: Any, redactor: Redactor) -> Fields:
+    """Each input is a field of its own, so that a large one does not cost the list of errors."""
+    title, _, input_type, hide_input = error.__reduce__()[1]
+    lines = error.errors()
+    inputs: dict[int, tuple[str, Any]] = {}
+    for line in lines:
+        value = line["input"]
+        is_secret = hide_input or any(
+            redactor.is_secret_attribute(str(part), value) for part in line["loc"][-1:]
+        )
+        line["input"], _ = inputs.setdefault(
+            id(value), (f"input {len(inputs)}", Withheld(value) if is_secret else value)
+        )
+    fields = {"title": title, "input_type": input_type, "hide_input": hide_input, "lines": lines}
+    return {"fields": dict(vars(error)), **fields, **dict(inputs.values())}
+
+
+def _build_validation_error(kind: Any, fields: Fields) -> Any:
+    core = sys.modules["pydantic_core"]
+    lines = []
+    for stored in fields["lines"]:
+        line = stored | {"input": fields[stored["input"]]}
+        is_builtin = False
+        with suppress(Exception):  # another version of Pydantic may not know the type, or word it differently
+            [built] = core.ValidationError.from_exception_data("", [line], fields["input_type"]).errors()
+            is_builtin = "url" in line and built["msg"] == line["msg"]
+        if not is_builtin:
+            line["type"] = core.PydanticCustomError(line["type"], line["msg"], line.get("ctx"))
+        lines.append(line)
+    error = kind.from_exception_data(fields["title"], lines, fields["input_type"], fields["hide_input"])
+    set_attributes(error, fields["fields"])
+    return error
+
+
+# Others
+
+
+def _statement_error(error: Any, _: Redactor) -> Fields:
+    fields = attributes_of(error)
+    return fields | {"params": Withheld(error.params)} if error.hide_parameters and error.params else fields
+
+
+def _attribute_error(error: Any, _: Redactor) -> Fields:
+    """``obj`` is whatever lacked the attribute, such as the settings."""
+    return {name: Withheld(value) if name == "obj" else value for name, value in attributes_of(error).items()}
+
+
+def _build_numpy_scalar(kind: Any, fields: Fields) -> Any:
+    if type(fields["item"]) not in (bool, int, float):
+        raise NotStored(kind.__name__)
+    return kind(fields["item"])
+
+
+_HTTPX: Final = {
+    "Request": Adapter(_httpx_request),
+    "Response": Adapter(_httpx_response),
+    "Headers": Adapter(_httpx_headers, _build_httpx_headers),
+    "URL": Adapter(lambda url, _: {"text": str(url)}, lambda kind, fields: kind(fields["text"])),
+}
+_NUMPY: Final = Adapter(lambda value, _: {"item": value.item()}, _build_numpy_scalar)
+
+_ADAPTERS: Final = {
+    **{(package, name): adapter for package in ("httpx", "httpx2") for name, adapter in _HTTPX.items()},
+    ("requests", "Request"): Adapter(_requests_request),
+    ("requests", "PreparedRequest"): Adapter(_requests_request),
+    ("requests", "Response"): Adapter(_requests_response),
+    ("requests", "CaseInsensitiveDict"): Adapter(_header_items, lambda kind, fields: kind(fields["items"])),
+    ("http", "HTTPMessage"): Adapter(_header_items, _build_http_message),
+    ("urllib", "HTTPError"): Adapter(_urllib_error, _build_urllib_error),
+    ("pydantic_core", "ValidationError"): Adapter(_validation_error, _build_validation_error),
+    ("sqlalchemy", "StatementError"): Adapter(_statement_error),
+    ("builtins", "AttributeError"): Adapter(_attribute_error),
+    **{("numpy", name): _NUMPY for name in ("integer", "floating", "bool", "bool_")},
+}

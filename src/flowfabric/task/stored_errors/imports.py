@@ -1,0 +1,138 @@
+"""Importing the module of a stored class, which a new process may not have needed yet.
+
+Importing runs code, so a stored name is never imported. The candidates are the ``import`` statements in the
+step's own code, and a fixed list of libraries.
+"""
+
+from __future__ import annotations
+
+import dis
+import importlib
+import importlib.util
+import inspect
+import sys
+from contextlib import suppress
+from types import CodeType, FunctionType
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+FUNCTIONS_MAX: Final = 100
+"""How many functions of a step are searched for ``import`` statements; further ones are ignored."""
+
+LIBRARY_MODULES: Final = (
+    "asyncpg",
+    "botocore.errorfactory",
+    "email.message",
+    "http.client",
+    "httpcore",
+    "httpcore2",
+    "httpx",
+    "httpx2",
+    "json",
+    "numpy",
+    "openai",
+    "psycopg",
+    "pydantic",
+    "pydantic_core",
+    "requests",
+    "sqlalchemy",
+    "sqlalchemy.dialects.postgresql",
+    "sqlite3",
+    "ssl",
+    "subprocess",
+    "urllib.error",
+    "urllib3",
+)
+"""Other libraries import these on first use, and importing them has no effect besides."""
+
+
+def import_for(module: str, function: Any) -> None:
+    """Run imports that the step or a known library would run, until a module is loaded."""
+    libraries = [name for name in LIBRARY_MODULES if package_of(name) == package_of(module)]
+    own = sorted(_imported_by(function), key=lambda name: package_of(name) != package_of(module))
+    for name in (*libraries, *own):
+        if module in sys.modules:
+            return
+        with suppress(Exception):  # an optional import, or a name that is no submodule
+            importlib.import_module(name)
+
+
+def is_installed(module: str) -> bool:
+    """Whether a module could be imported. Neither it nor its packages are imported to find out."""
+    name, path = "", None
+    for part in module.split("."):
+        if name and path is None:
+            return False
+        name = f"{name}.{part}".removeprefix(".")
+        if name in sys.modules:
+            path = getattr(sys.modules[name], "__path__", None)
+            continue
+        specs = (finder.find_spec(name, path) for finder in sys.meta_path)
+        if (spec := next(filter(None, specs), None)) is None:
+            return False
+        path = spec.submodule_search_locations
+    return True
+
+
+def package_of(module: str) -> str:
+    """The top-level package of a module."""
+    return module.partition(".")[0]
+
+
+def plain_function(function: Any) -> FunctionType | None:
+    """The Python function inside a method, partial, decorator, handler or callable object."""
+    for _ in range(FUNCTIONS_MAX):
+        inner = None
+        for name in ("__wrapped__", "__func__", "func", "function"):
+            if inner is None and inspect.getattr_static(function, name, None) is not None:
+                inner = getattr(function, name)
+        if inner is None:
+            break
+        function = inner
+    if not isinstance(function, FunctionType):
+        function = inspect.getattr_static(type(function), "__call__", None)
+    return function if isinstance(function, FunctionType) else None
+
+
+def code_within(code: CodeType) -> Iterator[CodeType]:
+    """A code object, and those of the functions and classes that it defines."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from code_within(constant)
+
+
+def variables_of(function: FunctionType) -> Iterator[Any]:
+    """The values of the closure variables and globals that a function names."""
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # not assigned yet
+            yield cell.cell_contents
+    for code in code_within(function.__code__):
+        yield from (function.__globals__[name] for name in code.co_names if name in function.__globals__)
+
+
+def _imported_by(step: Any) -> list[str]:
+    """The modules in the ``import`` statements of a function, and of those of its package that it names."""
+    first = plain_function(step)
+    functions = [first] if first else []
+    modules: list[str] = []
+    for function in functions:
+        for code in code_within(function.__code__):
+            modules += _import_statements(code, function.__globals__.get("__package__"))
+        for value in variables_of(function):
+            is_new = type(value) is FunctionType and value not in functions and len(functions) < FUNCTIONS_MAX
+            if is_new and package_of(str(value.__module__)) == package_of(str(function.__module__)):
+                functions.append(value)
+    return list(dict.fromkeys(modules))
+
+
+def _import_statements(code: CodeType, package: str | None) -> Iterator[str]:
+    instructions = [one for one in dis.get_instructions(code) if one.opname != "EXTENDED_ARG"]
+    for position, instruction in enumerate(instructions):
+        if instruction.opname == "IMPORT_NAME":
+            level, names = (one.argval for one in instructions[position - 2 : position])
+            with suppress(ImportError, TypeError):
+                module = importlib.util.resolve_name("." * level + instruction.argval, package)
+                yield from (module, *(f"{module}.{name}" for name in names or ()))

@@ -1,0 +1,134 @@
+"""Reading the state of an object, and making an object with that state without calling its constructor."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import sys
+import sysconfig
+from collections import OrderedDict, deque
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from types import BuiltinFunctionType, GetSetDescriptorType, MemberDescriptorType, SimpleNamespace
+from typing import Any, Final
+
+import msgspec
+
+from flowfabric.task.stored_errors.imports import package_of
+
+BUILTIN_BASES: Final = (OrderedDict, dict, list, tuple, set, frozenset, deque, str, bytes, int, float)
+"""Subclasses of these have a content besides their attributes."""
+
+_NOT_STATE: Final = ("__dict__", "__weakref__", "__class__")
+
+
+def may_be_instantiated(kind: type, own_package: str) -> bool:
+    """Whether stored data may become an instance of a class that is not an exception.
+
+    Objects of arbitrary library classes with chosen attributes can be chained to run any code. So only data
+    classes and the application's own classes are allowed, and none that acts when it is called or collected.
+
+    Args:
+        kind: the class.
+        own_package: the package of the step's function, which counts as the application's.
+    """
+    if any(name in vars(base) for base in kind.__mro__ for name in ("__del__", "__call__")):
+        return False
+    return is_data_class(kind) or _is_application_class(kind, own_package)
+
+
+def is_data_class(kind: type) -> bool:
+    """Whether a class is declared to hold data."""
+    return (
+        issubclass(kind, (*BUILTIN_BASES, enum.Enum, msgspec.Struct, SimpleNamespace))
+        or dataclasses.is_dataclass(kind)
+        or any(
+            "__attrs_attrs__" in vars(base) or "__pydantic_fields__" in vars(base) for base in kind.__mro__
+        )
+    )
+
+
+def is_pure_python(kind: type) -> bool:
+    """Whether attributes are all the state that instances have."""
+    return _native_base(kind) is object
+
+
+def builtin_base(kind: type) -> Any:
+    """The built-in collection or scalar that a class extends, or None."""
+    return next((base for base in BUILTIN_BASES if issubclass(kind, base)), None)
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
+    """The slots, native fields and ``__dict__`` of an object. Properties are not evaluated."""
+    found = {}
+    for name, descriptor in _descriptors(type(value)).items():
+        with suppress(Exception):  # not set
+            item = descriptor.__get__(value)
+            # An unset field of a built-in exception reads as None, but setting it to None changes `str`.
+            if item is not None or descriptor.__objclass__.__module__ != "builtins":
+                found[name] = item
+    with suppress(AttributeError):
+        own = object.__getattribute__(value, "__dict__")
+        found |= {name: item for name, item in list(own.items()) if type(name) is str}
+    return found
+
+
+def allocate(kind: type, *arguments: Any) -> Any:
+    """An instance for which neither ``__new__`` nor ``__init__`` of a Python class has run."""
+    base: Any = _native_base(kind)
+    return base.__new__(kind, *arguments)
+
+
+def set_attributes(value: Any, attributes: dict[str, Any]) -> None:
+    """The reverse of ``attributes_of``. It also works for frozen classes.
+
+    Raises:
+        AttributeError: a read-only field has another value.
+    """
+    descriptors = _descriptors(type(value))
+    for name, item in attributes.items():
+        if name not in descriptors:
+            object.__getattribute__(value, "__dict__")[name] = item
+            continue
+        try:
+            descriptors[name].__set__(value, item)
+        except AttributeError:
+            if descriptors[name].__get__(value) != item:
+                raise
+
+
+def _descriptors(kind: type) -> dict[str, Any]:
+    wanted = (
+        (MemberDescriptorType, GetSetDescriptorType)
+        if issubclass(kind, BaseException)
+        else (MemberDescriptorType,)
+    )
+    return {
+        name: descriptor
+        for base in reversed(kind.__mro__)
+        if base not in (object, BaseException, BaseExceptionGroup)
+        for name, descriptor in vars(base).items()
+        if type(descriptor) in wanted and name not in _NOT_STATE
+    }
+
+
+def _native_base(kind: type) -> type:
+    while not isinstance(vars(kind).get("__new__"), BuiltinFunctionType) and kind.__base__ is not None:
+        kind = kind.__base__
+    return kind
+
+
+def _is_application_class(kind: type, own_package: str) -> bool:
+    package = package_of(str(kind.__module__))
+    if package in sys.stdlib_module_names or package == "flowfabric":
+        return False
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    return package in (own_package, "__main__") or (file is not None and not _is_installed_file(file))
+
+
+@cache
+def _is_installed_file(file: str) -> bool:
+    path = Path(file)
+    is_library = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+    return is_library or path.is_relative_to(sysconfig.get_path("purelib"))

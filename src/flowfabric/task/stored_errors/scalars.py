@@ -1,0 +1,57 @@
+"""Value types of the standard library that are stored as text or numbers, and come back exactly."""
+
+from __future__ import annotations
+
+import datetime as dt
+import ipaddress
+import pathlib
+from decimal import Decimal
+from fractions import Fraction
+from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+def _write_time(value: dt.datetime | dt.time) -> list[Any]:
+    return [value.isoformat(), value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None, value.fold]
+
+
+def _read_time(kind: type[dt.datetime | dt.time], data: list[Any]) -> dt.datetime | dt.time:
+    text, zone, fold = data
+    value = kind.fromisoformat(text)
+    return value.replace(tzinfo=ZoneInfo(zone) if zone else value.tzinfo, fold=fold)
+
+
+_PARSED_FROM_STR: Final = (
+    float,
+    complex,
+    Decimal,
+    Fraction,
+    UUID,
+    type(pathlib.Path()),
+    pathlib.PurePosixPath,
+    pathlib.PureWindowsPath,
+    ipaddress.IPv4Address,
+    ipaddress.IPv6Address,
+    ipaddress.IPv4Network,
+    ipaddress.IPv6Network,
+)
+
+SCALARS: Final[dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]]] = {
+    **{kind: (str, kind) for kind in _PARSED_FROM_STR},
+    int: (hex, lambda text: int(text, 16)),
+    range: (lambda value: [value.start, value.stop, value.step], lambda data: range(*data)),
+    dt.date: (str, dt.date.fromisoformat),
+    dt.datetime: (_write_time, lambda data: _read_time(dt.datetime, data)),
+    dt.time: (_write_time, lambda data: _read_time(dt.time, data)),
+    dt.timedelta: (
+        lambda span: [span.days, span.seconds, span.microseconds],
+        lambda data: dt.timedelta(*data),
+    ),
+}
+"""For each type, the functions that write and read it. Its tag is its name."""
+
+SCALAR_READERS: Final = {kind.__name__: read for kind, (_, read) in SCALARS.items()}

@@ -1,0 +1,126 @@
+"""Stand-ins: exception classes that take the name of a stored class and are caught like it."""
+
+from __future__ import annotations
+
+import weakref
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.task.stored_errors.placeholders import HoldBack, NotStored, refuse
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from flowfabric.task.stored_errors.records import StoredClass
+
+_DESCRIPTION: Final = "_flowfabric_stored_class"
+_ADOPTING: Final = "_flowfabric_stand_ins"
+
+
+class _Unregistered:
+    """The first base of a stand-in. It keeps ``__init_subclass__`` of the others from registering it."""
+
+    __slots__ = ()
+
+    def __init_subclass__(cls) -> None:
+        pass
+
+
+class _Missing:
+    """An attribute or method of the original that a stand-in does not have."""
+
+    def __init__(self, name: str, hold_back: HoldBack) -> None:
+        self._name, self._hold_back = name, hold_back
+
+    def __get__(self, instance: Any, owner: type | None = None) -> Any:
+        return self if instance is None else refuse(self._hold_back, self._name)
+
+
+def described_by(kind: type) -> StoredClass | None:
+    """The class that a stand-in replaces; None for any other class."""
+    stored: StoredClass | None = vars(kind).get(_DESCRIPTION)
+    return stored
+
+
+def stand_in(
+    stored: StoredClass, bases: Sequence[type], hold_back: HoldBack, original: Callable[[], type | None]
+) -> type[BaseException]:
+    """A class for an exception whose own class does not exist yet, or exists several times.
+
+    Args:
+        stored: the class that it replaces.
+        bases: every existing class that must catch it.
+        hold_back: called when the handler uses a method that none of the bases has.
+        original: finds the class for ``isinstance``, once the handler has imported its module.
+    """
+    body: dict[str, Any] = {name: value for name, value in stored.constants.items() if name[0] != "_"}
+    for name in stored.methods:
+        if name[0] != "_" and not any(hasattr(base, name) for base in bases):
+            body[name] = _Missing(f"{stored.name}.{name}", hold_back)
+    if stored.mro[0][2] == "name":
+        body["__class__"] = property(lambda self: original() or type(self))
+    return _subclass(stored, bases, body)
+
+
+def with_fixed_text(kind: type, stored: StoredClass, text: str) -> type[BaseException]:
+    """A subclass for an exception whose ``__str__`` or ``__repr__`` needs something that was not stored."""
+    return _subclass(stored, [kind], _texts(kind, text))
+
+
+def without_attributes(kind: type, stored: StoredClass, hold_back: HoldBack) -> type[BaseException]:
+    """A subclass for an exception of which only the class was stored."""
+    # Tracebacks read the fields of these classes.
+    is_shown = issubclass(kind, (AttributeError, ImportError, NameError, SyntaxError))
+
+    def get(error: BaseException, name: str) -> Any:
+        if not is_shown and not name.startswith("_") and name not in ("add_note", "with_traceback"):
+            refuse(hold_back, f"{stored.name}.{name}")
+        return object.__getattribute__(error, name)
+
+    return _subclass(stored, [kind], _texts(kind, "not stored") | {"__getattribute__": get})
+
+
+def adopt_future_classes(made: type, base: type) -> None:
+    """Make a stand-in a subclass of each class of its name that is derived from ``base`` later.
+
+    ``except client.exceptions.NoSuchKey`` generates that class only after the exception has been raised.
+    """
+    if _ADOPTING not in vars(base):
+        waiting: weakref.WeakSet[type] = weakref.WeakSet()
+        previous = vars(base).get("__init_subclass__")
+
+        def adopt(cls: type, /, **options: Any) -> None:
+            parent: Any = super(base, cls)
+            (previous.__get__(None, cls) if previous else parent.__init_subclass__)(**options)
+            for one in list(waiting):
+                if one.__name__ == cls.__name__:
+                    with suppress(TypeError):  # an unrelated class with another layout
+                        one.__bases__ = (_Unregistered, cls, *one.__bases__[1:])
+
+        try:
+            setattr(base, _ADOPTING, waiting)
+        except TypeError:  # a built-in class
+            return
+        base.__init_subclass__ = classmethod(adopt)  # type: ignore[assignment]
+    vars(base)[_ADOPTING].add(made)
+
+
+def _texts(kind: type, text: str) -> dict[str, Any]:
+    body: dict[str, Any] = {"__str__": lambda _: text, "__repr__": lambda _: f"{kind.__name__}({text!r})"}
+    if described_by(kind) is None:
+        body["__class__"] = property(lambda _: kind)
+    return body
+
+
+def _subclass(stored: StoredClass, bases: Sequence[type], body: dict[str, Any]) -> type[BaseException]:
+    module, qualname, _ = stored.mro[0]
+    unique = list(dict.fromkeys(bases))
+    nearest = [base for base in unique if not any(base in other.__mro__[1:] for other in unique)]
+    if not any(issubclass(base, _Unregistered) for base in nearest):
+        nearest.insert(0, _Unregistered)
+    try:
+        made = type(qualname.rpartition(".")[2], tuple(nearest), {**body, _DESCRIPTION: stored})
+    except Exception as error:
+        raise NotStored(f"the class {stored.name} of a caught exception cannot be rebuilt") from error
+    made.__module__, made.__qualname__ = module, qualname
+    return made
