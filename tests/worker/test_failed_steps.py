@@ -1,8 +1,8 @@
 """A failure that a handler has caught is raised again in later runs; one that ended an attempt is not."""
 
 import asyncio
-import gc
 import logging
+import threading
 from collections import Counter
 from typing import Any
 
@@ -10,9 +10,7 @@ import pytest
 
 from flowfabric import FixedBackoff, Retry
 from flowfabric.contracts.executions import ReplayExecutionArgs
-from flowfabric.errors import BudgetExceeded
 from flowfabric.task import SyncTask, Task
-from flowfabric.task.exceptions import error_of, failure_of
 from tests.worker.stage import run_once
 
 AT_ONCE = FixedBackoff(delay_ms=0)
@@ -180,9 +178,7 @@ async def test_a_plain_handler_takes_the_same_way_again(ff, sim) -> None:
     assert bank.asked == {"bad": 1, "good": 1}
 
 
-async def test_a_failure_without_a_name_runs_again_and_is_told_of(
-    ff, sim, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_failure_whose_class_has_no_name_is_raised_again(ff, sim) -> None:
     runs: list[int] = []
 
     nameless: type[Exception] = type("Nameless", (Exception,), {})
@@ -201,10 +197,46 @@ async def test_a_failure_without_a_name_runs_again_and_is_told_of(
             raise Retry("again")
         return "done"
 
-    caplog.set_level(logging.WARNING, "flowfabric.worker")
     assert (await run_once(ff, catching)).result == b'"done"'
-    assert runs == [0, 1]
-    assert "the failure of step 'fail' is not remembered" in caplog.text
+    assert runs == [0]
+
+
+async def test_an_attribute_that_was_not_stored_is_warned_of_and_holds_back_who_uses_it(
+    ff, sim, caplog
+) -> None:
+    def failing() -> None:
+        error = CardDeclined("bad", code=51)
+        error.lock = threading.Lock()
+        raise error
+
+    @ff.handler
+    async def catching(task: Task, uses_lock: bool) -> int:
+        try:
+            await task.step("fail", failing)
+        except CardDeclined as error:
+            await task.sleep(60)
+            return error.lock.locked() if uses_lock else error.code
+        return 0
+
+    caplog.set_level(logging.WARNING, "flowfabric.worker")
+    reading, locking = await ff.submit(catching, False), await ff.submit(catching, True)
+    await sim.advance(61)
+    assert await reading.result() == 51
+    assert await locking.state() not in ("completed", "failed")
+    assert caplog.text.count("the CardDeclined of step 'fail' is stored without lock (lock)") == 2
+    assert "the handler uses lock.locked" in caplog.text
+
+
+async def test_what_the_handler_adds_to_a_caught_exception_is_not_added_twice(ff, sim) -> None:
+    @ff.handler
+    async def catching(task: Task) -> list[str]:
+        with pytest.raises(ValueError, match="invalid literal") as caught:
+            await task.step("parse", int, "x")
+        caught.value.add_note("while parsing")
+        await task.sleep(60)
+        return caught.value.__notes__
+
+    assert await (await ff.submit(catching)).result() == ["while parsing"]
 
 
 async def test_a_failure_whose_class_is_defined_in_the_handler_is_raised_again(ff, sim) -> None:
@@ -230,60 +262,3 @@ async def test_a_failure_whose_class_is_defined_in_the_handler_is_raised_again(f
 
     assert (await run_once(ff, catching)).result == b"true"
     assert runs == [0]
-
-
-@pytest.mark.parametrize("count", [0, 1, 3])
-def test_a_local_exception_is_caught_by_each_class_of_its_name_and_by_its_bases(count: int) -> None:
-    def define() -> type[Exception]:
-        class Local(LookupError, ValueError):
-            pass
-
-        return Local
-
-    kept = failure_of(define()("no"))
-    assert kept is not None
-    gc.collect()
-    classes = [define() for _ in range(count)]
-    made = error_of(kept, __name__)
-    assert all(isinstance(made, kind) for kind in (*classes, LookupError, ValueError))
-    assert (type(made).__name__, str(made)) == ("Local", "no")
-
-
-class Awkward(Exception):
-    """Wants what it does not keep."""
-
-    def __init__(self, *, response: object) -> None:
-        super().__init__("no", response)
-        self.response = response
-        self.status = 402
-
-
-ERRORS: list[BaseException] = [
-    ValueError("no such page", 7),
-    CardDeclined("bad", code=51),
-    BudgetExceeded(name="team", hard_limit=5),
-    Awkward(response=object()),
-    FileNotFoundError(2, "gone"),
-    KeyError("key"),
-    ExceptionGroup("two", [ValueError("a"), CardDeclined("b", code=1)]),
-    SystemExit(3),
-]
-
-
-@pytest.mark.parametrize("error", ERRORS, ids=lambda error: type(error).__name__)
-def test_an_exception_is_made_again_as_it_was(error: BaseException) -> None:
-    kept = failure_of(error)
-    assert kept is not None
-    made = error_of(kept, __name__)
-    assert type(made) is type(error)
-    assert made.args[0] == error.args[0]
-    for name in ("code", "status", "details"):
-        assert getattr(made, name, None) == getattr(error, name, None)
-
-
-def test_an_exception_whose_class_is_gone_is_of_its_nearest_base() -> None:
-    kept = failure_of(CardDeclined("bad", code=51))
-    assert kept is not None
-    gone = type(kept)(classes=(("old.module", "Refused"), *kept.classes[1:]), text=kept.text)
-    made = error_of(gone, __name__)
-    assert (type(made), str(made)) == (Exception, "Refused: bad was declined")

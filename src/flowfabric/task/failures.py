@@ -4,8 +4,7 @@ The rules this module keeps:
 
 - A failure is recorded once the handler goes on after it, before anything that comes next takes effect.
   One that ends the attempt counts no more: the next attempt begins its step anew.
-- An exception is made again from its arguments. Its class is found by name among what the program has
-  imported: nothing is imported for it, and only exceptions are made, so a store can run no other code.
+- An exception is stored as it left the step. One that cannot be rebuilt holds the work back.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Protocol
 
 import msgspec
 
@@ -50,7 +49,7 @@ OnCaught = Callable[[], Awaitable[None]]
 FAILED: Final = " failed"
 """What follows a step's place in the name of its failure. Programs that do not know it run the step again."""
 NOT_REMEMBERED: Final = " not remembered"
-"""The same, for the note that the handler has caught a failure which cannot be raised again."""
+"""The same, for the note of earlier releases that a caught failure cannot be raised again."""
 BEGUN_ANEW: Final = " begun anew"
 """The same, for the note that an attempt has ended with the failure of this ordinal."""
 
@@ -70,6 +69,7 @@ class FailedStep(NamedTuple):
 
     place: Place
     error: BaseException
+    failure: StepFailure
     branch: Branch | None
     moment: int
     after_ms: int
@@ -79,9 +79,12 @@ class FailedStep(NamedTuple):
 class FailedSteps:
     """The failures of the steps of one run."""
 
-    def __init__(self, journal: Mapping[Place, JournalEntry], record: RecordStep) -> None:
+    def __init__(
+        self, journal: Mapping[Place, JournalEntry], record: RecordStep, hold_back: Callable[[str], NoReturn]
+    ) -> None:
         self._journal = journal
         self._record = record
+        self._hold_back = hold_back
         self.repeats_all = False
         """Whether failures that ended an attempt are raised again, too: a rollback takes the same way."""
         self._pending: list[FailedStep] = []
@@ -111,7 +114,9 @@ class FailedSteps:
 
     def add(self, place: Place, error: BaseException, *on_caught: OnCaught, after_ms: int = 0) -> None:
         """Keep a failure in mind, to record it if the handler goes on."""
-        self._pending.append(FailedStep(place, error, current_branch(), next_moment(), after_ms, on_caught))
+        self._pending.append(
+            FailedStep(place, error, failure_of(error), current_branch(), next_moment(), after_ms, on_caught)
+        )
         self._origins.append((error, place[0]))
 
     def _take_inside(self, place: Place) -> list[FailedStep]:
@@ -143,25 +148,22 @@ class FailedSteps:
 
     async def record(self, caught: list[FailedStep]) -> None:
         """Put failures on record."""
-        for place, error, _, _, after_ms, on_caught in caught:
-            failure = failure_of(error)
-            if failure is None:
+        for place, error, stored, _, _, after_ms, on_caught in caught:
+            if stored.lost:
                 log.warning(
-                    "the failure of step %r is not remembered, and the step runs again with its handler: "
-                    "define %s at the top of a module",
-                    place[0],
+                    "the %s of step %r is stored without %s; a later run that uses any of this is held back",
                     type(error).__qualname__,
+                    place[0],
+                    ", ".join(stored.lost),
                 )
-                await self._record(*beside(place, NOT_REMEMBERED, 0), None, Any)
-            else:
-                if isinstance(error, asyncio.CancelledError):
-                    failure = msgspec.structs.replace(failure, cancelled_after_ms=after_ms)
-                failure = msgspec.structs.replace(failure, inner=self._notes_for(error))
-                count = self.ended_attempts(place)
-                await self._record(*beside(place, FAILED, count), failure, StepFailure)
-                self._recorded[id(error)].append(beside(place, BEGUN_ANEW, count))
-                for cleanup in on_caught:
-                    await cleanup()
+            failure = msgspec.structs.replace(stored, inner=self._notes_for(error))
+            if isinstance(error, asyncio.CancelledError):
+                failure = msgspec.structs.replace(failure, cancelled_after_ms=after_ms)
+            count = self.ended_attempts(place)
+            await self._record(*beside(place, FAILED, count), failure, StepFailure)
+            self._recorded[id(error)].append(beside(place, BEGUN_ANEW, count))
+            for cleanup in on_caught:
+                await cleanup()
             # Not earlier: whoever comes here meanwhile must not go on before it is on record.
             self._pending = [one for one in self._pending if one.error is not error]
 
@@ -181,8 +183,7 @@ class FailedSteps:
         failure: StepFailure = step_value(entry, StepFailure)
         if failure.cancelled_after_ms is not None:
             return 1.0 + 2 * failure.cancelled_after_ms / 1_000
-        module = str(getattr(function, "__module__", ""))
-        error = error_of(failure, module, function)
+        error = error_of(failure, function, self._hold_back)
         self._recorded[id(error)] += [*failure.inner, beside(place, BEGUN_ANEW, count)]
         self._origins.append((error, place[0]))
         raise error

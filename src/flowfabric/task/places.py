@@ -102,7 +102,7 @@ class Claimed(TaskParameter):
         version: the version of the handler that ran the execution first.
     """
 
-    failed_steps = lazy(lambda task: FailedSteps(task._journal, task._record_step))
+    failed_steps = lazy(lambda task: FailedSteps(task._journal, task._record_step, task._leased.hold_back))
     _children = lazy(lambda task: Children(task._entries, task._submissions))
     _compensations = lazy(lambda task: Compensations(task._entries, is_rollback=bool(task._claim.rollback)))
     _frames = lazy(lambda _: Window(EARLIER_REQUESTS_MAX))
