@@ -112,6 +112,17 @@ def test_a_renamed_local_class_holds_back(deploy):
         loaded(data, deploy(source.format("Refused")).charge)
 
 
+def test_a_class_from_a_factory_is_known_by_the_module_that_holds_it(deploy):
+    deploy("def make(name): return type(name, (Exception,), {})", "factory")
+    source = "from factory import make\n{0} = make('{0}')"
+    data = stored(deploy(source.format("Declined")).Declined())
+    shop = deploy(source.format("Declined"))
+    assert type(loaded(data)) is shop.Declined
+    deploy(source.format("Refused"))
+    with pytest.raises(HeldBack, match=r"shop\.Declined"):
+        loaded(data)
+
+
 def test_a_stand_in_does_not_take_over_the_code_of_an_error():
     error = errors.RunFailed("x" * 300_000)
     assert isinstance(rebuilt(error), errors.RunFailed)

@@ -4,21 +4,21 @@ A rebuilt exception has the class, arguments, attributes and cause of the origin
 Where that is not possible, the work is held back. ``stored_errors`` has the parts.
 """
 
+# ruff: noqa: PLC0415 - the parts are loaded at the first failure, so that importing stays quick
+
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX, NAME_CHARS_MAX, TEXT_CHARS_MAX
-from flowfabric.task.stored_errors.classes import ClassFinder
-from flowfabric.task.stored_errors.instances import allocate
 from flowfabric.task.stored_errors.placeholders import HoldBack, NotStored, inspecting
-from flowfabric.task.stored_errors.reader import Reader
-from flowfabric.task.stored_errors.records import TAG, StoredClass, StoredObject
-from flowfabric.task.stored_errors.redaction import Redactor
-from flowfabric.task.stored_errors.writer import Writer, printable
+from flowfabric.task.stored_errors.records import TAG, StoredClass, StoredObject, printable
+
+if TYPE_CHECKING:
+    from flowfabric.task.stored_errors.writer import Writer
 
 SUMMARY_CHARS_MAX: Final = 1_000
 FAILURE_BYTES_MAX: Final = JOURNAL_BYTES_MAX // 2
@@ -66,6 +66,9 @@ def failure_of(error: BaseException) -> StepFailure:
 
     Call it before the handler sees the exception: the handler may change it, or consume its response.
     """
+    from flowfabric.task.stored_errors.redaction import Redactor
+    from flowfabric.task.stored_errors.writer import Writer
+
     with inspecting(), suppress(Exception):
         redactor = Redactor()
         writer = Writer(error, redactor)
@@ -103,10 +106,12 @@ def error_of(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseEx
         hold_back: called with a reason, now if the exception cannot be rebuilt, or later when the handler
             uses an attribute that was not stored.
     """
+    from flowfabric.task.stored_errors.reader import Reader
+
     try:
         with inspecting():
             if not failure.objects:
-                return _error_of_plain(failure, ClassFinder(function, hold_back))
+                return _error_of_plain(failure, function, hold_back)
             return Reader(failure.object_classes, failure.objects, function, hold_back).exception(
                 0, is_raised=True
             )
@@ -134,14 +139,20 @@ def _plain_failure(writer: Writer, index: int) -> StepFailure:
     )
 
 
-def _error_of_plain(failure: StepFailure, finder: ClassFinder) -> BaseException:
+def _error_of_plain(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseException:
     """Rebuild what an earlier release has stored. It relies on the constructor for native fields."""
+    from flowfabric.task.stored_errors.classes import ClassFinder
+    from flowfabric.task.stored_errors.instances import allocate
+
     mro = tuple(
         (module, name, "generated" if "<locals>" in name else "name") for module, name in failure.classes
     )
-    kind = finder.find_exception(StoredClass(mro=mro))  # type: ignore[arg-type]
+    stored = StoredClass(mro=mro)  # type: ignore[arg-type]
+    kind = ClassFinder(function, hold_back).find_exception(stored)
     if failure.members:
-        return kind(*failure.args, [_error_of_plain(member, finder) for member in failure.members])
+        return kind(
+            *failure.args, [_error_of_plain(member, function, hold_back) for member in failure.members]
+        )
     error: BaseException
     try:
         error = kind(*failure.args)

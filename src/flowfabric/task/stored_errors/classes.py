@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.task.stored_errors import imports
 from flowfabric.task.stored_errors.placeholders import HoldBack, NotStored
-from flowfabric.task.stored_errors.records import ClassName, Lookup, StoredClass
+from flowfabric.task.stored_errors.records import ClassName, StoredClass
 from flowfabric.task.stored_errors.redaction import Redactor, is_secret_name
 from flowfabric.task.stored_errors.stand_ins import adopt_future_classes, described_by, stand_in
 
@@ -43,7 +43,7 @@ def describe(kind: type) -> StoredClass:
     names = list(attributes)[:CLASS_ATTRIBUTES_MAX]
     constants = {name: attributes[name] for name in names if _is_constant(name, attributes[name])}
     return StoredClass(
-        mro=tuple((str(base.__module__), base.__qualname__, _lookup_of(base)) for base in classes),
+        mro=tuple(map(_name_of, classes)),
         constants=constants,
         methods=tuple(name for name in names if name not in constants),
     )
@@ -151,11 +151,17 @@ class ClassFinder:
         return []
 
 
-def _lookup_of(kind: type) -> Lookup:
+def _name_of(kind: type) -> ClassName:
     module, qualname = str(kind.__module__), kind.__qualname__
     if _named(module, qualname) is kind:
-        return "name"
-    return "local" if _defines(module, qualname) else "generated"
+        return module, qualname, "name"
+    if _defines(module, qualname):
+        return module, qualname, "local"
+    if issubclass(kind, BaseException):  # `Declined = make_error("Declined")` has the factory's module
+        for home, found in list(sys.modules.items()):
+            if type(found) is ModuleType and vars(found).get(kind.__name__) is kind:
+                return home, kind.__name__, "name"
+    return module, qualname, "generated"
 
 
 def _named(module: str, qualname: str) -> type | None:

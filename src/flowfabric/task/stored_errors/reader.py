@@ -27,11 +27,10 @@ from flowfabric.task.stored_errors.placeholders import (
     Placeholder,
     Snapshot,
 )
-from flowfabric.task.stored_errors.records import TAG, StoredClass, StoredObject
+from flowfabric.task.stored_errors.records import TAG, StoredClass, StoredObject, printable
 from flowfabric.task.stored_errors.redaction import MASK
 from flowfabric.task.stored_errors.scalars import SCALAR_READERS
 from flowfabric.task.stored_errors.stand_ins import with_fixed_text, without_attributes
-from flowfabric.task.stored_errors.writer import printable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -57,3 +57,8 @@ class StoredObject(msgspec.Struct, kw_only=True, omit_defaults=True):
 def tagged(tag: str, data: Any) -> dict[str, Any]:
     """The stored form of a value that JSON does not have."""
     return {TAG: tag, "v": data}
+
+
+def printable(text: str) -> str:
+    """The text without lone surrogates, which JSON cannot hold."""
+    return text.encode(errors="backslashreplace").decode()

@@ -26,7 +26,7 @@ from flowfabric.task.stored_errors.adapters import Withheld, adapter_for, simpli
 from flowfabric.task.stored_errors.classes import describe
 from flowfabric.task.stored_errors.imports import package_of
 from flowfabric.task.stored_errors.placeholders import snapshot_of
-from flowfabric.task.stored_errors.records import TAG, StoredClass, StoredObject, tagged
+from flowfabric.task.stored_errors.records import TAG, StoredClass, StoredObject, printable, tagged
 from flowfabric.task.stored_errors.redaction import MASK, Redactor
 from flowfabric.task.stored_errors.scalars import SCALARS
 
@@ -323,11 +323,6 @@ class Writer:
 def stored_text(text: str, redactor: Redactor) -> str:
     """A message as it is stored. It is masked before it is cut, so that no half of a credential remains."""
     return printable(redactor.mask(text[: 2 * TEXT_CHARS_MAX]))[:TEXT_CHARS_MAX]
-
-
-def printable(text: str) -> str:
-    """The text without lone surrogates, which JSON cannot hold."""
-    return text.encode(errors="backslashreplace").decode()
 
 
 def _package_of_step(error: BaseException) -> str:
