@@ -32,8 +32,8 @@ async def second_try(context):
     return context.task_result.id
 
 
-@pytest.fixture(scope="module", autouse=True)
-def project():
+def configure():
+    """A process has one set of settings, so every test that uses Django calls this."""
     path = "flowfabric.integrations.django.FlowFabricBackend"
     joined = {"url": server().url(schema="django", durability="D1"), "database": "default"}
     address = {"NAME": "postgres", "USER": "postgres", "HOST": str(server().folder), "PORT": PORT}
@@ -52,6 +52,11 @@ def project():
             },
         )
         django.setup()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def project():
+    configure()
     yield
     connection.close()
     for one in tasks.task_backends.all():
