@@ -56,6 +56,12 @@ async def test_the_answer_can_wait_for_the_end(client: httpx.AsyncClient, engine
     assert again == run
 
 
+async def test_a_result_comes_without_the_marks_for_python(client: httpx.AsyncClient, engine: Engine) -> None:
+    run = (await submit(client)).json()
+    await finish(engine, b'[{"__flowfabric_class__":"Refund","cents"\t \t:0}]\t\t ')
+    assert (await client.get(f"/v1/runs/{run['execution_id']}")).json()["result"] == [{"cents": 0}]
+
+
 async def test_a_result_that_is_no_json_comes_in_base64(client: httpx.AsyncClient, engine: Engine) -> None:
     """Nor does NaN become nothing."""
     for data, encoding in ((b"\x00\xff", "bytes"), (b'{"mean":NaN}', "json")):

@@ -35,6 +35,7 @@ from flowfabric.core.commands import (
 )
 from flowfabric.core.events import Family
 from flowfabric.core.indexes import requirement_of
+from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.policies import idempotency_window_ms, resolve_names
 from flowfabric.core.records import Execution, Key, Payload, Reservation, handler_for, key_for
 from flowfabric.core.registry import execution_subject, no_subject, rule
@@ -175,7 +176,7 @@ def request_digest(args: CreateExecutionArgs) -> bytes:
         args.namespace,
         args.lane_id,
         args.execution_kind,
-        args.input_payload,
+        without_marks(args.input_payload, args.payload_encoding),
         args.payload_encoding,
         args.priority,
         _own_tags(args.tags),

@@ -25,6 +25,7 @@ from flowfabric.contracts.schedules import (
     ScheduleUpdated,
     TriggerScheduleArgs,
 )
+from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.projection import project
 from flowfabric.core.records import (
     Key,
@@ -293,7 +294,10 @@ def _template(args: NamesSchedule, submission: CreateExecutionArgs, delay_ms: in
 def _is_defined_as(
     work: Work, schedule: Schedule, timing: ScheduleTiming, template: ScheduleTemplate
 ) -> bool:
-    return schedule.timing == timing and template_of(work, schedule) == template
+    asked = template.submission  # as an earlier release would have stored it, too
+    unmarked = replace(asked, input_payload=without_marks(asked.input_payload, asked.payload_encoding))
+    templates = (template, replace(template, submission=unmarked))
+    return schedule.timing == timing and template_of(work, schedule) in templates
 
 
 def _define(work: Work, schedule: Schedule, timing: ScheduleTiming, template: ScheduleTemplate) -> None:

@@ -41,6 +41,7 @@ from flowfabric.contracts.signals import (
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.core.events import Family
 from flowfabric.core.journal_pointer import first_wait_id
+from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.payload_schemas import payload_misfit
 from flowfabric.core.questions import is_approval, is_for_anybody
 from flowfabric.core.records import (
@@ -413,7 +414,7 @@ def _content_digest(incoming: Incoming) -> bytes:
         incoming.signal_category,
         incoming.source_type,
         incoming.source_identity,
-        incoming.payload,
+        incoming.payload and without_marks(incoming.payload, incoming.payload_encoding),
         incoming.payload_encoding,
     )
     return content_digest(content)

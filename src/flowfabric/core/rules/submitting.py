@@ -19,6 +19,7 @@ from flowfabric.contracts.flows import (
     SubmitFlowArgs,
     SubmitFlowResult,
 )
+from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.policies import resolve_names
 from flowfabric.core.records import (
     Budget,
@@ -91,10 +92,12 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     created = create_flow(work, opening)
     flow = the_flow(work, args.flow_id)
     if isinstance(created, FlowExists):
-        inputs = [asked.input_payload for asked in args.executions]  # earlier releases digested them whole
-        digests = [hashlib.sha256(data).digest() for data in inputs]
+        inputs = [without_marks(asked.input_payload, asked.payload_encoding) for asked in args.executions]
+        digests = [hashlib.sha256(asked.input_payload).digest() for asked in args.executions]
         if flow.submission_sha256 not in (
             submission_digest(args, digests, "digests"),
+            # Earlier releases wrote no marks, and the first digested the inputs whole.
+            submission_digest(args, [hashlib.sha256(data).digest() for data in inputs], "digests"),
             submission_digest(args, inputs),
         ):
             raise errors.IdempotencyConflict(flow_id=args.flow_id)

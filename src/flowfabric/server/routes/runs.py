@@ -23,6 +23,7 @@ from flowfabric.contracts.ids import DurationMs, Tags
 from flowfabric.contracts.policy import policy_from_builtins
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
+from flowfabric.core.payload_marks import without_class_tags
 from flowfabric.engine.topics import ended_topic
 from flowfabric.flow_documents import FlowDocument, build_flow
 from flowfabric.run import ENDED, SAFETY_POLL_MS
@@ -285,5 +286,8 @@ def _answer(view: RunView, *, duplicate: bool = False) -> RunAnswer:
         answer.result_base64 = view.result
         if view.result_encoding in (None, JSON):
             with suppress(ValueError, msgspec.DecodeError, RecursionError):  # NaN, or another client's bytes
-                answer.result, answer.result_base64 = msgspec.json.decode(view.result), None
+                answer.result, answer.result_base64 = (
+                    msgspec.json.decode(without_class_tags(view.result)),
+                    None,
+                )
     return answer
