@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import functools
 import inspect
-import typing
-from collections.abc import Callable, Iterable, Mapping
-from types import SimpleNamespace
+from collections.abc import Callable, Iterable
 from typing import Any, Literal, TypeAlias
 
 from flowfabric.arguments import refusal
+from flowfabric.type_hints import function_scope, resolve, signature_of
 
 Provider: TypeAlias = Callable[..., Any]
 
@@ -70,25 +69,13 @@ def dependencies_of(function: Callable[..., Any]) -> dict[str, Dependency]:
     for parameter in _parameters(function):
         marks = [parameter.default]
         if not isinstance(parameter.default, Dependency):
-            marks += _metadata(function, parameter.annotation)
+            marks += _metadata(function, parameter)
         for mark in marks:
             if isinstance(mark, Dependency):
                 if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
                     raise TypeError(f"the dependency {parameter.name!r} must be one that is passed by name")
                 found[parameter.name] = mark
     return found
-
-
-def type_hints(
-    function: Callable[..., Any], annotations: Mapping[str, Any], **options: bool
-) -> dict[str, Any]:
-    """What some annotations mean where a function was written.
-
-    Raises:
-        NameError: one names what is not there.
-    """
-    described = SimpleNamespace(__annotations__=annotations, __wrapped__=written_function(function))
-    return typing.get_type_hints(described, **options)  # type: ignore[arg-type]
 
 
 def written_function(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -103,16 +90,18 @@ def written_function(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def _parameters(function: Callable[..., Any]) -> Iterable[inspect.Parameter]:
     try:
-        return inspect.signature(function).parameters.values()
+        return signature_of(function).parameters.values()
     except ValueError:  # built in, like ``dict``
         return ()
 
 
-def _metadata(function: Callable[..., Any], annotation: Any) -> tuple[Any, ...]:
+def _metadata(function: Callable[..., Any], parameter: inspect.Parameter) -> tuple[Any, ...]:
     """What ``Annotated`` says besides the type. A library's class may name types that are not imported."""
+    annotation = parameter.annotation
     if isinstance(annotation, str):
+        scope = function_scope(written_function(function), may_import=parameter.default is parameter.empty)
         try:
-            annotation = type_hints(function, {"it": annotation}, include_extras=True)["it"]
-        except (NameError, AttributeError):
+            annotation = resolve(annotation, scope)
+        except NameError:
             return ()
     return getattr(annotation, "__metadata__", ())

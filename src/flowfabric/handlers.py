@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import typing
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Mapping
 from datetime import timedelta
-from typing import Any, ClassVar, Generic, ParamSpec, TypeVar
+from typing import Any, ClassVar, Final, Generic, ParamSpec, TypeVar
 from uuid import UUID
 
 import msgspec
 
 from flowfabric.arguments import amounts, milliseconds, names, refusal
-from flowfabric.codec import Undecodable, decode_value, encode_value, require_type
+from flowfabric.codec import Undecodable, decode_accepted, decode_value, encode_value, require_type
 from flowfabric.contracts.limits import RETRIES_DEFAULT
 from flowfabric.contracts.policy import (
     Backoff,
@@ -27,14 +28,21 @@ from flowfabric.contracts.policy import (
     policy_from_builtins,
 )
 from flowfabric.contracts.schedules import ScheduleTiming
-from flowfabric.dependencies import dependencies_of, type_hints, written_function
+from flowfabric.dependencies import dependencies_of, written_function
 from flowfabric.errors import InvalidInput
+from flowfabric.outcomes import Fatal
 from flowfabric.signal_schemas import declared_schemas
+from flowfabric.type_hints import annotations_of, function_scope, resolve, signature_of, without_metadata
 
 __all__ = ["RETRIES_DEFAULT", "Handler", "P", "R", "handler_policy", "milliseconds", "require_handler"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+_NO_INPUT: Final = (b"null", b"", b"{}")
+"""What clients send for a handler that takes no input."""
+
+log = logging.getLogger("flowfabric.worker")
 
 
 class TaskParameter:
@@ -65,6 +73,7 @@ class Handler(Generic[P, R]):
         quota_key: Callable[[Any], str | int | UUID | None] | None = None,
         schedule: ScheduleTiming | None = None,
         process: bool = False,
+        retry_on: tuple[str | type[Exception], ...] = (),
     ) -> None:
         self.function = function
         self.kind = kind
@@ -75,9 +84,10 @@ class Handler(Generic[P, R]):
         self.quota_key = quota_key
         self.schedule = schedule
         self.process = process
+        self.retried_classes = tuple(one for one in retry_on if not isinstance(one, str))
         self.dependencies = dependencies_of(function)
         self.is_async = _is_async(function)
-        self.takes_task, parameter, hints = _signature(function, self.dependencies, is_async=self.is_async)
+        self.takes_task, parameter, others = _parameters(function, self.dependencies, is_async=self.is_async)
         if process and self.takes_task:
             raise TypeError(
                 f"{kind!r} cannot hold a task in another process; leave process=True out here, and "
@@ -86,9 +96,12 @@ class Handler(Generic[P, R]):
         if process and "<" in getattr(function, "__qualname__", ""):
             raise TypeError(f"another process cannot import {kind!r}; define it at the top of a module")
         self.takes_input = parameter is not None
-        self.input_type = Any if parameter is None else hints.get(parameter.name, Any)
+        self.input_type = Any if parameter is None else _type_of(function, parameter.name)
+        self._options = others if parameter is None else ()
+        """Parameters that a submitter may expect an input to fill, and that none does."""
+        self._has_warned = False
         self.has_default = parameter is not None and parameter.default is not parameter.empty
-        self.result_type = hints.get("return", Any)
+        self.result_type = _type_of(function, "return")
         if typing.get_origin(self.result_type) in (Awaitable, Coroutine):
             self.result_type = typing.get_args(self.result_type)[-1]
         if self.takes_input and not self.has_default:
@@ -127,7 +140,7 @@ class Handler(Generic[P, R]):
     def bound(self, arguments: Iterable[Any], provided: Mapping[str, Any]) -> functools.partial[Any]:
         """The function with its task and its input, and with its dependencies wherever they stand."""
         positional, named = list(arguments), dict(provided)
-        for index, name in enumerate(inspect.signature(self.function).parameters if named else ()):
+        for index, name in enumerate(signature_of(self.function).parameters if named else ()):
             if name in named and index < len(positional):
                 positional.insert(index, named.pop(name))
         return functools.partial(self.function, *positional, **named)
@@ -136,15 +149,44 @@ class Handler(Generic[P, R]):
         """The bytes of an input and their encoding; what this handler could not read is refused.
 
         Raises:
-            InvalidInput: it is of another type.
+            InvalidInput: it is of another type, or meant for parameters that an input does not fill.
             Unencodable: it cannot be stored, or a part of it would be lost.
         """
-        if not self.takes_input or (value is None and self.has_default):
-            return encode_value(value)
         try:
-            return encode_value(value, self.input_type)
+            if self.takes_input and not (value is None and self.has_default):
+                return encode_value(value, self.input_type)
+            payload, encoding = encode_value(value)
+            self.decode_input(payload, encoding, has_begun=False)
         except Undecodable as error:
             raise InvalidInput(field="input", rule=f"handler {self.kind!r} cannot take it: {error}") from None
+        return payload, encoding
+
+    def decode_input(self, payload: bytes, encoding: str | None, *, has_begun: bool) -> list[Any]:
+        """The input as a list of arguments: empty if the handler takes none, or its default applies.
+
+        Args:
+            payload: the encoded input.
+            encoding: its encoding.
+            has_begun: whether an earlier run has accepted it. No validator stops work half-way.
+
+        Raises:
+            Undecodable: it is of another type, or meant for parameters that an input does not fill.
+        """
+        if self.takes_input:
+            if self.has_default and payload == b"null":
+                return []
+            return [(decode_accepted if has_begun else decode_value)(payload, encoding, self.input_type)]
+        if payload in _NO_INPUT or has_begun:
+            return []
+        if self._options:
+            raise Undecodable(
+                f"an input does not fill {', '.join(self._options)}; "
+                "take one positional parameter, such as a dataclass with these fields"
+            )
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("handler %r takes no input, so the one that it was given is ignored", self.kind)
+        return []
 
 
 def require_handler(handler: Any) -> None:
@@ -162,13 +204,12 @@ def _is_async(function: Callable[..., Any]) -> bool:
     return any(map(inspect.iscoroutinefunction, candidates))
 
 
-def _signature(
+def _parameters(
     function: Callable[..., Any], dependencies: Container[str], *, is_async: bool
-) -> tuple[bool, inspect.Parameter | None, dict[str, Any]]:
-    """Whether the first parameter is the task, the parameter for the input, and all types."""
-    hints = _type_hints(function, dependencies)
-    parameters = [p for p in inspect.signature(function).parameters.values() if p.name not in dependencies]
-    takes_task = bool(parameters) and _is_task(parameters[0], hints, is_async=is_async)
+) -> tuple[bool, inspect.Parameter | None, tuple[str, ...]]:
+    """Whether the first parameter is the task, the parameter for the input, and those that nothing fills."""
+    parameters = [p for p in signature_of(function).parameters.values() if p.name not in dependencies]
+    takes_task = bool(parameters) and _is_task(function, parameters[0], is_async=is_async)
     rest = parameters[1:] if takes_task else parameters
     taken = [p for p in rest if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
     required = [
@@ -179,11 +220,13 @@ def _signature(
         raise TypeError(
             f"a handler takes a task and one positional input, got {names}; join them in one dataclass"
         )
-    return takes_task, taken[0] if taken else None, hints
+    filled = {*getattr(function, "keywords", ()), *(p.name for p in taken[:1])}
+    return takes_task, taken[0] if taken else None, tuple(p.name for p in rest if p.name not in filled)
 
 
-def _is_task(parameter: inspect.Parameter, hints: dict[str, Any], *, is_async: bool) -> bool:
-    hint = hints.get(parameter.name)
+def _is_task(function: Callable[..., Any], parameter: inspect.Parameter, *, is_async: bool) -> bool:
+    is_positional = parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
+    hint = _type_of(function, parameter.name, None) if is_positional else None
     if not (isinstance(hint, type) and issubclass(hint, TaskParameter)):
         return hint is None and parameter.name == "task"
     if hint._is_async is not is_async:  # noqa: SLF001 - it is hidden from handlers, not from this module
@@ -192,24 +235,44 @@ def _is_task(parameter: inspect.Parameter, hints: dict[str, Any], *, is_async: b
     return True
 
 
-def _type_hints(function: Callable[..., Any], dependencies: Container[str]) -> dict[str, Any]:
-    annotations = getattr(written_function(function), "__annotations__", {})
+def _type_of(function: Callable[..., Any], name: str, default: Any = Any) -> Any:
+    """The type of one parameter, or of the result. Other annotations may use any names."""
+    written = written_function(function)
+    annotations = annotations_of(written) or annotations_of(inspect.unwrap(written))
+    if name not in annotations:
+        return default
     try:
-        return type_hints(
-            function, {name: one for name, one in annotations.items() if name not in dependencies}
-        )
+        return without_metadata(resolve(annotations[name], function_scope(written)))
     except NameError as error:
         raise TypeError(
             f"the types of {getattr(function, '__name__', function)!r} cannot be resolved ({error}); "
-            "import them at module level, outside TYPE_CHECKING"
+            "define or import them at module level, above the handler"
         ) from error
+
+
+def retry_conditions(retry_on: Iterable[str | type[Exception]] | None) -> tuple[str | type[Exception], ...]:
+    """Check the option ``retry_on``.
+
+    Raises:
+        InvalidInput: it is not a list of categories and exception classes, or it names ``Fatal``.
+    """
+    rule = "a list of categories and exception classes, such as ['busy', ConnectionError]"
+    if isinstance(retry_on, (str, bytes)) or not isinstance(retry_on, Iterable | None):
+        raise refusal("retry_on", retry_on, rule)
+    found = tuple(retry_on or ())
+    for one in found:
+        if not (isinstance(one, str) or (inspect.isclass(one) and issubclass(one, Exception))):
+            raise refusal("retry_on", one, rule)
+        if inspect.isclass(one) and issubclass(one, Fatal):
+            raise refusal("retry_on", one, "not Fatal or a subclass of it, which are never retried")
+    return found
 
 
 def handler_policy(
     *,
     retries: int | None = None,
     backoff: Backoff | None = None,
-    retry_on: Iterable[str] = (),
+    retry_on: Iterable[str | type[Exception]] = (),
     timeout: timedelta | float | None = None,
     deadline: timedelta | float | None = None,
     capabilities: Iterable[str] = (),
@@ -225,7 +288,8 @@ def handler_policy(
         InvalidInput: a value breaks a rule.
     """
     required = check_capabilities(frozenset(names(capabilities, "capabilities")))
-    categories = names(retry_on, "retry_on")
+    # A policy outlives deployments, so a class is stored without its module, which may change.
+    categories = tuple(one if isinstance(one, str) else one.__name__ for one in retry_conditions(retry_on))
     wants_retry = retries is not None or backoff is not None or bool(categories)
     policy = ExecutionPolicy(
         retry_policy=RetryPolicy(

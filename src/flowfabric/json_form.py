@@ -1,315 +1,253 @@
-"""The JSON form of Python values: how any value is written, and how a type reads it.
+"""The JSON form of Python values: writing any value, and parsing JSON without a type.
 
-The types are msgspec's, and pydantic's models where pydantic is installed. Two things go beyond them:
-
-- JSON has no word for NaN and the infinities. A value that has one is written and read as Python's
-  own ``json`` does it.
-- JSON names no classes. Where a type allows several, the one is read that has all that was written:
-  a member of a union, or a class that is derived from the one that is named.
+JSON cannot express NaN and the infinities. A value that contains one is written and parsed as Python's own
+``json`` module does it.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import functools
-import inspect
 import json
 import re
-import typing
-from collections.abc import Callable, Iterable, Iterator
-from types import UnionType
-from typing import Any, Final, TypeAlias
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence, ValuesView
+from collections.abc import Set as AbstractSet
+from typing import Any, Final
 
 import msgspec
-from msgspec import inspect as shapes
 
-from flowfabric.core.payload_schemas import COERCING
+from flowfabric.json_scalars import plain_scalar
+from flowfabric.type_hints import name_of
 
-Reader: TypeAlias = "Callable[[bytes], Any]"
-
-DERIVED_MAX: Final = 50
-"""Of a class with more descendants than this, such as ``BaseModel``, none is tried."""
-
-_UNTYPED: Final = (Any, object, typing.NoReturn, typing.Never)
 _CONSTANTS: Final = re.compile(rb"NaN|Infinity")
 _FLOAT: Final = 0xCB
 """The byte before a float in msgpack. A search for one byte costs next to nothing."""
 _NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 """The beginning of a float in msgpack whose exponent is all ones: of NaN and the infinities."""
 
+_ATOMS: Final = frozenset({str, int, float, bool, type(None)})
 
-def write_json(value: Any) -> bytes:
+_encode: Final = msgspec.json.Encoder().encode
+_decode: Final = msgspec.json.Decoder().decode
+
+
+def write_json(value: Any, *, with_subclasses: bool = False) -> bytes:
     """Write any value.
+
+    Args:
+        value: what is to be written.
+        with_subclasses: write all fields of a model inside a Pydantic model. By default Pydantic writes only
+            those of the class that the outer model's annotation names.
 
     Raises:
         TypeError, ValueError, ArithmeticError, RecursionError: it has no JSON form.
     """
-    if is_pydantic(type(value)):
-        data: bytes = value.model_dump_json().encode()
-        if b"null" not in data:
-            return data
+    hook = functools.partial(_write_inner, with_subclasses=True) if with_subclasses else _write_inner
+    if is_model(value):
+        data: bytes = value.model_dump_json(**_dump_options(with_subclasses=with_subclasses)).encode()
     else:
-        data = msgspec.json.encode(value, enc_hook=_write_inner)
-    if not _has_constants(value):
-        return data
-    plain = msgspec.to_builtins(value, str_keys=True, enc_hook=_write_inner)
-    return json.dumps(plain, ensure_ascii=False, separators=(",", ":")).encode()
+        data = msgspec.json.encode(value, enc_hook=hook)
+    return _with_constants(data, value, hook) if data.find(b"null") >= 0 else data
 
 
-def _has_constants(value: Any) -> bool:
-    """Whether JSON has ``null`` for a float of it. Looking at every part in Python would take long."""
+def write_fieldwise(value: Any) -> bytes:
+    """Write a value with its Pydantic models as if they were dataclasses: their bytes become base64.
+
+    Raises:
+        TypeError, ValueError, ArithmeticError, RecursionError: it has no JSON form.
+    """
+
+    def hook(part: Any) -> Any:
+        kind: Any = type(part)
+        if not is_model(part) or has_serializers(kind):  # they may hide what must not be stored
+            return _write_inner(part)
+        if is_root_model(kind):
+            return part.root
+        keys = (field_keys(kind) or {}).items()
+        written = (one for one in keys if one[0] in vars(part) and not kind.model_fields[one[0]].exclude)
+        return {key: vars(part)[name] for name, key in written} | (part.model_extra or {})
+
+    return _with_constants(msgspec.json.encode(value, enc_hook=hook), value, hook)
+
+
+def write_without_models(value: Any) -> bytes | None:
+    """Write a value that msgspec knows entirely, and so contains no Pydantic model; None for any other."""
     try:
-        packed = msgspec.msgpack.encode(value, enc_hook=_write_inner)
+        data = _encode(value)
+    except TypeError:
+        return None
+    return _with_constants(data, value, None) if data.find(b"null") >= 0 else data
+
+
+def _with_constants(data: bytes, value: Any, hook: Callable[[Any], Any] | None) -> bytes:
+    """Write a value again if a ``null`` stands for a float. Looking at every part in Python takes longer."""
+    try:
+        packed = msgspec.msgpack.encode(value, enc_hook=hook)
+        if _FLOAT not in packed or _NOT_FINITE.search(packed) is None:
+            return data
     except OverflowError:  # an integer of more than 64 bits
-        return True
-    return _FLOAT in packed and _NOT_FINITE.search(packed) is not None
+        pass
+    return _dumps(msgspec.to_builtins(value, str_keys=True, enc_hook=hook))
 
 
-def _write_inner(value: Any) -> Any:
-    if is_pydantic(type(value)):
-        return value.model_dump(mode="json")
+def _write_inner(value: Any, *, with_subclasses: bool = False) -> Any:
+    """Convert what msgspec does not know into something that it does."""
+    if is_model(value):
+        return value.model_dump(mode="json", **_dump_options(with_subclasses=with_subclasses))
+    if (plain := plain_scalar(value)) is not NotImplemented:
+        return plain
+    if isinstance(value, Mapping):
+        return dict(value)
+    if isinstance(value, (deque, range, ValuesView, AbstractSet)):
+        return list(value)
+    numpy = sys.modules.get("numpy")
+    if numpy is not None and isinstance(value, numpy.ndarray) and value.dtype.kind in "biufU":
+        return value.tolist()
     raise TypeError(
         f"{name_of(type(value))} has no JSON form; use a dataclass, a msgspec struct or plain values"
     )
 
 
-def reader_of(kind: Any) -> Reader:
-    """What reads JSON into a type; it raises ``ValueError`` or ``TypeError`` for what does not fit.
+def _dump_options(*, with_subclasses: bool) -> dict[str, Any]:
+    """Pydantic warns of a model that was built without validation. Reading it back is the better test."""
+    options = {"warnings": False, "fallback": _write_inner}
+    return {**options, "serialize_as_any": True} if with_subclasses else options
+
+
+def _dumps(plain: Any) -> bytes:
+    return json.dumps(plain, ensure_ascii=False, separators=(",", ":")).encode()
+
+
+def parse_json(data: bytes) -> Any:
+    """Parse JSON into plain data.
 
     Raises:
-        TypeError: nothing can ever be read into this type; the message says what is in the way.
-        NameError: an annotation in it names what is not defined, or not yet.
+        ValueError, RecursionError: it is not JSON.
     """
     try:
-        hash(kind)
-    except TypeError:  # annotations may hold anything
-        return _make_reader(kind)
-    return _cached_reader(kind)
+        return _decode(data)
+    except msgspec.DecodeError as error:
+        return parse_constants(data, error)
 
 
-def _make_reader(kind: Any) -> Reader:
-    if kind in _UNTYPED:
-        return _decoder(Any)
-    members = union_members(kind)
+def parse_constants(data: bytes, error: msgspec.DecodeError) -> Any:
+    """Parse a document that msgspec refused because it contains NaN or an infinity; else raise the error."""
+    if isinstance(error, msgspec.ValidationError) or _CONSTANTS.search(data) is None:
+        raise error
+    return json.loads(data)
+
+
+def split_object(data: bytes) -> dict[str, bytes]:
+    """Return the members of a JSON object, each still as JSON.
+
+    Raises:
+        ValueError: it is not an object.
+    """
     try:
-        read = _model_reader(kind) if is_pydantic(kind) else _decoder(kind)
-    except TypeError:  # msgspec reads no union of several classes
-        if len(members) == 1 or not (readers := list(_readers(members))):
-            raise
-        _require_different(members)
-        read = functools.partial(_read_fitting, readers)
-    classes = tuple(kind for kind in members if inspect.isclass(kind) and _has_fields(kind))
-    return functools.partial(_read_derived, read, classes) if classes else read
+        members = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
+    except msgspec.DecodeError as error:
+        return {key: _dumps(part) for key, part in parse_constants(data, error).items()}
+    return {key: bytes(part) for key, part in members.items()}
 
 
-_cached_reader = functools.lru_cache(1_024)(_make_reader)
+def split_array(data: bytes) -> list[bytes]:
+    """Return the items of a JSON array, each still as JSON.
 
-
-def union_members(kind: Any) -> tuple[Any, ...]:
-    """The types that a union allows; of any other type, itself."""
-    origin = typing.get_origin(kind)
-    if origin is typing.Annotated:
-        return union_members(typing.get_args(kind)[0])
-    return typing.get_args(kind) if origin in (typing.Union, UnionType) else (kind,)
-
-
-def _require_different(kinds: tuple[Any, ...]) -> None:
-    """Refuse classes that cannot be told apart by what is written of them."""
-    seen: list[tuple[dict[str, Any], Any]] = []
-    for kind in kinds:
-        if inspect.isclass(kind) and _has_fields(kind):
-            model: dict[str, Any] = getattr(kind, "model_fields", {})
-            fields = {name: field.annotation for name, field in model.items()} or typing.get_type_hints(kind)
-            same = [other for shape, other in seen if shape == fields]
-            if same:
-                raise TypeError(f"{name_of(same[0])} and {name_of(kind)} have the same fields")
-            seen.append((fields, kind))
-
-
-def _readers(kinds: Iterable[Any]) -> Iterator[Reader]:
-    """The readers of those types that can be read at all."""
-    for kind in kinds:
-        try:
-            yield reader_of(kind)
-        except TypeError:
-            continue
-
-
-def _decoder(kind: Any) -> Reader:
-    decode = msgspec.json.Decoder(kind, dec_hook=_read_inner).decode
-    if kind is not Any and (obstacle := _obstacle(shapes.type_info(kind))):
-        raise TypeError(f"{obstacle} cannot be read from JSON")
-
-    def read(data: bytes) -> Any:
-        try:
-            return decode(data)
-        except msgspec.ValidationError:
-            raise
-        except msgspec.DecodeError:
-            if _CONSTANTS.search(data) is None:
-                raise
-            return msgspec.convert(json.loads(data), kind, str_keys=True, dec_hook=_read_inner)
-
-    return read
-
-
-def _model_reader(kind: Any) -> Reader:
-    """Models are written with the names of their fields, so these are read besides the aliases."""
-    names = inspect.signature(kind.model_validate_json).parameters.keys() & {"by_alias", "by_name"}
-    return functools.partial(kind.model_validate_json, **dict.fromkeys(names, True))
-
-
-def _read_inner(kind: Any, value: Any) -> Any:
-    """Read what msgspec does not know, inside of what it does."""
-    if kind is object:
-        return value
-    if not is_pydantic(kind):
-        raise TypeError(f"{name_of(kind)} cannot be read from JSON")
+    Raises:
+        ValueError: it is not an array.
+    """
     try:
-        return reader_of(kind)(write_json(value))
-    except ValueError as error:
-        raise ValueError(why(error)) from None
-
-
-def _read_derived(read: Reader, classes: tuple[type[Any], ...], data: bytes) -> Any:
-    derived = [found for one in classes if one.__subclasses__() for found in _derived(one)]
-    return _read_fitting([read, *_readers(derived)], data) if derived else read(data)
-
-
-def _derived(kind: type[Any]) -> list[type[Any]]:
-    """All classes below a class, the nearest first; none if they are too many to be tried."""
-    found = [kind]
-    for one in found:
-        found += [below for below in one.__subclasses__() if below not in found]
-        if len(found) > DERIVED_MAX:
-            return []
-    return found[1:]
-
-
-def _read_fitting(readers: list[Reader], data: bytes) -> Any:
-    """Read in the way that loses least of what was written, and of these in the one that adds least."""
-    written = read_any(data)
-    best: tuple[int, int, Any] | None = None
-    refusals: list[str] = []
-    for read in readers:
-        try:
-            value = read(data)
-        except (TypeError, ValueError) as error:
-            refusals.append(why(error))
-            continue
-        again = read_any(write_json(value))
-        are_objects = isinstance(written, dict) and isinstance(again, dict)
-        lost = len(written.keys() - again.keys()) if are_objects else 0
-        added = max(0, len(fields_of(value) or ()) - len(written)) if are_objects else 0
-        if again == written and not added:
-            return value
-        if best is None or (lost, added) < best[:2]:
-            best = lost, added, value
-    if best is None:
-        raise ValueError("; or ".join(dict.fromkeys(refusals)))
-    return best[2]
-
-
-read_any: Final = _decoder(Any)
-
-
-def _obstacle(shape: shapes.Type, above: tuple[Any, ...] = ()) -> str:
-    """The name of a class for which this type can never be read; empty if there is none."""
-    inner: Iterable[shapes.Type] = ()
-    match shape:
-        case shapes.CustomType(cls=kind):
-            return "" if is_pydantic(kind) or kind is object else name_of(kind)
-        case shapes.UnionType(types=types):
-            obstacles = [_obstacle(member, above) for member in types]
-            return obstacles[0] if all(obstacles) else ""
-        case shapes.CollectionType(item_type=item):
-            inner = (item,)
-        case shapes.TupleType(item_types=items):
-            inner = items
-        case shapes.DictType(key_type=key, value_type=value):
-            inner = (key, value)
-        case (
-            shapes.StructType(cls=kind, fields=fields)
-            | shapes.DataclassType(cls=kind, fields=fields)
-            | shapes.TypedDictType(cls=kind, fields=fields)
-            | shapes.NamedTupleType(cls=kind, fields=fields)
-        ) if kind not in above:
-            above = (*above, kind)
-            inner = (field.type for field in fields if field.required)
-    return next(filter(None, (_obstacle(one, above) for one in inner)), "")
-
-
-def schema_of(kind: Any) -> str:
-    """What a type reads, as a JSON Schema; empty if it reads anything, or if no schema can say it."""
-    try:
-        hash(kind)
-    except TypeError:  # annotations may hold anything
-        return _make_schema(kind)
-    return _cached_schema(kind)
-
-
-def _make_schema(kind: Any) -> str:
-    if kind in _UNTYPED or any(member in (bytes, *_UNTYPED) for member in union_members(kind)):
-        return ""
-    try:
-        schema = (
-            _model_schema(kind) if is_pydantic(kind) else msgspec.json.schema(kind, schema_hook=_any_inner)
-        )
-        return msgspec.json.encode(schema).decode()
-    except Exception:  # noqa: BLE001 - whatever a model's own schema raises, it is checked when it is read
-        return ""
-
-
-_cached_schema = functools.lru_cache(1_024)(_make_schema)
-
-
-def _any_inner(kind: Any) -> dict[str, Any]:
-    return {"title": name_of(kind)}
-
-
-def _model_schema(kind: Any) -> dict[str, Any]:
-    """A model that takes more than its schema says, by a validator or an alias, has none here."""
-    schema: dict[str, Any] = kind.model_json_schema()
-    if schema != kind.model_json_schema(by_alias=False):
-        return {}
-    return {} if _TAKES_MORE.search(repr(kind.__pydantic_core_schema__)) else {**schema, COERCING: True}
-
-
-_TAKES_MORE: Final = re.compile("'function-(before|wrap|plain)'")
+        return list(map(bytes, msgspec.json.decode(data, type=list[msgspec.Raw])))
+    except msgspec.DecodeError as error:
+        return list(map(_dumps, parse_constants(data, error)))
 
 
 def is_pydantic(kind: Any) -> bool:
-    """Whether this is a pydantic model."""
-    return inspect.isclass(kind) and hasattr(kind, "model_validate_json")
+    """Whether this is a Pydantic model class."""
+    return isinstance(kind, type) and hasattr(kind, "model_validate_json")
 
 
-def _has_fields(kind: Any) -> bool:
-    return is_pydantic(kind) or issubclass(kind, msgspec.Struct) or dataclasses.is_dataclass(kind)
+def has_serializers(kind: Any) -> bool:
+    """Whether a Pydantic model class writes any of its fields in a way of its own."""
+    methods = kind.__pydantic_decorators__
+    metadata = (type(one).__name__ for field in kind.model_fields.values() for one in field.metadata)
+    is_annotated = any(name.endswith("Serializer") for name in metadata)
+    return bool(
+        methods.field_serializers
+        or methods.model_serializers
+        or kind.model_config.get("json_encoders")
+        or is_annotated
+    )
+
+
+def is_model(value: Any) -> bool:
+    """Whether this is an instance of a Pydantic model."""
+    return hasattr(value, "__pydantic_fields_set__") and is_pydantic(type(value))
+
+
+@functools.lru_cache(1_024)
+def is_root_model(kind: Any) -> bool:
+    """Whether this is a Pydantic model class that is written as its only field, ``root``."""
+    return bool(getattr(kind, "__pydantic_root_model__", False))
+
+
+@functools.lru_cache(1_024)
+def field_keys(kind: Any) -> dict[str, str] | None:
+    """Return the JSON key of each field of a record class by the field's name; None for any other class.
+
+    Record classes are Pydantic models, msgspec structs, dataclasses and attrs classes.
+    """
+    if is_pydantic(kind):
+        by_alias = kind.model_config.get("serialize_by_alias")
+        fields = kind.model_fields.items()
+        return {name: (by_alias and field.serialization_alias) or name for name, field in fields}
+    if issubclass(kind, msgspec.Struct):
+        return dict(zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True))
+    if dataclasses.is_dataclass(kind):
+        return {field.name: field.name for field in dataclasses.fields(kind)}
+    if hasattr(kind, "__attrs_attrs__"):
+        return {field.name: field.name for field in kind.__attrs_attrs__}
+    return None
 
 
 def fields_of(value: Any) -> dict[str, Any] | None:
-    """The fields of an instance by name; None for what is not written field by field."""
+    """Return the fields of a record by name; None for a value that is not written field by field."""
     kind: Any = type(value)
-    if is_pydantic(kind):
-        names = [*kind.model_fields, *(value.model_extra or ())]
-    elif isinstance(value, msgspec.Struct):
-        names = list(value.__struct_fields__)
-    elif dataclasses.is_dataclass(value):
-        names = [field.name for field in dataclasses.fields(value)]
-    else:
+    if (keys := field_keys(kind)) is None:
         return None
-    return {name: getattr(value, name, None) for name in names}
+    if is_model(value):
+        own = vars(value)  # reading a deprecated field as an attribute would warn
+        return {name: own.get(name) for name in keys} | (value.model_extra or {})
+    return {name: getattr(value, name, None) for name in keys}
+
+
+def records_in(value: Any) -> Iterator[Any]:
+    """Yield every record in a value."""
+    parts = [value]
+    for part in parts:
+        kind: Any = type(part)
+        if kind in _ATOMS:
+            continue
+        if (names := field_keys(kind)) is not None:
+            yield part
+            parts += vars(part).values() if is_model(part) else [getattr(part, name, None) for name in names]
+        elif isinstance(part, Mapping):
+            parts += part.values()
+        elif is_sequence(part) or isinstance(part, AbstractSet):
+            parts += part
+
+
+def is_sequence(value: Any) -> bool:
+    """Whether a value is written as a JSON array, and read back in the same order."""
+    return isinstance(value, Sequence) and not isinstance(value, (str, bytes, bytearray, memoryview))
 
 
 def why(error: Exception) -> str:
-    """What is wrong, without the values that were wrong: they may be secret."""
+    """Say what is wrong, without the values that were wrong: they may be secret."""
     details = getattr(error, "errors", None)
     if not callable(details):
         return str(error)
     found = details(include_input=False, include_url=False, include_context=False)
     return "; ".join(f"{'.'.join(map(str, one['loc'])) or 'value'}: {one['msg']}" for one in found)
-
-
-def name_of(kind: Any) -> str:
-    """A type as its author writes it."""
-    return str(kind) if typing.get_args(kind) else getattr(kind, "__name__", str(kind))

@@ -12,7 +12,7 @@ from flowfabric.contracts.ids import LaneId, Name, Version
 from flowfabric.contracts.limits import LANE_BYTES_MAX, NAME_CHARS_MAX
 from flowfabric.contracts.policy import Backoff
 from flowfabric.flows import Flow
-from flowfabric.handlers import Handler, handler_policy
+from flowfabric.handlers import Handler, handler_policy, retry_conditions
 from flowfabric.timing import Cron, Every, timing_of
 
 P = ParamSpec("P")
@@ -55,7 +55,7 @@ class Registering:
         priority: int = 0,
         retries: int | None = None,
         backoff: Backoff | None = None,
-        retry_on: Iterable[str] = (),
+        retry_on: Iterable[str | type[Exception]] = (),
         timeout: timedelta | float | None = None,
         deadline: timedelta | float | None = None,
         capabilities: Iterable[str] = (),
@@ -80,7 +80,7 @@ class Registering:
         priority: int = 0,
         retries: int | None = None,
         backoff: Backoff | None = None,
-        retry_on: Iterable[str] = (),
+        retry_on: Iterable[str | type[Exception]] = (),
         timeout: timedelta | float | None = None,
         deadline: timedelta | float | None = None,
         capabilities: Iterable[str] = (),
@@ -104,7 +104,8 @@ class Registering:
             priority: 0 to 9000; higher is claimed first.
             retries: how often a failed attempt is made again; ``retries=3`` means 4 attempts.
             backoff: how long to wait between attempts.
-            retry_on: failure categories that are retried; empty retries all that may be.
+            retry_on: the exception classes, subclasses included, and the failure categories that are retried;
+                empty retries all that may be.
             timeout: seconds or timedelta that one attempt may hold its lease in all.
             deadline: seconds or timedelta from submission to the latest end.
             capabilities: what a worker must offer to run it.
@@ -136,6 +137,7 @@ class Registering:
                 "quota_key", quota_key, "a function of the input, such as lambda order: order.customer"
             )
         timing = None if schedule is None else timing_of(schedule, "schedule")
+        retry_on = retry_conditions(retry_on)
         policy = handler_policy(
             retries=retries,
             backoff=backoff,
@@ -173,6 +175,7 @@ class Registering:
                 quota_key=quota_key,
                 schedule=timing,
                 process=process,
+                retry_on=retry_on,
             )
             self.handlers[kind] = made
             return made

@@ -2,19 +2,44 @@
 
 from __future__ import annotations
 
+import functools
+import logging
 from collections.abc import Iterable, Mapping
 from typing import Any
+
+import msgspec
 
 from flowfabric.arguments import names
 from flowfabric.codec import require_type
 from flowfabric.contracts.limits import PAYLOAD_SCHEMA_CHARS_MAX
-from flowfabric.json_form import schema_of
+from flowfabric.core.payload_schemas import unchecked_keywords
+from flowfabric.json_form import is_pydantic
+from flowfabric.type_hints import name_of, union_members
+from flowfabric.type_shapes import UNTYPED
+
+log = logging.getLogger("flowfabric.worker")
 
 
 def payload_schema(payload_type: Any) -> str:
     """What senders are told of the type that a wait asks for; empty if they cannot be told."""
     schema = schema_of(payload_type)
     return schema if len(schema) <= PAYLOAD_SCHEMA_CHARS_MAX else ""
+
+
+def stated_schema(schema: Mapping[str, Any]) -> str:
+    """Encode the schema that a wait was given, and warn once of keywords that no sender is held to."""
+    text = msgspec.json.encode(schema).decode()
+    _warn_of_unchecked(text)
+    return text
+
+
+@functools.lru_cache(1_024)
+def _warn_of_unchecked(schema: str) -> None:
+    if keywords := unchecked_keywords(msgspec.json.decode(schema)):
+        log.warning(
+            "schema= does not support %s: payloads are not checked against that; use a payload_type",
+            ", ".join(keywords),
+        )
 
 
 def declared_schemas(signals: Mapping[str, Any] | Iterable[str] | None) -> dict[str, str] | None:
@@ -29,3 +54,30 @@ def declared_schemas(signals: Mapping[str, Any] | Iterable[str] | None) -> dict[
     for name, payload_type in types.items():
         require_type(payload_type, f"the payload of {name!r}")
     return {name: payload_schema(payload_type) for name, payload_type in types.items()}
+
+
+def schema_of(kind: Any) -> str:
+    """What a type reads, as a JSON Schema; empty if it reads anything, or if no schema can say it."""
+    try:
+        hash(kind)
+    except TypeError:  # annotations may hold anything
+        return _make_schema(kind)
+    return _cached_schema(kind)
+
+
+def _make_schema(kind: Any) -> str:
+    if any(member in (bytes, *UNTYPED) for member in union_members(kind)):
+        return ""
+    try:
+        if is_pydantic(kind):
+            from flowfabric.model_schemas import model_schema  # noqa: PLC0415 - it imports Pydantic
+
+            schema = model_schema(kind)
+        else:
+            schema = msgspec.json.schema(kind, schema_hook=lambda inner: {"title": name_of(inner)})
+        return msgspec.json.encode(schema).decode()
+    except Exception:  # noqa: BLE001 - whatever a model's own schema raises, it is checked when it is read
+        return ""
+
+
+_cached_schema = functools.lru_cache(1_024)(_make_schema)

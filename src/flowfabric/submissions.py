@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict
 from msgspec.structs import replace
 
 from flowfabric.arguments import amounts, delay_ms, instant_ms, milliseconds, names, refusal, require_known
-from flowfabric.codec import encode_value
+from flowfabric.codec import encode_message
 from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecutionResult, ExecutionDuplicate
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.policy import ExecutionPolicy
@@ -132,7 +132,7 @@ class Submissions:
 
         commands = []
         for value in inputs:
-            payload, encoding = encode_value(value) if known is None else known.encode_input(value)
+            payload, encoding = encode_message(value) if known is None else known.encode_input(value)
             quota_key = options.get("quota_key")
             if known is not None and quota_key is None:
                 quota_key = known.quota_key_of(payload, encoding)

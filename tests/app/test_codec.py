@@ -21,6 +21,7 @@ from pydantic import (
 )
 
 from flowfabric.codec import Undecodable, Unencodable, decode_value, encode_value, require_size, require_type
+from flowfabric.core.payload_marks import without_marks
 
 
 @dataclass
@@ -167,13 +168,17 @@ VALUES: list[tuple[Any, Any]] = [
     (Left("ana"), Joined | Left),
     (Reply(text="yes"), Reply | Stream),
     (Reply(text="yes"), Point | Reply),
+    (Guest("ana"), Joined | Guest),
+    ([Letter("a", "b"), Message("a")], list[Message]),
+    ({"to": Letter("a", "b")}, dict[str, Message]),
+    ([Joined("ana"), Left("ana")], list[Joined | Left]),
 ]
 
 
 @pytest.mark.parametrize(("value", "kind"), VALUES)
 def test_a_value_survives_the_way_there_and_back(value: Any, kind: Any) -> None:
     data, encoding = encode_value(value, kind)
-    assert (data, encoding) == encode_value(value)
+    assert (without_marks(data, encoding), encoding) == encode_value(value)
     read = decode_value(data, encoding, kind)
     assert read == value
     assert type(read) is type(value)
@@ -191,10 +196,10 @@ LOST: list[tuple[Any, Any, str]] = [
     (Model(name="a", secret=SecretStr("hunter2")), Model, "value.secret cannot be stored: a secret"),
     ([Model(name="a", secret=SecretStr("hunter2"))], Any, "value[0].secret cannot be stored: a secret"),
     (Row(userName="a", cached=5), Row, "value.cached would be lost"),
-    ([Letter("a", "b")], list[Message], "value[0].street would be lost, for it is not read back as list["),
-    ({"to": Letter("a", "b")}, dict[str, Message], "value['to'].street would be lost"),
+    ([Left("a", "b")], list[Joined], "value[0].why would be lost, for it is not read back as list["),
+    ({"to": Left("a", "b")}, dict[str, Joined], "value['to'].why would be lost"),
+    ([date(2026, 1, 2)], list[str | date], "a date would come back as a str"),
     ({1: "a", "1": "b"}, dict[str, str], "value would be lost"),
-    (Guest("ana"), Joined | Guest, "a Guest would come back as a Joined"),
 ]
 
 
@@ -237,6 +242,18 @@ def test_a_value_of_another_type_is_refused(value: Any, kind: Any) -> None:
         ("utf-8", b"text", str, "text"),
         ("application/json", b'"text"', str, "text"),
         ("protobuf", b"\x08\x01", Any, b"\x08\x01"),
+        ("json", b'{"x":1}', bytes, b'{"x":1}'),
+        ("json", b'{"x":1}', bytes | None, b'{"x":1}'),
+        ("json", b'"aGk="', bytes, b"hi"),
+        ("json", b"null", bytes | None, None),
+        ("application/json", b'"aGk="', bytes, b'"aGk="'),
+        ("application/json", b'{"x":1}', Any, {"x": 1}),
+        ("utf-8", b'{"x":1}', Any, {"x": 1}),
+        ("bytes", b'{"x":1}', Any, b'{"x":1}'),
+        ("bytes", b'{"x":1,"y":2}', Point, Point(1, 2)),
+        ("bytes", b"text", str, "text"),
+        ("json", b"text", str, "text"),
+        ("application/json", b'{"x":1}', str, '{"x":1}'),
     ],
 )
 def test_other_clients_may_name_an_encoding_as_they_like(
@@ -255,7 +272,16 @@ def test_a_type_whose_parts_are_not_defined_yet_is_let_through() -> None:
 
 
 @pytest.mark.parametrize(
-    "kind", [Stream, Joined | Renamed, list[Joined | Left], dict[str, Stream], SecretStr, Unreadable]
+    "kind",
+    [
+        Stream,
+        Joined | Renamed,
+        list[Joined | Renamed],
+        list["Nowhere"],  # noqa: F821
+        dict[str, Stream],
+        SecretStr,
+        Unreadable,
+    ],
 )
 def test_a_type_that_can_never_be_read_is_refused(kind: Any) -> None:
     with pytest.raises(TypeError, match=r"the input of 'f' cannot be .*Values travel as JSON"):
@@ -271,6 +297,7 @@ def test_a_type_that_can_never_be_read_is_refused(kind: Any) -> None:
         (b"raw", "bytes", Point, "expected Point, got raw bytes"),
         (b"\x08\x01", "protobuf", int, "not a valid int (its encoding is called 'protobuf')"),
         (b"\xff", "json", str, "not a valid str"),
+        (b"null", "json", str, "Expected `str`, got `null`"),
         (b'"\\ud800"', "json", str, "not a valid str"),
         (b"{}", "json", Point | Shape | Model, "not a valid"),
         (b"{}", "json", type("Plain", (), {}), "Plain cannot be read from JSON"),

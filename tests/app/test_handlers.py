@@ -10,7 +10,7 @@ import pytest
 from msgspec import Struct
 from pydantic import BaseModel
 
-from flowfabric import ExponentialBackoff, FlowFabric, SyncTask, Task
+from flowfabric import ExponentialBackoff, Fatal, FlowFabric, SyncTask, Task
 from flowfabric.contracts.policy import RetryPolicy, RoutingRequirements, TimeoutPolicy
 from flowfabric.contracts.reads import ListExecutionsArgs
 from flowfabric.errors import InvalidInput
@@ -246,7 +246,9 @@ def test_a_callable_without_a_name_needs_one() -> None:
         ({"capabilities": {"a b"}}, "capabilities"),
         ({"capabilities": "gpu"}, r"capabilities: a list of names, such as \['gpu'\], got 'gpu'"),
         ({"budgets": "team"}, r"budgets: a list of names, such as \['team'\]"),
-        ({"retry_on": ["late", 5]}, "retry_on: a list of names, each of them a str, got 5"),
+        ({"retry_on": ["late", 5]}, "retry_on: a list of categories and exception classes, .* got 5"),
+        ({"retry_on": ConnectionError}, "retry_on: a list of categories and exception classes"),
+        ({"retry_on": [Fatal]}, "retry_on: not Fatal or a subclass of it"),
         ({"lane": None}, "lane: a name of 1 to 64 printable ASCII characters, got None"),
         ({"priority": "high"}, "priority: a whole number, got 'high'"),
         ({"name": "a\n"}, "name: 1 to 256 characters without control characters"),

@@ -5,8 +5,9 @@ from __future__ import annotations
 import dataclasses
 import datetime as dt
 import decimal
+import enum
 import json
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 import pydantic
@@ -14,8 +15,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from flowfabric import Task
 from flowfabric.core.payload_schemas import STEPS_MAX, payload_misfit
-from flowfabric.json_form import reader_of, schema_of
+from flowfabric.json_readers import reader_of
+from flowfabric.signal_schemas import schema_of, stated_schema
 
 
 class Payment(msgspec.Struct):
@@ -139,3 +142,85 @@ def test_a_schema_that_is_none_or_never_ends_refuses_nothing(schema):
 def test_a_payload_that_takes_long_to_compare_is_left_to_the_reader():
     many = json.dumps([1] * STEPS_MAX + ["x"]).encode()
     assert payload_misfit(schema_of(list[int]), many, "json") is None
+
+
+class Level(enum.IntEnum):
+    LOW = 1
+
+
+class Rights(enum.IntFlag):
+    READ = 1
+    WRITE = 2
+
+
+class Span(NamedTuple):
+    a: int
+
+
+class EitherName(pydantic.BaseModel):
+    a: int = pydantic.Field(validation_alias=pydantic.AliasChoices("a", "b"))
+
+
+class Trimmed(pydantic.BaseModel, str_strip_whitespace=True):
+    a: str = pydantic.Field(max_length=1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Level, "1"),
+        (Rights, 3),
+        (Span, {"a": 1}),
+        (EitherName, {"b": 1}),
+        (Trimmed, {"a": " a "}),
+        (Annotated[str, pydantic.StringConstraints(strip_whitespace=True, max_length=1)], " a "),
+        (Annotated[set[int], pydantic.Field(max_length=1)], [1, 1]),
+        (Annotated[bytes, pydantic.Field(min_length=2)], "ü"),
+        (Annotated[int, pydantic.Field(json_schema_extra={"maximum": 0})], 1),
+        (Annotated[int, pydantic.BeforeValidator(len)], [1]),
+        (list[pydantic.OnErrorOmit[int]], ["a"]),
+        (int | pydantic.json_schema.SkipJsonSchema[None], None),
+        (pydantic.SkipValidation[int], "a"),
+    ],
+    ids=lambda one: str(one)[:40],
+)
+def test_what_a_models_field_accepts_is_not_refused_and_its_other_fields_are_still_checked(kind, value):
+    model = pydantic.create_model("Answer", field=(kind, ...), cents=(int, 0))
+    model.model_validate_json(payload := json.dumps({"field": value}).encode())
+    assert payload_misfit(schema_of(model), payload, "json") is None
+    wrong = json.dumps({"field": value, "cents": []}).encode()
+    assert payload_misfit(schema_of(model), wrong, "json") == "$.cents: expected int, got array"
+
+
+@pytest.mark.parametrize(
+    ("schema", "value", "misfit"),
+    [
+        ({"required": ["a"]}, {}, "$: 'a' is missing"),
+        ({"minimum": 2}, 1, "$: expected at least 2"),
+        ({"allOf": [{"type": "integer"}, {"maximum": 0}]}, 1, "$: expected at most 0"),
+        ({"anyOf": [{"type": "integer"}], "maximum": 0}, 1, "$: expected at most 0"),
+        ({"type": ["string", "null"], "maxLength": 1}, "ab", "$: expected 0 to 1 characters, got 2"),
+        ({"$ref": "#/definitions/a", "definitions": {"a": {"const": 2}}}, 1, "$: expected one of 2"),
+        ({"minProperties": 1}, {}, "$: expected at least 1 fields, got 0"),
+        ({"properties": {"a": True, "b": False}}, {"a": 1, "b": 1}, "$.b: no value is allowed"),
+    ],
+    ids=str,
+)
+def test_a_keyword_counts_wherever_it_stands(schema, value, misfit, caplog):
+    assert payload_misfit(stated_schema(schema), json.dumps(value).encode(), "json") == misfit
+    assert not caplog.text
+
+
+async def test_a_wait_warns_of_the_keywords_that_are_not_checked(ff, sim, caplog):
+    code = {"type": "string", "pattern": "^a", "format": "email", "title": "Code", "x-widget": "wide"}
+    schema = {"properties": {"not": code}, "patternProperties": {"^b": {}}, "additionalProperties": False}
+
+    @ff.handler
+    async def asking(task: Task) -> Any:
+        return (await task.wait_for_signal("code", schema=schema)).payload
+
+    run = await ff.submit(asking)
+    await sim.settle()
+    await run.signal("code", {"b": 1})
+    assert await run.result() == {"b": 1}
+    assert caplog.text.count("schema= does not support format: email, pattern, patternProperties:") == 1

@@ -1,5 +1,6 @@
 """Django's Tasks API on our backend, with the store in Django's database and apart from it."""
 
+import math
 import threading
 from contextlib import suppress
 from datetime import timedelta
@@ -12,8 +13,11 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 from django.utils import timezone
+from django.utils.safestring import mark_safe
 
 from flowfabric import sync
+from flowfabric.codec import Unencodable
+from flowfabric.errors import InvalidInput
 from flowfabric.integrations.django import FlowFabricBackend, backend
 from flowfabric.minting import new_execution_id
 from tests.postgres import PORT, server
@@ -87,6 +91,24 @@ def test_only_tasks_of_committed_blocks_exist(alias):
     assert (found.status, found.args, found.kwargs) == ("READY", [2], {"by": 1})
     with pytest.raises(backend.exceptions.TaskResultDoesNotExist):
         undone.refresh()
+
+
+@pytest.mark.parametrize("alias", ["default", "joined"])
+def test_a_task_that_cannot_be_submitted_is_refused_before_the_commit(alias):
+    task = tasks.task(divide, backend=alias)
+    with transaction.atomic():
+        with pytest.raises(InvalidInput, match="input_payload"):
+            task.enqueue("x" * 2**21, by=1)
+        with pytest.raises(Unencodable):
+            task.enqueue("\ud800", by=1)
+        kept = task.enqueue(mark_safe("<b>"), by=math.inf)
+    found = task.get_result(kept.id)
+    assert (found.args, found.kwargs) == (["<b>"], {"by": math.inf})
+
+
+def test_a_queue_that_cannot_be_a_lane_is_refused_before_the_commit():
+    with transaction.atomic(), pytest.raises(InvalidInput, match="lane_id"):
+        tasks.task(divide).using(queue_name="q" * 65).enqueue(1, by=1)
 
 
 def test_in_djangos_database_a_task_needs_nothing_to_run_after_the_commit():

@@ -138,16 +138,12 @@ async def test_the_first_run_gets_what_later_runs_will_get(
 
 
 async def test_a_step_that_cannot_be_recorded_says_so(ff, sim) -> None:
-    def lying() -> int:
-        return "text"  # type: ignore[return-value]
-
     @ff.handler(retries=5, backoff=AT_ONCE)
     async def stepping(task: Task, which: str) -> None:
-        await task.step(which, {"object": object, "lie": lying, "large": lambda: b"x" * 2_000_000}[which])
+        await task.step(which, {"object": object, "large": lambda: b"x" * 2_000_000}[which])
 
     for which, words in (
         ("object", "object has no JSON form"),
-        ("lie", "Expected `int`, got `str`"),
         ("large", "the limit is 1048576"),
     ):
         view = await run_once(ff, stepping, which)

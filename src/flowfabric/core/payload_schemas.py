@@ -23,6 +23,19 @@ Schema: TypeAlias = "dict[str, Any]"
 COERCING: Final = "x-coercing"
 """A keyword at the top of a schema: its reader takes ``"5"`` for 5, as pydantic's models do."""
 
+UNCHECKED: Final = "x-unchecked"
+"""A keyword of a part whose reader takes more than the schema says. Only the handler checks that part."""
+
+CHECKED_KEYWORDS: Final = frozenset({
+    "$ref", "additionalProperties", "allOf", "anyOf", "const", "enum", "exclusiveMaximum", "exclusiveMinimum",
+    "format", "items", "maxItems", "maxLength", "maxProperties", "maximum", "minItems", "minLength",
+    "minProperties", "minimum", "oneOf", "prefixItems", "properties", "required", "type",
+})  # fmt: skip
+_DESCRIBING_KEYWORDS: Final = frozenset({
+    "$comment", "$defs", "$id", "$schema", "default", "definitions", "deprecated", "description",
+    "discriminator", "examples", "readOnly", "title", "writeOnly",
+})  # fmt: skip
+
 _NAMES: Final = {"integer": "int", "number": "float", "string": "str", "boolean": "bool"}
 _KINDS: Final = {
     bool: "boolean",
@@ -62,6 +75,29 @@ def payload_misfit(schema: str, payload: bytes | None, encoding: str | None) -> 
         return None  # the payload is no JSON, which the handler may know, or the schema is none
 
 
+def unchecked_keywords(schema: Any) -> list[str]:
+    """The keywords of a schema, at any depth, that ``payload_misfit`` does not enforce."""
+    found: set[str] = set()
+    parts = [schema]
+    for part in parts:
+        if not isinstance(part, dict):
+            continue
+        found |= {key for key in part.keys() - CHECKED_KEYWORDS - _DESCRIBING_KEYWORDS if key[:2] != "x-"}
+        if str(part.get("format", "date")) not in _FORMATS:
+            found.add(f"format: {part['format']}")
+        if not str(part.get("$ref", "#")).startswith("#"):
+            found.add("$ref to another document")
+        if isinstance(part.get("items"), list):
+            found.add("items as a list")
+        if "oneOf" in part and "discriminator" not in part:
+            found.add("oneOf, which is read as anyOf")
+        parts += (part.get("items"), part.get("additionalProperties"))
+        for key in ("properties", "$defs", "definitions", "prefixItems", "allOf", "anyOf", "oneOf"):
+            inner = part.get(key)
+            parts += inner.values() if isinstance(inner, dict) else _listed(inner)
+    return sorted(found)
+
+
 @lru_cache(256)
 def _parsed(schema: str) -> Schema:
     parsed: Schema = msgspec.json.decode(schema)
@@ -76,37 +112,51 @@ class _Comparison:
         self.is_coercing = COERCING in root
         self._left = STEPS_MAX
 
-    def resolved(self, schema: Schema) -> Schema:
-        """The schema, or the one that it refers to.
+    def step(self) -> None:
+        """Count one comparison.
 
         Raises:
             ValueError: this takes too long.
         """
-        while True:
-            self._left -= 1
-            if self._left < 0:
-                raise ValueError("too many steps")
-            if "$ref" not in schema:
-                return schema
-            schema = self.root["$defs"][schema["$ref"].rpartition("/")[2]]
+        self._left -= 1
+        if self._left < 0:
+            raise ValueError("too many steps")
+
+    def referenced(self, schema: Schema) -> Schema:
+        """The schema that ``$ref`` points to; one that allows anything if that is in another document."""
+        document, _, pointer = schema["$ref"].partition("#")
+        found = {} if document else self.root
+        for key in () if document else pointer.split("/")[1:]:
+            found = found[key.replace("~1", "/").replace("~0", "~")]
+        return found
+
+    def resolved(self, schema: Schema) -> Schema:
+        """The schema, or the one at the end of its references."""
+        while "$ref" in schema:
+            self.step()
+            schema = self.referenced(schema)
+        return schema
 
 
-def _misfits(comparison: _Comparison, schema: Schema, value: Any, path: str) -> Iterator[str]:
+def _misfits(comparison: _Comparison, schema: Schema | bool, value: Any, path: str) -> Iterator[str]:  # noqa: FBT001
     """Everything that is wrong with a value, the first thing first."""
-    schema = comparison.resolved(schema)
-    options = schema.get("anyOf") or schema.get("oneOf")
-    if options is not None:
-        yield from _misfits_of_all(comparison, schema, options, value, path)
+    comparison.step()
+    if isinstance(schema, bool) or UNCHECKED in schema:
+        yield from () if schema else (f"{path}: no value is allowed",)
         return
+    if "$ref" in schema:
+        comparison.resolved(schema)  # references that go in a circle use up the steps, not the stack
+        yield from _misfits(comparison, comparison.referenced(schema), value, path)
+    for part in schema.get("allOf", ()):
+        yield from _misfits(comparison, part, value, path)
+    for options in filter(None, (schema.get("anyOf"), schema.get("oneOf"))):
+        yield from _misfits_of_all(comparison, schema, options, value, path)
     if "const" in schema or "enum" in schema:
         allowed = schema.get("enum", [schema.get("const")])
-        if value not in allowed:
+        if not any(_is_same(value, one, coercing=comparison.is_coercing) for one in allowed):
             yield f"{path}: expected one of {', '.join(map(json.dumps, allowed))}"
-        return
-    wanted = schema.get("type")
-    if wanted is None:
-        return
-    if not any(_is_a(value, kind, schema, coercing=comparison.is_coercing) for kind in _listed(wanted)):
+    kinds = _listed(schema.get("type", []))
+    if kinds and not any(_is_a(value, kind, schema, coercing=comparison.is_coercing) for kind in kinds):
         yield f"{path}: expected {_expected(schema)}, got {_got(value)}"
     elif isinstance(value, dict):
         yield from _misfits_of_fields(comparison, schema, value, path)
@@ -144,7 +194,12 @@ def _misfits_of_fields(
     for name in schema.get("required", ()):
         if name not in value:
             yield f"{path}: {name!r} is missing"
+    least, most = schema.get("minProperties", 0), schema.get("maxProperties", len(value))
+    if not least <= len(value) <= most:
+        yield f"{path}: expected {_span(least, schema.get('maxProperties'))} fields, got {len(value)}"
     fields, others = schema.get("properties", {}), schema.get("additionalProperties", True)
+    if "patternProperties" in schema:  # a field that is not listed may match a pattern
+        others = True
     for name, part in value.items():
         place = f"{path}.{name}" if name.isidentifier() else f"{path}[{json.dumps(name)}]"
         if name in fields:
@@ -163,13 +218,13 @@ def _misfits_of_items(comparison: _Comparison, schema: Schema, value: list[Any],
     first, rest = schema.get("prefixItems", []), schema.get("items")
     for index, item in enumerate(value):
         wanted = first[index] if index < len(first) else rest
-        if isinstance(wanted, dict):
+        if isinstance(wanted, (dict, bool)):
             yield from _misfits(comparison, wanted, item, f"{path}[{index}]")
 
 
 def _misfits_of_limits(schema: Schema, value: Any, path: str, *, coercing: bool) -> Iterator[str]:
     if isinstance(value, str):
-        if _listed(schema["type"]) != ["string"]:
+        if coercing and _listed(schema.get("type")) != ["string"]:
             return
         least, most = schema.get("minLength", 0), schema.get("maxLength")
         if len(value) < least or (most is not None and len(value) > most):
@@ -192,6 +247,12 @@ _LIMITS: Final[tuple[tuple[str, Callable[[Any, Any], bool], str], ...]] = (
     ("exclusiveMinimum", lambda value, limit: value > limit, "more than"),
     ("exclusiveMaximum", lambda value, limit: value < limit, "less than"),
 )
+
+
+def _is_same(value: Any, allowed: Any, *, coercing: bool) -> bool:
+    if coercing and isinstance(value, str) and isinstance(allowed, (int, float)) and _says_number(value):
+        return float(value) == allowed
+    return bool(value == allowed)
 
 
 def _is_a(value: Any, kind: str, schema: Schema, *, coercing: bool) -> bool:
@@ -232,5 +293,5 @@ def _span(least: int, most: int | None) -> str:
     return str(least) if least == most else f"{least} to {most}"
 
 
-def _listed(value: Any) -> list[str]:
+def _listed(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]

@@ -19,7 +19,7 @@ from flowfabric.contracts.suspensions import (
 )
 from flowfabric.core.payload_schemas import payload_misfit
 from flowfabric.json_form import write_json
-from flowfabric.signal_schemas import payload_schema
+from flowfabric.signal_schemas import payload_schema, stated_schema
 
 if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
@@ -77,8 +77,8 @@ def prompt_for(name: str, question: str, choices: Mapping[str, Any] | Iterable[s
 def answer_schema(payload_type: Any, prompt: Prompt | None, schema: Mapping[str, Any] | None) -> str:
     """What answers are checked against: the schema if one is given, else the choices, else the type."""
     if schema is None and prompt is not None and prompt.choices:
-        schema = {"enum": [msgspec.Raw(choice.payload) for choice in prompt.choices]}
-    return payload_schema(payload_type) if schema is None else msgspec.json.encode(schema).decode()
+        return msgspec.json.encode({"enum": [msgspec.Raw(one.payload) for one in prompt.choices]}).decode()
+    return payload_schema(payload_type) if schema is None else stated_schema(schema)
 
 
 def is_of_another_release(entry: JournalEntry, schema: str) -> bool:

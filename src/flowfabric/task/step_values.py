@@ -4,27 +4,46 @@ from __future__ import annotations
 
 import functools
 import inspect
-import sys
 import typing
-from collections.abc import Awaitable, Coroutine
-from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from collections import abc
+from contextlib import suppress
+from types import BuiltinFunctionType, FunctionType, MethodType
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from flowfabric.codec import Undecodable, Unencodable, decode_value, encode_value, require_size
+from flowfabric.codec import Undecodable, Unencodable, decode_result, encode_result, require_size
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
+from flowfabric.handlers import Handler
+from flowfabric.type_hints import (
+    Scope,
+    annotations_of,
+    function_scope,
+    globals_of,
+    model_variables,
+    parts_of,
+    resolve,
+    signature_of,
+    substitute,
+    without_metadata,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from flowfabric.contracts.journal import JournalEntry
 
+_RUNNERS: Final = {"to_thread": 0, "run_in_executor": 1, "Context.run": 0}
+"""Unannotated functions of the standard library that return the result of an argument, with its position."""
+_RUNNER_MODULES: Final = ("asyncio.", "uvloop.")
+
+_AWAITABLES: Final = (abc.Awaitable, abc.Coroutine)
+
 
 def step_bytes(name: str, value: Any, returns: Any) -> bytes:
     """What the journal keeps of a step's result. What cannot be read back is not recorded."""
     try:
-        packed = msgspec.msgpack.encode(encode_value(value, returns))
+        packed = msgspec.msgpack.encode(encode_result(value, returns, name))
         require_size(packed, JOURNAL_BYTES_MAX, "it")
     except (Unencodable, Undecodable) as error:
         raise type(error)(f"the result of step {name!r} cannot be recorded: {error}") from None
@@ -34,29 +53,123 @@ def step_bytes(name: str, value: Any, returns: Any) -> bytes:
 def step_value(entry: JournalEntry, returns: Any) -> Any:
     """What a recorded step has returned."""
     data, encoding = msgspec.msgpack.decode(entry.value or b"", type=tuple[bytes, str])
-    return decode_value(data, encoding, returns)
+    return decode_result(data, encoding, returns)
 
 
 def return_type(function: Callable[..., Any]) -> Any:
-    """What a call of the function results in, once awaited; Any where that cannot be found out."""
-    while isinstance(function, functools.partial):
-        function = function.func
-    if inspect.isclass(function):
-        return function
-    if not hasattr(function, "__annotations__"):
-        function = type(function).__call__
-    hint = getattr(function, "__annotations__", {}).get("return", Any)
-    if hint is not Any and not isinstance(hint, type):
-        hint = _resolved(hint, getattr(function, "__module__", ""))
-    return typing.get_args(hint)[-1] if typing.get_origin(hint) in (Awaitable, Coroutine) else hint
+    """What a call results in, once awaited; Any where that cannot be found out.
+
+    Args:
+        function: the callable, or a ``functools.partial`` of it with the call's arguments. These decide the
+            type of a call such as ``asyncio.to_thread(quote)``.
+    """
+    call = function
+    while type(function) is not FunctionType:
+        if isinstance(function, functools.partial):
+            function = function.func
+        elif isinstance(function, type):
+            return function
+        elif (inner := _wrapped(function)) is not None:
+            function = inner
+        else:
+            break
+
+    hint = annotations_of(function).get("return", Any)
+    if type(hint) is type:
+        return hint
+    if hint is Any:
+        if (inner := getattr(function, "__wrapped__", None)) is not None:
+            return return_type(inner)
+        if (position := _runner_position(function)) is None:
+            return Any
+        arguments, keywords = _arguments(call)
+        inner, *rest = arguments[position:] or [None]
+        return return_type(functools.partial(inner, *rest, **keywords)) if callable(inner) else Any
+    try:
+        hint, is_generic = _resolved(hint, function)
+    except NameError:
+        return Any
+    return substitute(hint, _type_variables(function, *_arguments(call))) if is_generic else hint
+
+
+def _arguments(call: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """The positional and keyword arguments that a partial passes."""
+    if not isinstance(call, functools.partial):
+        return (), {}
+    arguments, keywords = _arguments(call.func)
+    return (*arguments, *call.args), keywords | call.keywords
+
+
+def _wrapped(function: Any) -> Any:
+    """What a callable object calls; None for a function, a method or a class."""
+    if isinstance(function, (type, MethodType, BuiltinFunctionType)):
+        return None
+    if isinstance(function, Handler):
+        return function.function
+    if type(function).__name__ == "AsyncToSync":  # unlike asgiref's SyncToAsync, it has no `__wrapped__`
+        return function.awaitable
+    if "__wrapped__" in getattr(function, "__dict__", ()):
+        return function.__wrapped__
+    call = type(function).__call__
+    return function.__call__ if inspect.isfunction(call) else None
+
+
+def _runner_position(function: Any) -> int | None:
+    name = getattr(function, "__name__", "")
+    if name == "run":
+        return _RUNNERS.get(getattr(function, "__qualname__", ""))
+    is_runner = name in _RUNNERS and (getattr(function, "__module__", "") or "").startswith(_RUNNER_MODULES)
+    return _RUNNERS[name] if is_runner else None
+
+
+def _resolved(annotation: Any, function: Any) -> tuple[Any, bool]:
+    """The result type that an annotation names, and whether it depends on the call."""
+    written = inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
+    module = getattr(written, "__module__", None) or ""
+    try:
+        found = None if getattr(written, "__type_params__", None) else _in_module(annotation, module)
+    except TypeError:  # annotations may hold anything, hashable or not
+        found = None
+    return found or _result_type(annotation, function_scope(function, may_import=False))
 
 
 @functools.lru_cache(1_024)
-def _resolved(annotation: Any, module: str) -> Any:
-    """What an annotation means in a module. Steps run often, and resolving takes long."""
-    returns = SimpleNamespace(__annotations__={"return": annotation})
-    namespace = vars(sys.modules[module]) if module in sys.modules else {}
+def _in_module(annotation: Any, module: str) -> tuple[Any, bool] | None:
+    """Steps run often, and resolving takes long. None if the annotation needs the function's local names."""
     try:
-        return typing.get_type_hints(returns, globalns=namespace)["return"]
-    except (NameError, TypeError):
-        return Any
+        return _result_type(annotation, Scope(globals_of(module)))
+    except NameError:
+        return None
+
+
+def _result_type(annotation: Any, scope: Scope) -> tuple[Any, bool]:
+    hint = _awaited(without_metadata(resolve(annotation, scope)))
+    parts = parts_of(hint)
+    return hint, any(isinstance(one, TypeVar) or one is typing.Self or model_variables(one) for one in parts)
+
+
+def _awaited(hint: Any) -> Any:
+    origin = typing.get_origin(hint)
+    is_awaitable = inspect.isclass(origin) and issubclass(origin, _AWAITABLES)
+    return typing.get_args(hint)[-1] if is_awaitable and typing.get_args(hint) else hint
+
+
+def _type_variables(function: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> dict[Any, Any]:
+    """Infer ``Self``, and ``T`` from parameters annotated ``Callable[..., T]`` or ``type[T]``."""
+    owner = getattr(function, "__self__", None)
+    found: dict[Any, Any] = {
+        typing.Self: Any if owner is None else owner if inspect.isclass(owner) else type(owner)
+    }
+    with suppress(TypeError, ValueError):  # the call will say what is wrong with its arguments
+        call = signature_of(function).bind_partial(*arguments, **keywords)
+        for name, given in call.arguments.items():
+            annotation = call.signature.parameters[name].annotation
+            if not callable(given):
+                continue
+            with suppress(NameError):
+                for hint in parts_of(_resolved(annotation, function)[0]):
+                    origin, parts = typing.get_origin(hint), typing.get_args(hint)
+                    result = _awaited(parts[-1]) if origin in (type, abc.Callable) and parts else None
+                    if isinstance(result, TypeVar):
+                        found[result] = given if origin is type else return_type(given)
+    return found

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import traceback
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
 from flowfabric.codec import Undecodable, Unencodable
@@ -15,6 +16,9 @@ from flowfabric.task.processes import RemoteTraceback
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from flowfabric.contracts.policy import ExecutionPolicy
+    from flowfabric.handlers import Handler
 
 CAUSES_MAX: Final = 10
 """How many exceptions of a chain or a group are described."""
@@ -30,20 +34,40 @@ FINAL: Final[dict[type[BaseException], str]] = {
 """Exceptions for which another attempt cannot help, with their categories."""
 
 
-def category_of(error: BaseException) -> str:
-    """The failure category of an exception; in a group, one that is final decides."""
+def category_of(
+    error: BaseException, policy: ExecutionPolicy | None = None, handler: Handler[..., Any] | None = None
+) -> str:
+    """The failure category of an exception; in a group, one that is final decides.
+
+    Args:
+        error: what ended the attempt.
+        policy: the execution's stored policy. An entry that names the exception's class is the category.
+        handler: has the classes that its ``retry_on`` named; of these the policy has only the names.
+    """
     leaves = list(_leaves(error))
     for kind, category in FINAL.items():
         if any(isinstance(leaf, kind) for leaf in leaves):
             return category
     if any(isinstance(leaf, errors.BudgetExceeded) for leaf in leaves):
         return errors.BudgetExceeded.code
-    for leaf in leaves:
-        if isinstance(leaf, Retry):
-            return printable_name(str(leaf.category))
+    listed = policy.retry_policy.retryable_categories if policy and policy.retry_policy else ()
+    stated = [printable_name(str(leaf.category)) for leaf in leaves if isinstance(leaf, Retry)]
+    classes = handler.retried_classes if handler else ()
+    named = [name for name in listed if any(_is_named(one, name, classes) for one in (*leaves, error))]
+    if found := [one for one in stated if one in listed] or named or stated:
+        return found[0]
     if isinstance(error, (Exception, asyncio.CancelledError)):
         return "handler_error"
     return "handler_panic"
+
+
+def _is_named(error: BaseException, name: str, classes: tuple[type[Exception], ...]) -> bool:
+    """Whether an entry of a retry policy names the class of an exception, or one of its bases."""
+    if meant := tuple(kind for kind in classes if kind.__name__ == name):
+        return isinstance(error, meant)
+    module, _, class_name = name.rpartition(".")
+    exported = getattr(sys.modules.get(module), "__dict__", {}).get(class_name)
+    return any(kind is exported or kind.__name__ == name for kind in type(error).__mro__)
 
 
 def is_out_of_budget(error: BaseException) -> bool:

@@ -19,13 +19,16 @@ from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from flowfabric import errors
+from flowfabric.codec import JSON, decode_value, encode_value
+from flowfabric.contracts.check import check
+from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.history import ListAttemptsArgs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ReadExecutionContextArgs, ReadExecutionInfoArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.minting import new_execution_id
 from flowfabric.run import ENDED, decoded_result
-from flowfabric.submissions import SubmitOptions
+from flowfabric.submissions import SubmitOptions, require_options
 from flowfabric.sync import FlowFabric
 from flowfabric.task import SyncTask
 
@@ -135,6 +138,7 @@ class FlowFabricBackend(BaseTaskBackend):
         )
         ff, database = self.started(), self._options.database
         if database is None:
+            _require_submittable(ff.namespace, task.module_path, call, options)
             transaction.on_commit(lambda: ff.submit(task.module_path, call, **options))
         else:
             with transaction.atomic(using=database):
@@ -171,7 +175,7 @@ class FlowFabricBackend(BaseTaskBackend):
             started_at=_datetime(attempts[0].started_at if attempts else None),
             last_attempted_at=_datetime(attempts[-1].started_at if attempts else None),
             finished_at=_datetime(view.completed_at),
-            **msgspec.json.decode(payload, type=Call),
+            **decode_value(payload, JSON, Call),
             backend=self.alias,
             errors=[
                 _error(one.failure_reason, one.failure_traceback) for one in attempts if one.failure_traceback
@@ -202,6 +206,27 @@ class FlowFabricBackend(BaseTaskBackend):
             return value
         finally:
             close_old_connections()
+
+
+def _require_submittable(namespace: str, kind: str, call: Call, options: SubmitOptions) -> None:
+    """Refuse a task while its transaction can still roll back.
+
+    An error after the commit would also make Django drop the tasks that were enqueued after this one.
+    """
+    require_options(options)
+    payload, encoding = encode_value(call, Call)
+    check(
+        CreateExecutionArgs(
+            execution_id=options["execution_id"] or "",
+            namespace=namespace,
+            lane_id=options["lane"] or "default",
+            execution_kind=kind,
+            input_payload=payload,
+            payload_encoding=encoding,
+            priority=options["priority"] or 0,
+            creator_identity="",
+        )
+    )
 
 
 def _with_value(result: base.TaskResult, value: Any) -> base.TaskResult:

@@ -1,0 +1,81 @@
+"""The JSON Schema of a Pydantic model, made so that it refuses nothing that the model accepts.
+
+Pydantic's schemas describe the usual form of a value, and its validators accept more. Each part for which
+that is so keeps its description, from which forms are made, and is marked so that only the handler checks it.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import Any, Final
+
+from pydantic.json_schema import GenerateJsonSchema
+from pydantic_core import PydanticOmit
+
+from flowfabric.core.payload_schemas import CHECKED_KEYWORDS, COERCING, UNCHECKED
+
+_LENIENT_TYPES: Final = (
+    "any",
+    "function-before",
+    "function-wrap",
+    "function-plain",
+    "generator",
+    "call",
+    "named-tuple",
+)
+_MEASURED_LATER: Final = ("bytes", "set", "frozenset")
+"""Types whose length Pydantic measures after it has converted the value."""
+_LENGTHS: Final = ("minLength", "maxLength", "minItems", "maxItems")
+
+
+def model_schema(kind: Any) -> dict[str, Any]:
+    """Return the schema of a model. One with aliases has none, because it takes two names for a field."""
+    schema: dict[str, Any] = kind.model_json_schema(schema_generator=_Generator)
+    if schema != kind.model_json_schema(by_alias=False, schema_generator=_Generator):
+        return {}
+    return {**schema, COERCING: True}
+
+
+class _Generator(GenerateJsonSchema):
+    _omitted = 0
+    """How many parts ``SkipJsonSchema`` has left out so far."""
+
+    def generate_inner(self, schema: Any) -> dict[str, Any]:
+        omitted = self._omitted
+        try:
+            made = super().generate_inner(schema)
+        except PydanticOmit:
+            self._omitted += 1
+            raise
+        is_incomplete = self._omitted > omitted and (
+            schema["type"] == "union" or self._config.extra == "forbid"
+        )
+        is_stripped = schema["type"] == "str" and (
+            schema.get("strip_whitespace") or self._config.str_strip_whitespace
+        )
+        is_measured_later = is_stripped or schema["type"] in _MEASURED_LATER
+        if made and (
+            is_incomplete or _accepts_more(schema) or (is_measured_later and made.keys() & _LENGTHS)
+        ):
+            return {**made, UNCHECKED: True}
+        return made
+
+
+def _accepts_more(schema: dict[str, Any]) -> bool:
+    """Whether the validator of a part of a core schema accepts values that its JSON Schema does not."""
+    if (
+        schema["type"] in _LENIENT_TYPES
+        or schema.get("custom_init")
+        or schema.get("on_error", "raise") != "raise"
+    ):
+        return True
+    if schema["type"] == "enum":
+        kind = schema["cls"]
+        return kind._missing_.__func__ is not Enum._missing_.__func__  # type: ignore[attr-defined]
+    fields = schema.get("fields")
+    aliases = (field.get("validation_alias") for field in fields.values()) if isinstance(fields, dict) else ()
+    if any(isinstance(alias, list) for alias in aliases):
+        return True
+    metadata = schema.get("metadata") or {}
+    extra = metadata.get("pydantic_js_extra")
+    return callable(extra) or bool(extra and extra.keys() & CHECKED_KEYWORDS)

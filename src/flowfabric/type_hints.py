@@ -1,0 +1,246 @@
+"""Resolving annotations to types.
+
+Unlike ``typing.get_type_hints``, this evaluates only the annotations that are asked for, finds names that a
+module imports under ``TYPE_CHECKING``, and accepts aliases that refer to themselves.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import functools
+import inspect
+import sys
+import typing
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from types import GenericAlias, NoneType, UnionType
+from typing import Annotated, Any, ForwardRef, Literal, TypeVar, Union
+
+
+class RecursiveAlias:
+    """The base of the placeholders that stand for an alias inside its own definition."""
+
+    target: Any
+
+
+class Scope(dict[str, Any]):
+    """The names that an annotation may use: local names, then those of its module, then built-in ones.
+
+    Args:
+        module: the globals of the module.
+        names: the local names.
+        may_import: whether to run the module's ``TYPE_CHECKING`` import of a name that is found nowhere else.
+    """
+
+    def __init__(
+        self, module: Mapping[str, Any], names: Mapping[str, Any] | None = None, *, may_import: bool = True
+    ) -> None:
+        super().__init__(names or {})
+        self._module = module
+        self._may_import = may_import
+
+    def __missing__(self, name: str) -> Any:
+        for names in (self._module, vars(builtins)):
+            if name in names:
+                return names[name]
+        if not self._may_import:
+            raise KeyError(name)
+        imported = {key: self._module.get(key) for key in ("__name__", "__package__", "__spec__")}
+        for statement in _type_checking_imports(self._module.get("__name__", "")).get(name, ()):
+            with suppress(Exception):  # a stub-only or circular import leaves the name undefined
+                exec(statement, imported)  # noqa: S102 - one import statement of the program's own source
+        return imported[name]
+
+
+def function_scope(function: Callable[..., Any], *, may_import: bool = True) -> Scope:
+    """Return the names that are visible where a function was defined."""
+    function = inspect.unwrap(function)
+    names = {one.__name__: one for one in getattr(function, "__type_params__", ())}
+    for closed in (function, getattr(function, "__annotate__", None)):
+        for index, cell in enumerate(getattr(closed, "__closure__", None) or ()):
+            with suppress(ValueError):  # the variable has no value yet
+                if inspect.isclass(value := cell.cell_contents):
+                    names[closed.__code__.co_freevars[index]] = value  # type: ignore[union-attr]
+    module = getattr(function, "__globals__", None) or globals_of(getattr(function, "__module__", ""))
+    return Scope(module, names, may_import=may_import)
+
+
+def annotations_of(owner: Any) -> Mapping[str, Any]:
+    """Return the unresolved annotations of a function, or those that a class itself declares."""
+    try:
+        return inspect.get_annotations(owner) if isinstance(owner, type) else owner.__annotations__
+    except AttributeError:
+        return {}
+    except NameError:
+        found: Mapping[str, Any] = inspect.get_annotations(owner, **_as_source("format"))
+        return found
+
+
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a callable's signature, even if its annotations use undefined names."""
+    try:
+        return inspect.signature(function)
+    except NameError:
+        return inspect.signature(function, **_as_source("annotation_format"))
+
+
+def field_type(kind: type[Any], name: str) -> Any:
+    """Return the resolved annotation of a field of a class; ``Any`` if it has none.
+
+    Raises:
+        NameError: the annotation uses an undefined name.
+    """
+    for owner in kind.__mro__:
+        if name in (annotations := annotations_of(owner)):
+            hint = resolve(annotations[name], class_scope(owner))
+            for below in reversed(kind.__mro__[: kind.__mro__.index(owner)]):
+                for base in vars(below).get("__orig_bases__", ()):
+                    hint = substitute(hint, type_arguments(base))
+            return hint
+    return Any
+
+
+def class_scope(kind: type[Any]) -> Scope:
+    """Return the names that are visible in the body of a class."""
+    names = {name: value for name, value in vars(kind).items() if inspect.isclass(value)}
+    names |= {one.__name__: one for one in (kind, *getattr(kind, "__type_params__", ()))}
+    return Scope(globals_of(kind.__module__), names)
+
+
+def resolve(hint: Any, scope: Scope | None, aliases: Mapping[str, type[RecursiveAlias]] = {}) -> Any:
+    """Evaluate the strings and forward references in an annotation.
+
+    Args:
+        hint: the annotation.
+        scope: where it was written; None for a type that was passed as a value.
+        aliases: the references that are being resolved further up.
+
+    Raises:
+        NameError: the annotation uses an undefined name, or cannot be evaluated.
+    """
+    if hint is None:
+        return NoneType
+    if not isinstance(hint, (str, ForwardRef)):
+        return map_arguments(hint, lambda part: resolve(part, scope, aliases))
+    text = hint if isinstance(hint, str) else hint.__forward_arg__
+    if text in aliases:
+        return aliases[text]
+    if module := getattr(hint, "__forward_module__", None):
+        scope = Scope(globals_of(module), scope)
+    try:
+        value = eval(text, {}, Scope({}) if scope is None else scope)  # noqa: S307 - as typing does
+    except NameError:
+        if (value := _recursive_alias_named(text)) is None:
+            raise
+    except Exception as error:
+        raise NameError(f"the annotation {text!r} cannot be evaluated: {error}") from error
+    placeholder: type[RecursiveAlias] = type(text, (RecursiveAlias,), {})
+    placeholder.target = resolve(value, scope, {**aliases, text: placeholder})
+    return placeholder.target
+
+
+def without_metadata(hint: Any) -> Any:
+    """Replace every ``Annotated[T, ...]`` in a type with ``T``."""
+    if typing.get_origin(hint) is Annotated:
+        return without_metadata(hint.__origin__)
+    return map_arguments(hint, without_metadata)
+
+
+def type_arguments(hint: Any) -> dict[Any, Any]:
+    """Return the arguments of a generic class or alias, such as ``Page[Order]``, by type variable."""
+    origin = typing.get_origin(hint)
+    return dict(zip(getattr(origin, "__parameters__", ()), typing.get_args(hint), strict=False))
+
+
+def substitute(hint: Any, values: Mapping[Any, Any]) -> Any:
+    """Replace type variables, or ``Self``, in a type."""
+    if not values:
+        return hint
+    if isinstance(hint, TypeVar) or hint is typing.Self:
+        return values.get(hint, hint)
+    if variables := model_variables(hint):
+        return hint[tuple(values.get(one, one) for one in variables)]
+    return map_arguments(hint, lambda part: substitute(part, values))
+
+
+def model_variables(hint: Any) -> tuple[Any, ...]:
+    """Return the open type variables of a generic Pydantic model, which ``typing`` does not see."""
+    generic = getattr(hint, "__pydantic_generic_metadata__", None) if inspect.isclass(hint) else None
+    return tuple(generic["parameters"]) if generic else ()
+
+
+def map_arguments(hint: Any, change: Callable[[Any], Any]) -> Any:
+    """Return a generic type with ``change`` applied to each of its type arguments."""
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    if origin is None or origin is Literal:
+        return hint
+    types = arguments[:1] if origin is Annotated else arguments
+    changed = tuple(one if one is ... or isinstance(one, list) else change(one) for one in types)
+    if all(new is old for new, old in zip(changed, types, strict=True)):
+        return hint
+    if origin in (Union, UnionType):
+        return Union[changed]  # noqa: UP007 - the members are computed
+    if isinstance(hint, GenericAlias) or origin is Annotated:
+        return origin[*changed, *arguments[len(types) :]]
+    return hint.copy_with(changed)
+
+
+def parts_of(hint: Any) -> Iterator[Any]:
+    """Yield a type and, recursively, its type arguments."""
+    yield hint
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    if origin is not Literal:
+        for argument in arguments[:1] if origin is Annotated else arguments:
+            yield from parts_of(argument)
+
+
+def union_members(hint: Any) -> tuple[Any, ...]:
+    """Return the members of a union, or any other type alone."""
+    origin = typing.get_origin(hint)
+    if origin is Annotated:
+        return union_members(hint.__origin__)
+    return typing.get_args(hint) if origin in (Union, UnionType) else (hint,)
+
+
+def name_of(hint: Any) -> str:
+    """Return a type as its author writes it."""
+    return str(hint) if typing.get_args(hint) else getattr(hint, "__name__", str(hint))
+
+
+def globals_of(module: str) -> Mapping[str, Any]:
+    """Return the globals of a module that is imported; none of any other."""
+    return getattr(sys.modules.get(module), "__dict__", {})
+
+
+def _as_source(parameter: str) -> dict[str, Any]:
+    """Python 3.14 evaluates annotations when they are read. This argument asks for their text instead."""
+    return {parameter: __import__("annotationlib").Format.STRING}
+
+
+def _recursive_alias_named(name: str) -> Any:
+    """Find an alias that refers to itself by this name. An alias does not know the module that defines it."""
+    for module in list(sys.modules):
+        alias = globals_of(module).get(name)
+        references = (one for one in parts_of(alias) if one is not alias)
+        if any(getattr(one, "__forward_arg__", one) == name for one in references):
+            return alias
+    return None
+
+
+@functools.lru_cache(256)
+def _type_checking_imports(module: str) -> dict[str, list[str]]:
+    """The import statements in a module's ``if TYPE_CHECKING:`` blocks, by the name that each binds."""
+    try:
+        tree = ast.parse(inspect.getsource(sys.modules[module]))
+    except (KeyError, OSError, TypeError, SyntaxError):
+        return {}
+    blocks = (one for one in tree.body if isinstance(one, ast.If))
+    guarded = (one.body for one in blocks if ast.unparse(one.test).rpartition(".")[2] == "TYPE_CHECKING")
+    found: dict[str, list[str]] = {}
+    for node in (node for body in guarded for statement in body for node in ast.walk(statement)):
+        if isinstance(node, (ast.Import, ast.ImportFrom)):
+            for alias in list(node.names):
+                node.names = [alias]
+                found.setdefault(alias.asname or alias.name.partition(".")[0], []).append(ast.unparse(node))
+    return found
