@@ -12,7 +12,7 @@ import msgspec
 from flowfabric import errors
 from flowfabric.arguments import amounts, require, seconds
 from flowfabric.branching.branches import waiting_for_others
-from flowfabric.codec import decode_value, encode_value
+from flowfabric.codec import decode_result, encode_message
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.forks import ForkExecutionArgs
@@ -216,7 +216,7 @@ class Run(Generic[T]):
             InvalidInput: this run has used no such step; the message names those that it has.
             ReplayNotAllowed: a rollback has undone what came before the step.
         """
-        data, encoding = (None, None) if input is None else encode_value(input)
+        data, encoding = (None, None) if input is None else encode_message(input)
         fork = ForkExecutionArgs(
             execution_id=await self._id(), step=step, input_payload=data, payload_encoding=encoding
         )
@@ -286,7 +286,7 @@ class Run(Generic[T]):
         require(by, Name, "by", "the name of whoever answers")
         if "approved" in fields:
             raise TypeError("approve() and refuse() set the field `approved`; call the one that you mean")
-        payload, _ = encode_value({"approved": approved, **fields})
+        payload, _ = encode_message({"approved": approved, **fields})
         answer = AnswerQuestionArgs(execution_id=await self._id(), name=name, by=by, payload=payload)
         return await self._execute(answer)
 
@@ -398,7 +398,7 @@ class Run(Generic[T]):
 
 def decoded_result(view: RunView, result_type: Any) -> Any:
     """What a handler has returned; None where there is no result."""
-    return None if view.result is None else decode_value(view.result, view.result_encoding, result_type)
+    return None if view.result is None else decode_result(view.result, view.result_encoding, result_type)
 
 
 class Asked(Protocol):
@@ -419,7 +419,7 @@ async def send_signal(
     idempotency_key: str | None,
 ) -> DeliverSignalResult:
     """Send a signal by its name; see ``Run.signal``."""
-    data, encoding = (None, None) if payload is None else encode_value(payload)
+    data, encoding = (None, None) if payload is None else encode_message(payload)
     return await engine.execute(
         SendSignalArgs(
             execution_id=execution_id,

@@ -1,6 +1,7 @@
 """What a handler returns or raises decides how its attempt ends."""
 
 import asyncio
+import json
 import logging
 from pathlib import Path
 from typing import Any
@@ -139,6 +140,52 @@ async def test_a_category_that_is_not_listed_is_not_retried(ff, sim) -> None:
     assert (view.total_attempt_count, view.failure_category) == (3, "other")
 
 
+class Offline(Exception):
+    class ConnectionError(Exception):  # noqa: A001 - as in requests
+        pass
+
+
+@pytest.mark.parametrize(
+    ("retry_on", "error", "category"),
+    [
+        ([ConnectionError], ConnectionError(), "ConnectionError"),
+        ([KeyError, OSError], ConnectionResetError(), "OSError"),
+        (["busy", Offline], Offline(), "Offline"),
+        (["busy", Offline], Retry(category="busy"), "busy"),
+        ([Exception], Retry(category="busy"), "Exception"),
+        (["ConnectionError"], BrokenPipeError(), "ConnectionError"),
+        (["json.JSONDecodeError"], json.JSONDecodeError("", "", 0), "json.JSONDecodeError"),
+        ([ConnectionError], ExceptionGroup("", [KeyError(), ConnectionError()]), "ConnectionError"),
+    ],
+    ids=str,
+)
+async def test_an_exception_that_is_listed_is_retried(ff, sim, retry_on, error, category) -> None:
+    @ff.handler(retries=1, backoff=AT_ONCE, retry_on=iter(retry_on))
+    async def failing() -> None:
+        raise error
+
+    view = await run_once(ff, failing)
+    assert (view.total_attempt_count, view.failure_category) == (2, category)
+
+
+@pytest.mark.parametrize(
+    ("retry_on", "error"),
+    [
+        ([ConnectionError], OSError()),
+        ([ConnectionError], Offline.ConnectionError()),
+        ([ConnectionError], Retry()),
+        ([Exception], Fatal()),
+    ],
+    ids=str,
+)
+async def test_an_exception_that_is_not_listed_is_not_retried(ff, sim, retry_on, error) -> None:
+    @ff.handler(retries=1, backoff=AT_ONCE, retry_on=retry_on)
+    async def failing() -> None:
+        raise error
+
+    assert (await run_once(ff, failing)).total_attempt_count == 1
+
+
 async def test_the_policy_of_the_execution_wins_part_by_part(ff, sim) -> None:
     from flowfabric.contracts.policy import ExecutionPolicy, RetryPolicy, TimeoutPolicy
     from flowfabric.core.records import Execution, key_for
@@ -186,9 +233,8 @@ async def test_a_result_of_another_type_than_its_handler_says_is_kept_and_told(
     async def returning() -> int:
         return "five"  # type: ignore[return-value]
 
-    view = await run_once(ff, returning)
-    assert (view.public_state, view.result) == (PublicState.COMPLETED, b'"five"')
-    assert "gets another one: not a valid int: Expected `int`, got `str`" in caplog.text
+    assert await (await ff.submit(returning)).result() == "five"
+    assert "without validation: not a valid int: Expected `int`, got `str`" in caplog.text
 
 
 async def test_a_result_that_contains_itself_is_a_final_failure(ff, sim) -> None:

@@ -25,7 +25,7 @@ from flowfabric.branching.branches import (
     recording,
 )
 from flowfabric.branching.handler_run import HandlerRun, NoSlot
-from flowfabric.codec import Undecodable, require_type
+from flowfabric.codec import Undecodable, require_result_type
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import DelayExecutionArgs
 from flowfabric.contracts.journal import (
@@ -254,7 +254,7 @@ class Claimed(TaskParameter):
             Unencodable: no result of this type can be read back.
             InvalidInput: the name breaks a rule.
         """
-        require_type(returns, f"the result of step {name!r}")
+        require_result_type(returns, f"the result of step {name!r}")
         check(self._recording(name, ordinal, b""))
 
     async def _record_step(

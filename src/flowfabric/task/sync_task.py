@@ -69,7 +69,8 @@ class SyncTask(Claimed):
     def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """See ``Task.step``. A plain function runs in the handler's thread."""
         name, ordinal = self._next_place(name)
-        returns = return_type(function)
+        call = functools.partial(function, *args, **kwargs)
+        returns = return_type(call)
         entry = self._entry(name, ordinal, JournalKind.STEP)
         if entry is None:
             self._require_recordable(name, ordinal, returns)
@@ -79,7 +80,6 @@ class SyncTask(Claimed):
                 self._wait(self._leased.confirm())
             with self._running_step((name, ordinal)):
                 tries = Tries(self._task, (name, ordinal))
-                call = functools.partial(function, *args, **kwargs)
                 if self._options.in_callers_thread:
                     value = self._until_success(tries, call)
                 else:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, over
 
 from flowfabric import errors
 from flowfabric.approvals import Approval, ApprovalRequest, Decision
-from flowfabric.codec import Undecodable, decode_value, encode_value, require_type
+from flowfabric.codec import Undecodable, decode_result, encode_value, require_type
 from flowfabric.contracts.branches import BranchWait
 from flowfabric.contracts.budgets import (
     UsageAlreadyApplied,
@@ -674,7 +674,9 @@ class Task(Claimed):
         for found in handed.results:
             try:
                 data = found.result
-                results[found.name] = None if data is None else decode_value(data, found.encoding, expected)
+                results[found.name] = (
+                    None if data is None else decode_result(data, found.encoding, expected, is_own_type=False)
+                )
             except Undecodable as error:
                 self._leased.hold_back(f"what {found.name!r} hands down does not fit its type: {error}")
         return results

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from flowfabric.branching.branches import current_branch
 from flowfabric.branching.handler_run import HandlerRun, Join
-from flowfabric.codec import Undecodable, decode_value
+from flowfabric.codec import Undecodable
 from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
     FailExecutionArgs,
@@ -65,12 +65,11 @@ async def dry_run(
         return Finding(
             f"it began with version {claim.version}, and this is {handler.version or 1}", held_back=True
         )
-    if handler.takes_input and not (handler.has_default and claim.input_payload == b"null"):
-        try:
-            decode_value(claim.input_payload, claim.payload_encoding, handler.input_type)
-        except Undecodable as error:
-            return Finding(f"the input does not fit the handler's type: {error}", held_back=True)
     journal = await engine.execute(ReadJournalArgs(execution_id=execution_id), namespace=namespace)
+    try:
+        handler.decode_input(claim.input_payload, claim.payload_encoding, has_begun=bool(journal.entries))
+    except Undecodable as error:
+        return Finding(f"the input does not fit the handler's type: {error}", held_back=True)
     if claim.rollback or not (claim.version and journal.entries and handler.takes_task):
         return None  # nothing to compare, and calling a handler without steps would do its work
 

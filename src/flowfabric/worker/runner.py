@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from flowfabric import errors
 from flowfabric.branching.branches import BranchingRun, own_branch
 from flowfabric.branching.threads import HandlerThread, run_in_thread
-from flowfabric.codec import Undecodable, Unencodable, decode_value, encode_value, require_size
+from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_value, require_size
 from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
     DelayExecutionArgs,
@@ -187,15 +187,13 @@ class Runner:
         journal = claim.journal or ()
         if claim.journal is None and (claim.resumed or claim.attempt_index or FORKED_FROM_TAG in claim.tags):
             journal = (await leased.execute(ReadJournalArgs(execution_id=claim.execution_id))).entries
-        arguments: list[Any] = []
-        if handler.takes_input and not (handler.has_default and claim.input_payload == b"null"):
-            try:
-                arguments.append(
-                    decode_value(claim.input_payload, claim.payload_encoding, handler.input_type)
-                )
-            except Undecodable as error:
-                leased.has_begun = bool(journal)
-                leased.hold_back(f"the input does not fit the handler's type: {error}")
+        try:
+            arguments = handler.decode_input(
+                claim.input_payload, claim.payload_encoding, has_begun=bool(journal)
+            )
+        except Undecodable as error:
+            leased.has_begun = bool(journal)
+            leased.hold_back(f"the input does not fit the handler's type: {error}")
         if handler.is_async and not (
             handler.takes_task or handler.dependencies or handler.process or claim.rollback
         ):
@@ -297,7 +295,7 @@ class Runner:
             fence=claim.fence,
             attempt_index=claim.attempt_index,
             failure_reason=describe(error),
-            failure_category=category_of(error),
+            failure_category=category_of(error, claim.policy, self._handlers.get(claim.execution_kind)),
             is_final=is_out_of_budget(error),
             failure_step=leased.failure_step,
             failure_traceback=traceback_of(error),
@@ -352,7 +350,7 @@ def _completed(claim: ClaimedWork, result: Any, expected: Any) -> CompleteExecut
     encoding: str | None = None
     if result is not None:
         try:
-            data, encoding = encode_value(result, expected)
+            data, encoding = encode_result(result, expected, claim.execution_id)
         except (Undecodable, Unencodable) as error:
             data, encoding = encode_value(result)
             log.warning(
