@@ -109,6 +109,8 @@ class LeasedEngine:
         self.gone = False
         self.failure_step = ""
         """The step whose error has ended the handler, if one has."""
+        self.unreached_steps = ""
+        """The recorded steps that the handler did not reach before it returned, in words."""
         self.held_back: str | None = None
         self.has_begun = True
         self.namespace = namespace

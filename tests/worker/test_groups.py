@@ -43,19 +43,20 @@ async def test_each_branch_keeps_its_own_result_wherever_the_worker_dies(ff):
         assert crash.result == ["fast", "other", [1, 2]], crash.place
 
 
-async def test_only_winners_run_again_and_come_in_the_order_of_the_list(ff, calls):
-    async def branch(task, hours):
+async def test_winners_come_in_the_order_of_the_list_and_losers_begin_no_step_in_later_runs(ff, calls):
+    def work(hours):
         calls.append(hours)
-        return await after(task, hours, int, hours)
+        return hours
 
     @ff.handler
     async def handler(task: Task):
-        winners = await task.quorum(2, [branch(task, 2), task.gather(branch(task, 3)), branch(task, 1)])
-        await task.step("forget", calls.clear)
+        branches = [after(task, 2, work, 2), task.gather(after(task, 3, work, 3)), after(task, 1, work, 1)]
+        winners = await task.quorum(2, branches)
         await task.sleep(9 * HOUR)
         return winners
 
-    assert await result_of(ff, handler) == calls == [2, 1]
+    assert await result_of(ff, handler) == [2, 1]
+    assert calls == [1, 2]
 
 
 async def test_a_caught_failure_of_gather_stays_when_time_has_passed_for_the_others(ff, calls):

@@ -1,40 +1,35 @@
 """The asyncio tasks and threads of one run of a handler, and which of them are at work.
 
-A handler may leave its worker when all that is left to do is to wait for ``task``. Python does not tell
-what a task waits for, so what it awaits is looked at: the other tasks of the handler are judged by
-themselves, and whatever is neither one of them nor a call of ``task`` counts as work.
+A handler may leave its worker when all that is left to do is to wait for ``task``. Each of its tasks is
+judged by what it awaits: anything but a call of ``task`` or another task of the handler counts as work.
 """
 
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
 from contextlib import contextmanager, suppress
+from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from flowfabric.branching.awaits import State, awaited_lock, held_locks, state_of
+
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterator
+    from collections.abc import Callable, Coroutine, Iterator
 
 
-STILL_TURNS: Final = 4
-"""After so many turns of the event loop in which no branch has moved, none will by itself. What a branch
-does next takes it one or two turns, as from its end to whoever gathers it."""
+STILL_TURNS: Final = 2
+"""After so many turns of the event loop in which the handler has scheduled no callback, it is at rest."""
 TURNS_MAX: Final = 1_000
-"""A branch that does nothing but to give way to others is not waited for any longer."""
+"""A branch that does nothing but yield to the event loop is not waited for any longer."""
 
 THREADS_S: Final = 0.05
-"""For so long no thread of a plain handler may have made a call: nobody sees their turns."""
+"""How long the threads of a handler's own pool get to make their next call: their start cannot be seen."""
 LEND_S: Final = 0.1
-"""How often it is looked whether a handler that waits for other executions is still at work otherwise."""
+"""How often a handler that waits for other executions is checked for other work."""
 STEPS_S: Final = 300.0
 """How long steps may take to end once their handler has failed."""
 LOOK_S: Final = 1.0
-
-_JOINS: Final = frozenset(
-    {"_wait", "_wait_for_one", "__aexit__", "_aexit", *(("wait_for",) if sys.version_info < (3, 12) else ())}
-)
-"""The functions of asyncio that wait for tasks: ``wait``, ``as_completed``, ``TaskGroup``, ``wait_for``."""
 
 
 class WorkerSlot(Protocol):
@@ -46,6 +41,12 @@ class WorkerSlot(Protocol):
     async def take_back(self) -> None:
         """Wait for it, to go on."""
 
+    def keep_for(self, threads: set[object]) -> None:
+        """Keep it after the handler's end, for as long as this set of threads is not empty."""
+
+    def thread_ended(self) -> None:
+        """A thread has left that set."""
+
 
 class Participant(Protocol):
     """What a run has to know of a ``Branch``."""
@@ -53,6 +54,14 @@ class Participant(Protocol):
     caller: object
     is_in_step: bool
     is_member: bool
+
+    @property
+    def gate(self) -> object:
+        """The same for all branches of one step."""
+
+    @property
+    def scopes(self) -> tuple[object, ...]:
+        """The members of groups and the tries of steps that it runs in."""
 
 
 class NoSlot:
@@ -64,14 +73,11 @@ class NoSlot:
     async def take_back(self) -> None:
         """There is nothing to wait for."""
 
+    def keep_for(self, threads: set[object]) -> None:
+        """There is nothing to keep."""
 
-class Join(asyncio.Future[None]):
-    """What a task awaits while other tasks or threads of the handler work for it. That is no work itself."""
-
-    def wake(self) -> None:
-        """One of them has ended."""
-        if not self.done():
-            self.set_result(None)
+    def thread_ended(self) -> None:
+        """There is nothing to free."""
 
 
 class Counts(dict[object, int]):
@@ -98,15 +104,26 @@ class HandlerRun:
 
     Attributes:
         caller: who makes the handler's own calls: that task, or the number of the thread.
-        has_branches: whether anybody else has taken part.
-        waiting: all who wait for ``task`` at the moment, as callers.
-        awaiting_others: all who wait for other executions.
-        threads: the branches that run in threads which ``task`` has started.
-        moves: grows whenever a branch goes on.
+        package: the top-level package of the handler's function.
+        salt: sets the hashes of its tasks apart from those of other executions.
+        has_old_names: whether its journal names branches as store formats 1 and 2 did.
+        has_pool_threads: whether a thread that the handler has started itself has made a call.
+        has_lent: whether its slot is lent because its branches wait at locks.
+        waiting: all who wait for ``task`` at the moment, as callers, and the gates that they are behind.
+        awaiting_others: all who wait on the worker for other executions.
+        threads: the branches that run in threads which ``task`` has started, and that the handler stays for.
+        running_threads: a token for each thread that runs its code, also where nothing waits for it any more.
+        moves: how many callbacks its code has scheduled.
         changed: set when a branch has ended; None until somebody waits for that.
         is_over: whether the handler has ended.
         has_left: whether it was ended because its execution waits.
     """
+
+    package = ""
+    salt = moves = 0
+    has_old_names = has_pool_threads = has_lent = is_over = has_left = False
+    changed: asyncio.Event | None = None
+    _lending: asyncio.Task[None] | None = None
 
     def __init__(self, slot: WorkerSlot, task: asyncio.Task[Any] | None = None) -> None:
         task = task or asyncio.current_task()
@@ -114,16 +131,11 @@ class HandlerRun:
         self.task: asyncio.Task[Any] = task
         self.caller: object = task
         self.loop = task.get_loop()
-        self.has_branches = False
         self.waiting = Counts()
         self.awaiting_others = Counts()
         self.threads: set[Participant] = set()
-        self.moves = 0
-        self.changed: asyncio.Event | None = None
-        self.is_over = False
-        self.has_left = False
+        self.running_threads: set[object] = set()
         self._slot = slot
-        self._lending: asyncio.Task[None] | None = None
         self._branches: dict[asyncio.Task[Any], Participant] = {}
         self._steps = Counts()
         """How many steps, one in the other, each caller is in."""
@@ -137,6 +149,22 @@ class HandlerRun:
         self._branches.pop(task, None)
         self.notify()
 
+    def add_thread(self) -> Callable[[], None]:
+        """A thread begins to run the handler's code. Returns what any thread calls when it has ended."""
+        self.running_threads.add(token := object())
+        self._slot.keep_for(self.running_threads)
+
+        def ended() -> None:
+            self.running_threads.discard(token)
+            with suppress(RuntimeError):  # the loop has ended
+                self.loop.call_soon_threadsafe(self._thread_ended, context=Context())
+
+        return ended
+
+    def _thread_ended(self) -> None:
+        self._slot.thread_ended()
+        self.notify()
+
     def notify(self) -> None:
         """Wake whoever waits for a change in who is at work."""
         if self.changed is not None:
@@ -144,24 +172,34 @@ class HandlerRun:
 
     @contextmanager
     def in_step(self, caller: object) -> Iterator[None]:
-        """The caller runs a step."""
+        """The caller, in any thread, does something that the handler must not leave in the middle of."""
         self._steps[caller] += 1
         try:
             yield
         finally:
             self._steps.subtract(caller)
-            if (self.has_branches or self.is_over) and not self.loop.is_closed():
-                self.loop.call_soon_threadsafe(self.notify)  # a plain handler's steps run in threads
+            if self.changed is not None and not self.loop.is_closed():
+                self.loop.call_soon_threadsafe(self.notify, context=Context())
+
+    def enter_step(self, task: asyncio.Task[Any]) -> None:
+        """The same for a journalled call, in the event loop."""
+        self._steps[task] += 1
+
+    def leave_step(self, task: asyncio.Task[Any]) -> None:
+        """That call has ended."""
+        self._steps.subtract(task)
+        self.notify()
 
     async def settle(self) -> None:
         """Let all branches go on for as long as they do so by themselves."""
-        pause_s = 0.0 if self.caller is self.task else THREADS_S
+        if self.has_pool_threads:
+            await asyncio.sleep(THREADS_S)
         still = 0
-        for _ in range(TURNS_MAX):
+        for _ in range(TURNS_MAX if self._branches else 0):
             moves = self.moves
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(0)
             still = still + 1 if moves == self.moves else 0
-            if still == STILL_TURNS or (still and pause_s):
+            if still == STILL_TURNS:
                 return
 
     def is_branch(self, caller: object) -> bool:
@@ -174,7 +212,7 @@ class HandlerRun:
             self.has_left = True
             self.task.cancel()
 
-    async def end(self, *, stop_s: float = 0.0) -> None:
+    async def end(self, *, threads_s: float = 0.0) -> None:
         """Begin nothing more, and wait until the steps that have begun are on record.
 
         The next attempt would do them again while they run. Only if the handler was cancelled, with its
@@ -182,19 +220,24 @@ class HandlerRun:
         does not do any more is not waited for without end.
 
         Args:
-            stop_s: how long to wait for steps that are cancelled; those in threads do not notice it.
+            threads_s: how long to wait for cancelled steps to stop; those in threads do not notice it.
         """
         self.is_over = True
         if self.task.cancelling():
             for task in self._in_steps():
                 task.cancel()
-        until = time.monotonic() + (stop_s if self.task.cancelling() else STEPS_S)
-        while self.steps_at_work() and time.monotonic() < until:
+        began = time.monotonic()
+        steps_s = threads_s if self.task.cancelling() else STEPS_S
+        while ((waited_s := time.monotonic() - began) < steps_s and self.steps_at_work()) or (
+            waited_s < threads_s and self.running_threads
+        ):
             self.changed = self.changed or asyncio.Event()
             self.changed.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(LOOK_S):
                     await self.changed.wait()
+
+    # The slot
 
     async def lend_slot(self, caller: object) -> None:
         """Somebody begins to wait for another execution, which may need this handler's slot."""
@@ -204,6 +247,14 @@ class HandlerRun:
         else:
             self._slot.lend()
 
+    def lend_at_locks(self) -> bool:
+        """Lend the slot if all branches that do not wait for ``task`` wait at locks, events or queues."""
+        states = {self.state_of(task) for task in self._tasks()}
+        if states <= {State.IDLE, State.LOCK} and not self.steps_at_work():
+            self._slot.lend()
+            self.has_lent = True
+        return self.has_lent
+
     async def take_slot_back(self, caller: object) -> None:
         """That execution has ended, so somebody goes on."""
         self.awaiting_others.subtract(caller)
@@ -212,6 +263,7 @@ class HandlerRun:
     async def keep_slot(self) -> None:
         """Somebody goes on, while others may still wait for executions."""
         await self._slot.take_back()
+        self.has_lent = False
         if self.awaiting_others:
             self._lend_when_idle()
 
@@ -234,13 +286,7 @@ class HandlerRun:
         else:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self.loop))
 
-    def _in_steps(self) -> list[asyncio.Task[Any]]:
-        """The branches that run a step, a part of one, or a member of a group."""
-        return [
-            task
-            for task, branch in self._branches.items()
-            if self._steps[task] or branch.is_in_step or branch.is_member
-        ]
+    # Who is at work
 
     def needs_slot(self) -> bool:
         """Whether the handler or a step is at work, and not only waits for something.
@@ -248,70 +294,78 @@ class HandlerRun:
         What other branches do outside of steps is not asked for: they may run for ever.
         """
         own = [self.task] if self.caller is self.task else []
-        return self.steps_at_work(lending=True) or any(self._is_at_work(task, lending=True) for task in own)
+        tasks = [task for task in own + self._in_steps() if not self.awaiting_others[task]]
+        return self._threads_at_work(lending=True) or any(map(self._is_busy, tasks))
 
-    def steps_at_work(self, *, lending: bool = False) -> bool:
+    def steps_at_work(self, *, members: bool = True, within: object = None) -> bool:
         """Whether a step is under way that does not wait for ``task`` itself.
 
         Args:
-            lending: take waiting for other executions for waiting as well.
+            members: count the members of groups too, unless they wait at locks.
+            within: look only at this member of a group.
         """
-        threads = [branch.caller for branch in self.threads]
-        threads += [caller for caller in list(self._steps) if isinstance(caller, int)]
-        if not all(self._waits(thread, lending=lending) for thread in threads):
+        if within is None and self._threads_at_work(lending=False):
             return True
-        own = [self.task] if self._steps[self.task] else []
-        return any(self._is_at_work(task, lending=lending) for task in own + self._in_steps())
-
-    def branches_at_work(self) -> bool:
-        """Whether anybody is at work besides the task that runs the handler."""
-        return self.steps_at_work() or any(map(self._is_at_work, self._branches))
-
-    def is_at_work(self, caller: object) -> bool:
-        """Whether a caller is an asyncio task that does more than to wait for the handler's other tasks."""
-        return isinstance(caller, asyncio.Task) and self._is_at_work(caller)
-
-    def others_at_work(self) -> list[str]:
-        """The functions of branches that do anything else, and that the handler has to wait for.
-
-        While it waits itself, none of them can change that.
-        """
-        if self.waiting[self.caller] or self.caller is not self.task:
-            return []
-        at_work = [task for task in (self.task, *self._branches) if self._is_at_work(task)]
-        return [getattr(task.get_coro(), "__qualname__", "a task") for task in at_work]
-
-    def _waits(self, caller: object, *, lending: bool) -> bool:
-        return bool(self.waiting[caller] or (lending and self.awaiting_others[caller]))
-
-    def _is_at_work(self, task: asyncio.Task[Any], *, lending: bool = False) -> bool:
-        awaited: Any = getattr(task, "_fut_waiter", None)
-        if self._waits(task, lending=lending) or task.done():
-            return False
-        if awaited is None or awaited.done():
+        if within is None and self._steps[self.task] and self._is_busy(self.task):
             return True
-        gathered = getattr(awaited, "_children", (awaited,) if isinstance(awaited, asyncio.Task) else None)
-        if gathered is None:
-            return not (isinstance(awaited, Join) or _joins(task))
-        return not all(
-            one.done() or one in self._branches or self._waits(one, lending=lending) for one in gathered
+        for task, branch in self._branches.items():
+            counts = self._steps[task] or branch.is_in_step or (members and branch.is_member)
+            if counts and (within is None or within in branch.scopes) and self._is_busy(task):
+                return True
+        return any(
+            within in one.scopes and one.is_in_step and not self.waiting[one.caller] for one in self.threads
         )
 
+    def branches_at_work(self, *, at_locks: bool) -> bool:
+        """Whether anybody is at work besides the task that runs the handler, or waits at a lock."""
+        idle = {State.IDLE} if at_locks else {State.IDLE, State.LOCK}
+        return self._threads_at_work(lending=False) or not idle.issuperset(map(self.state_of, self._branches))
 
-async def give_way() -> None:
-    """Let the tasks that have just been woken go on, and those that they wake."""
-    for _ in range(STILL_TURNS):
-        await asyncio.sleep(0)
+    def others_at_work(self) -> list[str]:
+        """The functions of the branches that do anything but wait for ``task``, and keep the handler here.
 
+        While the handler's own code waits for ``task``, only steps do. Nor does a branch that waits for a
+        lock which a waiting branch holds: the end of that wait brings the handler back.
+        """
+        is_waiting = self.waiting[self.caller] or self.caller is not self.task
+        states = {task: self.state_of(task) for task in self._tasks()}
+        at_work = [
+            task
+            for task, state in states.items()
+            if state is not State.IDLE and (not is_waiting or self._is_in_step(task))
+        ]
+        if any(states[task] is State.LOCK for task in at_work):
+            held = held_locks(task for task, state in states.items() if state is State.IDLE)
+            at_work = [
+                one for one in at_work if states[one] is not State.LOCK or id(awaited_lock(one)) not in held
+            ]
+        return [getattr(task.get_coro(), "__qualname__", "a task") for task in at_work]
 
-def _joins(task: asyncio.Task[Any]) -> bool:
-    """Whether a task is in a function of asyncio that waits for other tasks."""
-    inner: Any = task.get_coro()
-    last_two: tuple[Any, ...] = ()
-    while hasattr(inner, "cr_code"):
-        last_two = (*last_two[-1:], inner)
-        inner = inner.cr_await
-    return any(
-        found.cr_code.co_name in _JOINS and found.cr_frame.f_globals["__name__"].startswith("asyncio.")
-        for found in last_two
-    )
+    def state_of(self, task: asyncio.Task[Any]) -> State:
+        """What one of the handler's tasks is doing."""
+        return State.IDLE if self.waiting[task] else state_of(task, self._branches.__contains__)
+
+    def _is_busy(self, task: asyncio.Task[Any]) -> bool:
+        """A step that waits at a lock is at work, unless another of its branches waits for ``task``."""
+        state = self.state_of(task)
+        if state is not State.LOCK:
+            return state is not State.IDLE
+        branch = self._branches.get(task)
+        if branch is None or self._steps[task] or not branch.is_in_step:
+            return bool(self._steps[task])
+        return not self.waiting[branch.gate]
+
+    def _tasks(self) -> list[asyncio.Task[Any]]:
+        return [self.task, *self._branches] if self.caller is self.task else list(self._branches)
+
+    def _is_in_step(self, task: asyncio.Task[Any]) -> bool:
+        return bool(self._steps[task]) or (task in self._branches and self._branches[task].is_in_step)
+
+    def _in_steps(self) -> list[asyncio.Task[Any]]:
+        """The branches that run a step, a part of one, or a member of a group."""
+        return [task for task, branch in self._branches.items() if branch.is_member or self._is_in_step(task)]
+
+    def _threads_at_work(self, *, lending: bool) -> bool:
+        threads = [branch.caller for branch in self.threads]
+        threads += [caller for caller in list(self._steps) if isinstance(caller, int)]
+        return not all(self.waiting[one] or (lending and self.awaiting_others[one]) for one in threads)

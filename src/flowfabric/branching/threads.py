@@ -9,14 +9,18 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
+from contextlib import suppress
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from flowfabric.branching.branches import current_branch
-from flowfabric.branching.handler_run import Join
+from flowfabric.branching.awaits import Join, ThreadWatch
+from flowfabric.branching.branches import NOBODY, Branch, BranchCoroutine, active_branch, current_branch
+from flowfabric.branching.calls import current_call
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable, Coroutine
+
+    from flowfabric.branching.handler_run import HandlerRun
 
 R = TypeVar("R")
 
@@ -33,17 +37,27 @@ async def run_in_thread(function: Callable[..., R], *args: Any, name: str) -> R:
     Raises:
         BaseException: whatever the function raises.
     """
-    result: R = _result(await _start_thread(function, *args, name=name))
+    answered, _ = _start_thread(function, *args, name=name)
+    result: R = _result(await asyncio.shield(answered))
     return result
 
 
-async def run_branch_in_thread(function: Callable[[], Any]) -> Any:
+async def run_branch_in_thread(function: Callable[[], Any], *, is_beside: bool = False) -> Any:
     """Have a new thread make the calls of the current branch: a member of a group, or one try of a step.
 
-    Cancelling leaves the thread behind. The handler stays for a member, which ends at its next place.
+    Cancelling leaves the thread behind. The handler stays for a member, which ends at its next call.
+
+    Args:
+        function: what the thread calls.
+        is_beside: whether other threads pass the same gate. They start one at a time.
     """
     branch = current_branch()
     assert branch is not None
+    gate = branch.gate
+    assert gate is not None
+    if is_beside:
+        await gate.take_turn()
+        gate.add_branch(branch.path, branch.path)
     run, caller, ended = branch.run, branch.caller, Join()
 
     def take_over() -> Any:
@@ -53,10 +67,16 @@ async def run_branch_in_thread(function: Callable[[], Any]) -> Any:
     def hand_back(_: object) -> None:
         branch.caller = caller
         run.threads.discard(branch)
+        if gate.threads.get(ident) is watch:  # a new thread may have its number by now
+            del gate.threads[ident]
+        if is_beside:
+            gate.remove_branch(branch.path, branch.path)
         run.notify()
         ended.wake()
+        gate.wake()
 
-    answered = _start_thread(take_over, name=f"flowfabric-branch {branch.path}")
+    answered, ident = _start_thread(take_over, name=f"flowfabric-branch {branch.path}")
+    watch = gate.threads[ident] = ThreadWatch(ident, reports_end=True)
     answered.add_done_callback(hand_back)
     run.threads.add(branch)
     try:
@@ -65,6 +85,107 @@ async def run_branch_in_thread(function: Callable[[], Any]) -> Any:
         if not branch.is_member:
             run.threads.discard(branch)
     return _result(answered.result())
+
+
+async def uninterrupted(coroutine: Coroutine[Any, Any, R]) -> R:
+    """Await a coroutine to its end, in a task of its own. A cancellation meanwhile has no effect on it."""
+    return await _despite_cancellation(asyncio.ensure_future(coroutine))
+
+
+async def _despite_cancellation(future: asyncio.Future[R]) -> R:
+    while not future.done():
+        ended = Join()
+        future.add_done_callback(lambda _, ended=ended: ended.wake())  # type: ignore[misc]
+        with suppress(asyncio.CancelledError):
+            await ended
+    return future.result()
+
+
+class CallingThread:
+    """A thread of a plain handler while it waits for the event loop to carry out one of its calls.
+
+    The loop hands the functions of steps back to it, since their connections may belong to this thread.
+
+    Args:
+        run: the run of the handler.
+        root: its branch, which stands in for that of a thread that the handler has started itself.
+    """
+
+    def __init__(self, run: HandlerRun, root: Branch) -> None:
+        self._run = run
+        self._ident = threading.get_ident()
+        self._inbox: SimpleQueue[Callable[[], None] | asyncio.Task[Any]] = SimpleQueue()
+        parent = current_branch()
+        if parent is None or parent.run is not run:
+            self._branch = Branch(run, "", NOBODY, root)
+        else:
+            self._branch = Branch(run, parent.path, None if parent.is_calling else NOBODY, parent)
+
+    def call(self, make: Callable[[CallingThread], Awaitable[R]]) -> R:
+        """Have the event loop await something as a part of this thread's branch, and return its result."""
+        self._run.loop.call_soon_threadsafe(self._start, make)
+        while not isinstance(item := self._inbox.get(), asyncio.Task):
+            item()
+        result: R = item.result()
+        return result
+
+    async def invoke(self, function: Callable[[], Any]) -> Any:
+        """Call a step's function in the thread. A thread cannot be cancelled, so this waits for its end."""
+        branch = current_branch()
+        assert branch is not None
+        run, caller = self._run, branch.caller
+
+        def call() -> Any:
+            tokens = active_branch.set(branch), current_call.set(None)
+            try:
+                return function()
+            finally:
+                active_branch.reset(tokens[0])
+                current_call.reset(tokens[1])
+
+        job, answered = _job(None, call)
+        branch.caller = self._ident
+        run.waiting.subtract(self._ident)
+        run.threads.add(branch)
+        self._inbox.put(job)
+        try:
+            return _result(await _despite_cancellation(answered))
+        finally:
+            branch.caller = caller
+            run.waiting[self._ident] += 1
+            run.threads.discard(branch)
+
+    def _start(self, make: Callable[[CallingThread], Awaitable[Any]]) -> None:
+        branch, run, gate = self._branch, self._run, self._branch.gate
+        assert gate is not None
+        active_branch.set(branch)
+        current_call.set(None)
+        watch = gate.threads.pop(self._ident, None)
+        run.waiting[self._ident] += 1
+        if branch.caller is NOBODY and not branch.is_in_step:
+            run.has_pool_threads = True
+            if isinstance(run.caller, int) and not run.waiting[run.caller]:
+                gate.threads.setdefault(run.caller, ThreadWatch(run.caller, reports_end=False))
+
+        async def carry_out() -> Any:
+            return await make(self)
+
+        def hand_back(task: asyncio.Task[Any]) -> None:
+            run.waiting.subtract(self._ident)
+            for scope in branch.scopes:
+                del scope.tasks[task]
+            gate.threads[self._ident] = (
+                watch.again() if watch else ThreadWatch(self._ident, reports_end=False)
+            )
+            self._inbox.put(task)
+            if not task.cancelled():
+                task.exception()  # the thread raises it
+
+        task: asyncio.Task[Any] = run.loop.create_task(BranchCoroutine(carry_out(), branch, is_beside=False))
+        task.add_done_callback(hand_back)
+        for scope in branch.scopes:
+            scope.tasks[task] = None
+        gate.wake()
 
 
 class HandlerThread:
@@ -82,7 +203,8 @@ class HandlerThread:
         self._context = self._inherited.copy()
 
     def __enter__(self) -> Self:
-        threading.Thread(target=self._work, name=self._name, daemon=True).start()
+        self.thread = threading.Thread(target=self._work, name=self._name, daemon=True)
+        self.thread.start()
         self._token = _handler_thread.set(self)
         return self
 
@@ -119,26 +241,33 @@ class HandlerThread:
             job()
 
 
-def _start_thread(function: Callable[..., Any], *args: Any, name: str) -> asyncio.Future[_Answer]:
-    own = _handler_thread.get()
+def _start_thread(function: Callable[..., Any], *args: Any, name: str) -> tuple[asyncio.Future[_Answer], int]:
+    """Returns where the function's answer arrives, and the number of its thread."""
+    branch, own = current_branch(), _handler_thread.get()
     if own is not None and not (own.is_busy or own.is_closed):
-        return own.start(function, *args)
-    job, answered = _job(contextvars.copy_context(), function, *args)
-    threading.Thread(target=job, name=name, daemon=True).start()
-    return answered
+        answered, thread = own.start(function, *args), own.thread
+    else:
+        job, answered = _job(contextvars.copy_context(), function, *args)
+        thread = threading.Thread(target=job, name=name, daemon=True)
+        thread.start()
+    if branch is not None:
+        ended = branch.run.add_thread()
+        answered.add_done_callback(lambda _: ended(), context=contextvars.Context())
+    assert thread.ident is not None
+    return answered, thread.ident
 
 
 def _job(
-    context: contextvars.Context, function: Callable[..., Any], *args: Any
+    context: contextvars.Context | None, function: Callable[..., Any], *args: Any
 ) -> tuple[Callable[[], None], asyncio.Future[_Answer]]:
-    """What a thread has to call, and where its answer arrives."""
+    """What a thread has to call, and where its answer arrives. Without a context it is the thread's own."""
     loop = asyncio.get_running_loop()
     answered: asyncio.Future[_Answer] = loop.create_future()
 
     def run() -> None:
         answer: _Answer
         try:
-            answer = context.run(function, *args), None
+            answer = function(*args) if context is None else context.run(function, *args), None
         except BaseException as error:  # noqa: BLE001 - it is raised again where the caller waits
             answer = None, error
         if not loop.is_closed():

@@ -45,6 +45,8 @@ class BranchWait(Value):
     """Put this signal aside, which has ended the wait before, and go on waiting for another one."""
     groups: Annotated[tuple[Name, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
     """The groups of branches that it waits in. Its new waitpoints are closed when one of them ends."""
+    reopens: bool = False
+    """Open a published waitpoint again whose earlier outcome the handler did not use."""
 
 
 class QueuedWait(Value):
@@ -106,6 +108,12 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     """Waitpoints of waits that the handler has cancelled."""
     keep_lease: bool = False
     """Open the waitpoints and say what has come, but go on: another branch is at work."""
+
+    @property
+    def is_single_wait(self) -> bool:
+        """Whether the lease is to be released for one wait for signals, and nothing else."""
+        others = self.queued or self.child_groups or self.headroom or self.executions
+        return len(self.waits) == 1 and not (others or self.keep_lease) and self.wake_at is None
 
     def validate(self) -> None:
         """Check the conditions, which need no clock."""

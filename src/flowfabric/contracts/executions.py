@@ -112,6 +112,8 @@ class CompleteExecutionArgs(Command[CompleteExecutionResult]):
     result_encoding: OptionalName | None = None
     source: CancelSource = OPERATOR_OVERRIDE
     now: TimestampMs | None = None
+    unreached_steps: Text = ""
+    """Names recorded steps that the completing run of the handler did not reach. An event reports them."""
 
 
 class RetryScheduled(Outcome, tag="RetryScheduled"):

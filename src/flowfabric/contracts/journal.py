@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta
 
@@ -24,6 +24,9 @@ from flowfabric.contracts.limits import (
 )
 from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.contracts.words import Word
+
+JOURNAL_FORMAT: Final = 3
+"""The store format whose rules name the branches in new journals."""
 
 Ordinal: TypeAlias = Annotated[int, Meta(ge=0, le=U32_MAX)]
 StepValue: TypeAlias = Annotated[bytes, Meta(max_length=JOURNAL_BYTES_MAX)]
@@ -91,6 +94,8 @@ class JournalEntry(Value):
     failed_try: FailedTry | None = None
     compensation: CompensationState | None = None
     process: ProcessUsage | None = None
+    fingerprint: Amount = 0
+    """A digest of a step's name and plain arguments; 0 if there is none."""
 
 
 class JournalPage(Value):
@@ -127,6 +132,10 @@ class RecordStepArgs(Command[RecordStepResult]):
     """A group of branches that is over with this entry, so that its waits are closed."""
     unused_signals: Annotated[tuple[Amount, ...], Meta(max_length=SIGNALS_PER_EXECUTION_MAX)] = ()
     """The sequence numbers of signals that its losers have received. They go back to the mailbox."""
+    given_up: Annotated[tuple[Name, ...], Meta(max_length=SIGNALS_PER_EXECUTION_MAX)] = ()
+    """Further groups of waits, and ids of waitpoints, that are closed with this entry."""
+    fingerprint: Amount = 0
+    """A digest of the step's name and plain arguments."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):
@@ -149,6 +158,8 @@ class ReadJournalArgs(Command[JournalPage]):
     """Read the journal of the current generation."""
 
     execution_id: ExecutionId
+    with_order: bool = False
+    """Include the entries in which workers record the order of concurrent calls."""
 
 
 class StepInfo(Value):

@@ -282,6 +282,8 @@ class ClaimedWork(Value):
     """The version of the handler that ran the execution first."""
     journal: tuple[JournalEntry, ...] | None = None
     """All that earlier runs have recorded; None if it has to be read."""
+    journal_format: Amount = 2
+    """The store format whose rules name the branches in the journal."""
 
     @property
     def fence(self) -> LeaseFence:

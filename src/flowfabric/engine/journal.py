@@ -18,6 +18,7 @@ from flowfabric.contracts.journal import (
 )
 from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.core.indexes import JOURNAL, scope_of
+from flowfabric.core.order import is_order_entry
 from flowfabric.core.records import Execution, JournalRecord, key_for
 from flowfabric.core.rules.journal import journal_entry
 from flowfabric.core.state import is_eligible
@@ -62,7 +63,8 @@ async def read_journal(engine: Context, args: ReadJournalArgs, envelope: Envelop
         rows = await engine.store.read_index(JOURNAL, scope, limit=PAGE_ENTRIES)
     entries: list[JournalEntry] = []
     while rows:
-        entries += await _entries(engine, rows, {})
+        wanted = rows if args.with_order else [row for row in rows if not is_order_entry(_place(row[1])[0])]
+        entries += await _entries(engine, wanted, {})
         if len(rows) < PAGE_ENTRIES:
             break
         rows = await engine.store.read_index(JOURNAL, scope, after=rows[-1], limit=PAGE_ENTRIES)
@@ -84,11 +86,18 @@ async def list_steps(engine: Context, args: ListStepsArgs, envelope: Envelope) -
     rows = await engine.store.read_index(JOURNAL, scope, after=after, limit=PAGE_ENTRIES)
     steps = []
     for recorded_at, identity in rows:
-        _, _, ordinal, name = identity.split("/", 3)
-        steps.append(StepInfo(name=name, ordinal=int(ordinal), recorded_at=recorded_at))
+        name, ordinal = _place(identity)
+        if not is_order_entry(name):
+            steps.append(StepInfo(name=name, ordinal=ordinal, recorded_at=recorded_at))
     return StepsPage(
         steps=tuple(steps), next_cursor=format_cursor(rows[-1]) if len(rows) == PAGE_ENTRIES else None
     )
+
+
+def _place(identity: str) -> tuple[str, int]:
+    """The name and the ordinal in the identity of an entry."""
+    _, _, ordinal, name = identity.split("/", 3)
+    return name, int(ordinal)
 
 
 def read_ahead(engine: Context, execution_ids: Iterable[str]) -> Journals:

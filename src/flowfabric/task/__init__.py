@@ -1,6 +1,6 @@
 """What a handler holds: its execution, and everything it may do while it runs."""
 
-from flowfabric.task.places import Claimed
+from flowfabric.task.claimed import Claimed
 from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal, SignalTimeout
 from flowfabric.task.sync_task import SyncTask
 from flowfabric.task.task import Task

@@ -6,12 +6,12 @@ who is due follows from the time of the question, and each notification is a ste
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import json
 import logging
-import math
 from collections.abc import Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from flowfabric.approvals import Answer, Approval, ApprovalRequest, Decision
 from flowfabric.arguments import milliseconds, names
-from flowfabric.branching.branches import current_members, inside_step
-from flowfabric.codec import Undecodable, decode_value, require_type
+from flowfabric.branching.branches import Branch, active_branch, step_path
+from flowfabric.codec import Undecodable, decode_accepted, decode_value, require_type
 from flowfabric.contracts.branches import BranchWait
 from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.forks import FORKED_FROM_TAG
@@ -30,23 +30,24 @@ from flowfabric.contracts.suspensions import FreshWaitpoint, SuspensionReasonCod
 from flowfabric.links import PUBLIC_URL, make_link
 from flowfabric.settings import variable
 from flowfabric.signal_schemas import payload_schema
-from flowfabric.task.failures import CLOSED, beside
-from flowfabric.task.ordering import wake_in_order
-from flowfabric.task.retries import run_step
+from flowfabric.task.entries import BEGUN_ANEW, CLOSED, WAITS_AGAIN, beside
+from flowfabric.task.signal_waits import current_round, note_end, waitpoint_id
 from flowfabric.task.signals import (
     PLACES_OF_ONE_WAIT,
     SignalTimeout,
     is_of_another_release,
     unreadable_signal,
 )
-from flowfabric.task.waits import Wait
+from flowfabric.task.steps import Invoke, run_step
+from flowfabric.task.waits import Wait, enclosing_groups
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator
     from datetime import timedelta
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.places import Claimed
+    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.journal import JournalCall
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -86,10 +87,13 @@ class ApprovalWait:
         self._payload_type = payload_type
         self._notify = notify
         self._remind_every_ms = milliseconds(remind_every, "remind_every", may_be_zero=False)
-        self._place = task._next_place(name)
-        self._waitpoint = task._lasting(self._place, FreshWaitpoint(waitpoint_id="", waitpoint_key=name))
+        self._first = task._journal.next_place(name)
+        self._place, _ = current_round(task._journal, self._first)
+        self._waitpoint = FreshWaitpoint(
+            waitpoint_id=waitpoint_id(task, self._place, name), waitpoint_key=name
+        )
         self._request = RequestApprovalArgs(
-            **task._leased_work,
+            **task._journal.work,
             waitpoint_id=self._waitpoint.waitpoint_id,
             name=name,
             question=question,
@@ -97,37 +101,32 @@ class ApprovalWait:
             payload_schema=schema,
             journal_name=self._place[0],
             journal_ordinal=self._place[1],
-            groups=(self._waitpoint.waitpoint_id, *(member.group for member in current_members())),
+            groups=(self._waitpoint.waitpoint_id, *enclosing_groups()),
         )
         self._notified: set[tuple[str, int]] = set()
 
-    async def decision(self) -> Decision:
-        """Wait for the decision in an async handler."""
-
-        async def notify(request: ApprovalRequest) -> None:
-            assert self._notify is not None
-            if inspect.isawaitable(sending := self._notify(request)):
-                await sending
-
-        while not isinstance(due := await self._advance(), Decision):
-            for request in due:
-                with self._notifying():
-                    place = self._task._next_place(self._step_name(request))
-                    await run_step(self._task, place, partial(notify, request))
-        return due
-
-    def blocking_decision(self, step: Callable[..., Any], wait: Callable[..., Any]) -> Decision:
-        """The same in a plain handler, in whose thread a plain ``notify`` runs."""
+    async def decision(self, invoke: Invoke | None = None) -> Decision:
+        """Wait for the decision. In a plain handler, ``invoke`` calls ``notify`` in its thread."""
+        journal = self._task._journal
 
         def notify(request: ApprovalRequest) -> Awaitable[None] | None:
             assert self._notify is not None
             return _discard(sending) if inspect.isawaitable(sending := self._notify(request)) else None
 
-        while not isinstance(due := wait(self._advance()), Decision):
-            for request in due:
-                with self._notifying():
-                    step(self._step_name(request), notify, request)
-        return due
+        async with journal.call(self._first) as call:
+            assert call.log is not None
+            call.on_cancel = partial(self._give_up, call)
+            # A failure of ``notify`` is that of the whole wait. A rollback meets that of an earlier attempt
+            # again, unless a later one has got its decision.
+            call.on_handled = self._withdraw
+            is_outdated = journal.repeats_failures and self._place in journal.recorded
+            await call.raise_stored_failure(None if is_outdated else self._notify)
+            while not isinstance(due := await self._advance(call), Decision):
+                for request in due:
+                    with self._notifying():
+                        place = journal.next_place(self._step_name(request))
+                        await run_step(self._task, place, partial(notify, request), invoke=invoke)
+            return due
 
     def _step_name(self, request: ApprovalRequest) -> str:
         """A fork has links of its own, so the notifications that it has copied do not count."""
@@ -137,42 +136,48 @@ class ApprovalWait:
 
     @contextmanager
     def _notifying(self) -> Iterator[None]:
-        """A failure that the handler catches is that of the whole wait, and withdraws the question."""
-        task = self._task
-        with task.failed_steps.noted(self._place, self._withdraw), inside_step(task._run, *self._place):
+        """Notifications are steps inside the approval."""
+        journal = self._task._journal
+        branch = Branch(journal.run, step_path(*self._place), asyncio.current_task(), journal.branch())
+        branch.is_in_step = True
+        token = active_branch.set(branch)
+        try:
             yield
+        finally:
+            active_branch.reset(token)
+
+    def _give_up(self, call: JournalCall) -> None:
+        assert call.log is not None
+        call.log.given_up.append(self._request.waitpoint_id)
 
     async def _withdraw(self) -> None:
-        """Close the waitpoint, which is a group of its own for this purpose."""
-        task = self._task
-        note = beside(self._place, CLOSED, task.failed_steps.ended_attempts(self._place))
-        if note not in task._journal:
-            await task._record_step(*note, None, Any, ends_group=self._request.waitpoint_id)
+        """Close the question, after the handler has caught a failure of ``notify``."""
+        journal = self._task._journal
+        note = beside(self._first, CLOSED, journal.count(self._first, BEGUN_ANEW))
+        await journal.record_note(note, given_up=(self._request.waitpoint_id,))
 
-    async def _advance(self) -> Decision | list[ApprovalRequest]:
+    async def _advance(self, call: JournalCall) -> Decision | list[ApprovalRequest]:
         """Wait until it is decided, or until people are to be notified."""
         task = self._task
-        # A rollback repeats the failure of an earlier attempt, unless a later one has got its decision.
-        is_outdated = task.failed_steps.repeats_all and self._place in task._journal
-        try:
-            task.failed_steps.raise_recorded(self._place, None if is_outdated else self._notify)
-        except Exception:
-            await self._withdraw()  # the worker may have died between the record and this
-            raise
         while True:
-            entry = task._entry(self._request.journal_name, self._request.journal_ordinal, JournalKind.WAIT)
+            place = self._request.journal_name, self._request.journal_ordinal
+            entry = task._journal.find(place, JournalKind.WAIT)
             if entry is None:
-                await task._go_on()
+                await task._begin(is_wait=True)
                 requested = await task._leased.execute(self._request)
                 if due := self._due_requests(requested):
                     return due
                 entry = await task._waits.until_over(self._wait(requested))
-            if entry is not None:
-                await wake_in_order(
-                    entry.recorded_at, entry.signals[-1].sequence if entry.signals else math.inf
-                )
-                if (decision := self._read(entry)) is not None:
-                    return decision
+            if entry is None:
+                continue
+            note_end(call, entry)
+            if entry.timed_out or not entry.signals:
+                error = SignalTimeout(f"the approval {self._request.name!r} was not decided in time")
+                call.on_handled = None
+                call.fails_again(error, beside(place, WAITS_AGAIN, 0), entry.recorded_at)
+                raise error
+            if (decision := self._read(call, entry)) is not None:
+                return decision
 
     def _due_requests(self, requested: ApprovalRequested) -> list[ApprovalRequest]:
         """The latest notification of everybody who is missing. Reminders lost to an outage are skipped."""
@@ -222,17 +227,20 @@ class ApprovalWait:
             reason=SuspensionReasonCode.WAITING_FOR_APPROVAL,
         )
 
-    def _read(self, entry: JournalEntry) -> Decision | None:
+    def _read(self, call: JournalCall, entry: JournalEntry) -> Decision | None:
         """The decision; None if the type refuses answers that its schema let through."""
         request = self._request
-        if entry.timed_out or not entry.signals:
-            raise SignalTimeout(f"the approval {request.name!r} was not decided in time")
         answers, unreadable = [], []
         for signal in entry.signals:
             try:
                 payload = decode_value(signal.payload or b"", None, self._payload_type)
                 answers.append(Answer(signal.source_identity, payload))
             except Undecodable as error:
+                if call.was_acted_on(entry):
+                    with suppress(Undecodable):
+                        payload = decode_accepted(signal.payload or b"", None, self._payload_type)
+                        answers.append(Answer(signal.source_identity, payload))
+                        continue
                 alone = replace(entry, signals=(signal,))
                 if is_of_another_release(alone, request.payload_schema):
                     self._task._leased.hold_back(

@@ -20,15 +20,15 @@ class Children:
     """What one run of a handler knows of its children.
 
     Attributes:
-        submissions: makes their commands and runs; None if the handler is called without a worker.
+        submissions: makes their commands and runs.
         sending: submissions on their way. They outlive a branch that is cancelled, so that no child is
             submitted that nobody knows of.
     """
 
-    def __init__(self, journal: Iterable[JournalEntry], submissions: Submissions | None) -> None:
+    def __init__(self, journal: Iterable[JournalEntry], submissions: Submissions) -> None:
         self.submissions = submissions
         self.sending: set[asyncio.Task[Any]] = set()
-        self._unread = iter(journal)
+        self._unread = iter(list(journal))
         self._in_branches: dict[str, ChildGroupEntry] = {}
 
     def sent(self, sending: asyncio.Task[Any]) -> None:

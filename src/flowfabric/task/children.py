@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -16,8 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.arguments import refusal, seconds
-from flowfabric.branching.branches import current_branch, current_caller, current_lineage, is_inside_step
+from flowfabric.arguments import milliseconds, refusal
+from flowfabric.branching.branches import current_branch, current_lineage, is_inside_step
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.children import (
     CancelChildrenArgs,
@@ -30,20 +29,21 @@ from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
 from flowfabric.contracts.states import PublicState
 from flowfabric.run import Run
-from flowfabric.task.failures import Place, beside
-from flowfabric.task.ordering import wake_in_order
-from flowfabric.task.retries import run_step
-from flowfabric.task.steps import NO_OPTIONS
+from flowfabric.task.entries import BEGUN_ANEW, Place, beside
+from flowfabric.task.signal_waits import TIMEOUT
+from flowfabric.task.step_options import NO_OPTIONS
+from flowfabric.task.steps import run_step
 from flowfabric.task.waits import Wait
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Coroutine, Iterable, Iterator, Sequence
+    from collections.abc import Collection, Coroutine, Iterable, Sequence
     from datetime import timedelta
 
     from flowfabric.contracts.runs import RunView
     from flowfabric.handlers import Handler
     from flowfabric.submissions import SubmitOptions
-    from flowfabric.task.places import Claimed
+    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.journal import JournalCall
 
 T = TypeVar("T")
 
@@ -102,7 +102,7 @@ async def cancel_children_of(task: Claimed, lost: Collection[str]) -> bool:
         if entry.parent_id == task.execution_id:
             reason = "the branch of its parent that waited for it was cancelled"
             await task._leased.execute(
-                CancelChildrenArgs(**task._leased_work, group=entry.group, reason=reason)
+                CancelChildrenArgs(**task._journal.work, group=entry.group, reason=reason)
             )
     return bool(entries)
 
@@ -164,13 +164,11 @@ class Group:
         is_single: bool,
     ) -> None:
         submissions = task._children.submissions
-        if submissions is None:
-            raise RuntimeError("children need a worker; in tests, use flowfabric.testing.simulate")
         submissions.require_child(handler, options)
         self._task, self._submissions = task, submissions
         self._handler, self._inputs, self._options = handler, inputs, options
         self._kind = handler if isinstance(handler, str) else handler.kind
-        self._place = task._next_place(
+        self._place = task._journal.next_place(
             f"{'child' if is_single else 'children'} {self._kind}"[:NAME_CHARS_MAX]
         )
         self._result_place = beside(self._place, RESULT, 0) if is_single else None
@@ -182,34 +180,35 @@ class Group:
 
     async def call(self) -> Any:
         """Submit the only child and return its result."""
-        self._raise_recorded()
-        with self._at_work(self._place):
+        async with self._task._journal.call(self._place) as call:
+            self._task._journal.find(self._place, JournalKind.STEP)
+            await call.raise_stored_failure()
             await self._submit()
-            return await self._only_result(None)
+            return await self._only_result(call, None)
 
     async def start(self, *, detach: bool) -> Run[Any]:
         """Submit the only child and return its run."""
         self._resumes = False
-        self._raise_recorded()
-        with self._at_work(self._place):
+        async with self._task._journal.call(self._place) as call:
+            if (entry := self._task._journal.find(self._place, JournalKind.STEP)) is not None:
+                call.ended_at(entry.recorded_at, is_wait=False)
+            await call.raise_stored_failure()
             await self._submit(detach=detach)
-        return self._run(self._entry.first_child_id)
+            return self._run(self._entry.first_child_id)
 
     async def map(self, concurrency: int | None, *, return_exceptions: bool) -> list[Any]:
         """Submit all children and return their results."""
-        recorded = self._task._entry(*self._place, JournalKind.STEP)
-        handed = self._handed_before(self._place)
-        if not self._inputs and recorded is None:
-            return []
-        results = []
-        with self._at_work(self._place):
+        async with self._task._journal.call(self._place) as call:
+            recorded = self._task._journal.find(self._place, JournalKind.STEP)
+            handed = await self._handed_before(call)
+            if not self._inputs and recorded is None:
+                return []
             if handed is None:
                 await self._submit(concurrency=concurrency, waits_for_all=return_exceptions)
             else:
                 self._find_entry()
-            views = await (
-                self._ends(self._place, handed) if return_exceptions else self._until_decided(None)
-            )
+            views = await (self._ends(call, handed) if return_exceptions else self._until_decided(call, None))
+            results = []
             for view in views:
                 try:
                     results.append(self._result_of(view))
@@ -218,24 +217,27 @@ class Group:
                         await self._stop_if_cancelled(view)
                         raise
                     results.append(error)
-        return results
+            return results
 
     # What the run of an only child asks for
 
-    async def result(self, timeout: timedelta | float | None) -> Any:
+    async def result(self, timeout_ms: int | None) -> Any:
         """Its result. This is a place of its own, so that a caught failure or timeout is recorded."""
-        task = self._task
-        place = task._next_place(f"result of child {self._entry.group}", alike=str(timeout))
-        task.failed_steps.raise_recorded(place, None)
-        with self._at_work(place):
-            return await self._only_result(None if timeout is None else (place, timeout))
+        journal = self._task._journal
+        alike = str(None if timeout_ms is None else timeout_ms / 1_000)
+        place = journal.next_place(f"result of child {self._entry.group}", alike=alike)
+        async with journal.call(place) as call:
+            await call.raise_stored_failure()
+            deadline_place = beside(place, TIMEOUT, journal.count(place, BEGUN_ANEW))
+            return await self._only_result(call, None if timeout_ms is None else (deadline_place, timeout_ms))
 
     async def wait(self) -> RunView:
         """How it has ended."""
-        place = self._task._next_place(f"end of child {self._entry.group}", alike="awaited")
-        handed = self._handed_before(place)
-        with self._at_work(place):
-            return (await self._ends(place, handed))[0]
+        journal = self._task._journal
+        async with journal.call(
+            journal.next_place(f"end of child {self._entry.group}", alike="awaited")
+        ) as call:
+            return (await self._ends(call, await self._handed_before(call)))[0]
 
     async def cancel(self, reason: str, *, rollback: bool) -> None:
         """Cancel it, unless it has ended."""
@@ -245,7 +247,7 @@ class Group:
             if entry.parent_id == task.execution_id:
                 await task._leased.execute(
                     CancelChildrenArgs(
-                        **task._leased_work,
+                        **task._journal.work,
                         group=entry.group,
                         reason=reason,
                         for_good=True,
@@ -253,7 +255,9 @@ class Group:
                     )
                 )
 
-        await run_step(task._with(NO_OPTIONS), task._next_place(f"cancel child {entry.group}"), partial(send))
+        await run_step(
+            task._with(NO_OPTIONS), task._journal.next_place(f"cancel child {entry.group}"), partial(send)
+        )
 
     @property
     def is_attended(self) -> bool:
@@ -261,25 +265,15 @@ class Group:
         branch = current_branch()
         return not self._task._run.is_over and (branch is None or branch.run is self._task._run)
 
-    @contextmanager
-    def _at_work(self, place: Place) -> Iterator[None]:
-        """Note failures as a step does. The handler is not left before its waits know of these children."""
-        with self._task._run.in_step(current_caller()), self._task.failed_steps.noted(place):
-            yield
-
-    def _raise_recorded(self) -> None:
-        self._task._entry(*self._place, JournalKind.STEP)
-        self._task.failed_steps.raise_recorded(self._place, None)
-
-    def _handed_before(self, place: Place) -> FailedChildren | None:
+    async def _handed_before(self, call: JournalCall) -> FailedChildren | None:
         """The failures that an earlier run has got as values here. What it has caught is raised again."""
         try:
-            self._task.failed_steps.raise_recorded(place, None)
+            await call.raise_stored_failure()
         except FailedChildren as handed:
             return handed
         return None
 
-    async def _ends(self, place: Place, handed: FailedChildren | None) -> list[RunView]:
+    async def _ends(self, call: JournalCall, handed: FailedChildren | None) -> list[RunView]:
         """How all children have ended. Failures stay once the handler has gone on, like caught ones."""
         task = self._task
         views: list[RunView] = []
@@ -287,14 +281,13 @@ class Group:
             while len(views) < self._entry.size:
                 views += (await self._read(len(views), with_open=True)).ended
             if any(view.completed_at is None for view in handed.restore(views)):
-                views = await self._until_decided(None)
+                views = await self._until_decided(call, None)
             return handed.restore(views)
-        views = await self._until_decided(None)
-        if any(view.cancellation_reason for view in views) and task._compensations.replaying():
-            await task._go_on()  # they were cancelled with their parent, which had got no further
+        views = await self._until_decided(call, None)
+        if any(view.cancellation_reason for view in views) and task._journal.compensations.replaying():
+            await task._begin()  # they were cancelled with their parent, which had got no further
         if any(view.public_state is not PublicState.COMPLETED for view in views):
-            with suppress(FailedChildren), task.failed_steps.noted(place):
-                raise FailedChildren.among(views)
+            call.fails_with(FailedChildren.among(views))
         return views
 
     async def _submit(
@@ -312,7 +305,7 @@ class Group:
             piece = creations[offset : offset + CHILDREN_PER_COMMIT]
             sizes = itertools.accumulate(len(creation.input_payload) for creation in piece)
             command = SubmitChildrenArgs(
-                **task._leased_work,
+                **task._journal.work,
                 name=self._entry_place[0],
                 ordinal=self._entry_place[1],
                 resumes=self._resumes,
@@ -325,7 +318,7 @@ class Group:
                 result_name=None if self._result_place is None else self._result_place[0],
                 lineage=() if detach else current_lineage(),
             )
-            await task._go_on()
+            await task._begin()
             sending = asyncio.create_task(self._send(command), name="flowfabric children")
             task._children.sending.add(sending)
             sending.add_done_callback(task._children.sent)
@@ -341,12 +334,12 @@ class Group:
     def _find_entry(self) -> ChildGroupEntry | None:
         """What the journal has about this group."""
         task = self._task
-        while beside(self._entry_place, ANEW, 0) in task._journal:
+        while beside(self._entry_place, ANEW, 0) in task._journal.recorded:
             self._entry_place = beside(self._entry_place, ANEW, 0)
-        recorded = task._journal.get(self._entry_place)
+        recorded = task._journal.recorded.get(self._entry_place)
         if recorded is None:
             return None
-        self._entry = entry = task._step_value(recorded, ChildGroupEntry)
+        self._entry = entry = task._journal.value_of(recorded, ChildGroupEntry)
         if entry.size != len(self._inputs):
             raise errors.JournalMismatch(
                 f"{recorded.name!r} had {entry.size} items before, and has {len(self._inputs)} now. "
@@ -360,27 +353,32 @@ class Group:
         task, entry = self._task, self._find_entry()
         if entry is None:
             return 0
-        if self._result_place in task._journal:
+        if self._result_place in task._journal.recorded:
             return None
         is_own = entry.parent_id == task.execution_id
-        if is_own and entry.size == 1 and entry.attempt_index == task.attempt and not self._resumes:
+        if (
+            is_own
+            and entry.size == 1
+            and entry.attempt_index == task._claim.attempt_index
+            and not self._resumes
+        ):
             return None
         group = await self._read(0, with_results=False)
         if is_own:
             return group.submit_from
-        if not group.is_lost or task._compensations.replaying():
+        if not group.is_lost or task._journal.compensations.replaying():
             return None
         self._entry_place = beside(self._entry_place, ANEW, 0)
         return 0
 
-    async def _only_result(self, timeout: tuple[Place, timedelta | float] | None) -> Any:
+    async def _only_result(self, call: JournalCall, timeout: tuple[Place, int] | None) -> Any:
         task = self._task
-        recorded = None if self._result_place is None else task._journal.get(self._result_place)
+        recorded = None if self._result_place is None else task._journal.recorded.get(self._result_place)
         if recorded is not None:
-            await wake_in_order(recorded.recorded_at)
+            call.ended_at(recorded.recorded_at)
             returns = self._run(self._entry.first_child_id)._result_type
-            return None if recorded.value == _NO_RESULT else task._step_value(recorded, returns)
-        [view] = await self._until_decided(timeout)
+            return None if recorded.value == _NO_RESULT else task._journal.value_of(recorded, returns)
+        [view] = await self._until_decided(call, timeout)
         try:
             return self._result_of(view)
         except errors.RunEnded:
@@ -389,10 +387,10 @@ class Group:
 
     async def _stop_if_cancelled(self, ended: RunView) -> None:
         """A parent that is cancelled stops here. A rollback meets a child's own failure again, as it was."""
-        if ended.cancellation_reason or not self._task._compensations.replaying():
-            await self._task._go_on()
+        if ended.cancellation_reason or not self._task._journal.compensations.replaying():
+            await self._task._begin(is_wait=True)
 
-    async def _until_decided(self, timeout: tuple[Place, timedelta | float] | None) -> list[RunView]:
+    async def _until_decided(self, call: JournalCall, timeout: tuple[Place, int] | None) -> list[RunView]:
         """All children once they have ended, or only the one whose failure has decided the group.
 
         Raises:
@@ -409,15 +407,21 @@ class Group:
             views += page.ended
             if page.ended:
                 continue
-            await task._go_on()
-            deadline = None if timeout is None else await task._deadline(*timeout)
-            if deadline is not None and deadline <= await task._leased.now():
-                raise TimeoutError(f"the child {entry.first_child_id} has not ended in time")
+            await task._begin(is_wait=True)
+            deadline = None
+            if timeout is not None:
+                journal, (place, timeout_ms) = task._journal, timeout
+                now = await journal.now()
+                recorded = journal.recorded.get(place) or await journal.record_sleep(place, now + timeout_ms)
+                deadline = recorded.wake_at or 0
+                if deadline <= now:
+                    call.ended_at(deadline)
+                    raise TimeoutError(f"the child {entry.first_child_id} has not ended in time")
             if entry.parent_id == task.execution_id:
                 await task._waits.until_over(Wait(wake_at=deadline, group=entry.group))
             else:
                 await task._waits.until_over(Wait(wake_at=await task._leased.now() + FORK_POLL_MS))
-        await wake_in_order(max((view.completed_at or 0 for view in views), default=0))
+        call.ended_at(max((view.completed_at or 0 for view in views), default=0))
         return views
 
     async def _read(
@@ -461,7 +465,7 @@ class ChildRun(Run[T]):
         """See ``Run.result``. The timeout counts from the first time that the handler got here."""
         if not self.group.is_attended:
             return await super().result(timeout)
-        result: T = await self.group.result(seconds(timeout, "timeout"))
+        result: T = await self.group.result(milliseconds(timeout, "timeout"))
         return result
 
     async def wait(self) -> RunView:

@@ -6,20 +6,20 @@ import asyncio
 import functools
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from flowfabric.branching.awaits import Join
 from flowfabric.branching.branches import (
     CancelScope,
     Member,
     current_scopes,
 )
-from flowfabric.branching.handler_run import Join
 from flowfabric.contracts.journal import CompensationState
-from flowfabric.task.failures import Place
+from flowfabric.task.entries import Place
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.steps import StepOptions
+    from flowfabric.task.step_options import StepOptions
 
 
 class Compensation(NamedTuple):
@@ -60,6 +60,6 @@ async def park(replay: Member) -> None:
     """Wait at a new place until the other branches have got as far as they can, and be cancelled then."""
     task = asyncio.current_task()
     if task is not None and not replay.is_stopped:
-        replay.tasks.add(task)
+        replay.tasks[task] = None
         await Join()
     raise asyncio.CancelledError

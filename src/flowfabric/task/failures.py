@@ -1,237 +1,132 @@
-"""What steps have raised: a failure that the handler has caught is raised again in later runs.
+"""The failures of a handler's calls: which ones later runs get again, and which ones a retry begins anew.
 
-The rules this module keeps:
-
-- A failure is recorded once the handler goes on after it, before anything that comes next takes effect.
-  One that ends the attempt counts no more: the next attempt begins its step anew.
-- An exception is stored as it left the step. One that cannot be rebuilt holds the work back.
+- A failure is stored before anything new begins after it, and later runs raise it without making the call.
+- When an attempt fails, the failures that have led to its exception are retried, and so are those after which
+  no code went on. The same holds for one try of a step, and the calls inside it.
 """
 
 from __future__ import annotations
 
-import asyncio
-import logging
-import time
-from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Protocol
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
-import msgspec
-
-from flowfabric.branching.branches import (
-    Branch,
-    CancelScope,
-    current_branch,
-    current_scopes,
-    journal_name,
-    next_moment,
-    step_path,
-)
-from flowfabric.interrupts import Interrupt
-from flowfabric.task.exceptions import StepFailure, error_of, failure_of
-from flowfabric.task.step_values import step_value
+from flowfabric.branching.calls import next_tick
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Container, Iterable, Iterator, Sequence
 
-    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.branching.branches import Branch
+    from flowfabric.branching.calls import Timer
+    from flowfabric.task.entries import Place
+    from flowfabric.task.exceptions import StepFailure
 
-log = logging.getLogger("flowfabric.worker")
-
-Place = tuple[str, int]
-"""The name of an entry in the journal, and its ordinal."""
-
-OnCaught = Callable[[], Awaitable[None]]
-"""What has to be done once a failure is on record."""
+Cleanup = Callable[[], Awaitable[None]]
 
 
-FAILED: Final = " failed"
-"""What follows a step's place in the name of its failure. Programs that do not know it run the step again."""
-NOT_REMEMBERED: Final = " not remembered"
-"""The same, for the note of earlier releases that a caught failure cannot be raised again."""
-BEGUN_ANEW: Final = " begun anew"
-"""The same, for the note that an attempt has ended with the failure of this ordinal."""
+@dataclass(eq=False, kw_only=True)
+class Failure:
+    """An exception that has left a call.
 
-CLOSED: Final = " closed"
-"""The same, for the note that a failure has left no wait and no child open."""
-
-
-class RecordStep(Protocol):
-    """Writes a step's result to the journal."""
-
-    async def __call__(self, name: str, ordinal: int, value: Any, returns: Any) -> JournalEntry:
-        """Record it."""
-
-
-class FailedStep(NamedTuple):
-    """An exception that has left a step."""
+    Attributes:
+        place: that of the call.
+        note: where to record that the call begins anew.
+        stored: the exception as it is stored; None if later runs get it without that.
+        stored_at: the place for that.
+        recorded_at: when it was recorded; None until later runs get it.
+        inner_notes: further notes, which earlier releases have stored with it for the calls inside.
+        on_handled: what to do once code has gone on after it.
+        key: that of the call in the order.
+        position: where it stands in the order, or would if it were listed.
+    """
 
     place: Place
     error: BaseException
-    failure: StepFailure
-    branch: Branch | None
-    moment: int
-    after_ms: int
-    on_caught: tuple[OnCaught, ...]
+    branch: Branch
+    note: Place
+    stored: StepFailure | None = None
+    stored_at: Place | None = None
+    recorded_at: int | None = None
+    inner_notes: Sequence[Place] = ()
+    on_handled: Cleanup | None = None
+    key: str = ""
+    position: int = 0
+    tick: int = field(default_factory=next_tick)
 
+    @property
+    def is_handled(self) -> bool:
+        """Whether code has gone on after it: in its branch, in an ancestor, or in a branch begun since."""
+        return any(branch.went_on_at > self.tick for branch in self.branch.lineage())
 
-class FailedSteps:
-    """The failures of the steps of one run."""
+    def is_handled_beside(self, fatal: Failure) -> bool:
+        """The same, if another failure has ended the attempt.
 
-    def __init__(
-        self, journal: Mapping[Place, JournalEntry], record: RecordStep, hold_back: Callable[[str], NoReturn]
-    ) -> None:
-        self._journal = journal
-        self._record = record
-        self._hold_back = hold_back
-        self.repeats_all = False
-        """Whether failures that ended an attempt are raised again, too: a rollback takes the same way."""
-        self._pending: list[FailedStep] = []
-        """Nobody knows yet whether the handler goes on after these."""
-        self._recorded: dict[int, list[Place]] = defaultdict(list)
-        """Where to note that an attempt has ended with an exception, by its id: ``_origins`` keeps it."""
-        self._origins: list[tuple[BaseException, str]] = []
-        """Which step has raised what, the innermost first."""
-
-    @contextmanager
-    def noted(self, place: Place, on_caught: OnCaught | None = None) -> Iterator[None]:
-        """Run a step, and keep in mind what it raises."""
-        begun = time.monotonic()
-        try:
-            yield
-        except BaseException as error:
-            cleanups = [cleanup for one in self._take_inside(place) for cleanup in one.on_caught]
-            is_stopped = any(scope.is_stopped for scope in current_scopes())
-            if is_stopped or isinstance(error, (Interrupt, GeneratorExit)):
-                raise  # nobody goes on after it
-            if on_caught is not None:
-                cleanups.append(on_caught)
-            self.add(place, error, *cleanups, after_ms=round((time.monotonic() - begun) * 1_000))
-            raise
-        left_open = [one for one in self._take_inside(place) if one.on_caught]
-        self._pending += left_open
-
-    def add(self, place: Place, error: BaseException, *on_caught: OnCaught, after_ms: int = 0) -> None:
-        """Keep a failure in mind, to record it if the handler goes on."""
-        self._pending.append(
-            FailedStep(place, error, failure_of(error), current_branch(), next_moment(), after_ms, on_caught)
-        )
-        self._origins.append((error, place[0]))
-
-    def _take_inside(self, place: Place) -> list[FailedStep]:
-        """What was raised inside of a step is its own affair, but for waits and children left open."""
-        inside = step_path(*place)
-        taken = [one for one in self._pending if one.place[0].startswith(inside)]
-        if taken:
-            self._pending = [one for one in self._pending if not one.place[0].startswith(inside)]
-        return taken
-
-    def caught(self) -> list[FailedStep]:
-        """The failures that somebody has caught, or else the code that calls this would not be reached."""
-        if not self._pending:
-            return []
-        branch = current_branch()
-        return [
-            one
-            for one in self._pending
-            if branch is None or one.branch is None or branch.comes_after(one.branch, one.moment)
-        ]
-
-    def take_within(self, scope: CancelScope) -> list[FailedStep]:
-        """The failures of a part of the handler that has ended, which nobody else need look at any more."""
-        pending, self._pending = self._pending, []
-        taken: list[FailedStep] = []
-        for one in pending:
-            (taken if one.branch and scope in one.branch.scopes else self._pending).append(one)
-        return taken
-
-    async def record(self, caught: list[FailedStep]) -> None:
-        """Put failures on record."""
-        for place, error, stored, _, _, after_ms, on_caught in caught:
-            if stored.lost:
-                log.warning(
-                    "the %s of step %r is stored without %s; a later run that uses any of this is held back",
-                    type(error).__qualname__,
-                    place[0],
-                    ", ".join(stored.lost),
-                )
-            failure = msgspec.structs.replace(stored, inner=self._notes_for(error))
-            if isinstance(error, asyncio.CancelledError):
-                failure = msgspec.structs.replace(failure, cancelled_after_ms=after_ms)
-            count = self.ended_attempts(place)
-            await self._record(*beside(place, FAILED, count), failure, StepFailure)
-            self._recorded[id(error)].append(beside(place, BEGUN_ANEW, count))
-            for cleanup in on_caught:
-                await cleanup()
-            # Not earlier: whoever comes here meanwhile must not go on before it is on record.
-            self._pending = [one for one in self._pending if one.error is not error]
-
-    def raise_recorded(self, place: Place, function: Any) -> float:
-        """Raise what the step at a place has raised before. Return if it is to run.
-
-        Returns:
-            For how many seconds it should wait first, because it was cancelled: whoever did so does it
-            again, after as long at most. If not, the handler has taken another way.
+        An ancestor of both that goes on only cleans up after the first one, and may never see this one.
         """
-        count = self.ended_attempts(place)
-        entry = self._journal.get(beside(place, FAILED, count))
-        if entry is None and self.repeats_all and function is not None:
-            entry = self._journal.get(beside(place, FAILED, count - 1))
-        if entry is None:
-            return 0.0
-        failure: StepFailure = step_value(entry, StepFailure)
-        if failure.cancelled_after_ms is not None:
-            return 1.0 + 2 * failure.cancelled_after_ms / 1_000
-        error = error_of(failure, function, self._hold_back)
-        self._recorded[id(error)] += [*failure.inner, beside(place, BEGUN_ANEW, count)]
-        self._origins.append((error, place[0]))
-        raise error
-
-    async def end_attempt(self, error: BaseException) -> None:
-        """Note which failures on record the attempt ends with. The next one begins their steps anew."""
-        for note in self._notes_for(error):
-            await self._record(*note, None, Any)
-
-    async def end_try(self, place: Place, error: BaseException) -> None:
-        """The same for one try of a step, and the steps inside of it."""
-        self._take_inside(place)
-        await self.end_attempt(error)
-
-    async def end_run(self) -> None:
-        """The handler has returned, so it has caught whatever failed. Do what that leaves to be done."""
-        await self.record([one for one in self._pending if one.on_caught])
-
-    def _notes_for(self, error: BaseException) -> tuple[Place, ...]:
-        """The places of the notes that have everything begin anew which is on record with this exception."""
-        reasons, seen = [error], {id(error)}
-        for reason in reasons:  # ``raise ... from`` passes a failure on under another name
-            for one in (*leaves(reason), reason.__cause__):
-                if one is not None and id(one) not in seen:
-                    seen.add(id(one))
-                    reasons.append(one)
-        return tuple(note for reason in reasons for note in self._recorded.get(id(reason), ()))
-
-    def step_of(self, error: BaseException) -> str | None:
-        """The name of the step that an exception, its cause, or a member of its group has come from."""
-        for leaf in leaves(error):
-            for raised, name in self._origins:
-                if raised is leaf or raised is leaf.__cause__:
-                    return name
-        return None
-
-    def ended_attempts(self, place: Place) -> int:
-        """How many attempts have ended with a failure on record of this step."""
-        count = 0
-        while beside(place, BEGUN_ANEW, count) in self._journal:
-            count += 1
-        return count
+        below, shared = self.branch, set(fatal.branch.lineage())
+        for branch in self.branch.lineage():
+            if branch in shared and branch is not self.branch and below.begun_at < fatal.tick < self.tick:
+                return False
+            if branch.went_on_at > self.tick:
+                return True
+            below = branch
+        return False
 
 
-def beside(place: Place, what: str, count: int) -> Place:
-    """Where the journal keeps something about a place."""
-    name, ordinal = place
-    return journal_name(f"{name}[{ordinal}]", what), count
+def retried_failures(failures: Sequence[Failure], reasons: Iterable[BaseException]) -> list[Failure]:
+    """The failures that the next attempt or try begins anew."""
+    ids = {id(reason) for reason in reasons}
+    fatal = next((one for one in failures if id(one.error) in ids), None)
+    return [
+        one
+        for one in failures
+        if id(one.error) in ids or not (one.is_handled if fatal is None else one.is_handled_beside(fatal))
+    ]
+
+
+def retried_timers(
+    timers: Iterable[Timer], failures: Sequence[Failure], reasons: Iterable[BaseException]
+) -> list[Timer]:
+    """The fired timers that start again: those behind a ``TimeoutError``, and those around a retried call."""
+    raisers = {id(value) for one in reasons if isinstance(one, TimeoutError) for value in _raised_among(one)}
+    return [
+        timer
+        for timer in timers
+        if any(owner is not None and id(owner) in raisers for owner in timer.owners)
+        or any(
+            timer.set_at < one.tick < timer.fired_at[0] and timer.branch in [*one.branch.lineage()]
+            for one in failures
+        )
+    ]
+
+
+def _raised_among(error: BaseException) -> Iterable[object]:
+    """The local variables where an exception was raised. A timeout's object is among them."""
+    entry = error.__traceback__
+    while entry is not None and entry.tb_next is not None:
+        entry = entry.tb_next
+    return () if entry is None else entry.tb_frame.f_locals.values()
+
+
+def reasons_of(error: BaseException, from_calls: Container[int]) -> list[BaseException]:
+    """An exception with the members and causes that have led to it.
+
+    An exception that the code raises itself in an ``except`` block passes the caught one on. One that a call
+    raises there does not: the code had gone on to a fallback.
+
+    Args:
+        error: what has ended the attempt.
+        from_calls: the ids of the exceptions that calls have raised.
+    """
+    reasons, seen = [error], {id(error)}
+    for reason in reasons:
+        members = reason.exceptions if isinstance(reason, BaseExceptionGroup) else ()
+        context = None if id(reason) in from_calls or members else reason.__context__
+        for one in (*members, reason.__cause__, context):
+            if one is not None and id(one) not in seen:
+                seen.add(id(one))
+                reasons.append(one)
+    return reasons
 
 
 def leaves(error: BaseException) -> Iterator[BaseException]:

@@ -3,9 +3,10 @@
 The rules this module keeps:
 
 - A member's places are named by its group's place and its position, so it finds them whatever ran faster.
-- The winners of a race are recorded, and later runs run only them.
-- A group fails as a step does: its failure is recorded if the handler goes on after it. Only then are the
-  waits of its members closed and their children cancelled, for a retry of the attempt needs them.
+- A group is handler code: later runs run all its members again, and the gate repeats what each has seen.
+- Once it is decided, no member begins anything. After a failure, steps that are running get time to finish.
+- The winners of a race are recorded too, so that no deployment or retry can change them.
+- The children of a failed group are cancelled only once the handler goes on, for a retry needs them.
 """
 
 from __future__ import annotations
@@ -13,26 +14,36 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import arguments
-from flowfabric.branching.branches import Member, begin_member, current_members, journal_name, reach_present
-from flowfabric.branching.handler_run import Join
+from flowfabric.branching.awaits import Join
+from flowfabric.branching.branches import Member, begin_member, journal_name
+from flowfabric.branching.calls import LAST
 from flowfabric.contracts.journal import JournalKind
+from flowfabric.core.order import Flag
 from flowfabric.handlers import Handler
 from flowfabric.interrupts import Interrupt
 from flowfabric.task.children import cancel_children_of, map_children
-from flowfabric.task.failures import CLOSED, beside
-from flowfabric.task.ordering import WakeOrder
+from flowfabric.task.entries import BEGUN_ANEW, CLOSED, FAILED, Place, beside, label_of
+from flowfabric.task.exceptions import StepFailure
+from flowfabric.task.failures import Failure
+from flowfabric.task.steps import Invoke, run_step
 
 if TYPE_CHECKING:
-    from flowfabric.task.places import Claimed
+    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.journal import JournalCall
 
 Start = Callable[[], Awaitable[Any]]
 """Begins what a member does."""
+
+GRACE_S: Final = 30.0
+"""How long the running steps of a failed group may take before they are cancelled."""
+LOOK_S: Final = 0.002
 
 CHILDREN_CANCELLED: Final = " children cancelled"
 """What follows a group's place in the name of the note that the children of its losers are cancelled."""
@@ -60,14 +71,14 @@ async def quorum(task: Claimed, name: str, k: int, branches: Sequence[Awaitable[
 
 async def map_items(
     task: Claimed,
-    step: Callable[..., Awaitable[Any]],
     function: Any,
     items: Iterable[Any],
     *,
     concurrency: int | None,
     return_exceptions: bool,
+    invoke: Invoke | None = None,
 ) -> list[Any]:
-    """See ``Task.map``. ``step`` runs one step, in the event loop or in a thread."""
+    """See ``Task.map``. All its steps pass the gate as one call, since no handler code runs between them."""
     if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
         raise arguments.refusal("concurrency", concurrency, "a whole number, 1 or more")
     if is_handler(function):
@@ -82,8 +93,26 @@ async def map_items(
         raise TypeError(f"map takes a function or a handler, not {type(function).__name__}")
     named = function.func if isinstance(function, functools.partial) else function
     name = getattr(named, "__name__", type(named).__name__)
-    starts = [functools.partial(step, name, function, item) for item in in_order(items, "items")]
-    return await Group(task, "map", starts, concurrency).all(return_exceptions=return_exceptions)
+    journal = task._journal
+
+    async def step(item: Any) -> Any:
+        place = journal.next_place(name)
+        call = journal.call(place)
+        try:
+            return await run_step(task, place, functools.partial(function, item), invoke=invoke, call=call)
+        except Exception:
+            if return_exceptions and call.failure is not None and call.log is not None:
+                call.log.add_failure(call.failure)
+                await journal.save(call.log)  # the others may take long
+            raise
+
+    group = Group(
+        task, "map", [functools.partial(step, item) for item in in_order(items, "items")], concurrency
+    )
+    async with journal.call(group.place) as own:
+        own.on_handled, own.on_cancel = group.close, functools.partial(group.give_up, own)
+        await own.raise_stored_failure()
+        return await group.outcomes(return_exceptions=return_exceptions)
 
 
 def is_handler(given: object) -> bool:
@@ -99,15 +128,21 @@ def in_order(given: Iterable[Any], name: str) -> list[Any]:
 
 
 class Group:
-    """One call of ``gather``, ``race``, ``quorum`` or ``map``."""
+    """One call of ``gather``, ``race``, ``quorum`` or ``map``.
+
+    Attributes:
+        place: its place in the journal.
+    """
 
     def __init__(
         self, task: Claimed, name: str, starts: Sequence[Start], concurrency: int | None = None
     ) -> None:
-        self._task = task
-        self._place = task._next_place(name)
-        self._path = "{}[{}]".format(*self._place)
+        self._task, self._journal = task, task._journal
+        self.place: Place = self._journal.next_place(name)
+        self._branch = self._journal.branch()
+        self._path = label_of(self.place)
         self._label = journal_name(self._path, "")
+        self._round = self._journal.count(self.place, BEGUN_ANEW)
         self._starts = starts
         self._members = [Member(self._label, index) for index in range(len(starts))]
         self._concurrency = concurrency or len(starts)
@@ -118,123 +153,126 @@ class Group:
         self._needed = self._tolerated = 0
         self._is_decided = False
         self._changed = Join()
-        self._replay = None if name == "map" else task._compensations.replaying()
-        """In a rollback no member is left out or stopped: each may have registered compensations."""
 
     async def all(self, *, return_exceptions: bool) -> list[Any]:
         """The outcome of every member, or else the first failure."""
-        everyone = range(len(self._starts))
-        await self._raise_recorded_failure()
-        with self._task._running_step(self._place, on_caught=self._close):
-            await self._run(
-                everyone, needed=len(everyone), tolerated=len(everyone) if return_exceptions else 0
-            )
-            if self._failures and not return_exceptions:
-                raise next(iter(self._failures.values()))
-            if any(isinstance(error, asyncio.CancelledError) for error in self._failures.values()):
-                reach_present()  # members that were stopped with the caller have no outcome to return
+        await self._raise_stored_failure()
+        with self._closed_on_failure():
+            return await self.outcomes(return_exceptions=return_exceptions)
+
+    async def outcomes(self, *, return_exceptions: bool) -> list[Any]:
+        """The same for a caller that deals with a failure itself."""
+        count = len(self._starts)
+        await self._run(needed=count, tolerated=count if return_exceptions else 0)
+        if self._failures and not return_exceptions:
+            raise next(iter(self._failures.values()))
+        if any(isinstance(error, asyncio.CancelledError) for error in self._failures.values()):
+            self._journal.require_unstopped(self._branch)  # members that were stopped with it have no outcome
         outcomes = self._results | self._failures
-        return [outcomes[index] for index in everyone]
+        return [outcomes[index] for index in range(count)]
 
     async def first(self, k: int) -> list[Any]:
         """The results of the first members that succeed, in the order of their positions."""
-        task, count = self._task, len(self._starts)
-        entry = task._entry(*self._place, JournalKind.STEP)
-        if entry is not None:
-            return await self._repeat(task._step_value(entry, list[int]))
-        await self._raise_recorded_failure()
-        order = next((outer.order for outer in current_members() if outer.order), None) or WakeOrder(task)
-        if self._replay is None:
-            order.add(self._members)
-        with task._running_step(self._place, on_caught=self._close):
-            await self._run(range(count), needed=k, tolerated=count - k)
-            if len(self._results) < k:
-                failures = [error for _, error in sorted(self._failures.items())]
-                raise BaseExceptionGroup(
-                    f"{len(failures)} of {count} branches failed, {k} had to succeed", failures
-                )
-            winners = sorted(self._results)
-            await task._go_on()
-            await task._record_step(*self._place, winners, list[int], **self._ending())
-            await self._cancel_children(winners)
+        journal, count = self._journal, len(self._starts)
+        entry = journal.get(self.place, JournalKind.STEP)
+        if entry is None:
+            await self._raise_stored_failure()
+            with self._closed_on_failure():
+                await self._run(needed=k, tolerated=count - k)
+                if len(self._results) < k:
+                    failures = [error for _, error in sorted(self._failures.items())]
+                    raise BaseExceptionGroup(
+                        f"{len(failures)} of {count} branches failed, {k} had to succeed", failures
+                    )
+        else:
+            await self._repeat(journal.value_of(entry, list[int]))
+        winners = sorted(self._results)
+        with self._closed_on_failure():
+            async with journal.call(self.place) as call:
+                if entry is None:
+                    await self._task._begin()
+                    await journal.record_value(self.place, winners, list[int], ends_group=self._label)
+                else:
+                    call.ended_at(entry.recorded_at, is_wait=False)
+                await self._cancel_children(beside(self.place, CHILDREN_CANCELLED, 0))
         return [self._results[index] for index in winners]
 
-    async def _repeat(self, winners: list[int]) -> list[Any]:
-        """Run the winners that an earlier run has recorded."""
+    async def _repeat(self, winners: list[int]) -> None:
+        """Run a race whose winners an earlier run has recorded."""
         if max(winners) >= len(self._starts):
             self._task._leased.hold_back(
                 f"branch {max(winners)} has won {self._path!r}, and is not there any more"
             )
-        await self._replay_all_but(winners)
-        with self._task._run.in_step(asyncio.current_task()):
-            await self._run(winners, needed=len(winners), tolerated=0)
-            if self._failures:
-                raise next(iter(self._failures.values()))
-            await self._cancel_children(winners)
-        return [self._results[index] for index in winners]
+        for index, member in enumerate(self._members):
+            member.has_won, member.has_lost = index in winners, index not in winners
+        await self._run(needed=len(winners), tolerated=0)
+        if self._failures:
+            raise next(iter(self._failures.values()))
 
-    async def _raise_recorded_failure(self) -> None:
-        failed_steps = self._task.failed_steps
-        await failed_steps.record(failed_steps.caught())  # once, and not by each member
+    async def _raise_stored_failure(self) -> None:
+        """Raise a failure that format 2 has stored for the whole group. Its members are only replayed."""
+        entry = self._journal.recorded.get(beside(self.place, FAILED, self._round))
+        if entry is None:
+            return
+        if self._journal.value_of(entry, StepFailure).cancelled_after_ms is None:
+            for index, member in enumerate(self._members):
+                member.has_lost = True
+                self._start(index)
         try:
-            cancelled_within_s = failed_steps.raise_recorded(self._place, None)
-            if cancelled_within_s and self._replay is None:
-                await asyncio.sleep(cancelled_within_s)
-        except Exception:
-            await self._replay_all_but([])
-            await self._close()  # the worker may have died between the record and this
+            async with self._journal.call(self.place) as call:
+                call.on_handled = self.close
+                await call.raise_stored_failure()
+        finally:
+            if self._running:
+                await self._stop_the_rest()
+
+    @contextmanager
+    def _closed_on_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except (Exception, asyncio.CancelledError) as error:
+            note = beside(self.place, BEGUN_ANEW, self._round)
+            failure = Failure(
+                place=self.place, error=error, branch=self._branch, note=note, on_handled=self.close
+            )
+            self._journal.log_of(self._branch).add_failure(failure)
             raise
 
-    async def _replay_all_but(self, winners: list[int]) -> None:
-        """In a rollback, run the members that later runs leave out. Their outcomes do not count."""
-
-        async def replay(start: Start) -> None:
-            with suppress(BaseException):
-                await start()
-
-        if self._replay is not None:
-            for index, start in enumerate(self._starts):
-                if index not in winners:
-                    _ = self._begin(index, replay(start))
-            await asyncio.sleep(0)  # branches that have not begun are closed when the group ends
-
-    async def _run(self, positions: Iterable[int], *, needed: int, tolerated: int) -> None:
+    async def _run(self, *, needed: int, tolerated: int) -> None:
         """Run members until enough have succeeded, too many have failed, or all have ended."""
         self._needed, self._tolerated = needed, tolerated
-        queued = deque(positions)
+        queued = deque(range(len(self._starts)))
         try:
             while not self._is_decided and (queued or self._running):
                 self._changed = Join()
                 for _ in range(min(len(queued), self._concurrency - len(self._running))):
-                    index = queued.popleft()
-                    running = self._begin(index, self._run_member(index))
-                    if not running.done():  # an eager task factory may have run all of it
-                        self._running[index] = running
+                    self._start(queued.popleft())
                 await self._changed
+            if self._running and self._interrupt is None:
+                await self._let_steps_finish()
         finally:
             await self._stop_the_rest()
         if self._interrupt is not None:
             raise self._interrupt
 
-    def _begin(self, index: int, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        running = begin_member(self._task._run, self._members[index], f"{self._path}/{index} > ", coroutine)
-        if self._replay is not None:
-            self._replay.tasks.add(running)
-        return running
+    def _start(self, index: int) -> None:
+        member, path = self._members[index], f"{self._path}/{index} > "
+        running = begin_member(self._branch, member, path, self._run_member(index))
+        if not running.done():  # an eager task factory may have run all of it
+            self._running[index] = running
+            member.is_stopped = self._is_decided
 
     async def _run_member(self, index: int) -> None:
-        task = self._task
+        counts = not self._members[index].has_lost
         try:
             try:
                 result = await self._starts[index]()
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - it is the member's outcome
-                task._leased.require()  # a handler that leaves cancels its waits, which have not failed
-                if len(self._failures) < self._tolerated and not self._members[index].is_stopped:
-                    await task.failed_steps.record(task.failed_steps.take_within(self._members[index]))
-                if not self._is_decided:
+                self._task._leased.require()  # a handler that leaves cancels its waits, which have not failed
+                if counts and not self._is_decided:
                     self._failures[index] = error
             else:
-                if not self._is_decided:
+                if counts and not self._is_decided:
                     self._results[index] = result
         except GeneratorExit:
             raise
@@ -242,8 +280,8 @@ class Group:
             if isinstance(error, Interrupt) or not self._is_decided:
                 self._interrupt = self._interrupt or error
         self._running.pop(index, None)
-        self._members[index].is_behind = False
-        if self._interrupt or len(self._results) >= self._needed or len(self._failures) > self._tolerated:
+        is_enough = len(self._results) >= self._needed or len(self._failures) > self._tolerated
+        if self._interrupt or (counts and is_enough):
             self._decide()
         self._changed.wake()
 
@@ -251,44 +289,53 @@ class Group:
         """From here on no outcome counts, and no member begins anything."""
         if not self._is_decided:
             self._is_decided = True
-            if self._replay is not None:
-                self._running.clear()
             for index in self._running:
                 self._members[index].is_stopped = True
 
+    async def _let_steps_finish(self) -> None:
+        """Wait until the other members have their results, so that they can register compensations.
+
+        That takes another time in each run, so it is a call, and later runs find its end in the order.
+        """
+        run = self._task._run
+        until = time.monotonic() + (GRACE_S if len(self._failures) > self._tolerated else 0.0)
+
+        def is_at_work(member: Member) -> bool:
+            return bool(member.recording) or (time.monotonic() < until and run.steps_at_work(within=member))
+
+        async with self._journal.call((f"{self._path} stop", 0), is_optional=True) as call:
+            assert call.log is not None
+            if call.gated is call:
+                call.moment = LAST
+                call.log.gate.stop_looking(call)
+            if call.listed is None or call.listed.flags & Flag.HINT:
+                for member in [self._members[index] for index in self._running]:
+                    while is_at_work(member):  # noqa: ASYNC110 - threads too
+                        await asyncio.sleep(LOOK_S)
+
     async def _stop_the_rest(self) -> None:
         """Cancel the members that still run, and wait until they have ended."""
-        was_decided = self._is_decided
         self._decide()
-        try:
-            if self._running and was_decided and self._interrupt is None:
-                await self._task._waits.deliver()  # a signal on its way to a loser has to be given back
-        finally:
-            for index in self._running:
-                self._members[index].stop()
+        for index in self._running:
+            self._members[index].stop()
         if self._running:
-            # Behind the shield this counts as work, so the handler cannot leave before the group has ended.
-            await asyncio.shield(asyncio.gather(*self._running.values(), return_exceptions=True))
+            await asyncio.wait(list(self._running.values()))
 
-    def _ending(self) -> dict[str, Any]:
-        """What closes the waits of the members, in the commit that records an entry."""
-        unused = [sequence for member in self._members for sequence in member.unused_signals]
-        return {"ends_group": self._label, "unused_signals": tuple(unused)}
+    def give_up(self, call: JournalCall) -> None:
+        """Close the waits and children of a cancelled ``map``. Later runs begin none of its steps."""
+        assert call.log is not None
+        call.log.given_up.append(self._label)
+        call.log.cleanups.append(self.close)
 
-    async def _close(self) -> None:
-        """Leave nothing open of a group whose failure the handler has caught."""
-        note = beside(self._place, CLOSED, self._task.failed_steps.ended_attempts(self._place))
-        if note not in self._task._journal:
-            unfinished = [one.label for index, one in enumerate(self._members) if index not in self._results]
-            await cancel_children_of(self._task, unfinished)
-            await self._task._record_step(*note, None, Any, **self._ending())
+    async def close(self) -> None:
+        """Cancel the children of a group whose failure the handler has caught."""
+        await self._cancel_children(beside(self.place, CLOSED, self._round))
 
-    async def _cancel_children(self, winners: list[int]) -> None:
-        """Cancel the children of those who have lost, unless an earlier run has got that far."""
-        task, note = self._task, beside(self._place, CHILDREN_CANCELLED, 0)
-        lost = {one.label for one in self._members} - {self._members[index].label for index in winners}
-        if note not in task._journal and await cancel_children_of(task, lost):
-            await task._record_step(*note, None, Any)
+    async def _cancel_children(self, note: Place) -> None:
+        """Cancel the children of the members that have no result, unless an earlier run has got that far."""
+        lost = [one.label for index, one in enumerate(self._members) if index not in self._results]
+        if note not in self._journal.recorded and await cancel_children_of(self._task, lost):
+            await self._journal.record_note(note)
 
 
 def _starts(branches: Sequence[Awaitable[Any]]) -> list[Start]:

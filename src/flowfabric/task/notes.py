@@ -12,21 +12,26 @@ from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.core.merge_patch import patch_document
 
 if TYPE_CHECKING:
-    from flowfabric.task.places import Claimed
+    from flowfabric.task.claimed import Claimed
 
 
 async def write_notes(task: Claimed, notes: dict[str, Any]) -> None:
     """Change the notes: once outside of steps, and inside of one whenever it runs."""
     patch, _ = encode_value(notes)
-    name, ordinal = None, 0
+    journal, place = task._journal, None
     if not is_inside_step():
         keys = ", ".join(map(repr, sorted(notes)))[: NAME_CHARS_MAX // 2]
-        name, ordinal = task._next_place(f"note {keys}", alike="from threads")
-        if task._entry(name, ordinal, JournalKind.STEP) is not None:
+        place = journal.next_place(f"note {keys}", alike="from threads")
+    async with (
+        journal.unjournalled("note") if place is None else journal.call(place, is_optional=True) as call
+    ):
+        if place is not None and (entry := journal.find(place, JournalKind.STEP)) is not None:
+            call.ended_at(entry.recorded_at, is_wait=False)
             return
-    await task._go_on()
-    async with task._notes.writing:
-        await task._leased.execute(
-            WriteNotesArgs(**task._leased_work, notes=patch, journal_name=name, journal_ordinal=ordinal)
-        )
-        task._notes.document = patch_document(task._notes.document, patch)
+        await task._begin()
+        name, ordinal = place or (None, 0)
+        async with task._notes.writing:
+            await task._leased.execute(
+                WriteNotesArgs(**journal.work, notes=patch, journal_name=name, journal_ordinal=ordinal)
+            )
+            task._notes.document = patch_document(task._notes.document, patch)

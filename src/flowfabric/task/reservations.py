@@ -20,7 +20,7 @@ from flowfabric.minting import new_uuid4
 from flowfabric.task.waits import Wait
 
 if TYPE_CHECKING:
-    from flowfabric.task.places import Claimed
+    from flowfabric.task.claimed import Claimed
 
 
 class Reservation:
@@ -65,12 +65,16 @@ class Reservation:
             await self._leave(has_raised=raised is not None)
 
     async def _reserve(self) -> None:
+        async with self._task._journal.unjournalled("reserve"):
+            await self._reserve_in_all()
+
+    async def _reserve_in_all(self) -> None:
         """Reserve in all accounts, waiting for those that pause."""
         task = self._task
         if self._accounts:
             raise RuntimeError("this reservation is in use; call task.reserve() for each paid call")
         while True:
-            await task._go_on()
+            await task._begin()
             self._id, self._spent = new_uuid4(), {}
             with task._run.in_step(current_caller()):
                 try:
@@ -84,7 +88,7 @@ class Reservation:
                 budget_id = self._accounts.pop()
                 await self._settle({})
             if refused.on_hard_limit is OnHardLimit.CANCEL and budget_id in task._budget_ids:
-                await task._give_back(0)  # the cancellation is on its way, and a failure must not overtake it
+                await task._give_back()  # the cancellation is on its way, and a failure must not overtake it
             if budget_id is None or refused.on_hard_limit is not OnHardLimit.PAUSE:
                 raise exceeded(refused, is_own=budget_id is None)
             amount = self._amounts.get(refused.dimension, 0)
@@ -117,7 +121,8 @@ class Reservation:
     async def _leave(self, *, has_raised: bool) -> None:
         """Settle. If the handler was stopped in the middle of the call, nobody knows what that has cost."""
         has_failed = has_raised and not self._task._leased.is_ending()
-        await self._settle(self._spent if has_failed else {**self._amounts, **self._spent})
+        async with self._task._journal.unjournalled("settle"):
+            await self._settle(self._spent if has_failed else {**self._amounts, **self._spent})
 
     async def _settle(self, spent: dict[str, int]) -> None:
         task = self._task

@@ -15,23 +15,20 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import arguments
-from flowfabric.branching.branches import (
-    begin_member,
-    current_branch,
-    is_inside_step,
-    recording,
-)
-from flowfabric.branching.threads import run_branch_in_thread
+from flowfabric.branching.branches import begin_member, is_inside_step, recording
+from flowfabric.branching.calls import engine_code
+from flowfabric.branching.threads import run_branch_in_thread, uninterrupted
 from flowfabric.contracts.journal import CompensationState, JournalKind
 from flowfabric.task.compensations import Compensation
+from flowfabric.task.entries import Place, beside
 from flowfabric.task.exceptions import summary
-from flowfabric.task.failures import beside
-from flowfabric.task.retries import run_step
+from flowfabric.task.steps import require_recordable, run_step
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from flowfabric.task.places import Claimed
+    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.gate_log import GateLog
 
 
 RETRIES: Final = 10
@@ -51,21 +48,29 @@ async def on_rollback(task: Claimed, name: str, call: functools.partial[Any]) ->
         raise arguments.refusal(
             "name", name, "on_rollback outside of steps: a recorded step does not run again"
         )
-    compensations = task._compensations
-    place = task._next_place(f"on_rollback {name}")
-    entry = task._entry(*place, JournalKind.STEP)
-    if entry is None:
+    journal = task._journal
+    compensations, place = journal.compensations, journal.next_place(f"on_rollback {name}")
+
+    async def register(log: GateLog | None) -> None:
+        await journal.save(log)
+        compensations.on_record.add(place)
+        number = len(compensations.on_record)
+        await journal.record_value(place, number, int, compensation=CompensationState.REGISTERED)
+        compensations.found[place] = Compensation(name, number, task._options, call)
+
+    async with journal.call(place, is_optional=True) as own:
+        if (entry := journal.get(place, JournalKind.STEP)) is not None:
+            compensations.found[place] = Compensation(name, journal.value_of(entry, int), task._options, call)
+            own.ended_at(entry.recorded_at, is_wait=False)
+            return
         if compensations.replay is not None and compensations.replay.is_stopped:
             raise asyncio.CancelledError
-        task._require_recordable(*place, int)
+        require_recordable(task, place, int)
         task._leased.lease.has_compensations = True
-        with recording(), task._run.in_step(asyncio.current_task()):
-            await task._waits.may_begin()
-            await task.failed_steps.record(task.failed_steps.caught())
-            compensations.on_record.add(place)
-            number = len(compensations.on_record)
-            entry = await task._record_step(*place, number, int, compensation=CompensationState.REGISTERED)
-    compensations.found[place] = Compensation(name, task._step_value(entry, int), task._options, call)
+        with recording():
+            await uninterrupted(register(own.log))
+        if own.is_cancel_requested:
+            raise asyncio.CancelledError
 
 
 async def roll_back(task: Claimed, handler: Callable[[], Any], *, is_async: bool) -> None:
@@ -74,27 +79,31 @@ async def roll_back(task: Claimed, handler: Callable[[], Any], *, is_async: bool
     Raises:
         ExceptionGroup: some have failed for good, or were not found. All others have run.
     """
-    compensations, branch = task._compensations, current_branch()
-    assert branch is not None
+    journal = task._journal
+    compensations = journal.compensations
     assert compensations.undoing is not None
     ending = await _replay(task, functools.partial(_call, handler, in_thread=not is_async))
     task._leased.require()
-    branch.scopes += (compensations.undoing,)
+    missing: list[Place] = [
+        place
+        for place in sorted(compensations.on_record - compensations.found.keys())
+        if beside(place, DONE, 0) not in journal.recorded
+    ]
+    journal.guard.require_compensations(missing)
+    journal.root.scopes += (compensations.undoing,)
     failed: list[tuple[str, Exception]] = []
     for place, (name, _, options, call) in sorted(
         compensations.found.items(), key=lambda one: -one[1].number
     ):
         undoer = task._with(dataclasses.replace(options, retries=options.retries or RETRIES))
-        needs_thread = not is_async and options.in_callers_thread
-        step = functools.partial(_call, call, in_thread=True) if needs_thread else call
+        invoke = None if is_async else run_branch_in_thread
         try:
-            await run_step(undoer, beside(place, DONE, 0), step, is_compensation=True)
+            await run_step(undoer, beside(place, DONE, 0), call, invoke=invoke, is_compensation=True)
         except Exception as error:  # noqa: BLE001 - the others still run
             failed.append((name, error))
     failed += [
         (place[0], LookupError(f"the handler did not register it again; it ended with {ending}"))
-        for place in sorted(compensations.on_record - compensations.found.keys())
-        if beside(place, DONE, 0) not in task._journal
+        for place in missing
     ]
     if failed:
         names = ", ".join(repr(name) for name, _ in failed)
@@ -103,7 +112,8 @@ async def roll_back(task: Claimed, handler: Callable[[], Any], *, is_async: bool
 
 async def _replay(task: Claimed, handler: Callable[[], Any]) -> str:
     """Run the handler as far as its journal goes, and cancel it there. Returns how it has ended, in words."""
-    compensations, run = task._compensations, task._run
+    journal, gate = task._journal, task._journal.root_log.gate
+    compensations = journal.compensations
     replay = compensations.replay
     assert replay is not None
     ending = "no answer"
@@ -116,26 +126,31 @@ async def _replay(task: Claimed, handler: Callable[[], Any]) -> str:
         except BaseException as error:  # noqa: BLE001 - nothing that it does changes the end
             ending = summary(error)
 
-    task.failed_steps.repeats_all = True
-    _ = begin_member(run, replay, "", run_handler())
-    try:
-        until = time.monotonic() + REPLAY_S
-        while await _is_at_work(task) and time.monotonic() < until:
-            if compensations.on_record <= compensations.found.keys():
-                until = min(until, time.monotonic() + GRACE_S)
-    finally:
-        replay.stop()
-    until = time.monotonic() + GRACE_S
-    while await _is_at_work(task) and time.monotonic() < until:
-        pass
-    task.failed_steps.repeats_all = False
+    journal.repeats_failures, gate.fires_timeouts = True, False
+    _ = begin_member(journal.root, replay, "", run_handler(), is_beside=False)
+    with engine_code():
+        try:
+            until = time.monotonic() + REPLAY_S
+            while time.monotonic() < until:
+                has_all = compensations.on_record <= compensations.found.keys()
+                if not await _is_at_work(task, at_locks=not has_all):
+                    break
+                if has_all and not gate.is_busy:
+                    until = min(until, time.monotonic() + GRACE_S)
+        finally:
+            gate.close()
+            replay.stop()
+        until = time.monotonic() + GRACE_S
+        while await _is_at_work(task, at_locks=False) and time.monotonic() < until:
+            pass
+    journal.repeats_failures = False
     return ending
 
 
-async def _is_at_work(task: Claimed) -> bool:
+async def _is_at_work(task: Claimed, *, at_locks: bool) -> bool:
     """Whether any part of the replayed handler still does something; it is given a moment then."""
     await task._run.settle()
-    if at_work := task._run.branches_at_work():
+    if at_work := task._journal.root_log.gate.is_busy or task._run.branches_at_work(at_locks=at_locks):
         await asyncio.sleep(LOOK_S)
     return at_work
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric.arguments import names
-from flowfabric.codec import Undecodable, decode_value
+from flowfabric.codec import Undecodable, decode_accepted, decode_value
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
 from flowfabric.contracts.suspensions import (
     Choice,
@@ -95,8 +95,10 @@ def unreadable_signal(entry: JournalEntry, error: Undecodable) -> UnreadableSign
     return UnreadableSignal(sequence=entry.signals[-1].sequence, reason=reason[:TEXT_CHARS_MAX])
 
 
-def received(entry: JournalEntry, name: str, payload_type: Any) -> ReceivedSignal:
-    """The signal that ended a wait.
+def received(
+    entry: JournalEntry, name: str, payload_type: Any, *, was_accepted: bool = False
+) -> ReceivedSignal:
+    """The signal that ended a wait. The validators of its type cannot refuse one that was accepted before.
 
     Raises:
         SignalTimeout: none came in time.
@@ -105,10 +107,10 @@ def received(entry: JournalEntry, name: str, payload_type: Any) -> ReceivedSigna
     if entry.timed_out or not entry.signals:
         raise SignalTimeout(f"no signal {name!r} came before the wait ended")
     signal = entry.signals[-1]
-    payload = signal.payload
+    payload, decode = signal.payload, decode_accepted if was_accepted else decode_value
     return ReceivedSignal(
         name=signal.signal_name,
-        payload=None if payload is None else decode_value(payload, signal.payload_encoding, payload_type),
+        payload=None if payload is None else decode(payload, signal.payload_encoding, payload_type),
         source_type=signal.source_type,
         source_identity=signal.source_identity,
         signal_id=signal.signal_id,

@@ -1,28 +1,261 @@
-"""The options of a step."""
+"""The life of a step: look it up, run it, record it, deliver it.
+
+- A try that fails is recorded with the instant of the next one. A try whose worker dies leaves no record, so
+  it is not counted.
+- A step has all its tries again in each retry or replay of the execution, and in each try of an outer step.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Final
+import asyncio
+import functools
+import inspect
+import random
+import time
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.contracts.policy import Backoff, ExponentialBackoff
+from flowfabric import errors
+from flowfabric.branching.branches import Branch, Try, active_branch, current_tries, step_path
+from flowfabric.branching.calls import current_call
+from flowfabric.branching.gate import Gate
+from flowfabric.branching.threads import run_branch_in_thread
+from flowfabric.codec import Undecodable, Unencodable, require_result_type
+from flowfabric.contracts.check import check
+from flowfabric.contracts.journal import (
+    CompensationState,
+    FailedTry,
+    JournalKind,
+    RecordStepArgs,
+)
+from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+from flowfabric.core.journal_pointer import TRY
+from flowfabric.core.policies import retry_delay_ms
+from flowfabric.outcomes import Fatal
+from flowfabric.task.backoff import hint_ms
+from flowfabric.task.entries import Place, beside
+from flowfabric.task.exceptions import summary
+from flowfabric.task.failures import leaves
+from flowfabric.task.fingerprints import fingerprint_of
+from flowfabric.task.journal import JournalCall, waits_label
+from flowfabric.task.step_values import return_type
 
-DEFAULT_BACKOFF: Final = ExponentialBackoff()
+if TYPE_CHECKING:
+    from flowfabric.task.claimed import Claimed
+
+Invoke = Callable[[Callable[[], Any]], Awaitable[Any]]
+"""Calls a step's function in another thread than that of the event loop."""
+
+PROCESS: Final = " process"
+"""Follows a step's place in the names of the entries that say what each try has used of a process."""
+
+NEVER_RETRIED: Final = (Fatal, errors.BudgetExceeded, errors.JournalMismatch, Undecodable, Unencodable)
 
 
-@dataclass(frozen=True, kw_only=True)
-class StepOptions:
-    """How a task runs its steps; see ``Task.with_options``."""
+async def run_step(
+    task: Claimed,
+    place: Place,
+    function: functools.partial[Any],
+    *,
+    invoke: Invoke | None = None,
+    is_compensation: bool = False,
+    call: JournalCall | None = None,
+) -> Any:
+    """Return a step's recorded result. If it has none, run it and record the result first.
 
-    retries: int = 0
-    backoff: Backoff = DEFAULT_BACKOFF
-    timeout_ms: int | None = None
-    process: bool = False
+    Args:
+        task: has the journal, and the options for the step.
+        place: that of the step.
+        function: its function with the arguments.
+        invoke: calls the function in a plain handler.
+        is_compensation: whether it undoes a step. Its result is not kept.
+        call: its call, where the caller looks at that afterwards.
+    """
+    journal = task._journal
+    returns = Any if is_compensation else return_type(function)
+    fingerprint, is_mutable = fingerprint_of(place[0], function)
+
+    # The end of this block delivers the result or the exception to the handler, when it has its turn.
+    async with call or journal.call(place) as call:  # noqa: PLR1704 - the same one
+        # Look up
+        entry = journal.find(place, JournalKind.STEP)
+        journal.guard.compare(place, 0 if entry is None else entry.fingerprint, fingerprint)
+        if entry is not None:
+            call.ended_at(entry.recorded_at, is_wait=False)
+            return journal.value_of(entry, returns)
+        require_recordable(task, place, returns)
+        call.on_cancel = functools.partial(_close_inner_waits, call, place)
+        await call.raise_stored_failure(function.func)
+
+        # Run
+        await task._begin()
+        await journal.leased.confirm()
+        tries = Tries(task, call, place, invoke)
+        value = await tries.until_success(function)
+
+        # Record
+        if is_mutable and fingerprint_of(place[0], function)[0] != fingerprint:
+            fingerprint = 0  # it has changed its arguments, and a later run will not
+        entry = await journal.record_value(
+            place,
+            None if is_compensation else value,
+            returns,
+            took_ms=tries.took_ms,
+            compensation=CompensationState.DONE if is_compensation else None,
+            fingerprint=fingerprint,
+            given_up=(waits_label(place),) if tries.has_made_calls else (),
+        )
+        return journal.value_of(entry, returns)
+
+
+def require_recordable(task: Claimed, place: Place, returns: Any) -> None:
+    """Refuse a step that the journal could not take, before it has an effect.
+
+    Raises:
+        Unencodable: no result of this type can be read back.
+        InvalidInput: the name breaks a rule.
+    """
+    require_result_type(returns, f"the result of step {place[0]!r}")
+    check(RecordStepArgs(**task._journal.work, name=place[0], ordinal=place[1], value=b""))
+
+
+def _close_inner_waits(call: JournalCall, place: Place) -> None:
+    assert call.log is not None
+    call.log.given_up.append(waits_label(place))
+
+
+class Tries:
+    """The tries of one step, beginning with those that earlier runs have recorded.
+
+    Attributes:
+        has_made_calls: whether the function has made journalled calls of its own.
+    """
+
+    def __init__(self, task: Claimed, call: JournalCall, place: Place, invoke: Invoke | None) -> None:
+        self.has_made_calls = False
+        self._task, self._journal, self._options = task, task._journal, task._options
+        self._call, self._place, self._invoke = call, place, invoke
+        self._next_at: int | None = None
+        claim = self._journal.claim
+        self._series = (claim.replay_count, claim.retry_count, *(one.index for one in current_tries()))
+        self._failed = 0
+        """How many tries of this series have failed."""
+        index = 0
+        while (entry := self._journal.recorded.get(beside(place, TRY, index))) and entry.failed_try:
+            index += 1
+            self._next_at = entry.wake_at
+            self._failed += entry.failed_try.series == self._series
+        self._try = Try(place, index)
+        self._began = 0.0
 
     @property
-    def in_callers_thread(self) -> bool:
-        """Whether a plain function is simply called."""
-        return self.timeout_ms is None and not self.process
+    def took_ms(self) -> int:
+        """For how long the latest try has run."""
+        return round((time.monotonic() - self._began) * 1_000)
+
+    async def until_success(self, function: functools.partial[Any]) -> Any:
+        """Try until the function returns, or raise the error of the last try."""
+        journal, outer = self._journal, self._call.log
+        assert outer is not None
+        while True:
+            if self._next_at is not None:
+                await self._task._sleep_until(self._next_at)
+                await self._task._begin()
+            gate = Gate(journal.run, self._call.task)
+            try:
+                value = await self._try_once(function, gate)
+            except BaseException as error:
+                inner = journal.logs.pop(gate, None)
+                self.has_made_calls |= inner is not None
+                if inner is not None and isinstance(error, Exception):
+                    await journal.end_attempt(inner, error)
+                if isinstance(error, Exception) and await self._retry_after(error):
+                    continue
+                if inner is not None:  # a retry of the attempt needs its waits and children, so not yet
+                    inner.is_frozen = True
+                    outer.cleanups += inner.take_cleanups()
+                    _close_inner_waits(self._call, self._place)
+                raise
+            if (inner := journal.logs.pop(gate, None)) is not None:
+                self.has_made_calls = inner.is_frozen = True
+                for cleanup in inner.take_cleanups():
+                    await cleanup()
+            return value
+
+    async def _try_once(self, function: functools.partial[Any], gate: Gate) -> Any:
+        """Call the function once, within the step's timeout."""
+        timeout_ms = self._options.timeout_ms
+        self._began = time.monotonic()
+        if self._options.process:
+            return await call_in_process(self._task, self._place, function)
+        if timeout_ms is None:
+            return await self._call_function(function, gate, self._invoke)
+        # A plain function gets a thread, or nothing could stop waiting for it.
+        invoke = None if inspect.iscoroutinefunction(function) else run_branch_in_thread
+        limit = asyncio.timeout(timeout_ms / 1_000)
+        try:
+            async with limit:
+                return await self._call_function(function, gate, invoke)
+        except TimeoutError as error:
+            if not limit.expired():
+                raise
+            raise TimeoutError(
+                f"the step took longer than its timeout of {timeout_ms / 1_000:g} s"
+            ) from error
+
+    async def _call_function(self, function: Callable[[], Any], gate: Gate, invoke: Invoke | None) -> Any:
+        """The function is handler code again, behind its own gate. Its places are named after the step."""
+        branch = Branch(self._journal.run, step_path(*self._place), self._call.task, self._call.branch)
+        branch.gate, branch.is_in_step = gate, True
+        branch.scopes += (self._try,)
+        in_branch, in_call = active_branch.set(branch), current_call.set(None)
+        try:
+            value = function() if invoke is None else await invoke(function)
+            return await value if inspect.isawaitable(value) else value
+        finally:
+            gate.close()
+            current_call.reset(in_call)
+            active_branch.reset(in_branch)
+
+    async def _retry_after(self, error: Exception) -> bool:
+        """Record that a try has failed, and say whether another one follows."""
+        journal, options = self._journal, self._options
+        if options.retries or options.timeout_ms:
+            self._try.stop()
+        if not options.retries:
+            return False
+        is_last = self._failed >= options.retries or any(
+            isinstance(one, NEVER_RETRIED) for one in leaves(error)
+        )
+        now = await journal.now()
+        asked_ms = None if is_last else hint_ms(error, now)
+        wait_ms = asked_ms or 0
+        if asked_ms is None and not is_last:
+            wait_ms = retry_delay_ms(options.backoff, self._failed, random.random())  # noqa: S311 - jitter
+        self._failed += 1
+        failed_try = FailedTry(
+            step=self._place[0],
+            number=self._failed,
+            series=self._series,
+            error=summary(error),
+            is_last=is_last,
+            is_hinted=asked_ms is not None,
+        )
+        self._next_at = min(now + wait_ms, SAFE_INTEGER_MAX)
+        place = beside(self._place, TRY, self._try.index)
+        await journal.record_sleep(place, self._next_at, took_ms=self.took_ms, failed_try=failed_try)
+        if self._try.names and not is_last:
+            await journal.read_again()
+            journal.rewind(self._try.names)
+        self._try = Try(self._place, self._try.index + 1)
+        return not is_last
 
 
-NO_OPTIONS: Final = StepOptions()
+async def call_in_process(task: Claimed, place: Place, function: functools.partial[Any]) -> Any:
+    """Make one try in a process of the worker's pool, and record what it has used."""
+    journal = task._journal
+    answer = await task._processes.call(function, task._options.timeout_ms)
+    await journal.record_sleep(beside(place, PROCESS, journal.count(place, PROCESS)), 0, process=answer.usage)
+    if answer.error is not None:
+        raise answer.error
+    return answer.value

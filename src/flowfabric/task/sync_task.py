@@ -2,32 +2,26 @@
 
 from __future__ import annotations
 
-import asyncio
-import concurrent.futures
 import functools
 import inspect
-import threading
-from collections.abc import Coroutine
-from contextlib import ExitStack
+from collections.abc import Awaitable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypeVar, Unpack, overload
 
 from flowfabric.blocking.children import blocking_run
-from flowfabric.branching.branches import continued, current_caller, current_scopes
-from flowfabric.branching.threads import run_branch_in_thread
+from flowfabric.branching.branches import current_caller
+from flowfabric.branching.threads import CallingThread, run_branch_in_thread
 from flowfabric.contracts.budgets import UsageAlreadyApplied, UsageApplied, UsageSoftBreach
 from flowfabric.contracts.conditions import ResumeCondition
-from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.contracts.streams import StreamMode
 from flowfabric.engine.ownership import running_loop
 from flowfabric.interrupts import freeze_thread
 from flowfabric.task.approvals import ApprovalWait
+from flowfabric.task.claimed import Claimed
 from flowfabric.task.groups import in_order, is_handler, map_items
-from flowfabric.task.places import Claimed
 from flowfabric.task.reservations import Reservation
-from flowfabric.task.retries import Tries
 from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal
-from flowfabric.task.step_values import return_type
+from flowfabric.task.steps import run_step
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -53,10 +47,9 @@ class SyncTask(Claimed):
 
     _is_async = False
 
-    def __init__(self, task: Task, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, task: Task) -> None:
         vars(self).update(vars(task))
         self._task = task
-        self._loop = loop
 
     @overload
     def step(
@@ -68,60 +61,32 @@ class SyncTask(Claimed):
 
     def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """See ``Task.step``. A plain function runs in the handler's thread."""
-        name, ordinal = self._next_place(name)
-        call = functools.partial(function, *args, **kwargs)
-        returns = return_type(call)
-        entry = self._entry(name, ordinal, JournalKind.STEP)
-        if entry is None:
-            self._require_recordable(name, ordinal, returns)
-            self.failed_steps.raise_recorded((name, ordinal), function)
-            self._begin_step()
-            if self._leased.lease.has_run_out():
-                self._wait(self._leased.confirm())
-            with self._running_step((name, ordinal)):
-                tries = Tries(self._task, (name, ordinal))
-                if self._options.in_callers_thread:
-                    value = self._until_success(tries, call)
-                else:
-                    value = self._wait_without_work(tries.until_success(call))
-                entry = self._wait(self._record_step(name, ordinal, value, returns, took_ms=tries.took_ms))
-        return self._step_value(entry, returns)
-
-    def _until_success(self, tries: Tries, call: Callable[[], Any]) -> Any:
-        """``Tries.until_success`` in this thread, to which the function's connections may belong."""
-        while True:
-            if tries.next_at is not None:
-                self._wait_without_work(tries.until_due())
-            try:
-                with tries.running():
-                    value = call()
-                    return self._wait(value) if inspect.iscoroutine(value) else value
-            except Exception as error:
-                if not (self._options.retries and self._wait(tries.retry_after(error))):
-                    raise
+        task, call = self._task, functools.partial(function, *args, **kwargs)
+        return self._call(
+            lambda thread: run_step(task, task._journal.next_place(name), call, invoke=thread.invoke)
+        )
 
     def with_options(self, **options: Any) -> SyncTask:
         """See ``Task.with_options``."""
-        return SyncTask(self._task.with_options(**options), self._loop)
+        return SyncTask(self._task.with_options(**options))
 
     def on_rollback(
         self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
         """See ``Task.on_rollback``. A plain function will run in a thread."""
-        self._record_caught()
         self._wait(self._task.on_rollback(name, function, *args, **kwargs))
 
     def gather(self, *branches: Callable[[], Any], return_exceptions: bool = False) -> list[Any]:
         """See ``Task.gather``. A branch is a function without arguments, and runs in a thread."""
-        return self._join(self._task.gather(*_in_threads(branches), return_exceptions=return_exceptions))
+        return self._wait(self._task.gather(*_in_threads(branches), return_exceptions=return_exceptions))
 
     def race(self, *branches: Callable[[], T]) -> T:
         """See ``Task.race``. A thread cannot be cancelled: a loser ends at its next step or wait."""
-        return self._join(self._task.race(*_in_threads(branches)))
+        return self._wait(self._task.race(*_in_threads(branches)))
 
     def quorum(self, k: int, branches: Iterable[Callable[[], T]]) -> list[T]:
         """See ``Task.quorum``."""
-        return self._join(self._task.quorum(k, _in_threads(branches)))
+        return self._wait(self._task.quorum(k, _in_threads(branches)))
 
     def map(
         self,
@@ -135,38 +100,34 @@ class SyncTask(Claimed):
         items = in_order(items, "items")  # a cursor may belong to this thread
         if concurrency is None and not is_handler(function_or_handler):
             concurrency = MAP_THREADS
-        return self._join(
+        return self._wait(
             map_items(
                 self._task,
-                lambda *step: run_branch_in_thread(functools.partial(self.step, *step)),
                 function_or_handler,
                 items,
                 concurrency=concurrency,
                 return_exceptions=return_exceptions,
+                invoke=run_branch_in_thread,
             )
         )
 
     def wait_for_signal(self, name: str, **options: Any) -> ReceivedSignal:
         """See ``Task.wait_for_signal``."""
-        self._record_caught()
-        return self._wait_without_work(self._task.wait_for_signal(name, **options))
+        return self._wait(self._task.wait_for_signal(name, **options))
 
     def wait_for_approval(self, name: str = "approval", **options: Any) -> Decision:
         """See ``Task.wait_for_approval``."""
-        self._record_caught()
-        return ApprovalWait(self._task, name, **options).blocking_decision(self.step, self._wait_without_work)
+        return self._call(lambda thread: ApprovalWait(self._task, name, **options).decision(thread.invoke))
 
     def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
         """See ``Task.sleep``."""
-        self._record_caught()
-        self._wait_without_work(self._task.sleep(duration, name))
+        self._wait(self._task.sleep(duration, name))
 
     def suspend(
         self, condition: ResumeCondition, waitpoints: Any, **options: Any
     ) -> tuple[ResumeSignal, ...]:
         """See ``Task.suspend``."""
-        self._record_caught()
-        return self._wait_without_work(self._task.suspend(condition, waitpoints, **options))
+        return self._wait(self._task.suspend(condition, waitpoints, **options))
 
     def create_waitpoint(self, key: str, **options: Any) -> PublishedWaitpoint:
         """See ``Task.create_waitpoint``."""
@@ -203,7 +164,6 @@ class SyncTask(Claimed):
         self, budget: str | None = None, /, *others: str, **amounts: int
     ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
         """See ``Task.report_usage``."""
-        self._record_caught()
         return self._wait(self._task.report_usage(budget, *others, **amounts))
 
     @overload
@@ -219,7 +179,7 @@ class SyncTask(Claimed):
         **options: Unpack[SubmitOptions],
     ) -> Any:
         """See ``Task.call``."""
-        return self._wait_without_work(self._task.call(handler, input, **options))
+        return self._call(lambda _: self._task.call(handler, input, **options))
 
     @overload
     def submit(
@@ -245,8 +205,8 @@ class SyncTask(Claimed):
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
         """See ``Task.submit``."""
-        submitting = self._task.submit(handler, input, detach=detach, **options)
-        return self._wait(blocking_run(submitting, self._wait_without_work))
+        submit = functools.partial(self._task.submit, handler, input, detach=detach, **options)
+        return self._call(lambda _: blocking_run(submit(), self._wait))
 
     def resume_signals(self) -> tuple[ResumeSignal, ...]:
         """See ``Task.resume_signals``."""
@@ -260,67 +220,24 @@ class SyncTask(Claimed):
         """See ``Task.now``."""
         return self._wait(self._task.now())
 
-    def _record_caught(self) -> None:
-        """Record what this thread has caught, before it goes on to a place. Only it knows its branch."""
-        if caught := self.failed_steps.caught():
-            self._wait(self._go_on_after(caught))
+    def _wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        try:
+            return self._call(lambda _: coroutine)
+        finally:
+            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+                coroutine.close()
 
-    def _begin_step(self) -> None:
-        """See ``Task._go_on``. Most steps need not ask the event loop for it."""
-        self._record_caught()
-        may_be_over = self._leased.gone or self._leased.lease.must_stop or self._run.is_over
-        if (
-            may_be_over
-            or self._run.has_branches
-            or self._pausing
-            or self._guard.has_doubt
-            or current_scopes()
-        ):
-            self._wait_without_work(self._task._go_on())
-
-    def _join(self, group: Coroutine[Any, Any, T]) -> T:
-        self._record_caught()
-        return self._wait_without_work(group)
-
-    def _wait_without_work(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Wait for what may take long, so that other threads of the handler need not stay for this one."""
-        return self._wait(coroutine, idle_thread=threading.get_ident())
-
-    def _wait(self, coroutine: Coroutine[Any, Any, T], idle_thread: int | None = None) -> T:
-        if running_loop() is self._loop:  # in an async function that a step of a plain handler calls
-            coroutine.close()
+    def _call(self, make: Callable[[CallingThread], Awaitable[T]]) -> T:
+        """Have the event loop carry out a call of the async task, and block until it has ended."""
+        if running_loop() is self._run.loop:  # in an async function that a step of a plain handler calls
             raise RuntimeError(
                 "a blocking call would stop the worker here; make this function plain, or the handler async"
             )
-        in_loop = continued(self._for_thread(coroutine, idle_thread))
-        answer = asyncio.run_coroutine_threadsafe(in_loop, self._loop)
         try:
-            return answer.result()
-        except concurrent.futures.CancelledError:
-            if not answer.cancelled():
-                raise
-            raise asyncio.CancelledError from None  # which passes through ``except Exception``
+            return CallingThread(self._run, self._journal.root).call(make)
         finally:
             if self._leased.lease.is_abandoned:
                 freeze_thread()
-
-    async def _for_thread(self, coroutine: Coroutine[Any, Any, T], idle_thread: int | None) -> T:
-        """Carry a thread's call out. It is cancelled with the thread's branch.
-
-        An idle thread and its call change places here in the loop, so there is no moment at which neither
-        counts as work, and the handler could leave without knowing what the thread waits for.
-        """
-        task, scopes = asyncio.current_task(), current_scopes()
-        assert task is not None
-        with ExitStack() as stack:
-            for scope in scopes:
-                scope.tasks.add(task)
-                stack.callback(scope.tasks.discard, task)
-            if idle_thread is not None:
-                stack.enter_context(self._run.in_step(task))
-                self._run.waiting[idle_thread] += 1
-                stack.callback(self._run.waiting.subtract, idle_thread)
-            return await coroutine
 
 
 class SyncReservation:
@@ -335,8 +252,7 @@ class SyncReservation:
         self._reservation.settle(**amounts)
 
     def __enter__(self) -> Self:
-        self._task._record_caught()
-        self._task._wait_without_work(self._reservation._reserve())
+        self._task._wait(self._reservation._reserve())
         self._reservation._at_work.enter_context(self._task._run.in_step(current_caller()))
         return self
 
@@ -353,4 +269,4 @@ def _in_threads(branches: Iterable[Callable[[], T]]) -> list[Coroutine[Any, Any,
                 "a branch of a plain handler is a plain function without arguments, such as "
                 f"lambda: task.step(...), not {type(function).__name__}"
             )
-    return [run_branch_in_thread(function) for function in functions]
+    return [run_branch_in_thread(function, is_beside=True) for function in functions]

@@ -7,29 +7,23 @@ runs again only if it died before it was recorded; code outside steps runs again
 from __future__ import annotations
 
 import functools
-import logging
 from collections.abc import Awaitable, Coroutine
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
-from flowfabric import errors
 from flowfabric.approvals import Approval, ApprovalRequest, Decision
 from flowfabric.codec import Undecodable, decode_result, encode_value, require_type
-from flowfabric.contracts.branches import BranchWait
 from flowfabric.contracts.budgets import (
     UsageAlreadyApplied,
     UsageApplied,
     UsageSoftBreach,
 )
-from flowfabric.contracts.conditions import ByName, ResumeCondition, Single
+from flowfabric.contracts.conditions import ResumeCondition
 from flowfabric.contracts.executions import UpdateProgressArgs
 from flowfabric.contracts.flows import ReadParentResultsArgs
 from flowfabric.contracts.journal import (
-    JournalEntry,
     JournalKind,
-    ReadJournalArgs,
 )
-from flowfabric.contracts.limits import U32_MAX
 from flowfabric.contracts.policy import Backoff, TimeoutBehavior
 from flowfabric.contracts.signals import ObserveSignalsArgs, ResumeSignal
 from flowfabric.contracts.streams import AppendFrameArgs, DurableMode, StreamMode
@@ -37,35 +31,21 @@ from flowfabric.contracts.suspensions import (
     CreatePendingWaitpointArgs,
     FreshWaitpoint,
     ResumePolicy,
-    SuspendExecutionArgs,
     SuspensionReasonCode,
-    UnreadableSignal,
     UsePendingWaitpoint,
 )
-from flowfabric.core.journal_pointer import first_wait_id, journal_pointer
 from flowfabric.links import make_link
-from flowfabric.minting import new_suspension_id, new_waitpoint_id
+from flowfabric.minting import new_waitpoint_id
 from flowfabric.signal_schemas import payload_schema
-from flowfabric.task import children, groups, rollback, usage
+from flowfabric.task import children, groups, rollback, signal_waits, usage
 from flowfabric.task.approvals import ApprovalWait
-from flowfabric.task.failures import Place
+from flowfabric.task.claimed import Claimed
+from flowfabric.task.entries import Place
 from flowfabric.task.notes import write_notes
-from flowfabric.task.ordering import receive_in_order, wake_in_order
-from flowfabric.task.places import Claimed, in_milliseconds
 from flowfabric.task.reservations import Reservation
-from flowfabric.task.retries import run_step, step_options
-from flowfabric.task.signals import (
-    PLACES_OF_ONE_WAIT,
-    PublishedWaitpoint,
-    ReceivedSignal,
-    answer_schema,
-    binding_for,
-    is_of_another_release,
-    prompt_for,
-    received,
-    unreadable_signal,
-)
-from flowfabric.task.waits import Wait
+from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal, answer_schema, prompt_for
+from flowfabric.task.step_options import step_options
+from flowfabric.task.steps import run_step
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -76,8 +56,6 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-log = logging.getLogger("flowfabric.worker")
 
 
 class Task(Claimed):
@@ -120,7 +98,7 @@ class Task(Claimed):
             Exception: whatever the function raises. If the handler goes on after it, later runs raise
                 it again without calling the function.
         """
-        return self._step(self._next_place(name), functools.partial(function, *args, **kwargs))
+        return self._step(self._journal.next_place(name), functools.partial(function, *args, **kwargs))
 
     async def _step(self, place: Place, call: functools.partial[Any]) -> Any:
         """A coroutine of this module, by which an asyncio task that runs it is known to be the handler's."""
@@ -221,12 +199,7 @@ class Task(Claimed):
             return_exceptions: as for ``gather``.
         """
         return await groups.map_items(
-            self,
-            self.step,
-            function_or_handler,
-            items,
-            concurrency=concurrency,
-            return_exceptions=return_exceptions,
+            self, function_or_handler, items, concurrency=concurrency, return_exceptions=return_exceptions
         )
 
     async def wait_for_signal(
@@ -246,8 +219,6 @@ class Task(Claimed):
         The handler stops here and runs again from the top when the signal is there; the journal
         then answers this call at once. While a branch of the handler is at work, it waits here.
 
-        A timeout of ``asyncio`` around it only counts while the handler runs: give it as ``timeout``.
-
         Args:
             name: the signal's name.
             timeout: seconds or a timedelta; None waits for ever.
@@ -265,35 +236,16 @@ class Task(Claimed):
         """
         require_type(payload_type, f"the payload of {name!r}")
         prompt = prompt_for(name, question, choices) if question or choices or schema else None
-        asked_for = answer_schema(payload_type, prompt, schema)
-        full_name, ordinal = self._next_place(name)
-        unreadable: UnreadableSignal | None = None
-        for place in range(ordinal, U32_MAX, PLACES_OF_ONE_WAIT):
-            entry = self._entry(full_name, place, JournalKind.WAIT)
-            if entry is None:
-                await self._go_on()
-                # Every end of a wait is journalled or ends the work, so only a replay gets here twice.
-                is_first = (full_name, place) == (name, 0) and not self._claim.replay_count
-                wait_id = first_wait_id(self.execution_id, name) if is_first else new_suspension_id()
-                binding, key = binding_for(waitpoint, wait_id, f"{name}:{ordinal}", asked_for, prompt)
-                entry = await self._suspend(
-                    (full_name, place),
-                    Single(waitpoint_key=key, matcher=ByName(name=name)),
-                    (binding,),
-                    timeout=timeout,
-                    reason=reason,
-                    instead_of=unreadable,
-                    suspension_id=wait_id,
-                )
-            await receive_in_order(self, entry)
-            try:
-                return received(entry, name, payload_type)
-            except Undecodable as error:
-                if is_of_another_release(entry, asked_for):
-                    self._leased.hold_back(f"the answer to {name!r} does not fit its type any more: {error}")
-                log.warning("the answer to %r is put aside, and the wait goes on: %s", name, error)
-                unreadable = unreadable_signal(entry, error)
-        raise errors.LimitExceeded(signal=name, answers_of_another_type=U32_MAX // PLACES_OF_ONE_WAIT)
+        return await signal_waits.wait_for_signal(
+            self,
+            name,
+            timeout_ms=None if timeout is None else _milliseconds(timeout),
+            payload_type=payload_type,
+            waitpoint=waitpoint,
+            reason=reason,
+            schema=answer_schema(payload_type, prompt, schema),
+            prompt=prompt,
+        )
 
     async def wait_for_approval(
         self,
@@ -351,17 +303,17 @@ class Task(Claimed):
             duration: seconds or a timedelta, counted from the first time this place is reached.
             name: the journal's name for this sleep.
         """
-        place = self._next_place(name, alike=f"{in_milliseconds(duration)} ms")
-        entry = self._entry(*place, JournalKind.SLEEP)
-        now = None
-        if entry is None:
-            await self._go_on()
-            now = await self.now()
-            entry = await self._record_sleep(place, now + in_milliseconds(duration))
-        elif (entry.wake_at or 0) > self._claimed_at and not self._used_once:
-            self._guard.arrive(place)  # no step of this branch can be on record behind a sleep that lasts
-        await self._sleep_until(entry.wake_at or 0, now)
-        await wake_in_order(entry.wake_at or 0)
+        journal, duration_ms = self._journal, _milliseconds(duration)
+        place = journal.next_place(name, alike=f"{duration_ms} ms")
+        async with journal.call(place) as call:
+            entry = journal.find(place, JournalKind.SLEEP)
+            if entry is None:
+                await self._begin(is_wait=True)
+                entry = await journal.record_sleep(place, await journal.now() + duration_ms)
+            else:
+                call.new_place = place  # no step of this branch can be on record behind a sleep that lasts
+            await self._sleep_until(entry.wake_at or 0)
+            call.ended_at(entry.wake_at or 0)
 
     async def suspend(
         self,
@@ -388,21 +340,16 @@ class Task(Claimed):
         Returns:
             The signals that met the condition, in the order of their arrival.
         """
-        place = self._next_place(name)
-        entry = self._entry(*place, JournalKind.WAIT)
-        if entry is None:
-            await self._go_on()
-            entry = await self._suspend(
-                place,
-                condition,
-                waitpoints,
-                timeout=timeout,
-                timeout_behavior=timeout_behavior,
-                resume_policy=resume_policy,
-                reason=reason,
-            )
-        await receive_in_order(self, entry)
-        return entry.signals
+        return await signal_waits.suspend(
+            self,
+            name,
+            condition,
+            waitpoints,
+            timeout_ms=None if timeout is None else _milliseconds(timeout),
+            timeout_behavior=timeout_behavior,
+            resume_policy=resume_policy,
+            reason=reason,
+        )
 
     async def create_waitpoint(
         self, key: str, *, expires_in: timedelta | float = timedelta(days=1), payload_type: Any = Any
@@ -418,27 +365,29 @@ class Task(Claimed):
                 accepted does not expire; without one, waiting for it raises ``SignalTimeout``.
             payload_type: what ``wait_for_signal`` will ask for, so that an early answer is checked, too.
         """
-        name, ordinal = self._next_place(f"waitpoint {key}")
-        entry = self._entry(name, ordinal, JournalKind.STEP)
-        if entry is not None:
-            published: PublishedWaitpoint = self._step_value(entry, PublishedWaitpoint)
-            return published
-        await self._go_on()
-        created = await self._leased.execute(
-            CreatePendingWaitpointArgs(
-                execution_id=self.execution_id,
-                lease_id=self._fence.lease_id,
-                lease_epoch=self._fence.lease_epoch,
-                attempt_id=self._fence.attempt_id,
-                attempt_index=self.attempt,
-                waitpoint_id=new_waitpoint_id(),
-                waitpoint_key=key,
-                expires_in_ms=in_milliseconds(expires_in),
-                payload_schema=payload_schema(payload_type),
-                journal_name=name,
-                journal_ordinal=ordinal,
+        journal = self._journal
+        place = journal.next_place(f"waitpoint {key}")
+        async with journal.call(place) as call:
+            if (entry := journal.find(place, JournalKind.STEP)) is not None:
+                call.ended_at(entry.recorded_at, is_wait=False)
+                published: PublishedWaitpoint = journal.value_of(entry, PublishedWaitpoint)
+                return published
+            await self._begin()
+            created = await self._leased.execute(
+                CreatePendingWaitpointArgs(
+                    execution_id=self.execution_id,
+                    lease_id=self._fence.lease_id,
+                    lease_epoch=self._fence.lease_epoch,
+                    attempt_id=self._fence.attempt_id,
+                    attempt_index=self._claim.attempt_index,
+                    waitpoint_id=new_waitpoint_id(),
+                    waitpoint_key=key,
+                    expires_in_ms=_milliseconds(expires_in),
+                    payload_schema=payload_schema(payload_type),
+                    journal_name=place[0],
+                    journal_ordinal=place[1],
+                )
             )
-        )
         return PublishedWaitpoint(
             waitpoint_id=created.waitpoint_id,
             waitpoint_key=created.waitpoint_key,
@@ -500,7 +449,7 @@ class Task(Claimed):
         data, encoding = _frame_payload(payload)
         frame = AppendFrameArgs(
             execution_id=self.execution_id,
-            attempt_index=self.attempt,
+            attempt_index=self._claim.attempt_index,
             lease_id=self._fence.lease_id,
             lease_epoch=self._fence.lease_epoch,
             attempt_id=self._fence.attempt_id,
@@ -510,7 +459,7 @@ class Task(Claimed):
             correlation_id=correlation_id,
             mode=mode or DurableMode(),
         )
-        async with self._frames.place():
+        async with self._journal.unjournalled("emit"), self._frames.place():
             await self._leased.execute(frame)
 
     async def note(self, /, **notes: Any) -> None:
@@ -527,16 +476,16 @@ class Task(Claimed):
 
     async def progress(self, percent: int | None = None, message: str | None = None) -> None:
         """Say how far the work is. What is None keeps its value."""
-        await self._leased.execute(
-            UpdateProgressArgs(
-                execution_id=self.execution_id,
-                lease_id=self._fence.lease_id,
-                lease_epoch=self._fence.lease_epoch,
-                attempt_id=self._fence.attempt_id,
-                progress_pct=percent,
-                progress_message=message,
-            )
+        update = UpdateProgressArgs(
+            execution_id=self.execution_id,
+            lease_id=self._fence.lease_id,
+            lease_epoch=self._fence.lease_epoch,
+            attempt_id=self._fence.attempt_id,
+            progress_pct=percent,
+            progress_message=message,
         )
+        async with self._journal.unjournalled("progress"):
+            await self._leased.execute(update)
 
     def reserve(self, budget: str | None = None, /, **amounts: int) -> Reservation:
         """Hold amounts while a paid call runs: ``async with task.reserve(tokens=4_000) as spent``.
@@ -654,10 +603,11 @@ class Task(Claimed):
 
     async def resume_signals(self) -> tuple[ResumeSignal, ...]:
         """The signals that resumed this attempt; empty if it was not resumed by signals."""
-        observed = await self._leased.execute(
-            ObserveSignalsArgs(execution_id=self.execution_id, fence=self._fence, attempt_index=self.attempt)
-        )
-        return observed.signals
+        self._note_run_state()
+        attempt = self._claim.attempt_index
+        observe = ObserveSignalsArgs(execution_id=self.execution_id, fence=self._fence, attempt_index=attempt)
+        async with self._journal.unjournalled("signals"):
+            return (await self._leased.execute(observe)).signals
 
     async def inputs(self, expected: Any = Any) -> dict[str, Any]:
         """What the executions that this one depends on hand down to it.
@@ -669,9 +619,13 @@ class Task(Claimed):
             The results of the upstreams that have succeeded, by the ``data_passing_ref`` of the
             edge. An edge without one hands nothing down.
         """
-        handed = await self._leased.execute(ReadParentResultsArgs(execution_id=self.execution_id))
+        async with self._journal.unjournalled("inputs") as call:
+            handed = (
+                await self._leased.execute(ReadParentResultsArgs(execution_id=self.execution_id))
+            ).results
+            names = call.remembered([found.name for found in handed])  # after a quorum, more may succeed
         results: dict[str, Any] = {}
-        for found in handed.results:
+        for found in (one for one in handed if one.name in names):
             try:
                 data = found.result
                 results[found.name] = (
@@ -682,52 +636,15 @@ class Task(Claimed):
         return results
 
     async def now(self) -> int:
-        """The store's clock, in milliseconds."""
-        return await self._leased.now()
+        """The store's clock, in milliseconds. Outside of steps, later runs get the same reading here."""
+        async with self._journal.unjournalled("now") as call:
+            now: int = call.remembered(await self._journal.now())
+            return now
 
-    async def _suspend(
-        self,
-        place: Place,
-        condition: ResumeCondition,
-        waitpoints: tuple[FreshWaitpoint | UsePendingWaitpoint, ...],
-        *,
-        timeout: timedelta | float | None,
-        reason: SuspensionReasonCode,
-        timeout_behavior: TimeoutBehavior = TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL,
-        resume_policy: ResumePolicy | None = None,
-        instead_of: UnreadableSignal | None = None,
-        suspension_id: str = "",
-    ) -> JournalEntry:
-        """Suspend and leave the handler; return only if the wait is over before that."""
-        name, ordinal = place
-        goes_on = timeout_behavior is TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL
-        if self._run.has_branches and goes_on and resume_policy is None:
-            wait = BranchWait(
-                name=name,
-                ordinal=ordinal,
-                waitpoints=tuple(self._lasting(place, waitpoint) for waitpoint in waitpoints),
-                resume_condition=condition,
-                timeout_at=await self._deadline((name, ordinal % PLACES_OF_ONE_WAIT), timeout),
-                instead_of=instead_of,
-            )
-            entry: JournalEntry = await self._waits.until_over(Wait(signals=wait, reason=reason))
-            return entry
-        await self._leave_with(
-            SuspendExecutionArgs(
-                **self._leased_work,
-                suspension_id=suspension_id or new_suspension_id(),
-                waitpoints=waitpoints,
-                resume_condition=condition,
-                resume_policy=resume_policy or ResumePolicy(),
-                reason_code=reason,
-                timeout_at=None if timeout is None else await self.now() + in_milliseconds(timeout),
-                timeout_behavior=timeout_behavior,
-                continuation_metadata_pointer=journal_pointer(JournalKind.WAIT, ordinal, name),
-                instead_of=instead_of,
-            )
-        )
-        page = await self._leased.execute(ReadJournalArgs(execution_id=self.execution_id))
-        return next(entry for entry in page.entries if (entry.name, entry.ordinal) == place)
+
+def _milliseconds(duration: timedelta | float) -> int:
+    """A duration in milliseconds; numbers are seconds."""
+    return round((duration.total_seconds() if isinstance(duration, timedelta) else duration) * 1_000)
 
 
 def _frame_payload(payload: Any) -> tuple[bytes, str]:

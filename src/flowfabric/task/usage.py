@@ -17,26 +17,31 @@ from flowfabric.contracts.budgets import (
 )
 from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.spending import OverLimit, RecordCostArgs
-from flowfabric.task.places import Claimed
+from flowfabric.task.claimed import Claimed
 from flowfabric.task.reservations import current_step, exceeded
-from flowfabric.task.retries import run_step
-from flowfabric.task.steps import NO_OPTIONS
+from flowfabric.task.step_options import NO_OPTIONS
+from flowfabric.task.steps import run_step
 
 
 async def report_usage(
     task: Claimed, budgets: tuple[str, ...], amounts: dict[str, int]
 ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
     """See ``Task.report_usage``."""
-    place = task._next_place(f"usage {' '.join(budgets)}", alike=str(sorted(amounts.items())))
+    journal = task._journal
+    place = journal.next_place(f"usage {' '.join(budgets)}", alike=str(sorted(amounts.items())))
     if is_inside_step():
-        await task._go_on()
-        return await _report_spent(task, budgets, amounts, place, is_again=True)
+        async with journal.unjournalled("usage"):
+            await task._begin()
+            return await _report_spent(task, budgets, amounts, place, is_again=True)
     counted: UsageApplied | UsageSoftBreach | UsageAlreadyApplied = await run_step(
         task._with(NO_OPTIONS),
         place,
         functools.partial(_report_spent, task, budgets, amounts, place, is_again=False),
+        call=journal.call(place, is_optional=True),
     )
-    await task._go_on()
+    if task._pausing:
+        async with journal.unjournalled("pause"):
+            await task._begin()
     return counted
 
 
@@ -117,7 +122,8 @@ async def _pause_behind_step(task: Claimed, breach: UsageHardBreach) -> UsageSof
     branch = current_branch()
     step = branch.path if branch is not None and branch.is_in_step else ""
     if not step or step in task._pausing:
-        await task._give_back(0)
+        async with task._journal.unjournalled("pause"):
+            await task._give_back()
     task._pausing.add(step)
     return UsageSoftBreach(
         dimension=breach.dimension, current_usage=breach.current_usage, soft_limit=breach.hard_limit

@@ -1,7 +1,9 @@
-"""Noticing code that does not fit its journal: something new would begin before a recorded step is reached.
+"""Noticing code that does not fit its journal.
 
-That is what a renamed, removed or moved step looks like, and going on could repeat its effect. Each branch is
-judged by itself. What steps do inside is not judged, since it may differ from one try to the next.
+- Something new would begin before a recorded step is reached. That is what a renamed, removed or moved step
+  looks like, and going on could repeat its effect. Each branch is judged by itself. The inside of a step is
+  not judged, since it may differ from one try to the next.
+- A recorded result has answered a call with other arguments, and its own arguments appear at another place.
 """
 
 from __future__ import annotations
@@ -11,134 +13,249 @@ import logging
 import re
 import time
 from collections import defaultdict, deque
-from contextvars import ContextVar
+from contextlib import suppress
+from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.branching.branches import current_branch
+from flowfabric.branching.awaits import State
+from flowfabric.branching.branches import Member
+from flowfabric.codec import Undecodable
 from flowfabric.contracts.journal import JournalKind
-from flowfabric.task.failures import BEGUN_ANEW, FAILED, NOT_REMEMBERED
+from flowfabric.core.order import is_order_entry
+from flowfabric.task.entries import BEGUN_ANEW, FAILED, WAITS_AGAIN
+from flowfabric.task.signals import PLACES_OF_ONE_WAIT
+from flowfabric.task.step_values import step_value
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
-    from flowfabric.branching.handler_run import HandlerRun
+    from flowfabric.branching.branches import Branch
+    from flowfabric.branching.gate import Gate
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.leased import LeasedEngine
-    from flowfabric.task.failures import Place
+    from flowfabric.task.entries import Entries, Place
 
 log = logging.getLogger("flowfabric.worker")
 
 CATCH_UP_S: Final = 30.0
 """How long a step that runs as an asyncio task waits for the code that started it to reach its own steps."""
 LOOK_S: Final = 0.01
+UNREACHED_SHOWN: Final = 10
+
+NOT_REMEMBERED: Final = " not remembered"
+"""Follows a place in the note of format 2 that a caught failure could not be stored."""
 
 _NAME: Final = re.compile(r"(?P<path>(?:.*(?:\[\d+\]|/\d+) > )?)(?P<own>.*)")
 _MEMBER_PATH: Final = re.compile(r"(.*)\[(\d+)\]/\d+ > ")
+_TASK_PATH: Final = re.compile(r"(?:.* > )?[^ \]]+/\d+ > ")
+"""The path of an asyncio task, which is named after its function."""
 _PLACE_END: Final = re.compile(r"\[(\d+)\](?: |/\d+ > )")
 """Ends the place in the name of an entry that is about that place, or lies inside of it."""
 _NO_STEP: Final = re.compile(r"note '.*|[0-9a-f]{64}|.*\[\d+\] [a-z ]+")
 """Notes, names that are digests and show no branch, and entries about another place."""
+_INSIDE_A_CALL: Final = re.compile(r"\[\d+\] > |(?:^| > )map\[\d+\]/")
+_ABOUT_A_PLACE: Final = re.compile(r"\[\d+\] |^[0-9a-f]{64}$")
 _MAY_BE_ADDED: Final = ("note '", "usage ", "on_rollback ")
-
-_new_place: ContextVar[Place | None] = ContextVar("flowfabric_new_place", default=None)
 
 
 class JournalGuard:
     """Compares what one run of a handler asks for with what earlier runs have recorded.
 
     Args:
-        journal: the entries when the run began.
+        journal: holds the execution back.
+        entries: those of earlier runs.
         ordinals: how often the run has used each name so far.
-        is_strict: whether a mismatch holds the execution back. Otherwise it is logged once.
+        version: that of the handler. With one, a mismatch holds the execution back; otherwise it is logged.
+
+    Attributes:
+        has_records: whether there is anything to compare.
+        has_read_run_state: whether the handler has read something that differs from run to run by its nature,
+            such as ``task.attempt``.
     """
 
     def __init__(
-        self, journal: tuple[JournalEntry, ...], ordinals: Mapping[str, int], *, is_strict: bool
+        self,
+        journal: Entries,
+        entries: Sequence[JournalEntry],
+        ordinals: Mapping[str, int],
+        *,
+        version: int | None,
     ) -> None:
-        self._is_strict = is_strict
+        self.has_records = bool(entries)
+        self.has_read_run_state = False
+        self._leased = journal.leased
+        self._entries = entries
         self._ordinals = ordinals
-        self._begun: set[Place] = set()
-        """Places that earlier runs have reached without finishing them."""
-        self._recorded: dict[str, deque[Place]] = defaultdict(deque)
-        """By the path of their branch, from the first that this run may not have asked for."""
-        detours = _detours(journal) if journal else ()
-        for entry in journal:
-            self._begun.update(
-                (entry.name[: end.start()], int(end[1])) for end in _PLACE_END.finditer(entry.name)
+        self._version = version
+        self._given_away: dict[int, Place] = {}
+        """The fingerprints of entries that have answered calls with other ones."""
+
+    def may_diverge(self) -> bool:
+        """Whether unchanged code may take another way than earlier runs took."""
+        return self.has_read_run_state and (self._version or 1) == self._leased.lease.claim.version
+
+    def compare(self, place: Place, recorded: int, asked: int) -> None:
+        """Compare a call's fingerprint with that of its entry, which is 0 if there is none.
+
+        Other arguments alone prove nothing: they may be times, ids or a new prompt.
+
+        Raises:
+            HeldBackInterrupt: results have reached the wrong calls.
+        """
+        if recorded == asked:
+            return
+        if (other := self._given_away.get(asked, place)) != place:
+            self._leased.hold_back(
+                f"{_shown(place)} has the arguments that {_shown(other)} was recorded with, and that one "
+                "has other arguments now. Make the calls in the same order in every run: sort a set, and "
+                "take the items from the input or from a step"
             )
-            if entry.kind is not JournalKind.STEP or _NO_STEP.fullmatch(_split(entry.name)[1]):
-                continue
-            if not any(start <= entry.recorded_at <= end for start, end in detours):
-                for path, place in _with_groups((entry.name, entry.ordinal)):
-                    self._recorded[path].append(place)
+        if recorded:
+            self._given_away[recorded] = place
 
-    @property
-    def has_doubt(self) -> bool:
-        """Whether the calling code has to pass ``verify`` before it goes on."""
-        return bool(self._recorded) and _new_place.get() is not None
-
-    def arrive(self, place: Place | None) -> None:
-        """Note the place that the calling code has not found in the journal; None when it moves on."""
-        if self._recorded:
-            branch = current_branch()
-            is_judged = branch is not None and branch.is_calling and not branch.is_in_step
-            _new_place.set(place if place and is_judged and self._passed_over(place) else None)
-
-    async def verify(self, run: HandlerRun, leased: LeasedEngine) -> None:
-        """Let the new place begin unless a recorded step was passed over.
+    async def verify(self, place: Place, branch: Branch) -> None:
+        """Let a new place begin unless a recorded step was passed over.
 
         Raises:
             HeldBackInterrupt: one was, and the handler has a version.
         """
-        place, branch = _new_place.get(), current_branch()
-        assert place is not None
-        _new_place.set(None)
-        if run.has_branches:  # calls that run as asyncio tasks ask for their places a little later
-            await run.settle()
-        starter = None if branch is None else branch.begun_by
-        if branch is not None and starter is not None and starter.path == branch.path:
-            until = time.monotonic() + CATCH_UP_S
-            while self._passed_over(place) and run.is_at_work(starter.caller) and time.monotonic() < until:
-                if not self._is_strict:
-                    return
-                await asyncio.sleep(LOOK_S)
-        passed = self._passed_over(place)
-        if passed is None:
+        if _split(place[0])[1].startswith(_MAY_BE_ADDED) or self.may_diverge():
+            return
+        if self._version and any(isinstance(one, Member) and one.has_won for one in branch.scopes):
+            self._leased.hold_back(f"{_shown(place)} would begin in a branch that has already won its race")
+        gate = branch.gate
+        assert gate is not None
+        if self._passed_over(place, gate) is None:
+            return
+        # Without a stored order, calls that run as asyncio tasks may ask for their places a little later.
+        run, starter, until = branch.run, branch.begun_by, time.monotonic() + CATCH_UP_S
+        await asyncio.sleep(0)
+        await run.settle()
+        caller = starter.caller if starter is not None and starter.path == branch.path else None
+        while isinstance(caller, asyncio.Task) and run.state_of(caller) is not State.IDLE:
+            if not self._version:
+                return
+            if self._passed_over(place, gate) is None or time.monotonic() > until:
+                break
+            await asyncio.sleep(LOOK_S)
+        if (passed := self._passed_over(place, gate)) is None:
             return
         reason = f"{_shown(place)} would run, but {_shown(passed)} was recorded and was not asked for"
-        if self._is_strict:
-            leased.hold_back(reason)
-        self._recorded.clear()
-        log.warning(
-            "%s: %s. It runs; a handler with version= would be held back",
-            leased.lease.claim.execution_id,
-            reason,
+        if self._version:
+            self._leased.hold_back(reason)
+        self.has_records = False
+        execution_id = self._leased.lease.claim.execution_id
+        log.warning("%s: %s. It runs; a handler with version= would be held back", execution_id, reason)
+
+    def require_compensations(self, missing: Sequence[Place]) -> None:
+        """Hold a rollback back if code with a version has not registered compensations that are on record."""
+        if self._version and missing and not self.may_diverge():
+            detours = _detours(self._entries)
+            for entry in self._entries:
+                place = entry.name, entry.ordinal
+                if place in missing and not any(start <= entry.recorded_at <= end for start, end in detours):
+                    self._leased.hold_back(
+                        f"the rollback needs {_shown(place)}, which this code does not reach"
+                    )
+
+    def has_unasked_since(self, instant: int) -> bool:
+        """Whether an earlier run has recorded a call since an instant that this run has yet to make."""
+        return any(
+            entry.recorded_at >= instant
+            and entry.ordinal % PLACES_OF_ONE_WAIT >= self._ordinals.get(entry.name, 0)
+            for entry in self._entries
+            if not (is_order_entry(entry.name) or _ABOUT_A_PLACE.search(entry.name))
         )
 
-    def _passed_over(self, new: Place) -> Place | None:
+    def unreached_steps(self) -> str:
+        """The recorded steps that this run has not asked for, in words; empty if there are none."""
+        if not self.has_records:  # there are none, or a warning has named them
+            return ""
+        places = [
+            (entry.name, entry.ordinal)
+            for entry in self._entries
+            if entry.ordinal >= self._ordinals.get(entry.name, 0) and _is_step(entry)
+            if not (_INSIDE_A_CALL.search(entry.name) or _split(entry.name)[1].startswith(_MAY_BE_ADDED))
+        ]
+        more = f" and {len(places) - UNREACHED_SHOWN} more" if len(places) > UNREACHED_SHOWN else ""
+        return ", ".join(map(_shown, places[:UNREACHED_SHOWN])) + more
+
+    def _passed_over(self, new: Place, gate: Gate) -> Place | None:
         """The first recorded step beside a new place, or beside its new group, that was not asked for."""
-        if _split(new[0])[1].startswith(_MAY_BE_ADDED):
-            return None
+        path = ""
         for path, place in _with_groups(new):
             if place in self._begun:
-                break
-            recorded = self._recorded.get(path)
-            while recorded and recorded[0][1] < self._ordinals.get(recorded[0][0], 0):
-                recorded.popleft()
-            if recorded:
-                return recorded[0]
-        return None
+                return None
+            if (passed := self._first_unasked(path)) is not None:
+                return passed
+        return self._renamed_from(path, gate)
+
+    def _renamed_from(self, path: str, gate: Gate) -> Place | None:
+        """A step of an asyncio task that this run has not begun, if the task at a path has recorded nothing.
+
+        Tasks are named after their functions, so this is what a renamed function looks like.
+        """
+        if not _TASK_PATH.fullmatch(path) or path in self._paths:
+            return None
+        self._unbegun = [other for other in self._unbegun if not gate.has_line(other)]
+        other = next((other for other in self._unbegun if _parent_of(other) == _parent_of(path)), None)
+        return None if other is None else self._first_unasked(other)
+
+    def _first_unasked(self, path: str) -> Place | None:
+        recorded = self._recorded.get(path)
+        while recorded and recorded[0][1] < self._ordinals.get(recorded[0][0], 0):
+            recorded.popleft()
+        return recorded[0] if recorded else None
+
+    @cached_property
+    def _begun(self) -> set[Place]:
+        """Places that earlier runs have reached without finishing them."""
+        return {
+            (entry.name[: end.start()], int(end[1]))
+            for entry in self._entries
+            for end in _PLACE_END.finditer(entry.name)
+        }
+
+    @cached_property
+    def _paths(self) -> set[str]:
+        """The paths below which earlier runs have recorded anything."""
+        return {entry.name[: end.end()] for entry in self._entries for end in re.finditer(" > ", entry.name)}
+
+    @cached_property
+    def _unbegun(self) -> list[str]:
+        """The paths of the asyncio tasks with recorded steps that this run may not have begun."""
+        return [path for path in self._recorded if _TASK_PATH.fullmatch(path)]
+
+    @cached_property
+    def _recorded(self) -> dict[str, deque[Place]]:
+        """The steps by the path of their branch, from the first that this run may not have asked for."""
+        recorded: dict[str, deque[Place]] = defaultdict(deque)
+        detours = _detours(self._entries)
+        for entry in self._entries:
+            if _is_step(entry) and not any(start <= entry.recorded_at <= end for start, end in detours):
+                for path, place in _with_groups((entry.name, entry.ordinal)):
+                    recorded[path].append(place)
+        return recorded
 
 
-def _detours(journal: tuple[JournalEntry, ...]) -> list[tuple[int, float]]:
+def _is_step(entry: JournalEntry) -> bool:
+    is_other = entry.kind is not JournalKind.STEP or is_order_entry(entry.name)
+    return not (is_other or _NO_STEP.fullmatch(_split(entry.name)[1]))
+
+
+def _detours(entries: Sequence[JournalEntry]) -> list[tuple[int, float]]:
     """From when to when the handler reacted to a failure that later runs need not meet again."""
-    at = {(entry.name, entry.ordinal): entry.recorded_at for entry in journal}
+    at = {(entry.name, entry.ordinal): entry.recorded_at for entry in entries}
     spans: list[tuple[int, float]] = []
-    for (name, ordinal), recorded_at in at.items():
-        if name.endswith(BEGUN_ANEW):
-            spans.append((at.get((name.removesuffix(BEGUN_ANEW) + FAILED, ordinal), 0), recorded_at))
-        elif name.endswith(NOT_REMEMBERED):
-            spans.append((recorded_at, float("inf")))
+    for entry in entries:
+        if entry.name.endswith((BEGUN_ANEW, WAITS_AGAIN)):
+            since = None
+            with suppress(Undecodable):
+                since = step_value(entry, int | None)
+            if since is None:
+                since = at.get((entry.name.removesuffix(BEGUN_ANEW) + FAILED, entry.ordinal), 0)
+            spans.append((since, entry.recorded_at))
+        elif entry.name.endswith(NOT_REMEMBERED):
+            spans.append((entry.recorded_at, float("inf")))
     return spans
 
 
@@ -147,6 +264,10 @@ def _with_groups(place: Place) -> list[tuple[str, Place]]:
     path = _split(place[0])[0]
     group = _MEMBER_PATH.fullmatch(path)
     return [(path, place), *(_with_groups((group[1], int(group[2]))) if group else ())]
+
+
+def _parent_of(path: str) -> str:
+    return path.removesuffix(" > ").rpartition(" > ")[0]
 
 
 def _split(name: str) -> tuple[str, str]:

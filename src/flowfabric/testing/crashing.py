@@ -16,6 +16,7 @@ from contextvars import Context, ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.branching.branches import CoroutineWrapper
+from flowfabric.branching.hooks import new_task
 
 if TYPE_CHECKING:
     from flowfabric.contracts.workers import RegisterWorkerArgs
@@ -79,7 +80,7 @@ def freezable_tasks() -> Iterator[None]:
             coroutine = _Freezable(coroutine)
             if options.get("context") is None:
                 options["context"] = copy_context()
-        task = before(loop, coroutine, **options) if before else asyncio.Task(coroutine, loop=loop, **options)
+        task = before(loop, coroutine, **options) if before else new_task(coroutine, loop=loop, **options)
         if worker is not None:
             worker.tasks[task] = options["context"]
             task.add_done_callback(lambda _: worker.tasks.pop(task, None))
@@ -99,7 +100,7 @@ class _Freezable(CoroutineWrapper):
         worker = current_worker.get()
         if worker is not None and worker.is_dead:
             # Python closes a coroutine with its last reference, at the latest when the interpreter ends.
-            ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._coroutine))
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.wrapped))
             raise asyncio.CancelledError
         if worker is not None:
             worker.was_resumed = True

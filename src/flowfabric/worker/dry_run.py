@@ -10,8 +10,9 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
+from flowfabric.branching.awaits import Join
 from flowfabric.branching.branches import current_branch
-from flowfabric.branching.handler_run import HandlerRun, Join
+from flowfabric.branching.handler_run import HandlerRun
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
@@ -65,7 +66,9 @@ async def dry_run(
         return Finding(
             f"it began with version {claim.version}, and this is {handler.version or 1}", held_back=True
         )
-    journal = await engine.execute(ReadJournalArgs(execution_id=execution_id), namespace=namespace)
+    journal = await engine.execute(
+        ReadJournalArgs(execution_id=execution_id, with_order=True), namespace=namespace
+    )
     try:
         handler.decode_input(claim.input_payload, claim.payload_encoding, has_begun=bool(journal.entries))
     except Undecodable as error:
@@ -82,6 +85,7 @@ async def dry_run(
         instance_id="check",
         release="",
     )
+    await runner.start()
     running = asyncio.create_task(runner.run(lease, Slots(1, lambda: None).take()))
     try:
         until = time.monotonic() + PATIENCE_S

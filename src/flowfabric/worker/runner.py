@@ -9,11 +9,14 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import zlib
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 from flowfabric import errors
+from flowfabric.branching import hooks
 from flowfabric.branching.branches import BranchingRun, own_branch
+from flowfabric.branching.handler_run import STEPS_S
 from flowfabric.branching.threads import HandlerThread, run_in_thread
 from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_value, require_size
 from flowfabric.contracts.executions import (
@@ -26,7 +29,7 @@ from flowfabric.contracts.executions import (
     TerminalFailed,
 )
 from flowfabric.contracts.forks import FORKED_FROM_TAG
-from flowfabric.contracts.journal import JournalEntry, ReadJournalArgs
+from flowfabric.contracts.journal import JOURNAL_FORMAT, JournalEntry, ReadJournalArgs
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.rules.transitions import SUSPECT_LOSSES
@@ -36,9 +39,11 @@ from flowfabric.observability.logs import bind
 from flowfabric.outages import execute_patiently
 from flowfabric.submissions import Submissions
 from flowfabric.task import SyncTask, Task
+from flowfabric.task.backoff import timed_retry, wait_ms_of
+from flowfabric.task.journal import Journal
 from flowfabric.task.processes import ProcessPool
-from flowfabric.task.retries import call_in_process, timed_retry, wait_ms_of
 from flowfabric.task.rollback import roll_back
+from flowfabric.task.steps import call_in_process
 from flowfabric.worker.failures import (
     category_of,
     describe,
@@ -100,6 +105,8 @@ class Runner:
         """Where it works, once that is known: on Python 3.11 finding out takes a system call."""
         self.processes = ProcessPool(processes)
         self.providers = Providers({} if dependency_overrides is None else dependency_overrides)
+        self._hooks: hooks.LoopHooks | None = None
+        self._broken_hooks: tuple[str, ...] = ()
         self._engine = engine
         self._handlers = handlers
         self._namespace = namespace
@@ -109,9 +116,28 @@ class Runner:
         self._tracing = tracing
         self._submissions = Submissions(handlers, namespace, dict if tracing is None else tracing.carried)
 
-    async def close(self) -> None:
-        """End the processes, and close what all handlers have shared."""
+    async def start(self) -> None:
+        """Install the hooks into asyncio, and check that they work."""
+        self.loop = asyncio.get_running_loop()
+        self._hooks = hooks.install(self.loop)
+        self._broken_hooks = await hooks.verify()
+        if self._broken_hooks:
+            log.warning(
+                "these hooks into asyncio do not work with this Python or event loop: %s. "
+                "Handlers that run calls concurrently or set asyncio timeouts are held back",
+                ", ".join(self._broken_hooks),
+            )
+
+    def stop(self) -> None:
+        """End the processes, and remove the hooks."""
         self.processes.close()
+        if self._hooks is not None and self.loop is not None:
+            self._hooks = None
+            hooks.uninstall(self.loop)
+
+    async def close(self) -> None:
+        """Stop, and close what all handlers have shared."""
+        self.stop()
         await self.providers.close()
 
     def run(self, lease: HeldLease, slot: Slot) -> Coroutine[Any, Any, object]:
@@ -186,7 +212,10 @@ class Runner:
             leased.hold_back(f"no handler for kind {claim.execution_kind!r}; there are: {known}")
         journal = claim.journal or ()
         if claim.journal is None and (claim.resumed or claim.attempt_index or FORKED_FROM_TAG in claim.tags):
-            journal = (await leased.execute(ReadJournalArgs(execution_id=claim.execution_id))).entries
+            read = ReadJournalArgs(execution_id=claim.execution_id, with_order=True)
+            journal = (await leased.execute(read)).entries
+        if self._hooks is not None:
+            self._hooks.keep_factory()
         try:
             arguments = handler.decode_input(
                 claim.input_payload, claim.payload_encoding, has_begun=bool(journal)
@@ -210,53 +239,56 @@ class Runner:
                         value = await self._call_with(leased, slot, journal, arguments, provided)
                     finally:
                         lease.over = leased.gone  # a lease that was given up must not cut the closing short
-        return _completed(claim, value, handler.result_type)
+        return _completed(claim, value, handler.result_type, leased.unreached_steps)
 
     async def _call_with(
         self,
         leased: LeasedEngine,
         slot: Slot,
-        journal: tuple[JournalEntry, ...],
+        entries: tuple[JournalEntry, ...],
         arguments: list[Any],
         provided: Mapping[str, Any],
     ) -> Any:
-        claim = leased.lease.claim
+        lease, claim = leased.lease, leased.lease.claim
         handler = self._handlers[claim.execution_kind]
         with BranchingRun(slot, asyncio.current_task(self.loop)) as run:
             if not (handler.takes_task or handler.process or claim.rollback):
                 return await _invoke(handler, arguments, provided, claim)
-            task = Task(
+            run.package = str(getattr(handler.function, "__module__", "")).partition(".")[0]
+            run.salt = zlib.crc32(claim.execution_id.encode()) & 0xFFF
+            run.has_old_names = claim.journal_format < JOURNAL_FORMAT
+            journal = Journal(
                 leased,
-                claim,
-                journal,
+                entries,
                 run,
-                self._submissions,
-                is_versioned=bool(handler.version),
-                processes=self.processes,
+                release=self._release,
+                version=handler.version,
+                broken_hooks=self._broken_hooks,
             )
+            task = Task(journal, self._submissions, self.processes)
             if handler.takes_task:
-                arguments.insert(0, task if handler.is_async else SyncTask(task, run.loop))
-            stop_s = claim.lease_ttl_ms / 1_000  # a rollback must not overtake a step that still runs
+                arguments.insert(0, task if handler.is_async else SyncTask(task))
             try:
                 if claim.rollback is not None:
-                    return await roll_back(
-                        task, handler.bound(arguments, provided), is_async=handler.is_async
-                    )
+                    await roll_back(task, handler.bound(arguments, provided), is_async=handler.is_async)
+                    return None
                 if handler.process:
                     value = await call_in_process(task, (handler.kind, 0), handler.bound(arguments, provided))
                 else:
                     value = await _invoke(handler, arguments, provided, claim)
-            except Interrupt:
-                if leased.lease.has_compensations and leased.lease.must_stop:
-                    await run.end(stop_s=stop_s)
-                raise
             except BaseException as error:
-                leased.failure_step = printable_name(task.failed_steps.step_of(error) or "")
-                await run.end(stop_s=stop_s if leased.lease.has_compensations else 0.0)
-                await task.failed_steps.end_attempt(error)
+                if isinstance(error, Interrupt) and not (lease.has_compensations and lease.must_stop):
+                    raise
+                # A rollback must not overtake a step that still runs. A stopped lease is not renewed.
+                is_stopped = lease.must_stop or lease.is_stopped
+                threads_s = claim.lease_ttl_ms / 1_000 if is_stopped else STEPS_S
+                await run.end(threads_s=threads_s if lease.has_compensations else 0.0)
+                if not isinstance(error, Interrupt):
+                    leased.failure_step = printable_name(journal.step_of(error))
+                    await journal.end_attempt(journal.root_log, error)
                 raise
-            if run.moves:  # or else no step was called
-                await task.failed_steps.end_run()
+            await journal.end_run()
+            leased.unreached_steps = printable(journal.guard.unreached_steps())
             return value
 
     async def _unfinished(
@@ -344,7 +376,7 @@ def _warn_of_swallowed_interrupt(
         )
 
 
-def _completed(claim: ClaimedWork, result: Any, expected: Any) -> CompleteExecutionArgs:
+def _completed(claim: ClaimedWork, result: Any, expected: Any, unreached_steps: str) -> CompleteExecutionArgs:
     """The work is done, so its result is kept as long as it has a form, whatever its type was to be."""
     data: bytes | None = None
     encoding: str | None = None
@@ -357,12 +389,20 @@ def _completed(claim: ClaimedWork, result: Any, expected: Any) -> CompleteExecut
                 "who reads the result of %s by its annotation gets another one: %s", claim.execution_id, error
             )
     require_size(data or b"", RESULT_BYTES_MAX, "the result")
+    if unreached_steps:
+        log.warning(
+            "%s completes without having reached these recorded steps: %s. Their effects stand; "
+            "to undo something only when the execution fails for good, use task.on_rollback",
+            claim.execution_id,
+            unreached_steps,
+        )
     return CompleteExecutionArgs(
         execution_id=claim.execution_id,
         fence=claim.fence,
         attempt_index=claim.attempt_index,
         result_payload=data,
         result_encoding=encoding,
+        unreached_steps=unreached_steps,
         source=LEASE_HOLDER,
     )
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from contextlib import contextmanager
+from contextvars import Context
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 
 LENT_MAX: Final = 10_000
 """How many handlers may wait for others in one worker. Each keeps its lease, and takes some memory."""
+LINGER_S: Final = 300.0
+"""How long a thread that cannot be stopped keeps the slot of its handler. One that hangs must not keep it."""
 
 
 class Slots:
@@ -29,10 +32,11 @@ class Slots:
     Attributes:
         taken: how many handlers are at work.
         lent: how many wait for other executions.
+        lingering: how many of those that are taken belong to threads whose handlers have ended.
     """
 
     def __init__(self, size: int, changed: Callable[[], None]) -> None:
-        self.lent = 0
+        self.lent = self.lingering = 0
         self._size = size
         self._changed = changed
         self.taken = 0
@@ -97,6 +101,8 @@ class Slot:
         self._is_held = True
         self._is_over = False
         self._taking_back: asyncio.Lock | None = None
+        self._threads: set[object] | None = None
+        self._lingering: asyncio.TimerHandle | None = None
 
     def lend(self) -> None:
         """Let other handlers have it until it is taken back.
@@ -123,12 +129,32 @@ class Slot:
                 self._is_held = True
                 self._slots.lent -= 1
 
+    def keep_for(self, threads: set[object]) -> None:
+        """Stay taken after the handler's end, for as long as this set of its threads is not empty."""
+        self._threads = threads
+
+    def thread_ended(self) -> None:
+        """A thread has left that set."""
+        if not self._threads:
+            self._stop_lingering()
+
     def leave(self) -> None:
         """The handler has ended."""
         if self._is_over:
             return
         self._is_over = True
-        if self._is_held:
-            self._slots.give()
-        else:
+        if not self._is_held:
             self._slots.lent -= 1
+        elif self._threads:
+            self._slots.lingering += 1
+            loop = asyncio.get_running_loop()
+            self._lingering = loop.call_later(LINGER_S, self._stop_lingering, context=Context())
+        else:
+            self._slots.give()
+
+    def _stop_lingering(self) -> None:
+        if self._lingering is not None:
+            self._lingering.cancel()
+            self._lingering = None
+            self._slots.lingering -= 1
+            self._slots.give()

@@ -183,12 +183,12 @@ class Worker:
     @property
     def is_busy(self) -> bool:
         """Whether a handler is at work, and not only waits for other executions."""
-        return self._slots.taken > 0
+        return self._slots.taken > self._slots.lingering
 
     def abandon(self) -> None:
         """End what would end with the process, and tell nobody. For a simulation, which freezes the rest."""
         self._watchdog.stop()
-        self._runner.processes.close()
+        self._runner.stop()
         for lease in self.leases:
             lease.is_abandoned = True
             self._heartbeat.let_go(lease)
@@ -200,7 +200,7 @@ class Worker:
 
     async def run(self) -> None:
         """Work until ``stop`` is called, then drain. Cancelling it gives everything back at once."""
-        self._loop = self._runner.loop = asyncio.get_running_loop()
+        self._loop = asyncio.get_running_loop()
         self._runner.providers.context = copy_context()
         topics = [claimable_topic(self._namespace, lane) for lane in self.options.lanes]
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
@@ -210,6 +210,7 @@ class Worker:
         # Of any kind, since handlers may be added while it waits.
         serves = QueueMatcher(self._namespace, self.options.lanes, self.options.capabilities).may_serve
         try:
+            await self._runner.start()
             with self._engine.notifier.subscribe(*topics, worker=self.instance_id, serves=serves) as changes:
                 self._wake = changes.event
                 while not self._stopping.is_set():

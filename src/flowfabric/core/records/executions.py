@@ -316,6 +316,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """Set once its removal has begun. From then on it does not exist for anybody."""
     resumed_entry: str = ""
     """Ordinal and name of the journal entry that has ended its latest wait. Only a hint for reading ahead."""
+    journal_format: int = 2
+    """The store format whose rules name the branches in its journal. The journal's first claim sets it."""
 
     def __post_init__(self) -> None:
         if self.tags:

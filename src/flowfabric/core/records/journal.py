@@ -28,6 +28,7 @@ class JournalRecord(Record):
     compensation: CompensationState | None = None
     started_at: int | None = None
     process: ProcessUsage | None = None
+    fingerprint: int = 0
 
     @property
     def identity(self) -> str:

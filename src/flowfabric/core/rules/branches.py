@@ -1,11 +1,13 @@
-"""Waiting for several things at once, as the branches of a handler do.
+"""The waits of a handler: signals, children, budget headroom and other executions, any number at once.
 
 The rules this module keeps:
 
-- The suspension only says what wakes the handler: any signal at any of the waitpoints, or an instant. Which
-  wait is over is decided when the handler comes back to it, by the wait's own condition.
-- So nothing is used up meanwhile: the waitpoints stay open with their signals until their wait is over, is
-  given up, or the execution ends.
+- A wait is identified by its place in the journal and by its waitpoints, however many waits are beside it.
+- With several waits, the suspension only says what wakes the handler: any signal at any of the waitpoints, or
+  an instant. The wait's own condition is evaluated when the handler comes back to it. Until then the
+  waitpoints stay open with their signals.
+- With a single wait, the suspension has that wait's condition, so the signal's commit also writes the journal
+  entry. This saves the resumed handler a commit.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.branches import (
@@ -31,6 +34,7 @@ from flowfabric.contracts.limits import BRANCH_WAITS_MAX
 from flowfabric.contracts.policy import TimeoutBehavior
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase, WaitpointState
 from flowfabric.contracts.suspensions import (
+    FreshWaitpoint,
     ResumePolicy,
     SuspensionRequester,
     UnreadableSignal,
@@ -40,6 +44,7 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.core.conditions import required_signal_names
 from flowfabric.core.events import Family
 from flowfabric.core.journal_pointer import journal_pointer
+from flowfabric.core.questions import is_approval
 from flowfabric.core.records import (
     KEYRING_ID,
     Blocker,
@@ -51,7 +56,6 @@ from flowfabric.core.records import (
     Key,
     Keyring,
     Message,
-    Signal,
     Suspension,
     Waitpoint,
     budget_identity,
@@ -70,6 +74,9 @@ from flowfabric.core.rules.suspending import (
     BLOCKING_REASON_OF,
     apply_early_signals,
     open_fresh,
+    require_fitting_keys,
+    suspension_deadline,
+    unreadable_signal,
     use_pending,
 )
 from flowfabric.core.rules.transitions import (
@@ -108,7 +115,7 @@ class NotFlagged(Exception):
 
 def _branch_keys(args: SuspendBranchesArgs) -> tuple[Key, ...]:
     """What the rule is sure to read. Nearly always the journal is in its first generation."""
-    place = args.execution_id
+    place, is_single = args.execution_id, args.is_single_wait
     return (
         *([key_for(Keyring, KEYRING_ID)] if args.waits else []),
         *(key_for(ChildGroup, f"{place}/{group}") for group in args.child_groups),
@@ -118,10 +125,18 @@ def _branch_keys(args: SuspendBranchesArgs) -> tuple[Key, ...]:
             for one in wait.waitpoints
         ),
         *(key_for(JournalRecord, journal_identity(place, 0, wait.name, wait.ordinal)) for wait in args.waits),
+        *([key_for(Suspension, f"{place}/{args.waits[0].waitpoints[0].waitpoint_id}")] if is_single else []),
     )
 
 
-@rule(SuspendBranchesArgs, reads=_branch_keys)
+def _new_keys(args: SuspendBranchesArgs) -> tuple[Key, ...]:
+    """The records of a single wait, which are new unless the handler has waited there before."""
+    if not args.is_single_wait or not isinstance(args.waits[0].waitpoints[0], FreshWaitpoint):
+        return ()
+    return _branch_keys(args)[1:]
+
+
+@rule(SuspendBranchesArgs, reads=_branch_keys, creates=_new_keys)
 def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesResult:
     """Let an execution wait for several things, unless something has come for one of them.
 
@@ -146,7 +161,8 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
     over: list[JournalRecord] = []
     waiting: list[Waitpoint] = []
     for wait in args.waits:
-        entry = _entry(work, execution, wait) or _end_or_wait(work, execution, wait, waiting)
+        episode = _episode(work, execution, wait)
+        entry = _entry(work, execution, wait) or _end_or_wait(work, execution, wait, episode, waiting)
         if entry is not None:
             over.append(entry)
     decided = tuple(group for group in args.child_groups if child_group(work, execution, group).is_decided)
@@ -169,7 +185,9 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
     if unflagged := [one.execution_id for one in awaited if one is not None and not one.is_awaited]:
         raise NotFlagged(unflagged)
     if waiting:
-        _suspend(work, execution, args, waiting)
+        is_single = args.is_single_wait and not is_approval(waiting[0])
+        suspension = _own_suspension(work, execution, episode, waiting) if is_single else None
+        _suspend(work, execution, args, waiting, suspension or _wake_on_any(work, execution, args, waiting))
         execution.awaited_signals = tuple(dict.fromkeys(wait.signal_name for wait in args.queued))
     else:
         forget_losses(execution)
@@ -266,11 +284,9 @@ def _entry(work: Work, execution: Execution, wait: BranchWait) -> JournalRecord 
     return work.read_new(JournalRecord, identity)
 
 
-def _end_or_wait(
-    work: Work, execution: Execution, wait: BranchWait, waiting: list[Waitpoint]
-) -> JournalRecord | None:
-    """Record how a wait has ended, or have its waitpoints wait if neither signals nor time have ended it."""
-    episode = Suspension(
+def _episode(work: Work, execution: Execution, wait: BranchWait) -> Suspension:
+    """An unsaved suspension in which one wait's condition is evaluated."""
+    return Suspension(
         execution_id=execution.execution_id,
         suspension_id="",
         namespace=execution.namespace,
@@ -279,18 +295,25 @@ def _end_or_wait(
         waitpoint_ids=(),
         waitpoint_keys=(),
         reason_code="",
-        requested_by="",
+        requested_by=SuspensionRequester.WORKER,
         condition=_encode(wait.resume_condition),
         policy=_encode(KEEP_SIGNALS),
         created_at=work.now,
         timeout_at=wait.timeout_at,
+        timeout_behavior=TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL,
         continuation_metadata_pointer=journal_pointer(JournalKind.WAIT, wait.ordinal, wait.name),
     )
+
+
+def _end_or_wait(
+    work: Work, execution: Execution, wait: BranchWait, episode: Suspension, waiting: list[Waitpoint]
+) -> JournalRecord | None:
+    """Record how a wait has ended, or have its waitpoints wait if neither signals nor time have ended it."""
     if wait.instead_of is not None:
-        _put_unreadable_aside(work, execution, wait.instead_of, wait.waitpoints[0])
+        _put_unreadable_aside(work, execution, wait.instead_of, wait.waitpoints[0], episode)
     waitpoints = []
     for binding in wait.waitpoints:
-        waitpoint = _open(work, execution, binding, episode)
+        waitpoint = _open(work, execution, binding, episode, reopens=wait.reopens)
         waitpoint.state = WaitpointState.ACTIVE
         ask_at(work, waitpoint, binding, episode)
         waitpoint.required_signal_names = required_signal_names(
@@ -299,6 +322,7 @@ def _end_or_wait(
         if not isinstance(binding, UsePendingWaitpoint):
             waitpoint.groups = wait.groups
         waitpoints.append(waitpoint)
+    require_fitting_keys(wait.resume_condition, waitpoints)
     if apply_early_signals(work, execution, episode, waitpoints) is None:
         if episode.timeout_at is None or episode.timeout_at > work.now:
             waiting += waitpoints
@@ -320,10 +344,14 @@ def _end_or_wait(
 
 
 def _put_unreadable_aside(
-    work: Work, execution: Execution, unreadable: UnreadableSignal, binding: WaitpointBinding
+    work: Work,
+    execution: Execution,
+    unreadable: UnreadableSignal,
+    binding: WaitpointBinding,
+    episode: Suspension,
 ) -> None:
     """Put the signal aside that has ended the wait before, when its successor begins."""
-    signal = work.read(Signal, f"{execution.execution_id}/{unreadable.sequence}")
+    signal = unreadable_signal(work, execution, unreadable, episode)
     waitpoint = find_waitpoint(work, execution.execution_id, binding.waitpoint_id)
     if signal is None or (waitpoint is not None and waitpoint.state != WaitpointState.CLOSED):
         return
@@ -332,22 +360,36 @@ def _put_unreadable_aside(
         open_again(work, execution, waitpoint)
 
 
-def _open(work: Work, execution: Execution, binding: WaitpointBinding, episode: Suspension) -> Waitpoint:
+def _open(
+    work: Work, execution: Execution, binding: WaitpointBinding, episode: Suspension, *, reopens: bool
+) -> Waitpoint:
     """A waitpoint as a copy that may be changed. An earlier run of the handler may have opened it."""
+    found = find_waitpoint(work, execution.execution_id, binding.waitpoint_id)
+    is_published = isinstance(binding, UsePendingWaitpoint)
+    if found is not None and found.state == WaitpointState.CLOSED and (reopens or not is_published):
+        found = open_again(work, execution, found)
     if isinstance(binding, UsePendingWaitpoint):
         return use_pending(work, execution, binding, episode)[0]
-    found = find_waitpoint(work, execution.execution_id, binding.waitpoint_id)
-    if found is None:
-        return open_fresh(work, execution, binding)[0]
-    if found.state == WaitpointState.CLOSED:
-        return open_again(work, execution, found)
-    return work.edit(found)
+    return open_fresh(work, execution, binding)[0] if found is None else work.edit(found)
 
 
-def _suspend(
+def _own_suspension(
+    work: Work, execution: Execution, episode: Suspension, waitpoints: list[Waitpoint]
+) -> Suspension:
+    """The suspension of a single wait. It takes over the signals that have partly met the condition."""
+    episode.policy = _encode(ResumePolicy())
+    episode.timeout_at, episode.timeout_behavior = suspension_deadline(
+        work, execution, episode.timeout_at, TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL
+    )
+    for waitpoint in waitpoints:
+        waitpoint.buffered = ()
+    return episode
+
+
+def _wake_on_any(
     work: Work, execution: Execution, args: SuspendBranchesArgs, waitpoints: list[Waitpoint]
-) -> None:
-    """Release the lease until a signal comes to any of the waitpoints, or the instant does."""
+) -> Suspension:
+    """A suspension that ends with a signal at any of the waitpoints, or at the earliest instant."""
     keys = tuple(dict.fromkeys(waitpoint.waitpoint_key for waitpoint in waitpoints))
     anything = Count(n=1, count_kind=CountKind.DISTINCT_SIGNALS, waitpoints=keys)
     instants = [
@@ -355,27 +397,34 @@ def _suspend(
         *(wait.timeout_at for wait in args.waits),
         *(wait.timeout_at for wait in args.queued),
     ]
-    suspension = Suspension(
-        execution_id=execution.execution_id,
-        suspension_id=args.suspension_id,
-        namespace=execution.namespace,
-        lane_id=execution.lane_id,
-        attempt_index=args.attempt_index,
-        waitpoint_ids=tuple(waitpoint.waitpoint_id for waitpoint in waitpoints),
-        waitpoint_keys=tuple(waitpoint.waitpoint_key for waitpoint in waitpoints),
-        reason_code=args.reason_code,
-        requested_by=SuspensionRequester.WORKER,
+    return replace(
+        _episode(work, execution, args.waits[0]),
         condition=_encode(Composite(body=anything)),
-        policy=_encode(KEEP_SIGNALS),
-        created_at=work.now,
         timeout_at=min((instant for instant in instants if instant is not None), default=None),
-        timeout_behavior=TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL,
+        continuation_metadata_pointer=None,
     )
+
+
+def _suspend(
+    work: Work,
+    execution: Execution,
+    args: SuspendBranchesArgs,
+    waitpoints: list[Waitpoint],
+    suspension: Suspension,
+) -> None:
+    """Release the lease until the suspension ends."""
+    # With the id of its waitpoint, a sender can load both together; see ``first_wait_id``.
+    own_id = waitpoints[0].waitpoint_id
+    is_free = args.is_single_wait and work.read(Suspension, f"{execution.execution_id}/{own_id}") is None
+    suspension_id = suspension.suspension_id = own_id if is_free else args.suspension_id
+    suspension.attempt_index, suspension.reason_code = args.attempt_index, args.reason_code
+    suspension.waitpoint_ids = tuple(waitpoint.waitpoint_id for waitpoint in waitpoints)
+    suspension.waitpoint_keys = tuple(waitpoint.waitpoint_key for waitpoint in waitpoints)
     work.add(suspension)
     for waitpoint in waitpoints:
-        waitpoint.suspension_id = args.suspension_id
+        waitpoint.suspension_id = suspension_id
         waitpoint.activated_at = work.now
         waitpoint.expires_at = suspension.timeout_at
     reason = BLOCKING_REASON_OF[args.reason_code]
-    suspend_attempt(work, execution, args.suspension_id, suspension.waitpoint_ids[0], reason)
-    publish(work, execution, Family.EXECUTION, "suspended", suspension_id=args.suspension_id, reason=reason)
+    suspend_attempt(work, execution, suspension_id, own_id, reason)
+    publish(work, execution, Family.EXECUTION, "suspended", suspension_id=suspension_id, reason=reason)

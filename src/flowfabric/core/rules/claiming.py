@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.journal import JOURNAL_FORMAT
 from flowfabric.contracts.leases import ClaimedWork, ReadNextClaimArgs
 from flowfabric.contracts.limits import RECLAIM_COUNT_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.policy import require_capabilities
@@ -139,8 +140,10 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         resume_attempt(work, execution, claimant)
     else:
         start_attempt(work, execution, claimant)
-    if not version and execution.version != offered:
-        execution.set_version(offered)
+    if not version:
+        execution.journal_format = JOURNAL_FORMAT
+        if execution.version != offered:
+            execution.set_version(offered)
     payload = work.read(Payload, args.execution_id)
     assert payload is not None
     return CandidateClaimed(work=claimed_work(work, execution, payload, resumed=resumed))
@@ -360,6 +363,7 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         tags=execution.tags,
         policy=execution.policy,
         version=execution.version,
+        journal_format=execution.journal_format,
     )
     has_time_limit = execution.deadline_at is not None or attempt.timeout_at is not None
     has_past = (

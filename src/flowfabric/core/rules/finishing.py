@@ -21,6 +21,7 @@ from flowfabric.contracts.executions import (
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.policy import RetryPolicy, parse_retry_policy
 from flowfabric.contracts.states import AttemptLifecycle, BlockingReason, TerminalOutcome
+from flowfabric.core.events import Family
 from flowfabric.core.policies import may_retry, retry_delay_ms
 from flowfabric.core.records import Execution, ExecutionResult, Traceback
 from flowfabric.core.registry import rule
@@ -32,6 +33,7 @@ from flowfabric.core.rules.transitions import (
     end_execution,
     forget_losses,
     make_runnable,
+    publish,
     release_lease,
 )
 from flowfabric.core.state import public_state
@@ -55,6 +57,8 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
         return answered
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
     execution = work.edit(execution)
+    if args.unreached_steps:
+        publish(work, execution, Family.EXECUTION, "steps_unreached", steps=args.unreached_steps)
     if execution.rollback is None:
         end_execution(work, execution, TerminalOutcome.SUCCESS, release_reason=COMPLETED)
     else:

@@ -91,6 +91,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     fork.inputs_of = original.inputs_of if original.flow_id is None else original.execution_id
     if args.entries:
         fork.set_version(original.version)
+        fork.journal_format = original.journal_format
         if (notes := notes_of(work, original)) is not None:
             fork.notes_version = 1
             work.add(Notes(execution_id=args.fork_id, document=notes))

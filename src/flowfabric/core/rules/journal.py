@@ -119,6 +119,7 @@ def _record(
             failed_try=failed_try,
             compensation=args.compensation if isinstance(args, RecordStepArgs) else None,
             process=args.process if isinstance(args, RecordSleepArgs) else None,
+            fingerprint=args.fingerprint if isinstance(args, RecordStepArgs) else 0,
             started_at=None if args.took_ms is None else max(work.now - args.took_ms, lease.acquired_at),
         )
         work.add(entry)
@@ -126,8 +127,8 @@ def _record(
             work.edit(execution).compensations += 1
         elif entry.compensation is CompensationState.DONE and execution.rollback is not None:
             work.edit(execution).rollback = replace(execution.rollback, done=execution.rollback.done + 1)
-        if isinstance(args, RecordStepArgs) and args.ends_group is not None:
-            _end_group(work, execution, args)
+        if isinstance(args, RecordStepArgs) and (args.ends_group or args.given_up or args.unused_signals):
+            _end_waits(work, execution, args)
         if execution.lost_leases and entry.process is None:
             forget_losses(work.edit(execution))
     elif entry.kind != kind:
@@ -137,11 +138,14 @@ def _record(
     return StepRecorded(entry=journal_entry(entry), must_stop=must_stop)
 
 
-def _end_group(work: Work, execution: Execution, args: RecordStepArgs) -> None:
-    """Close the waits of a group of branches, and keep the signals that they have not used."""
+def _end_waits(work: Work, execution: Execution, args: RecordStepArgs) -> None:
+    """Close the waits that the handler has cancelled, and return their signals to the mailbox."""
     own = execution.execution_id
     waitpoints = work.read_all(Waitpoint, [f"{own}/{one}" for one in execution.open_waitpoint_ids])
-    if lost := tuple(one.waitpoint_id for one in waitpoints if one and args.ends_group in one.groups):
+    ended = {args.ends_group, *args.given_up}
+    if lost := tuple(
+        one.waitpoint_id for one in waitpoints if one and ended & {one.waitpoint_id, *one.groups}
+    ):
         close_waitpoints(work, work.edit(execution), lost, GIVEN_UP)
     if args.unused_signals:
         mailbox = find_mailbox(work, execution)
@@ -322,4 +326,5 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
         failed_try=record.failed_try,
         compensation=record.compensation,
         process=record.process,
+        fingerprint=record.fingerprint,
     )

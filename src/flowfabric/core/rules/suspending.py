@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.conditions import Single, referenced_waitpoint_keys
+from flowfabric.contracts.conditions import ResumeCondition, Single, referenced_waitpoint_keys
 from flowfabric.contracts.handles import Handle, HandleKind
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX, SUSPEND_DEDUP_MS_MAX, SUSPEND_DEDUP_SLACK_MS
@@ -149,7 +149,7 @@ def suspend_execution(work: Work, args: SuspendExecutionArgs) -> SuspendExecutio
     if args.instead_of is not None:
         _put_unreadable_aside(work, execution, args.instead_of, suspension)
     bound = _bind_waitpoints(work, execution, args, suspension)
-    _require_fitting_keys(args, [waitpoint for waitpoint, _ in bound])
+    require_fitting_keys(args.resume_condition, [waitpoint for waitpoint, _ in bound])
     work.add(suspension)
     execution.suspension_id = args.suspension_id
     handle = handle_of(work, execution, HandleKind.SUSPENDED, lease, attempt)
@@ -163,22 +163,29 @@ def suspend_execution(work: Work, args: SuspendExecutionArgs) -> SuspendExecutio
 def _put_unreadable_aside(
     work: Work, execution: Execution, unreadable: UnreadableSignal, suspension: Suspension
 ) -> None:
-    """Put the signal aside that has ended the wait before. The new one has the time that was left."""
+    """Put the signal aside that has ended the wait before, and open its waitpoints again."""
+    if (signal := unreadable_signal(work, execution, unreadable, suspension)) is not None:
+        put_aside(work, execution, signal, unreadable.reason)
+    for waitpoint_id in suspension.waitpoint_ids:
+        answered = find_waitpoint(work, execution.execution_id, waitpoint_id)
+        if answered is not None and answered.state == WaitpointState.CLOSED:
+            open_again(work, execution, answered)
+
+
+def unreadable_signal(
+    work: Work, execution: Execution, unreadable: UnreadableSignal, suspension: Suspension
+) -> Signal | None:
+    """Find the signal that the handler could not read. The new suspension gets the time that was left."""
     before = None
     if execution.resumed_suspension_id is not None:
         before = work.read(Suspension, f"{execution.execution_id}/{execution.resumed_suspension_id}")
     # Journals of earlier programs do not say which one it was.
     latest = before.satisfier_signals[-1:] if before is not None else ()
     sequence = unreadable.sequence or sum(latest)
-    signal = work.read(Signal, f"{execution.execution_id}/{sequence}")
-    if signal is not None:
-        put_aside(work, execution, signal, unreadable.reason)
-    if suspension.timeout_at is not None and before is not None and sequence in latest:
+    is_successor = before is not None and sequence in latest and before.continuation_metadata_pointer
+    if suspension.timeout_at is not None and before is not None and is_successor:
         suspension.timeout_at = before.timeout_at
-    for waitpoint_id in suspension.waitpoint_ids:
-        answered = find_waitpoint(work, execution.execution_id, waitpoint_id)
-        if answered is not None and answered.state == WaitpointState.CLOSED:
-            open_again(work, execution, answered)
+    return work.read(Signal, f"{execution.execution_id}/{sequence}")
 
 
 def _earlier_answer(
@@ -245,7 +252,7 @@ def _require_suspendable(
 
 
 def _new_suspension(work: Work, execution: Execution, args: SuspendExecutionArgs) -> Suspension:
-    timeout_at, behavior = _deadline(work, execution, args)
+    timeout_at, behavior = suspension_deadline(work, execution, args.timeout_at, args.timeout_behavior)
     return Suspension(
         execution_id=args.execution_id,
         suspension_id=args.suspension_id,
@@ -265,13 +272,13 @@ def _new_suspension(work: Work, execution: Execution, args: SuspendExecutionArgs
     )
 
 
-def _deadline(
-    work: Work, execution: Execution, args: SuspendExecutionArgs
+def suspension_deadline(
+    work: Work, execution: Execution, timeout_at: int | None, behavior: TimeoutBehavior
 ) -> tuple[int | None, TimeoutBehavior]:
     """The suspension's own deadline; the execution's policy has one for those without."""
     policy = None if execution.policy is None else execution.policy.suspension_policy
-    if args.timeout_at is not None or policy is None or policy.default_timeout_ms is None:
-        return args.timeout_at, args.timeout_behavior
+    if timeout_at is not None or policy is None or policy.default_timeout_ms is None:
+        return timeout_at, behavior
     return min(work.now + policy.default_timeout_ms, SAFE_INTEGER_MAX), policy.timeout_behavior
 
 
@@ -361,7 +368,7 @@ def _wait_where_time_is_over(
     return waitpoint
 
 
-def _require_fitting_keys(args: SuspendExecutionArgs, waitpoints: list[Waitpoint]) -> None:
+def require_fitting_keys(condition: ResumeCondition, waitpoints: list[Waitpoint]) -> None:
     """Refuse waitpoints that the condition cannot tell apart, and keys that nothing stands for.
 
     The contract's own check cannot see the key of a pending waitpoint, which only its record has.
@@ -369,8 +376,8 @@ def _require_fitting_keys(args: SuspendExecutionArgs, waitpoints: list[Waitpoint
     keys = [waitpoint.waitpoint_key for waitpoint in waitpoints]
     if len(set(keys)) < len(keys):
         raise errors.AdditionalWaitpointBindingMalformed(field="waitpoints", rule="waitpoint_key_repeated")
-    referenced = referenced_waitpoint_keys(args.resume_condition)
-    if isinstance(args.resume_condition, Single) and referenced[0] != keys[0]:
+    referenced = referenced_waitpoint_keys(condition)
+    if isinstance(condition, Single) and referenced[0] != keys[0]:
         raise errors.InvalidInput(field="resume_condition", rule="waitpoint_key_mismatch")
     for key in referenced:
         if key not in keys:

@@ -143,6 +143,8 @@ def _bars_of(entry: JournalEntry, begun: int, now: int) -> list[Bar]:
             bar.name = f"{about[1]} done"
         case "begun anew" | "children cancelled" | "closed" | "not remembered" | "process" | "timeout":
             return []
+        case "waits again" | "waitpoints":
+            return []
         case _ if entry.name == LEFT_AT_WORK:
             return []
         case _ if entry.kind is JournalKind.SLEEP:

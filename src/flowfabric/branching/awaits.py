@@ -1,0 +1,173 @@
+"""Finding out what a suspended asyncio task, or a thread, is blocked on.
+
+Python has no public interface for this, so coroutine frames and the private attributes of futures are read.
+Anything that is not recognised counts as work, which only keeps the handler on its worker for longer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import sys
+import time
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, Final, Self
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+    from types import FrameType
+
+# ruff: noqa: SLF001 - see the module's docstring
+
+THREAD_STILL_S: Final = 0.02
+"""A thread that has stayed at one instruction for so long is taken to be blocked."""
+THREAD_BUSY_S: Final = 1.0
+"""A thread that computes for longer than this between two calls is no longer waited for."""
+
+_JOINS: Final = frozenset({"_wait", "_wait_for_one", "__aexit__", "_aexit"})
+"""The functions in which ``wait``, ``as_completed`` and task groups wait for other tasks."""
+_GENERATOR_STEPS: Final = frozenset({"async_generator_asend", "async_generator_athrow", "coroutine_wrapper"})
+
+
+class Join(asyncio.Future[Any]):
+    """A future that FlowFabric resolves for the handler. Awaiting it is not work."""
+
+    def wake(self) -> None:
+        """Resolve it, unless it is done."""
+        if not self.done():
+            self.set_result(None)
+
+
+class State(Enum):
+    """What an asyncio task or a thread is doing."""
+
+    IDLE = auto()
+    """It has ended, or waits for a call of ``task`` or for other tasks of the handler."""
+    LOCK = auto()
+    """It waits at a lock, a semaphore, an event or a queue."""
+    SLEEP = auto()
+    """It is in ``asyncio.sleep``."""
+    WORK = auto()
+    """It is runnable, or waits for I/O or for anything that is not recognised."""
+
+
+def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool]) -> State:
+    """What a task is doing. ``is_own`` tells the tasks of the same handler, which are judged separately."""
+    if task.done():
+        return State.IDLE
+    awaited = getattr(task, "_fut_waiter", None)
+    if awaited is None or awaited.done():
+        return State.WORK
+    if _is_own_future(awaited, is_own):
+        return State.IDLE
+    frames = [frame for _, frame in _stack(task)][-2:]
+    places = [(str(frame.f_globals.get("__name__")), frame.f_code.co_name) for frame in frames]
+    if any(module.startswith(("asyncio.", "anyio.")) and name in _JOINS for module, name in places):
+        return State.IDLE
+    match places:
+        case [*_, ("asyncio.tasks", "wait_for")]:  # on Python 3.11, another task runs the awaitable
+            inner = frames[-1].f_locals.get("fut")
+            if isinstance(inner, asyncio.Task) and not inner.done():
+                return state_of(inner, is_own)
+            return State.IDLE if _is_own_future(inner, is_own) else State.WORK
+        case [*_, ("asyncio.tasks", "sleep")]:
+            return State.SLEEP
+        case [*outer, ("asyncio.locks" | "asyncio.queues", _)]:
+            is_io = any(module.startswith(("anyio.", "flowfabric.engine.")) for module, _ in outer)
+            return State.WORK if is_io else State.LOCK
+    return State.WORK
+
+
+def awaited_lock(task: asyncio.Task[Any]) -> object:
+    """The lock, semaphore, event or queue that a task in the state ``LOCK`` waits at."""
+    *_, (_, frame) = _stack(task)
+    inner = frame.f_locals.get("fut") if frame.f_code.co_name == "wait_for" else None
+    return awaited_lock(inner) if isinstance(inner, asyncio.Task) else frame.f_locals.get("self")
+
+
+def held_locks(tasks: Iterable[asyncio.Task[Any]]) -> set[int]:
+    """The ids of the locks and semaphores in whose ``async with`` blocks the tasks are suspended."""
+    held, leave = set(), asyncio.Lock.__aexit__
+    for task in tasks:
+        for coroutine, frame in _stack(task):
+            # The block keeps ``__aexit__`` on the frame's stack, also while ``__aenter__`` still waits.
+            values = gc.get_referents(coroutine)
+            for value, following in zip(values, [*values[1:], None], strict=True):
+                if getattr(type(value), "__name__", "") == "method" and value.__func__ is leave:
+                    held.add(id(value.__self__))
+                elif value is leave and frame.f_code is not leave.__code__:  # unbound since Python 3.14
+                    held.add(id(following))
+    return held
+
+
+def _is_own_future(future: Any, is_own: Callable[[Any], bool]) -> bool:
+    """Whether only the handler's own tasks and calls resolve a future, through ``gather`` and ``shield``."""
+    if isinstance(future, Join) or is_own(future):
+        return True
+    inner = list(getattr(future, "_children", ()))
+    for callback, _ in getattr(future, "_callbacks", None) or ():
+        if getattr(callback, "__qualname__", "").startswith("shield.<locals>._outer"):
+            cells = dict(zip(callback.__code__.co_freevars, callback.__closure__, strict=True))
+            inner += [cells["inner"].cell_contents] if "inner" in cells else []
+    return bool(inner) and all(one.done() or _is_own_future(one, is_own) for one in inner)
+
+
+def _stack(task: asyncio.Task[Any]) -> Iterator[tuple[Any, FrameType]]:
+    """The coroutines and async generators in which a task is suspended, the outermost first."""
+    inner: Any = task.get_coro()
+    while inner is not None:
+        if (wrapped := getattr(inner, "wrapped", None)) is not None:
+            inner = wrapped
+        elif type(inner).__name__ in _GENERATOR_STEPS:
+            inner = next(iter(gc.get_referents(inner)), None)
+        elif frame := getattr(inner, "cr_frame", None) or getattr(inner, "ag_frame", None):
+            yield inner, frame
+            inner = getattr(inner, "cr_await", None) or getattr(inner, "ag_await", None)
+        else:
+            return
+
+
+class ThreadWatch:
+    """Watches a thread that runs handler code between two calls of ``task``.
+
+    Args:
+        ident: the thread.
+        reports_end: whether the watch is removed when the thread's function ends. Otherwise a thread that
+            has gone counts as idle.
+    """
+
+    def __init__(self, ident: int, *, reports_end: bool) -> None:
+        self._ident = ident
+        self._reports_end = reports_end
+        self.again()
+
+    def again(self) -> Self:
+        """The thread has got the answer to a call, and runs again."""
+        self._position: tuple[int, int] | None = None
+        self._since = self._moved_at = time.monotonic()
+        return self
+
+    def look(self, frames: dict[int, FrameType]) -> State | None:
+        """What the thread is blocked on; None while it runs and will probably make its next call soon."""
+        frame, now = frames.get(self._ident), time.monotonic()
+        if frame is None and not self._reports_end:
+            return State.IDLE
+        module = "flowfabric." if frame is None else str(frame.f_globals.get("__name__"))
+        if frame is not None and module == "threading" and frame.f_code.co_qualname == "Condition.wait":
+            names = frame.f_locals
+            if names.get("waiter") in names["self"]._waiters:
+                self._since = now
+                return State.LOCK
+        elif frame is not None and not module.startswith("flowfabric."):
+            if (position := (id(frame), frame.f_lasti)) != self._position:
+                self._position, self._moved_at = position, now
+            elif now - self._moved_at > THREAD_STILL_S:
+                self._since = now
+                return State.IDLE if module == "concurrent.futures.thread" else State.WORK
+        return State.WORK if now - self._since > THREAD_BUSY_S else None
+
+
+def thread_states(watches: Iterable[ThreadWatch]) -> set[State | None]:
+    """The states of some threads; see ``ThreadWatch.look``."""
+    frames = sys._current_frames()
+    return {watch.look(frames) for watch in watches}

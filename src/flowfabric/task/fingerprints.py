@@ -1,0 +1,51 @@
+"""The fingerprint of a call: a digest of its name and of the plain data among its arguments.
+
+The guard compares fingerprints to notice results that reach the wrong call. They never choose an entry.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+from contextlib import suppress
+from types import FunctionType
+from typing import Any, Final
+
+import msgspec
+
+_SCALARS: Final = frozenset({str, int, bool, float, bytes, type(None)})
+
+
+def _plain(value: Any) -> Any:
+    """The fields of a Pydantic model. Other objects, such as clients, count as nothing."""
+    return vars(value) if hasattr(type(value), "__pydantic_fields__") else None
+
+
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=_plain, order="deterministic").encode
+
+
+def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bool]:
+    """A step's fingerprint, and whether its function could change the arguments behind it.
+
+    A function without arguments is usually a lambda, so the texts and numbers that it closes over count.
+    """
+    arguments = (*function.args, *function.keywords.values())
+    if not arguments and isinstance(inner := function.func, FunctionType):
+        values = list(inner.__defaults__ or ())
+        for cell in inner.__closure__ or ():
+            with suppress(ValueError):  # not assigned yet
+                values.append(cell.cell_contents)
+        closed_over = [value for value in values if type(value) in _SCALARS]
+        return digest_of(name, closed_over), bool(closed_over)
+    return digest_of(name, arguments), not _SCALARS.issuperset(map(type, arguments))
+
+
+def digest_of(name: str, arguments: Any) -> int:
+    """A digest of a place's own name and some values; 0 if there are none, or they have no plain form."""
+    if not arguments:
+        return 0
+    try:
+        data = _encode((name.rpartition(" > ")[2], arguments))
+    except Exception:  # noqa: BLE001 - cycles, huge integers, keys that cannot be sorted
+        return 0
+    return int.from_bytes(hashlib.blake2b(data, digest_size=6).digest())

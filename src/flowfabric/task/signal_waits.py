@@ -1,0 +1,266 @@
+"""A handler's waits for signals.
+
+A wait has one identity in every run: its place in the journal, from which the id of its waitpoint follows.
+Entries are written once, so a wait whose outcome does not count goes on at a later ordinal. That is so if
+
+- the signal could not be read;
+- the call was cancelled before it got the signal, which then goes back to the mailbox;
+- it has timed out, and that failure is retried.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.branching.branches import current_members
+from flowfabric.branching.calls import AFTER_SIGNALS
+from flowfabric.codec import Undecodable
+from flowfabric.contracts.branches import BranchWait
+from flowfabric.contracts.conditions import ByName, ResumeCondition, Single
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.limits import U32_MAX
+from flowfabric.contracts.policy import TimeoutBehavior
+from flowfabric.contracts.suspensions import (
+    FreshWaitpoint,
+    ResumePolicy,
+    SuspendExecutionArgs,
+    UsePendingWaitpoint,
+    validate_suspend,
+)
+from flowfabric.core.journal_pointer import first_wait_id, journal_pointer
+from flowfabric.minting import new_suspension_id
+from flowfabric.task.entries import WAITS_AGAIN, Place, beside
+from flowfabric.task.signals import (
+    PLACES_OF_ONE_WAIT,
+    SignalTimeout,
+    binding_for,
+    is_of_another_release,
+    received,
+    unreadable_signal,
+)
+from flowfabric.task.waits import Wait
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.contracts.signals import ResumeSignal
+    from flowfabric.contracts.suspensions import Prompt, SuspensionReasonCode, UnreadableSignal
+    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.journal import Journal, JournalCall
+    from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal
+
+log = logging.getLogger("flowfabric.worker")
+
+Binding = FreshWaitpoint | UsePendingWaitpoint
+
+TIMEOUT: Final = " timeout"
+"""Follows the place of a wait in the name of the entry that says when its time is over."""
+WAITPOINTS: Final = " waitpoints"
+"""The same, for the ids that the first run has chosen for the waitpoints of ``suspend``."""
+
+_WAITPOINT_IDS: Final = uuid.UUID("6b5f6f6d-5a0e-4f0e-9a53-0a35c4c3a7c5")
+
+
+async def wait_for_signal(
+    task: Claimed,
+    name: str,
+    *,
+    timeout_ms: int | None,
+    payload_type: Any,
+    waitpoint: PublishedWaitpoint | None,
+    reason: SuspensionReasonCode,
+    schema: str,
+    prompt: Prompt | None,
+) -> ReceivedSignal:
+    """See ``Task.wait_for_signal``."""
+    journal = task._journal
+    first = journal.next_place(name)
+    async with journal.call(first) as call:
+        wait = SignalWait(task, call, first)
+        unreadable: UnreadableSignal | None = None
+        while wait.place[1] < U32_MAX:
+            key = f"{name}:{first[1]}"
+            is_first = wait.place == (name, 0) and not (task._claim.generation or task._run.has_old_names)
+            own_id = (
+                first_wait_id(task.execution_id, name) if is_first else waitpoint_id(task, wait.place, key)
+            )
+            binding, key = binding_for(waitpoint, own_id, key, schema, prompt)
+            condition = Single(waitpoint_key=key, matcher=ByName(name=name))
+            entry = await wait.outcome(condition, (binding,), timeout_ms, reason, instead_of=unreadable)
+            try:
+                return received(entry, name, payload_type)
+            except SignalTimeout as error:
+                call.fails_again(error, beside(wait.place, WAITS_AGAIN, 0), entry.recorded_at)
+                raise
+            except Undecodable as error:
+                if call.was_acted_on(entry):
+                    with suppress(Undecodable):
+                        return received(entry, name, payload_type, was_accepted=True)
+                if is_of_another_release(entry, schema):
+                    task._leased.hold_back(f"the answer to {name!r} does not fit its type any more: {error}")
+                log.warning("the answer to %r is put aside, and the wait goes on: %s", name, error)
+                unreadable = unreadable_signal(entry, error)
+            wait.place = first[0], wait.place[1] + PLACES_OF_ONE_WAIT
+        raise errors.LimitExceeded(signal=name, answers_of_another_type=U32_MAX // PLACES_OF_ONE_WAIT)
+
+
+async def suspend(
+    task: Claimed,
+    name: str,
+    condition: ResumeCondition,
+    waitpoints: tuple[Binding, ...],
+    *,
+    timeout_ms: int | None,
+    timeout_behavior: TimeoutBehavior,
+    resume_policy: ResumePolicy | None,
+    reason: SuspensionReasonCode,
+) -> tuple[ResumeSignal, ...]:
+    """See ``Task.suspend``."""
+    journal = task._journal
+    first = journal.next_place(name)
+    async with journal.call(first) as call:
+        wait = SignalWait(task, call, first)
+        if journal.find(wait.place, JournalKind.WAIT) is None:
+            command = SuspendExecutionArgs(
+                **journal.work,
+                suspension_id=new_suspension_id(),
+                waitpoints=waitpoints,
+                resume_condition=condition,
+                resume_policy=resume_policy or ResumePolicy(),
+                reason_code=reason,
+                timeout_at=None if timeout_ms is None else await journal.now() + timeout_ms,
+                timeout_behavior=timeout_behavior,
+                continuation_metadata_pointer=journal_pointer(JournalKind.WAIT, wait.place[1], first[0]),
+            )
+            validate_suspend(command)
+            if resume_policy is None and timeout_behavior is TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL:
+                waitpoints = await _lasting(task, wait, waitpoints)
+            else:  # these apply to the execution as a whole, so it waits for nothing else meanwhile
+                await task._begin(is_wait=True)
+                await task._waits.until_over(Wait(command=command))
+                await journal.read_again()
+        return (await wait.outcome(condition, waitpoints, timeout_ms, reason)).signals
+
+
+async def _lasting(task: Claimed, wait: SignalWait, waitpoints: tuple[Binding, ...]) -> tuple[Binding, ...]:
+    """The waitpoints with the ids of the first run: a handler may mint new ones in each."""
+    journal, place = task._journal, beside(wait.place, WAITPOINTS, 0)
+    ids = [one.waitpoint_id for one in waitpoints]
+    if task._run.has_old_names:
+        ids = [waitpoint_id(task, wait.place, getattr(one, "waitpoint_key", "")) for one in waitpoints]
+    elif any(isinstance(one, FreshWaitpoint) for one in waitpoints):
+        if place not in journal.recorded:
+            await task._begin(is_wait=True)
+            await journal.record_note(place, ids)
+        recorded: list[str] = journal.value_of(journal.recorded[place], list[str])
+        ids[: len(recorded)] = recorded
+    return tuple(
+        replace(one, waitpoint_id=own_id) if isinstance(one, FreshWaitpoint) else one
+        for one, own_id in zip(waitpoints, ids, strict=False)
+    )
+
+
+def waitpoint_id(task: Claimed, place: Place, key: str) -> str:
+    """The id of a wait's waitpoint, the same in every run."""
+    return str(uuid.uuid5(_WAITPOINT_IDS, f"{task.idempotency_key}/{place}/{key}"))
+
+
+def current_round(journal: Journal, first: Place) -> tuple[Place, int]:
+    """Where a wait stands, and how many of its outcomes were set aside with ``WAITS_AGAIN``."""
+    name, ordinal = first
+    starts = [ordinal]
+    while (name, ordinal) in journal.recorded:
+        if beside((name, ordinal), WAITS_AGAIN, 0) in journal.recorded:
+            starts.append(ordinal + PLACES_OF_ONE_WAIT)
+        ordinal += PLACES_OF_ONE_WAIT
+    is_not_over = len(starts) > 1 and starts[-1] == ordinal
+    if (
+        journal.repeats_failures
+        and is_not_over
+        and journal.recorded[name, ordinal - PLACES_OF_ONE_WAIT].timed_out
+    ):
+        starts.pop()  # a rollback meets the timeout that has ended the attempt
+    return (name, starts[-1]), len(starts) - 1
+
+
+def note_end(call: JournalCall, entry: JournalEntry) -> None:
+    """Tell the gate when a wait has ended."""
+    moments = [(signal.accepted_at, signal.sequence) for signal in entry.signals]
+    call.ended_at(*max(moments, default=(entry.recorded_at, AFTER_SIGNALS)))
+
+
+class SignalWait:
+    """One call that waits for signals.
+
+    Attributes:
+        place: where its outcome is recorded.
+    """
+
+    def __init__(self, task: Claimed, call: JournalCall, first: Place) -> None:
+        self._task, self._journal, self._call = task, task._journal, call
+        self.place, rounds = current_round(self._journal, first)
+        self._deadline_place = beside(first, TIMEOUT, rounds)
+        self._is_repeated = rounds > 0
+        self._waitpoints: tuple[Binding, ...] = ()
+        self._has_lost = any(member.has_lost for member in current_members())
+        call.on_cancel = self._give_up
+
+    async def outcome(
+        self,
+        condition: ResumeCondition,
+        waitpoints: tuple[Binding, ...],
+        timeout_ms: int | None,
+        reason: SuspensionReasonCode,
+        *,
+        instead_of: UnreadableSignal | None = None,
+    ) -> JournalEntry:
+        """The entry that ends the wait. The handler may be left before there is one."""
+        journal, self._waitpoints = self._journal, waitpoints
+        published = {one.waitpoint_id for one in waitpoints if isinstance(one, UsePendingWaitpoint)}
+        if self._is_repeated:
+            self._task._reopened.update(published)
+        entry = journal.find(self.place, JournalKind.WAIT)
+        if entry is None:
+            await self._task._begin(is_wait=True)
+            deadline = journal.recorded.get(self._deadline_place)
+            timeout_at = None
+            if timeout_ms is not None:
+                timeout_at = await journal.now() + timeout_ms if deadline is None else deadline.wake_at
+            signals = BranchWait(
+                name=self.place[0],
+                ordinal=self.place[1],
+                waitpoints=waitpoints,
+                resume_condition=condition,
+                timeout_at=timeout_at,
+                instead_of=instead_of,
+                reopens=not published.isdisjoint(self._task._reopened),
+            )
+            unrecorded = self._deadline_place if deadline is None else None
+            entry = await self._task._waits.until_over(
+                Wait(signals=signals, deadline_place=unrecorded, reason=reason)
+            )
+            assert entry is not None
+        note_end(self._call, entry)
+        return entry
+
+    def _give_up(self) -> None:
+        """The call is cancelled: close its waitpoints, and keep a signal that has come for the next wait."""
+        gate_log, waits = self._call.log, self._task._waits
+        assert gate_log is not None
+        gate_log.given_up += [one.waitpoint_id for one in self._waitpoints if isinstance(one, FreshWaitpoint)]
+        # In a group that is on record as ended, that record has returned the signal.
+        if not self._has_lost and (waits.asking.locked() or self.place in self._journal.recorded):
+            gate_log.cleanups.append(self._return_signals)
+
+    async def _return_signals(self) -> None:
+        async with self._task._waits.asking:
+            entry = self._journal.recorded.get(self.place)
+        if entry is not None and entry.signals and not entry.timed_out:
+            unused = tuple(signal.sequence for signal in entry.signals)
+            await self._journal.record_note(beside(self.place, WAITS_AGAIN, 0), unused_signals=unused)
+            self._task._reopened.update(one.waitpoint_id for one in self._waitpoints)

@@ -1,0 +1,55 @@
+"""The options of a step."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Final
+
+import msgspec
+
+from flowfabric import arguments
+from flowfabric.contracts.policy import Backoff, ExponentialBackoff, FixedBackoff
+
+DEFAULT_BACKOFF: Final = ExponentialBackoff()
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepOptions:
+    """How a task runs its steps; see ``Task.with_options``."""
+
+    retries: int = 0
+    backoff: Backoff = DEFAULT_BACKOFF
+    timeout_ms: int | None = None
+    process: bool = False
+
+    @property
+    def in_callers_thread(self) -> bool:
+        """Whether a plain function is simply called."""
+        return self.timeout_ms is None and not self.process
+
+
+NO_OPTIONS: Final = StepOptions()
+
+
+def step_options(
+    retries: int,
+    backoff: Backoff | timedelta | float | None,
+    timeout: timedelta | float | None,
+    *,
+    process: bool,
+) -> StepOptions:
+    """Check what a handler has passed to ``with_options``."""
+    if type(retries) is not int or retries < 0:
+        raise arguments.refusal("retries", retries, "a whole number, 0 or more")
+    if backoff is None:
+        backoff = DEFAULT_BACKOFF
+    elif isinstance(backoff, Backoff):
+        arguments.require(
+            msgspec.to_builtins(backoff), Backoff, "backoff", "delays from 0, a multiplier from 1"
+        )
+    else:
+        backoff = FixedBackoff(delay_ms=arguments.milliseconds(backoff, "backoff") or 0)
+    timeout_ms = arguments.milliseconds(timeout, "timeout", may_be_zero=False)
+    arguments.require(process, bool, "process", "True or False")
+    return StepOptions(retries=retries, backoff=backoff, timeout_ms=timeout_ms, process=process)
