@@ -61,18 +61,23 @@ def sim_backend():
     return "memory"
 
 
-@pytest.fixture
-def sim_url(sim_backend, request):
+def store_url(backend, folder):
+    """Where a simulation makes its store. ``folder`` is called only if it needs one."""
     from tests import postgres, valkey
 
-    match sim_backend:
+    match backend:
         case "memory" | "http":
             return "memory://"
         case "sqlite":
-            return f"sqlite:///{request.getfixturevalue('tmp_path')}/work.db?synchronous=NORMAL"
+            return f"sqlite:///{folder()}/work.db?synchronous=NORMAL"
         case "postgres":
             return postgres.server().url(durability="D1")
-    return {"valkey": valkey.server, "cluster": valkey.cluster}[sim_backend]().url()
+    return {"valkey": valkey.server, "cluster": valkey.cluster}[backend]().url()
+
+
+@pytest.fixture
+def sim_url(sim_backend, request):
+    return store_url(sim_backend, lambda: request.getfixturevalue("tmp_path"))
 
 
 @pytest.fixture
