@@ -8,6 +8,7 @@ The rules this module keeps:
 - Children run again when their parent comes back to them after a replay, and not before: it sends the group
   once more, and each child is created, replayed or left alone.
 - For its parent, the first success of a child is final, also if somebody replays the child.
+- A child is a part of work that was accepted before, so a lane that takes no submissions still takes it.
 - One commit sees to a bounded number of children.
 """
 
@@ -57,7 +58,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.branches import child_group, wake
-from flowfabric.core.rules.creation import create_execution
+from flowfabric.core.rules.creation import add_execution
 from flowfabric.core.rules.ending import cancel
 from flowfabric.core.rules.fencing import fenced
 from flowfabric.core.rules.journal import journal_once
@@ -99,7 +100,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the parent.
         InvalidInput: the parent has too many children or ancestors, or another namespace.
         JournalMismatch: the journal has something else at this place.
-        BudgetNotFound, QuotaPolicyNotFound, LaneClosed: see ``create_execution``.
+        BudgetNotFound, QuotaPolicyNotFound: see ``add_execution``.
     """
     parent = work.execution(args.execution_id)
     fenced(work, parent, args.fence, attempt_index=args.attempt_index)
@@ -199,8 +200,7 @@ def _create(work: Work, parent: Execution, creation: CreateExecutionArgs, *, det
     """Create a child. The budgets of its parent count besides its own."""
     if creation.namespace != parent.namespace:
         raise errors.InvalidInput(field="namespace", value=creation.namespace, rule="that of the parent")
-    create_execution(work, creation)
-    child = work.edit(work.execution(creation.execution_id))
+    child = add_execution(work, creation)
     if not detach and parent.policy is not None and parent.policy.budget_ids:
         policy = child.policy or ExecutionPolicy()
         budget_ids = tuple(dict.fromkeys((*parent.policy.budget_ids, *(policy.budget_ids or ()))))

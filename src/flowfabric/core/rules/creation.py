@@ -85,6 +85,16 @@ def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionRe
     lane = find_lane(work, args.namespace, args.lane_id)
     refuse_submission_in_lane(lane)
     _require_reserved(work, args)
+    shown = under_lane(add_execution(work, args), lane)
+    return ExecutionCreated(execution_id=args.execution_id, public_state=public_state(shown))
+
+
+def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
+    """Store an execution whose id is not in use, whatever the state of its lane. The record may be changed.
+
+    Raises:
+        BudgetNotFound, QuotaPolicyNotFound: the policy names one that is not there.
+    """
     policy = resolve_names(args.policy, args.namespace)
     require_known(work, args.policy, args.namespace)
     execution = new_execution(args, policy, work.now)
@@ -95,8 +105,7 @@ def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionRe
     work.add(Payload(execution_id=args.execution_id, data=args.input_payload))
     publish(work, execution, Family.EXECUTION, "created", lane_id=args.lane_id, kind=args.execution_kind)
     publish_tags(work, execution, "attached", args.tags)
-    shown = under_lane(execution, lane)
-    return ExecutionCreated(execution_id=args.execution_id, public_state=public_state(shown))
+    return execution
 
 
 def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now: int) -> Execution:
