@@ -145,7 +145,7 @@ async def trim_flow(engine: Context, args: TrimFlowArgs, envelope: Envelope) -> 
             ids = (await load_member_ids(store, flow, start, PIECE_MAX)).values()
             for member in await load_all(store, Execution, ids):
                 kept = max(kept, kept_until(member))
-                if await _is_needed(engine, member):
+                if await _is_needed(engine, member) or await load_all(store, Execution, member.fork_ids):
                     kept = max(kept, look_again_at(now, args.retention_ms))
     begun = await decide_one(engine, replace(asked, members_kept_until=kept), envelope)
     if begun.action != REMOVING or flow is None:

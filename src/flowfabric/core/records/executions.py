@@ -256,7 +256,7 @@ class Execution(Record, rename=SHORT_NAMES):
     adopts_budgets: bool = False
     """Whether its budgets are all its parent's, so that those of its handler are still to be added."""
     fork_ids: tuple[str, ...] = ()
-    """Forks that read the results of its children."""
+    """Forks that read the results of its children or of its upstream members."""
     deadline_at: int | None = None
     started_at: int | None = None
     completed_at: int | None = None

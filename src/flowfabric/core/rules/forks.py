@@ -94,9 +94,9 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
         if (notes := notes_of(work, original)) is not None:
             fork.notes_version = 1
             work.add(Notes(execution_id=args.fork_id, document=notes))
-        # The entries may name children, whose results stay where they are.
-        if original.child_count or FORKED_FROM_TAG in original.tags:
-            work.edit(original).fork_ids = (*original.fork_ids, args.fork_id)
+    # Results of children and of upstream members stay where they are, so retention has to know of the fork.
+    if fork.inputs_of or (args.entries and (original.next_child or FORKED_FROM_TAG in original.tags)):
+        work.edit(original).fork_ids = (*original.fork_ids, args.fork_id)
     log_act(
         work, "forked", execution=original, fork_id=args.fork_id, step=request.step, reason=request.reason
     )

@@ -7,7 +7,8 @@ The rules this module keeps:
   through that record.
 - A member goes with its flow, because other members may read its result; a flow goes once it has
   ended and is old itself.
-- A child is kept at least as long as its parent, and a parent as long as its forks.
+- A child is kept at least as long as its parent, and an original as long as the forks that read from it.
+  A detached child is kept until its submitter and the forks of that one have ended.
 - An execution is kept while it has waiters, also after it has woken them.
 - What has failed or expired may be kept longer than the rest, because somebody has to look at it.
 - Nobody's wish shortens the retention of the deployment: a policy's ``retention_ttl_ms`` and the
@@ -100,12 +101,15 @@ def _may_go(work: Work, execution: Execution, args: RemoveExecutionArgs) -> bool
 
 def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
     """When an execution may go: not before its ancestors and their forks, which may read its result."""
+    if args.is_needed:
+        return look_again_at(work.now, args.retention_ms)
     due_at, holders = 0, [execution]
     while holders:
         holder = holders.pop()
         # When these go does not follow from their own record.
-        may_stay = holder is not execution and (holder.flow_id is not None or bounds_others(holder))
-        if may_stay or args.is_needed or not is_terminal(holder):
+        may_stay = holder.flow_id is not None or holder.is_awaited or bounds_others(holder)
+        is_open = not is_terminal(holder) or _has_open_submitter(work, holder)
+        if is_open or (may_stay and holder is not execution):
             return look_again_at(work.now, args.retention_ms)
         has_failed = holder.outcome in (TerminalOutcome.FAILED, TerminalOutcome.EXPIRED)
         kept_ms = _kept_ms(args, has_failed=has_failed)
@@ -113,6 +117,18 @@ def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
         others = work.read_all(Execution, filter(None, (holder.parent_id, *holder.fork_ids)))
         holders += [one for one in others if one is not None and one.removing_since is None]
     return min(due_at, SAFE_INTEGER_MAX)
+
+
+def _has_open_submitter(work: Work, execution: Execution) -> bool:
+    """Whether it is a detached child, and a handler that has its run may still ask for the result."""
+    link = execution.parent
+    readers = [] if link is None or link.depth else [link.execution_id]
+    while readers:
+        found = [one for one in work.read_all(Execution, readers) if one is not None]
+        if not all(map(is_terminal, found)):
+            return True
+        readers = [fork_id for one in found for fork_id in one.fork_ids]
+    return False
 
 
 def look_again_at(now: int, retention_ms: int) -> int:

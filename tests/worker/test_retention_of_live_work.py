@@ -1,0 +1,85 @@
+"""Retention removes nothing that a parent or a fork which has not ended can still read."""
+
+from datetime import timedelta
+
+import pytest
+
+from flowfabric import Fatal, FlowFabric, RunFailed, Task
+from flowfabric.testing import simulate
+
+LONG = timedelta(days=40)
+"""Longer than failures are kept."""
+ff = FlowFabric("memory://")
+
+
+@pytest.fixture
+async def sim():
+    """In the end everything is removed all the same."""
+    async with simulate(ff) as simulation:
+        yield simulation
+        await simulation.advance(3 * LONG)
+        assert await ff.runs().count() == 0
+
+
+@ff.handler
+async def export(size: int) -> str:
+    if not size:
+        raise Fatal("empty")
+    return "x" * size
+
+
+@ff.handler
+async def late_reader(task: Task, size: int) -> int:
+    child = await task.submit(export, size, detach=True)
+    await task.sleep(LONG)
+    try:
+        return len(await child.result())
+    except RunFailed:
+        return 0
+
+
+@ff.handler
+async def reader(task: Task, how: str) -> int:
+    """Only the fork, which has another input, sleeps before it reads."""
+    child = await task.submit(export, 20_000, detach=how.startswith("detached"))
+    await task.step("fork here", int)
+    if how.endswith("late"):
+        await task.sleep(LONG)
+    return len(await child.result())
+
+
+@ff.handler
+async def member(task: Task, is_late: bool) -> int:
+    await task.step("fork here", int)
+    if is_late:
+        await task.sleep(LONG)
+    return len(await task.inputs())
+
+
+@pytest.mark.parametrize("size", [0, 20_000], ids=["failure", "large result"])
+async def test_a_detached_child_is_kept_until_its_submitter_has_ended(sim, size):
+    assert await (await ff.submit(late_reader, size)).result() == size
+
+
+@pytest.mark.parametrize("depth", [1, 2], ids=["fork", "fork of a fork"])
+@pytest.mark.parametrize("how", ["attached", "detached", "in a flow"])
+async def test_the_children_of_an_original_are_kept_for_its_forks(sim, how, depth):
+    if how == "in a flow":
+        flow = ff.flow("exports")
+        flow.add(reader, how)
+        await (await ff.submit_flow(flow)).wait()
+    else:
+        await (await ff.submit(reader, how)).result()
+    [run] = [one async for one in ff.runs(kind="reader")]
+    for _ in range(depth - 1):
+        run = await run.fork("fork here")
+        await run.result()
+    assert await (await run.fork("fork here", input=f"{how} late")).result() == 20_000
+
+
+async def test_a_flow_is_kept_for_the_fork_of_a_member(sim):
+    flow = ff.flow("exports")
+    flow.add(member, input=False, after=[flow.add(export, 1)])
+    await (await ff.submit_flow(flow)).wait()
+    [run] = [one async for one in ff.runs(kind="member")]
+    assert await (await run.fork("fork here", input=True)).result() == 1
