@@ -148,13 +148,14 @@ def test_the_journal_is_empty_unless_it_is_kept(book, keep, generation):
     assert book.execution(execution_id).journal_generation == generation
 
 
-def test_a_deadline_that_has_passed_is_dropped_and_another_one_stays(book):
+def test_a_deadline_that_has_passed_counts_again_and_another_one_stays(book):
     passed = completed(book, execution_deadline_at=START_MS + 5)
     to_come = completed(book, execution_deadline_at=START_MS + 6)
     book.advance(5)
     for execution_id in (passed, to_come):
         book.run(requests.replay(execution_id))
-    assert book.execution(passed).deadline_at is None
+    assert book.execution(passed).deadline_at == book.now + 5
+    assert book.execution(to_come).deadline_at == START_MS + 6
     assert book.indexes(to_come) == {"created", "eligible", "due_execution"}
 
 

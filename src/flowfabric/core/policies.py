@@ -96,10 +96,27 @@ def resolve_names(policy: ExecutionPolicy | None, namespace: str) -> ExecutionPo
     )
 
 
+def renewed_deadline(execution: Execution, now: int) -> int | None:
+    """The deadline of a replay or a fork that begins now: it has as much time as the submission had.
+
+    A deadline that was given as an instant stays while it is still ahead.
+    """
+    timeouts = None if execution.policy is None else execution.policy.timeout_policy
+    allowed_ms = None if timeouts is None else timeouts.execution_deadline_ms
+    instant = execution.submitted_deadline_at
+    if instant is None and allowed_ms is None:
+        instant = execution.deadline_at  # records of format 2 have it only here
+    if instant is not None:
+        if instant > now:
+            return instant
+        allowed_ms = instant - execution.created_at if instant > execution.created_at else allowed_ms
+    return None if allowed_ms is None else min(now + allowed_ms, SAFE_INTEGER_MAX)
+
+
 def adopt_policy(execution: Execution, handler: ExecutionPolicy | None) -> None:
     """Store the parts of the handler's policy that the execution has none of.
 
-    A deadline that comes with it counts from the creation, as one given at the creation does.
+    A deadline that comes with it counts from the creation or the replay, as one given at the creation does.
     """
     had_timeouts = execution.policy is not None and execution.policy.timeout_policy is not None
     adopted = resolve_names(_sparing(execution, handler), execution.namespace)
@@ -112,8 +129,8 @@ def adopt_policy(execution: Execution, handler: ExecutionPolicy | None) -> None:
     if had_timeouts or timeouts is None or timeouts.execution_deadline_ms is None:
         return
     if execution.deadline_at is None and execution.rollback is None:
-        deadline_at = execution.created_at + timeouts.execution_deadline_ms
-        execution.deadline_at = min(deadline_at, SAFE_INTEGER_MAX)
+        since = execution.last_transition_at if execution.replay_count else execution.created_at
+        execution.deadline_at = min(since + timeouts.execution_deadline_ms, SAFE_INTEGER_MAX)
 
 
 def _sparing(execution: Execution, handler: ExecutionPolicy | None) -> ExecutionPolicy | None:

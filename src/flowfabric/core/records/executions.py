@@ -258,6 +258,8 @@ class Execution(Record, rename=SHORT_NAMES):
     fork_ids: tuple[str, ...] = ()
     """Forks that read the results of its children or of its upstream members."""
     deadline_at: int | None = None
+    submitted_deadline_at: int | None = None
+    """The deadline that its submission gave as an instant. Replays and forks derive theirs from it."""
     started_at: int | None = None
     completed_at: int | None = None
     suspension_id: str | None = None

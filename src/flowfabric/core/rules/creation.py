@@ -129,6 +129,7 @@ def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now
         tags=args.tags,
         indexed=True,
         deadline_at=_deadline(now, args),
+        submitted_deadline_at=args.execution_deadline_at,
         keyed_until=_keyed_until(now, args),
         quota_key=args.quota_key or "",
     )

@@ -12,6 +12,7 @@ from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import CompensationState
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.core.commands import CopyJournalArgs
+from flowfabric.core.policies import renewed_deadline
 from flowfabric.core.records import Execution, JournalRecord, Key, Notes, Payload, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.acting import log_act
@@ -84,9 +85,14 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
         creator_identity=work.envelope.actor,
         tags={**tags, FORKED_FROM_TAG: original.execution_id},
         policy=original.policy,
+        quota_key=original.quota_key or None,
     )
     create_execution(work, creation)
     fork = work.edit(work.execution(args.fork_id))
+    fork.priority = original.priority  # if an operator has set it to 0, the policy's would count again
+    fork.deadline_at = renewed_deadline(original, work.now)
+    if original.submitted_deadline_at is not None:
+        fork.submitted_deadline_at = fork.deadline_at
     add_blocker(fork, COPYING)
     fork.inputs_of = original.inputs_of if original.flow_id is None else original.execution_id
     if args.entries:

@@ -20,7 +20,7 @@ from flowfabric.contracts.states import (
 )
 from flowfabric.core.events import Event, Family
 from flowfabric.core.filters import reason_id_of
-from flowfabric.core.policies import idempotency_window_ms
+from flowfabric.core.policies import idempotency_window_ms, renewed_deadline
 from flowfabric.core.records import (
     Attempt,
     Blocker,
@@ -490,8 +490,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     """Let an ended execution run again in a new attempt, which the next claim opens.
 
     How it ended is forgotten, and it has all its retries and reclaims again: otherwise one that
-    had used them up would fail at its first stumble. A deadline that has passed is dropped, for
-    the execution would expire at once; one that is still to come stays.
+    had used them up would fail at its first stumble. Its deadline counts again, too.
     """
     execution.outcome = TerminalOutcome.NONE
     execution.continuation = Continuation.REPLAY
@@ -505,6 +504,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
         execution.compensations, execution.rollback = 0, None
     if execution.rollback is None:
         execution.cancellation_reason = execution.cancelled_by = ""
+        execution.deadline_at = renewed_deadline(execution, work.now)
     execution.cancelled_from = execution.completed_at = execution.resumed_suspension_id = None
     execution.retention_from = execution.waiters_due_at = None
     execution.reason_id, execution.restarted_at = "", None
@@ -517,7 +517,5 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
             execution.set_version(0)
         execution.published_waitpoint_ids = ()
         execution.notes_version = 0
-    if execution.deadline_at is not None and execution.deadline_at <= work.now:
-        execution.deadline_at = None
     make_runnable(work, execution)
     tell_flow(work, execution, "reopened")

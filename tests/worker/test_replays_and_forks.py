@@ -1,0 +1,70 @@
+"""What a replay or a fork keeps of a submission."""
+
+from datetime import timedelta
+
+import pytest
+
+from flowfabric import Task
+from flowfabric.contracts.policy import ExecutionPolicy, RetryPolicy
+from flowfabric.core.records import Execution
+from flowfabric.engine.listing import load_one
+from flowfabric.submissions import SubmitOptions
+
+HOUR = timedelta(hours=1)
+
+
+async def test_a_fork_keeps_every_option_that_does_not_name_or_delay_one_submission(ff, sim):
+    @ff.handler(timeout=5)
+    async def stepping(task: Task) -> None:
+        await task.step("first", int)
+
+    await ff.create_budget("team", hard={"tokens": 10})
+    await ff.create_quota("api", max_concurrent=1)
+    kept = {
+        "lane": "default",
+        "priority": 7,
+        "deadline": sim.now + HOUR,
+        "tags": {"team.name": "media"},
+        "policy": ExecutionPolicy(retry_policy=RetryPolicy(max_retries=2)),
+        "budgets": ["team"],
+        "limits": {"tokens": 5},
+        "quota": "api",
+        "quota_key": "customer 7",
+    }
+    own = {"idempotency_key", "key_window", "execution_id", "creator", "delay"}
+    assert kept.keys() | own == SubmitOptions.__annotations__.keys()
+    run = await ff.submit(stepping, idempotency_key="once", delay=1, **kept)
+    await sim.advance(2)
+    fork = await run.fork("first")
+    original, copy = [await load_one(sim.engine.store, Execution, one.execution_id) for one in (run, fork)]
+    for name in ("lane_id", "priority", "deadline_at", "policy", "quota_key", "capabilities"):
+        assert getattr(copy, name) == getattr(original, name), name
+    assert original.tags.items() < copy.tags.items()
+    assert (copy.keyed_until, copy.blockers) == (None, ())
+
+
+@pytest.mark.parametrize("again", ["replay", "replay with the journal", "fork"])
+@pytest.mark.parametrize("first_end", ["expired", "rolled back", "cancelled early"])
+@pytest.mark.parametrize("given", ["duration", "instant"])
+async def test_a_replay_and_a_fork_count_the_deadline_again(ff, sim, given, first_end, again):
+    @ff.handler(deadline=4 * HOUR if given == "duration" else None)
+    async def handler(task: Task) -> None:
+        await task.step("first", int)
+        if first_end == "rolled back":
+            await task.on_rollback("undo", int)
+        await task.wait_for_signal("never")
+
+    run = await ff.submit(handler, deadline=sim.now + 4 * HOUR if given == "instant" else None)
+    await sim.advance(HOUR if first_end == "cancelled early" else 10 * HOUR)
+    if first_end == "cancelled early":
+        await run.cancel()
+    began = sim.now
+    if again == "fork":
+        run = await run.fork("first")
+    else:
+        await run.replay(keep_journal=again != "replay" and first_end != "rolled back")
+    await sim.advance(10 * HOUR)
+    view = await run.view()
+    instant_is_ahead = (given, first_end) == ("instant", "cancelled early")
+    assert view.public_state == "expired"
+    assert view.completed_at == (began + (3 if instant_is_ahead else 4) * HOUR).timestamp() * 1_000
