@@ -81,6 +81,7 @@ class Runs:
         """Run those that have ended again, and return how many were replayed.
 
         Once it has begun it is finished by a worker or the server, also if this process dies.
+        Attached children are left out: replay their parents.
 
         Args:
             keep_journal: whether recorded steps answer from the journal instead of running again.
@@ -100,6 +101,8 @@ class Runs:
             log.warning(
                 "could not %s %d of %r; the first: %s", act, bulk.refused, self, bulk.refusals[0].message
             )
+        if bulk.children_left_out and not bulk.done:
+            log.warning("%r has only %d children: replay their parents", self, bulk.children_left_out)
         return bulk.done
 
 

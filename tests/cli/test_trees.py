@@ -38,6 +38,7 @@ def test_children_and_costs_are_shown(shell):
         shown = " ".join(shell.out("show", parent).split())
         assert "children 3 completed cost with children 60 tokens limits 500 tokens" in shown
         assert shell.out("budget", "list").split()[-7:] == ["team", "tokens", "60", "-", "1000", "-", "0"]
+        assert shell.json("replay", "--kind", "ask", "--yes") == {"count": 0}
         assert "30 tokens" in shell.out("budget", "top", "team")
         top = shell.json("budget", "top", "--limit", "2", "team")["spenders"]
         assert [one["spent"] for one in top] == [{"tokens": 30}, {"tokens": 20}]

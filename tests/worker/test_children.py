@@ -395,7 +395,8 @@ async def test_errors_that_a_map_has_returned_stay_once_the_handler_has_gone_on(
     run = await start(body)
     await (sim.advance(3.5 * HOUR) if replayed == "slowly" else run.wait())
     broken.clear()
-    assert await ff.runs(kind=replayed, state="failed").replay(keep_journal=replayed == "parent") == 1
+    [failed] = [one async for one in ff.runs(kind=replayed, state="failed")]
+    await failed.replay(keep_journal=replayed == "parent")
     await run.result()
     assert paid == [4, 9]
 

@@ -119,6 +119,8 @@ async def _prepare(arguments: Namespace, wanted: ExecutionFilter) -> tuple[Start
         parts = [
             part async for part in pages(engine, PreviewBulkArgs(act=request.act, filter=request.filter))
         ]
+    if children := sum(part.children_left_out for part in parts):
+        print_note(f"Attached children are replayed through their parents; left out: {children}.")
     return request, sum(part.count for part in parts), min(part.oldest_at or now for part in parts)
 
 

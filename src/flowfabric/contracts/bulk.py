@@ -58,6 +58,8 @@ class BulkView(Value):
     refused: Amount
     refusals: tuple[BulkRefusal, ...]
     """The first hundred."""
+    children_left_out: Amount = 0
+    """How many attached children fit the filter of a replay. They are replayed through their parents."""
 
 
 class BulkPreview(Value):
@@ -71,6 +73,8 @@ class BulkPreview(Value):
     """The earliest end among them, or submission where there is no end."""
     next_cursor: str | None = None
     """Where to go on counting, if the count is not exact."""
+    children_left_out: Amount = 0
+    """As in ``BulkView``; they are not in the count."""
 
 
 class PreviewBulkArgs(Command[BulkPreview]):
@@ -85,7 +89,8 @@ class StartBulkArgs(Command[BulkView]):
     """Start a bulk action and do its first round; a background duty does the rest.
 
     It acts on what exists now and what the act applies to: a replay on what has ended, the others on
-    what has not. Starting it again with the same id finds the first one.
+    what has not. A replay leaves attached children to their parents, unless the filter names the parent.
+    Starting it again with the same id finds the first one.
     """
 
     bulk_id: BulkId

@@ -54,7 +54,7 @@ PASSES_OVER_OPEN_WORK: Final = 2
 async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelope) -> BulkPreview:
     """Count what a bulk action would act on."""
     wanted = args.filter.at(await engine.store.now())
-    found, cursor = await _select(
+    found, children, cursor = await _select(
         engine, envelope.namespace, args.act, wanted, args.cursor, limit=PLACES_PER_CALL
     )
     return BulkPreview(
@@ -63,6 +63,7 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
         examples=await summarize(engine, found[:EXAMPLES], with_input=True),
         oldest_at=min(map(ended_or_created_at, found), default=None),
         next_cursor=cursor,
+        children_left_out=children,
     )
 
 
@@ -142,11 +143,20 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
     if not room:
         return progress
     wanted = request.filter.at(bulk.started_at)
-    found, cursor = await _select(engine, bulk.namespace, request.act, wanted, progress.cursor, limit=room)
+    found, children, cursor = await _select(
+        engine, bulk.namespace, request.act, wanted, progress.cursor, limit=room
+    )
     until = bulk.started_at if request.as_of is None else min(request.as_of, bulk.started_at)
     batch = {one.execution_id: one.replay_count for one in found if ended_or_created_at(one) <= until}
     passes = progress.passes + (cursor is None)
-    return replace(progress, batch=batch, cursor=cursor, passes=passes, in_flight=in_flight)
+    return replace(
+        progress,
+        batch=batch,
+        cursor=cursor,
+        passes=passes,
+        in_flight=in_flight,
+        children_left_out=progress.children_left_out + children,
+    )
 
 
 async def _select(
@@ -157,11 +167,21 @@ async def _select(
     cursor: str | None,
     *,
     limit: int,
-) -> tuple[list[Execution], str | None]:
-    """Those of a page of executions that the act would change, and the cursor behind the page."""
+) -> tuple[list[Execution], int, str | None]:
+    """Those of a page that the act would change, how many children it leaves out, and the next cursor.
+
+    Only a parent's handler knows whether it still wants a child, so a replay leaves out the children whose
+    parent is kept. A filter that names the parent asks for them on purpose.
+    """
     search = await Search.begin(engine, namespace)
     found = await search.page(wanted if act is BulkAct.REPLAY else replace(wanted, open=True), cursor, limit)
-    return [execution for execution in found.executions if _would_change(act, execution)], found.next_cursor
+    chosen = [execution for execution in found.executions if _would_change(act, execution)]
+    if act is not BulkAct.REPLAY or wanted.parent_id is not None:
+        return chosen, 0, found.next_cursor
+    parents = await load_executions(engine, {one.parent_id for one in chosen if one.parent_id}, namespace)
+    kept = {parent.execution_id for parent in parents}
+    own = [execution for execution in chosen if execution.parent_id not in kept]
+    return own, len(chosen) - len(own), found.next_cursor
 
 
 def _would_change(act: BulkAct, execution: Execution) -> bool:

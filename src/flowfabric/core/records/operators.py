@@ -54,6 +54,7 @@ class BulkProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     done: int = 0
     refused: int = 0
     refusals: tuple[BulkRefusal, ...] = ()
+    children_left_out: int = 0
 
 
 class Bulk(Record):

@@ -115,6 +115,7 @@ def view_of(bulk: Bulk) -> BulkView:
         done=bulk.progress.done,
         refused=bulk.progress.refused,
         refusals=bulk.progress.refusals,
+        children_left_out=bulk.progress.children_left_out,
     )
 
 
