@@ -356,7 +356,7 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
             rows.add(queued)
     if timers := timers_of(execution):
         rows.add((DUE_EXECUTION, "", min(timers)[0], member))
-    if execution.policy is not None and execution.policy.budget_ids and execution.rollback is None:
+    if execution.policy is not None and execution.policy.budget_ids and not execution.is_undoing:
         rows |= {(ATTACHED, found, execution.created_at, member) for found in execution.policy.budget_ids}
     return rows
 

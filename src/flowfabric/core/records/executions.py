@@ -139,6 +139,8 @@ class ParentLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     """Whether it is replayed after its rollback, during which its parent came back to it."""
     first_success: ChildSuccess | None = None
     """Set when it is replayed after a success. Its parent sees this, whatever comes of the replay."""
+    compensation_depth: int = 0
+    """1 for a child that a rollback has submitted, 2 for a child of that one, and so on; else 0."""
 
 
 class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -336,6 +338,11 @@ class Execution(Record, rename=SHORT_NAMES):
     def parent_id(self) -> str | None:
         """Whose child it is. A detached one is nobody's."""
         return self.parent.execution_id if self.parent is not None and self.parent.depth else None
+
+    @property
+    def is_undoing(self) -> bool:
+        """Whether it is rolled back, or works for the rollback of an ancestor. No budget holds it back."""
+        return self.rollback is not None or (self.parent is not None and self.parent.compensation_depth > 0)
 
     @property
     def capabilities(self) -> tuple[str, ...]:

@@ -136,6 +136,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
             queue_lag_ms=0 if group.concurrency else position * QUEUE_SPACING_MS,
             is_wanted_again=child.rollback is not None and not _has_ended(child),
             first_success=_first_success(child),
+            compensation_depth=0 if args.detach else _compensation_depth(parent, group),
         )
         group.submitted += 1
         if _has_ended(child):
@@ -242,12 +243,28 @@ def _submit_from(parent: Execution, group: ChildGroup, *, resumes: bool) -> int 
 def _runs_again(parent: Execution, group: ChildGroup, *, resumes: bool) -> bool:
     """Whether the parent was replayed since it sent the group, or an earlier attempt has abandoned it."""
     has_succeeded = group.is_decided and group.failed is None and not group.has_failures
-    if group.is_final or has_succeeded or parent.rollback is not None:
+    if (
+        group.is_final
+        or has_succeeded
+        or (parent.rollback is not None and not _is_compensation(parent, group))
+    ):
         return False
     is_wanted_again = group.abandoned_in is not None and (
         resumes or group.abandoned_in != parent.attempt_count
     )
     return is_wanted_again or group.generation != parent.replay_count
+
+
+def _is_compensation(parent: Execution, group: ChildGroup) -> bool:
+    """Whether the parent has submitted the group during its rollback."""
+    return parent.rollback is not None and group.lease_epoch > parent.rollback.lease_epoch
+
+
+def _compensation_depth(parent: Execution, group: ChildGroup) -> int:
+    if _is_compensation(parent, group):
+        return 1
+    above = 0 if parent.parent is None else parent.parent.compensation_depth
+    return above and above + 1
 
 
 def _depth(execution: Execution) -> int:

@@ -23,7 +23,7 @@ from flowfabric.contracts.spending import (
 from flowfabric.core.records import Execution, ExecutionCost, Key, key_for
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.budgets import require_dimensions
-from flowfabric.core.rules.fencing import check_lease
+from flowfabric.core.rules.fencing import check_lease, spends_for_rollback
 from flowfabric.core.rules.remembered import content_digest, recall, remember
 from flowfabric.core.rules.spending import APPLIED, Deltas, added, without_zeros
 
@@ -46,7 +46,8 @@ def record_cost(work: Work, args: RecordCostArgs) -> RecordCostResult:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
         InvalidInput: a sum is above 2**53-1, or there are too many dimensions.
     """
-    check_lease(work, work.execution(args.execution_id, unchecked=True), args.fence)
+    execution = work.execution(args.execution_id, unchecked=True)
+    check_lease(work, execution, args.fence)
     scope, key = f"{args.execution_id}/cost", content_digest((args.dedup_key, args.amounts)).hex()
     costs = costs_up_from(work, args.execution_id)
     if recall(work, scope, key) is None:
@@ -54,7 +55,7 @@ def record_cost(work: Work, args: RecordCostArgs) -> RecordCostResult:
         add_cost(costs, args.amounts, args.step)
     else:
         work.discard()
-    return passed_limit(costs, {}) or UsageCounted()
+    return passed_limit(execution, costs, {}) or UsageCounted()
 
 
 @rule(ReadCostArgs, reads=_cost_keys, query=True)
@@ -102,8 +103,14 @@ def add_cost(costs: list[ExecutionCost], deltas: Deltas, step: str) -> None:
         cost.tree = without_zeros(added(cost.tree, deltas))
 
 
-def passed_limit(costs: list[ExecutionCost], more: Deltas) -> OverLimit | None:
-    """The nearest limit that is passed with so much more; None if there is none."""
+def passed_limit(spender: Execution, costs: list[ExecutionCost], more: Deltas) -> OverLimit | None:
+    """The nearest limit that is passed with so much more; None if there is none.
+
+    The limits of an execution that is rolled back, and of its ancestors, do not bound its compensations.
+    """
+    if spends_for_rollback(spender):
+        link = None if spender.rollback else spender.parent
+        costs = costs[: 0 if link is None else link.compensation_depth]
     for cost in costs:
         for dimension, limit in cost.limits.items():
             used = cost.tree.get(dimension, 0)

@@ -86,6 +86,11 @@ def is_stopping(execution: Execution) -> bool:
     return execution.rollback is not None and execution.rollback.lease_epoch == execution.lease_epoch
 
 
+def spends_for_rollback(execution: Execution) -> bool:
+    """Whether the holder of the lease runs compensations, whose spending is counted but never refused."""
+    return execution.is_undoing and not is_stopping(execution)
+
+
 def has_lapsed(work: Work, execution: Execution) -> bool:
     """Whether the lease was revoked or is past its expiry, marked or not."""
     lease = execution.lease

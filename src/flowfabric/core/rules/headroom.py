@@ -101,7 +101,7 @@ def require_headroom(work: Work, execution: Execution) -> None:
     policy = execution.policy
     if policy is None:
         return
-    if policy.budget_ids and execution.rollback is None:
+    if policy.budget_ids and not execution.is_undoing:
         budgets = work.read_all(Budget, map(budget_identity, policy.budget_ids))
         for budget_id, budget in zip(policy.budget_ids, budgets, strict=True):
             if budget is None or budget.namespace != execution.namespace:
@@ -216,7 +216,7 @@ def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> Settled:
 def cancel_for_budget(work: Work, args: CancelForBudgetArgs) -> Settled:
     """Cancel an execution that a breached budget is attached to."""
     execution = find(work, args)
-    if execution is None or is_terminal(execution):
+    if execution is None or is_terminal(execution) or execution.is_undoing:
         return Settled(action="gone")
     cancel(work, work.edit(execution), f"budget {args.budget_id} is spent", BUDGET_BREACHED)
     return Settled(action="cancelled")

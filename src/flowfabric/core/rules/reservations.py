@@ -47,7 +47,7 @@ from flowfabric.core.rules.budgets import (
     the_usage,
 )
 from flowfabric.core.rules.costs import add_cost, costs_up_from, passed_limit
-from flowfabric.core.rules.fencing import check_lease, has_lapsed
+from flowfabric.core.rules.fencing import check_lease, has_lapsed, spends_for_rollback
 from flowfabric.core.rules.spending import (
     Deltas,
     Report,
@@ -84,6 +84,8 @@ def _account_keys(args: ReserveUsageArgs | SettleUsageArgs) -> tuple[Key, ...]:
 def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
     """Count amounts if they fit. While any hard limit of the account is passed, nothing fits.
 
+    What a rollback reserves is counted whether or not it fits.
+
     Raises:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
         BudgetNotFound: there is no such budget.
@@ -100,7 +102,8 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
     )
     if args.budget_id is None:
         costs = costs_up_from(work, args.execution_id)
-        answer = UsageCounted() if _find(costs[0], args.reservation_id) else passed_limit(costs, args.amounts)
+        is_repeated = _find(costs[0], args.reservation_id) is not None
+        answer = UsageCounted() if is_repeated else passed_limit(execution, costs, args.amounts)
         if answer is not None:
             work.discard()
             return answer
@@ -116,7 +119,7 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
     lacking = [
         name for name in budget.hard_limits if not fits(budget, usage.usage, name, amounts.get(name, 0))
     ]
-    if lacking and amounts:
+    if lacking and amounts and not spends_for_rollback(execution):
         return _refuse(work, Report(budget, args.execution_id, amounts), usage, lacking)
     ledger = ledger_of(work, budget, args.execution_id)
     _lapse(usage, ledger, but=lease.epoch)

@@ -6,6 +6,7 @@ The rules this module keeps:
 - A report is checked before it counts, and one that would pass a hard limit is refused: its sender
   asks before it spends. What was spent already counts in any case, or the limit would never be
   reached by those who know the price only afterwards; it is told as a breach all the same.
+- What a rollback spends counts beyond any limit, and is told as a soft breach, so that it goes on.
 - A release touches the ledger of the current period only, so it never takes from a period that
   did not hold the spend.
 - The ledgers of executions that are gone are joined into one, so a budget that is never reset does
@@ -65,7 +66,7 @@ from flowfabric.core.rules.budgets import (
     the_usage,
     usage_subject,
 )
-from flowfabric.core.rules.fencing import check_lease
+from flowfabric.core.rules.fencing import check_lease, spends_for_rollback
 from flowfabric.core.rules.remembered import content_digest, recall, remember
 
 if TYPE_CHECKING:
@@ -130,8 +131,14 @@ def report_usage(work: Work, args: ReportUsageArgs) -> ReportUsageResult:
     budget, deltas = budget_of(work, execution, args.budget_id), summed(args.dimensions, args.deltas)
     if args.known_dimensions_only and not (deltas := known_amounts(budget, deltas)):
         return UsageApplied()
-    report = Report(budget, args.execution_id, deltas, already_spent=args.already_spent)
-    return count_report(work, report, args.dedup_key)
+    is_exempt = spends_for_rollback(execution)
+    report = Report(budget, args.execution_id, deltas, already_spent=args.already_spent or is_exempt)
+    answer = count_report(work, report, args.dedup_key)
+    if is_exempt and isinstance(answer, UsageHardBreach):
+        return UsageSoftBreach(
+            dimension=answer.dimension, current_usage=answer.current_usage, soft_limit=answer.hard_limit
+        )
+    return answer
 
 
 @rule(ReportUsageAdminArgs, subject=usage_subject, reads=_admin_keys, idempotent=False)
