@@ -27,6 +27,7 @@ from flowfabric.core.records import (
     Budget,
     BudgetLedger,
     BudgetUsage,
+    CompensatingChildren,
     Edge,
     EdgeGroup,
     Execution,
@@ -269,6 +270,9 @@ class _Auditor:
             signal_sequences=frozenset(int(key.rpartition("/")[2]) for key in signals),
             events=events,
             history_is_whole=await self._log_reaches_back_to(execution.created_at),
+            has_compensating_children=bool(
+                execution.next_child and await self._find(CompensatingChildren, own)
+            ),
         )
 
     async def _held_flow(self, flow: Flow) -> HeldFlow:

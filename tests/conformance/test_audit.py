@@ -35,6 +35,7 @@ from flowfabric.core.records import (
     key_for,
     worker_identity,
 )
+from flowfabric.core.rules.rollback import CHILDREN_FIRST
 from flowfabric.core.vocabulary import GrantKind
 from flowfabric.minting import new_execution_id, new_flow_id
 from flowfabric.stores.memory import MemoryStore
@@ -367,6 +368,11 @@ async def resumed_twice_from_one_suspension(bed):
 @damage("signals_without_gaps")
 async def a_signal_that_is_gone(bed):
     await change(bed, Execution, await of(bed, "eligible_signalled"), signal_count=2)
+
+
+@damage("rollback_goes_on")
+async def a_rollback_that_waits_for_no_child(bed):
+    await change(bed, Execution, await of(bed, "eligible"), blockers=(CHILDREN_FIRST,))
 
 
 @damage("waiters_are_listed")

@@ -23,8 +23,9 @@ from flowfabric.contracts.budgets import (
     UsageSoftBreach,
 )
 from flowfabric.contracts.children import CancelChildrenArgs, SubmitChildrenArgs
-from flowfabric.contracts.executions import CancelExecutionArgs
+from flowfabric.contracts.executions import CancelExecutionArgs, DelayExecutionArgs
 from flowfabric.contracts.ids import LeaseFence, partition_of
+from flowfabric.contracts.journal import CompensationState, RecordStepArgs
 from flowfabric.contracts.leases import IssueClaimGrantArgs, IssueGrantAndClaimArgs
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
 from flowfabric.contracts.partitions import Partition
@@ -303,7 +304,25 @@ async def waiting_for_an_execution_in_another_partition(caller):
     await completed(caller, await claimed(caller, waiter.execution_id))
 
 
+async def a_parent_that_waits_for_the_rollback_of_its_child(caller):
+    parent, children = await started(caller), (caller.bed.creation(),)
+    submitted = await caller.ask(
+        SubmitChildrenArgs(**held(parent), name="child", ordinal=0, size=1, children=children)
+    )
+    child = await claimed(caller, submitted.entry.first_child_id)
+    await caller.ask(
+        RecordStepArgs(
+            **held(child), name="undo", ordinal=0, value=b"1", compensation=CompensationState.REGISTERED
+        )
+    )
+    await caller.ask(DelayExecutionArgs(**held(child), delay_until=0))
+    await caller.ask(CancelExecutionArgs(execution_id=parent.execution_id, reason="unwanted"))
+    await caller.pass_time(0)
+    await completed(caller, await claimed(caller, child.execution_id))
+
+
 SCENARIOS = [
+    a_parent_that_waits_for_the_rollback_of_its_child,
     waiting_for_an_execution_in_another_partition,
     a_child_that_reserves_and_one_that_is_cancelled,
     reporting_usage_side_by_side,

@@ -423,7 +423,7 @@ async def undoing_slowly(task: Task) -> str:
 async def test_a_child_that_is_still_rolling_back_is_replayed_afterwards(sim):
     run = await start(lambda task: task.call(undoing_slowly))
     await sim.settle()
-    await run.cancel()
+    await run.cancel(rollback=False)  # it ends at once, and the child still rolls back
     await run.replay(keep_journal=True)
     assert await run.result() == "done"
 

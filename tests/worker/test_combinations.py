@@ -132,7 +132,7 @@ async def test_the_concurrency_of_a_map_holds_no_rollback_back(ff, sim, after):
 
     run = await ff.submit(trip)
     await sim.advance(65)  # the first child has ended, and the second runs
-    await run.cancel()
+    await run.cancel(rollback=False)  # it ends at once, and the child still rolls back
     await sim.settle()
     await run.replay(keep_journal=True)
     await sim.advance(after)

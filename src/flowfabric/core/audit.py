@@ -65,6 +65,7 @@ from flowfabric.core.rules.joins import (
     verdict_of,
 )
 from flowfabric.core.rules.replaying import replay_cap
+from flowfabric.core.rules.rollback import CHILDREN_FIRST
 from flowfabric.core.state import situation_of
 from flowfabric.core.vocabulary import BlockerKind, GrantKind, LeaseState
 
@@ -115,6 +116,7 @@ class Held(msgspec.Struct, frozen=True, kw_only=True):
     """The events about it that are kept, in order: see ``latest_life``."""
     history_is_whole: bool = True
     """Whether these are all; the log may have been trimmed."""
+    has_compensating_children: bool = False
 
 
 def latest_life(events: list[Event]) -> tuple[Event, ...]:
@@ -378,6 +380,11 @@ def _waiters_are_listed(held: Held) -> Iterator[str]:
         yield f"its waiters are to be woken although it is {execution.phase}"
 
 
+def _rollback_goes_on(held: Held) -> Iterator[str]:
+    if CHILDREN_FIRST in held.execution.blockers and not held.has_compensating_children:
+        yield "it waits for the rollback of its children, and none has one"
+
+
 def _namespaces_agree(held: Held) -> Iterator[str]:
     own = held.execution.namespace
     if held.suspension is not None and held.suspension.namespace != own:
@@ -404,6 +411,7 @@ INVARIANTS: Final[dict[str, Callable[[Held], Iterable[str]]]] = {
     "resume_has_a_cause": _resume_has_a_cause,
     "signals_without_gaps": _signals_without_gaps,
     "waiters_are_listed": _waiters_are_listed,
+    "rollback_goes_on": _rollback_goes_on,
     "namespaces_agree": _namespaces_agree,
 }
 """What holds for one execution, by name."""

@@ -70,7 +70,7 @@ class CandidateClaimed(Outcome, tag="Claimed"):
 
 
 class CandidateLeft(Outcome, tag="Left"):
-    """The worker has no handler for the candidate's kind, and does not find it again."""
+    """The worker does not find the candidate again: it lacks the handler, or children roll back first."""
 
 
 class CandidateHeld(Outcome, tag="Held"):

@@ -23,6 +23,7 @@ from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.core.records import (
     Blocker,
     ChildGroup,
+    CompensatingChildren,
     Execution,
     Flow,
     JournalRecord,
@@ -31,6 +32,7 @@ from flowfabric.core.records import (
     Suspension,
     Waitpoint,
     WorkerRegistration,
+    child_id,
 )
 from flowfabric.core.rules.graph import cancels
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
@@ -62,6 +64,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """Of a skipped execution: what failed, or was cancelled, so that it could not run any more."""
     child_groups: tuple[ChildGroup, ...] = ()
     """Those that it waits for."""
+    compensating_children: CompensatingChildren | None = None
+    """Those whose rollback its own waits for."""
     suspension: Suspension | None = None
     mailbox: Waitpoint | None = None
     """Signals that have come and that nothing has waited for."""
@@ -468,7 +472,7 @@ def _by_dependencies(facts: Facts) -> Reason:
 
 
 def _by_other_executions(facts: Facts, blocker: Blocker, details: dict[str, Detail]) -> Reason:
-    """A wait for children, for the end of other executions, or for both."""
+    """A wait for children, for their rollback, or for the end of other executions."""
     code, wanted, until = WaitingReason.CHILDREN_OPEN, [], blocker.until_ms
     if awaited := facts.execution.awaited_executions:
         code, details["executions"] = WaitingReason.EXECUTIONS_OPEN, awaited[:NAMES_SHOWN_MAX]
@@ -476,6 +480,11 @@ def _by_other_executions(facts: Facts, blocker: Blocker, details: dict[str, Deta
     if facts.child_groups:
         words, details["children"] = _open_children(facts)
         wanted.append(words)
+    if facts.compensating_children is not None:
+        parent, numbers = facts.execution, islice(facts.compensating_children.numbers(), NAMES_SHOWN_MAX)
+        children = tuple(child_id(parent.execution_id, parent.created_at, number) for number in numbers)
+        details["children"] = children
+        wanted.append(f"the rollback of its children: {_first_ids(children)}")
     instant = "" if until is None else f" It goes on at {shown_time(until)} in any case."
     change = f"They end; have one of them explained to see what holds it up.{instant}"
     return Reason(code, f"It waits for {', or for '.join(wanted)}.", change, details)

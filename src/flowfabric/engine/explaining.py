@@ -14,6 +14,7 @@ from flowfabric.core.indexes import eligible_scope, index_rows, scope_of
 from flowfabric.core.journal_pointer import TRY
 from flowfabric.core.records import (
     ChildGroup,
+    CompensatingChildren,
     Execution,
     Flow,
     JournalRecord,
@@ -27,6 +28,7 @@ from flowfabric.core.records import (
 from flowfabric.core.rules.joins import IMPOSSIBLE, PENDING
 from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.rules.mailbox import mailbox_identity
+from flowfabric.core.rules.rollback import CHILDREN_FIRST
 from flowfabric.core.vocabulary import BlockerKind, Continuation
 from flowfabric.engine.listing import load_all, load_executions, load_one, members
 from flowfabric.engine.operations import operation
@@ -71,6 +73,7 @@ async def explain_execution(
         mailbox = await load_one(store, Waitpoint, mailbox_identity(own, execution.journal_generation))
     waitpoints = await load_all(store, Waitpoint, [f"{own}/{one}" for one in execution.open_waitpoint_ids])
     child_groups = await load_all(store, ChildGroup, [f"{own}/{one}" for one in execution.awaited_groups])
+    is_behind_children = CHILDREN_FIRST in execution.blockers
     return explain(
         Facts(
             execution=under_lane(execution, lane),
@@ -83,6 +86,9 @@ async def explain_execution(
             open_edges=tuple(edge for edge in edges if edge.edge_state == PENDING),
             cause=await _cause(engine, execution),
             child_groups=tuple(child_groups),
+            compensating_children=await load_one(store, CompensatingChildren, own)
+            if is_behind_children
+            else None,
             quota=await _quota_of_key(engine, execution),
             next_try=await _next_try(engine, execution, suspension),
             workers=workers,

@@ -1,10 +1,14 @@
-"""Groups of child executions."""
+"""What a parent keeps about its children."""
 
 from __future__ import annotations
 
 import uuid
+from typing import TYPE_CHECKING
 
 from flowfabric.core.records.base import Record
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 
 class ChildGroup(Record):
@@ -67,12 +71,43 @@ class ChildGroup(Record):
 
     def mark(self, position: int, *, has_ended: bool) -> None:
         """Note whether the child at a position has ended."""
-        bits = int.from_bytes(self.ended) & ~(1 << position) | has_ended << position
-        self.ended = bits.to_bytes((bits.bit_length() + 7) // 8)
+        self.ended = _with_bit(self.ended, position, is_set=has_ended)
 
     def child_id(self, position: int) -> str:
         """The id of the child at a position."""
         return child_id(self.execution_id, self.parent_created_at, self.first + position)
+
+
+class CompensatingChildren(Record):
+    """The attached children of an execution that would have to roll back. It exists while there are any."""
+
+    KIND = "compensating_children"
+
+    execution_id: str
+    """The parent."""
+    bits: bytes = b""
+    """A bit for each number of a child."""
+
+    @property
+    def identity(self) -> str:
+        return self.execution_id
+
+    def has(self, number: int) -> bool:
+        """Whether the child with this number is among them."""
+        return bool(int.from_bytes(self.bits) >> number & 1)
+
+    def mark(self, number: int, *, counts: bool) -> None:
+        """Add the child with this number, or take it out."""
+        self.bits = _with_bit(self.bits, number, is_set=counts)
+
+    def numbers(self) -> Iterator[int]:
+        """Their numbers, in order."""
+        return (number for number, bit in enumerate(reversed(f"{int.from_bytes(self.bits):b}")) if bit == "1")
+
+
+def _with_bit(bits: bytes, position: int, *, is_set: bool) -> bytes:
+    changed = int.from_bytes(bits) & ~(1 << position) | is_set << position
+    return changed.to_bytes((changed.bit_length() + 7) // 8)
 
 
 def child_id(parent_id: str, parent_created_at: int, number: int) -> str:

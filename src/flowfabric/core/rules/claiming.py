@@ -34,7 +34,7 @@ from flowfabric.core.rules.headroom import admit
 from flowfabric.core.rules.journal import journal_resumption
 from flowfabric.core.rules.lanes import refuse_claim_in_lane
 from flowfabric.core.rules.notes import notes_of
-from flowfabric.core.rules.rollback import fail_for_good, rollback_info
+from flowfabric.core.rules.rollback import fail_for_good, put_behind_children, rollback_info
 from flowfabric.core.rules.transitions import end_attempt, forget_awaited, mark_transition, publish_lease
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import Continuation, LeaseState
@@ -112,6 +112,8 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
     version, offered = execution.version, args.versions.get(execution.execution_kind, 1)
     if args.kinds and (execution.execution_kind not in args.kinds or version > offered):
         execution.set_version(version)  # names the kind, too, where an earlier release has not
+        return CandidateLeft()
+    if execution.rollback is not None and put_behind_children(work, execution):
         return CandidateLeft()
     if required := execution.capabilities:
         require_capabilities(required, args.worker_capabilities)

@@ -28,6 +28,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.branches import EXECUTIONS, HEADROOM, has_headroom, wake
+from flowfabric.core.rules.child_rollbacks import report_compensations
 from flowfabric.core.rules.children import cancel_some_children, follow_child
 from flowfabric.core.rules.graph import stored, stored_all
 from flowfabric.core.rules.joins import (
@@ -72,6 +73,7 @@ def deliver_message(work: Work, args: DeliverMessageArgs) -> Settled:
         elif message.about == EXECUTIONS:
             wake_if_any_ended(work, member)
         else:
+            report_compensations(work, member)
             follow_child(work, member)
             if message.about == "unneeded":
                 cancel_if_unneeded(work, member)

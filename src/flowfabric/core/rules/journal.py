@@ -36,6 +36,7 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.child_rollbacks import report_compensations
 from flowfabric.core.rules.fencing import check_lease, fenced, is_stopping
 from flowfabric.core.rules.mailbox import buffered_signal, find_mailbox, keep_unused
 from flowfabric.core.rules.transitions import close_waitpoints, forget_losses
@@ -124,6 +125,8 @@ def _record(
         work.add(entry)
         if entry.compensation is CompensationState.REGISTERED:
             work.edit(execution).compensations += 1
+            if work.edit(execution).compensations == 1:
+                report_compensations(work, work.edit(execution))
         elif entry.compensation is CompensationState.DONE and execution.rollback is not None:
             work.edit(execution).rollback = replace(execution.rollback, done=execution.rollback.done + 1)
         if isinstance(args, RecordStepArgs) and args.ends_group is not None:

@@ -6,6 +6,7 @@ The rules this module keeps:
   The worker that completes it then brings about the recorded end.
 - Nothing is undone while the handler may still be doing it. A worker keeps its lease until it has stopped the
   handler or the lease has run out. All that it may do meanwhile is to record the steps that have ended.
+- Descendants roll back first. Until they have, the execution is blocked, also if it has no compensations.
 - A rollback has no deadline, and no budget or cancelled flow keeps it from being claimed.
 """
 
@@ -23,9 +24,9 @@ from flowfabric.contracts.rollback import (
     RollbackInfo,
     RollbackNotPending,
 )
-from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase, TerminalOutcome
+from flowfabric.contracts.states import AttemptLifecycle, BlockingReason, LifecyclePhase, TerminalOutcome
 from flowfabric.core.projection import project
-from flowfabric.core.records import Execution, Rollback
+from flowfabric.core.records import Blocker, CompensatingChildren, Execution, Rollback
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.fencing import check_lease, has_lapsed, is_stopping
 from flowfabric.core.rules.transitions import (
@@ -37,9 +38,12 @@ from flowfabric.core.rules.transitions import (
     forget_losses,
     interrupt_attempt,
     make_runnable,
+    mark_transition,
     release_lease,
+    remove_blocker,
 )
-from flowfabric.core.vocabulary import Continuation
+from flowfabric.core.state import is_eligible
+from flowfabric.core.vocabulary import BlockerKind, Continuation
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -50,6 +54,11 @@ ROLLBACK: Final = "rollback"
 """Why a lease is released, a waitpoint closed, or an attempt put aside."""
 ROLLBACK_FAILED: Final = "rollback_failed"
 """The failure category of an execution that could not undo everything."""
+CHILDREN_FIRST: Final = Blocker(
+    kind=BlockerKind.CHILDREN,
+    reason=BlockingReason.WAITING_FOR_CHILDREN,
+    detail="its children roll back first",
+)
 
 
 def roll_back_first(
@@ -61,7 +70,7 @@ def roll_back_first(
     *,
     by_holder: bool = False,
 ) -> bool:
-    """Put an end off until the compensations have run. Returns False if there are none, so that it ends now.
+    """Put an end off until its compensations and its descendants' have run. False if there are none.
 
     Args:
         work: what the rule may change.
@@ -71,10 +80,10 @@ def roll_back_first(
         category: its failure category then.
         by_holder: whether the holder of the lease asks for it, whose handler has ended.
     """
-    if not execution.compensations:
-        return False
     if execution.rollback is not None:
         return True
+    if not (execution.compensations or has_compensating_children(work, execution)):
+        return False
     execution.rollback = Rollback(
         outcome=outcome,
         failure_reason=reason,
@@ -90,8 +99,9 @@ def roll_back_first(
     forget_losses(execution)
     close_waitpoints(work, execution, execution.open_waitpoint_ids, ROLLBACK)
     cancel_children(work, execution, f"its parent is rolled back, and ends as {outcome}")
-    if by_holder or execution.lease is None or has_lapsed(work, execution):
-        _make_claimable(work, execution, is_lost=not by_holder)
+    is_lost = not by_holder and has_lapsed(work, execution)
+    if by_holder or is_lost or execution.lease is None or not execution.compensations:
+        _make_claimable(work, execution, is_lost=is_lost)
     return True
 
 
@@ -123,7 +133,37 @@ def _make_claimable(work: Work, execution: Execution, *, is_lost: bool) -> None:
     execution.blockers = ()
     execution.grant = execution.suspension_id = execution.waitpoint_id = None
     forget_awaited(execution)
-    make_runnable(work, execution)
+    make_runnable(work, execution, CHILDREN_FIRST if has_compensating_children(work, execution) else None)
+
+
+def has_compensating_children(work: Work, execution: Execution) -> bool:
+    """Whether a descendant that has not ended has compensations."""
+    return execution.next_child > 0 and work.read(CompensatingChildren, execution.execution_id) is not None
+
+
+def put_behind_children(work: Work, execution: Execution) -> bool:
+    """Block a rollback that is about to be claimed, if descendants have to roll back first.
+
+    That happens when its worker died with the lease, or a child registered late. ``execution`` is a copy.
+    """
+    is_claimable = is_eligible(execution) or has_lapsed(work, execution)
+    if not (is_stopping(execution) and is_claimable and has_compensating_children(work, execution)):
+        return False
+    _make_claimable(work, execution, is_lost=True)
+    return True
+
+
+def continue_after_children(work: Work, parent: Execution) -> None:
+    """Let a rollback go on that has waited for descendants. Without compensations of its own it ends now."""
+    if CHILDREN_FIRST not in parent.blockers:
+        return
+    parent = work.edit(parent)
+    if parent.compensations:
+        remove_blocker(parent, CHILDREN_FIRST.kind)
+        mark_transition(work, parent)
+    else:
+        finish_rollback(work, parent)
+        parent.rollback = None  # nothing in its journal was undone, so a replay may go on with that
 
 
 def finish_rollback(work: Work, execution: Execution) -> None:

@@ -481,7 +481,9 @@ def end_execution(
         execution.waiters_due_at = work.now
     if outcome is not TerminalOutcome.SUCCESS:
         execution.reason_id = reason_id_of(execution)
-        cancel_children(work, execution, f"its parent has ended as {outcome}")
+        # A rollback has cancelled them when it began; those that it has submitted since are compensations.
+        if execution.rollback is None or not execution.rollback.is_finished:
+            cancel_children(work, execution, f"its parent has ended as {outcome}")
     if execution.tags:
         _wake_schedule(work, execution)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from flowfabric import errors
+from flowfabric.contracts.children import SubmitChildrenArgs
 from flowfabric.contracts.executions import (
     CancelExecutionArgs,
     CompleteExecutionArgs,
@@ -14,6 +15,7 @@ from flowfabric.contracts.executions import (
 from flowfabric.contracts.journal import CompensationState, RecordStepArgs
 from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.commands import ClaimCandidateArgs
+from flowfabric.core.records import CompensatingChildren
 from flowfabric.core.rules.fencing import is_stopping
 from flowfabric.core.state import Situation
 from flowfabric.testing.bed import TTL_MS
@@ -29,6 +31,14 @@ def record_compensation(draw: Draw) -> RecordStepArgs:
     return RecordStepArgs(
         **draw.fenced(execution), name=str(state), ordinal=0, value=draw.payload(), compensation=state
     )
+
+
+@generator(CancelExecutionArgs)
+def cancel_parent_of_compensations(draw: Draw) -> CancelExecutionArgs:
+    """It waits for its children."""
+    parents = draw.world.all(CompensatingChildren)
+    parent = draw.one_of(parents, SubmitChildrenArgs, ClaimCandidateArgs, RecordStepArgs)
+    return CancelExecutionArgs(execution_id=parent.execution_id, reason="unwanted")
 
 
 @generator(CancelExecutionArgs)
