@@ -24,6 +24,7 @@ from flowfabric.contracts.budgets import (
 )
 from flowfabric.contracts.children import CancelChildrenArgs, SubmitChildrenArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, DelayExecutionArgs
+from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.ids import LeaseFence, partition_of
 from flowfabric.contracts.journal import CompensationState, RecordStepArgs
 from flowfabric.contracts.leases import IssueClaimGrantArgs, IssueGrantAndClaimArgs
@@ -31,6 +32,7 @@ from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
 from flowfabric.contracts.partitions import Partition
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.quotas import CheckAdmissionArgs, ReleaseAdmissionArgs
+from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationClaimed, CompensationLeft
 from flowfabric.contracts.spending import RecordCostArgs, ReserveUsageArgs, SettleUsageArgs
 from flowfabric.core.rules.quotas import ADMISSION_GRACE_MS
 from flowfabric.testing.bed import LANE, TTL_MS
@@ -321,7 +323,23 @@ async def a_parent_that_waits_for_the_rollback_of_its_child(caller):
     await completed(caller, await claimed(caller, child.execution_id))
 
 
+async def a_compensation_that_a_fork_shares(caller):
+    original = await started(caller)
+    for name, state in (("undo", CompensationState.REGISTERED), ("later", None)):
+        await caller.ask(
+            RecordStepArgs(**held(original), name=name, ordinal=0, value=b"1", compensation=state)
+        )
+    await caller.ask(DelayExecutionArgs(**held(original), delay_until=0))
+    fork = await caller.ask(ForkExecutionArgs(execution_id=original.execution_id, step="later"))
+    for one, expected in ((original, CompensationLeft()), (fork, CompensationClaimed())):
+        await caller.ask(CancelExecutionArgs(execution_id=one.execution_id, reason="unwanted"))
+        claim = await claimed(caller, one.execution_id)
+        assert await caller.ask(ClaimCompensationArgs(**held(claim), name="undo", ordinal=0)) == expected
+        await completed(caller, claim)
+
+
 SCENARIOS = [
+    a_compensation_that_a_fork_shares,
     a_parent_that_waits_for_the_rollback_of_its_child,
     waiting_for_an_execution_in_another_partition,
     a_child_that_reserves_and_one_that_is_cancelled,

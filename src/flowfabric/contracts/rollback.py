@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from flowfabric.contracts.base import Command, Outcome, Value
-from flowfabric.contracts.ids import Amount, ExecutionId, LeaseFence, TimestampMs
+from flowfabric.contracts.ids import Amount, AttemptIndex, ExecutionId, LeaseFence, Name, TimestampMs
+from flowfabric.contracts.journal import Ordinal
 from flowfabric.contracts.states import TerminalOutcome
 
 
@@ -17,6 +18,10 @@ class RollbackInfo(Value):
     requested_at: TimestampMs
     done: Amount
     total: Amount
+    left: Amount = 0
+    """How many it has left to the forks or the original that share them."""
+    is_shared: bool = False
+    """Whether it may share compensations, so that each has to be claimed before it runs."""
 
 
 class RollbackBegun(Outcome, tag="Begun"):
@@ -35,3 +40,25 @@ class BeginRollbackArgs(Command[BeginRollbackResult]):
 
     execution_id: ExecutionId
     fence: LeaseFence
+
+
+class CompensationClaimed(Outcome, tag="Claimed"):
+    """This rollback runs the compensation, and no other one does."""
+
+
+class CompensationLeft(Outcome, tag="Left"):
+    """A fork or the original still rests on its effect, or has undone it. This rollback skips it."""
+
+
+ClaimCompensationResult: TypeAlias = CompensationClaimed | CompensationLeft
+
+
+class ClaimCompensationArgs(Command[ClaimCompensationResult]):
+    """Ask, right before a compensation would run, whether it is this rollback's to run."""
+
+    execution_id: ExecutionId
+    fence: LeaseFence
+    attempt_index: AttemptIndex
+    name: Name
+    ordinal: Ordinal
+    """With the name, the place of the journal entry that has registered it."""

@@ -134,6 +134,8 @@ def _with_rollback(reason: Reason, execution: Execution) -> Reason:
     rollback = execution.rollback
     assert rollback is not None
     progress, change = f"{rollback.done} of {execution.compensations} done", reason.would_change_it
+    if rollback.left:
+        progress += f", {rollback.left} left to its forks or its original"
     if execution.phase is LifecyclePhase.TERMINAL:
         sentence = f"{reason.sentence} It was rolled back: {progress}."
         if not rollback.is_finished and execution.replay_count < replay_cap(execution):

@@ -35,6 +35,14 @@ class GrantKind(StrEnum):
     RECLAIM = "reclaim"
 
 
+class ShareState(StrEnum):
+    """What a rollback has done about a compensation that it shares with forks."""
+
+    HELD = "held"
+    LEFT = "left"
+    CLAIMED = "claimed"
+
+
 class Continuation(StrEnum):
     """What the next claim of an execution does with its attempts."""
 

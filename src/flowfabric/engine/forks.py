@@ -13,6 +13,7 @@ from flowfabric.core.commands import CopyJournalArgs
 from flowfabric.core.filters import failure_step_of
 from flowfabric.core.indexes import JOURNAL, scope_of
 from flowfabric.core.records import Execution, JournalRecord, key_for
+from flowfabric.core.rules.forks import refuse_undone
 from flowfabric.core.rules.journal import journal_entry, published_waitpoint_id
 from flowfabric.engine.listing import index_pages, require_execution
 from flowfabric.engine.operations import operation
@@ -38,11 +39,7 @@ async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Env
     """
     original = await require_execution(engine, args.execution_id, envelope.namespace)
     entries = _entries_before(args.step, await _journal_in_order(engine, original), failure_step_of(original))
-    if original.rollback is not None and any(entry.compensation for entry in entries):
-        raise errors.ReplayNotAllowed(
-            f"A rollback undoes what came before {args.step!r}. Fork from an earlier step, or replay it.",
-            execution_id=args.execution_id,
-        )
+    refuse_undone(original, entries, args.step)
     # A waitpoint belongs to the original. Unless its answer is copied, the fork makes one of its own.
     answered = {signal.waitpoint_id for entry in entries for signal in journal_entry(entry).signals}
     entries = [

@@ -117,6 +117,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "append_frame",
         "cancel_children",
         "claim_batch",
+        "claim_compensation",
         "claim_execution",
         "claim_for_worker",
         "claim_resumed_execution",

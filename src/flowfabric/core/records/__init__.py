@@ -13,6 +13,7 @@ from flowfabric.core.records.budgets import *
 from flowfabric.core.records.children import *
 from flowfabric.core.records.executions import *
 from flowfabric.core.records.flows import *
+from flowfabric.core.records.forks import *
 from flowfabric.core.records.journal import *
 from flowfabric.core.records.keyring import *
 from flowfabric.core.records.operators import *

@@ -154,6 +154,8 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     failure_category: str = ""
     done: int = 0
     """How many compensations have run."""
+    left: int = 0
+    """How many it has left to executions that share them."""
     is_finished: bool = False
 
 
@@ -258,7 +260,13 @@ class Execution(Record, rename=SHORT_NAMES):
     adopts_budgets: bool = False
     """Whether its budgets are all its parent's, so that those of its handler are still to be added."""
     fork_ids: tuple[str, ...] = ()
-    """Forks that read the results of its children or of its upstream members."""
+    """Forks that read the results of its children or its upstream members, or share its compensations."""
+    first_original_id: str | None = None
+    """Set once it shares compensations: the execution that all of the sharers descend from by forks."""
+    completed_journals: tuple[str, ...] = ()
+    """In a first original: the sharers that have completed, so that their effects stay."""
+    is_undone_elsewhere: bool = False
+    """Whether a fork or its original has run a compensation of its journal, after it had ended."""
     deadline_at: int | None = None
     submitted_deadline_at: int | None = None
     """The deadline that its submission gave as an instant. Replays and forks derive theirs from it."""
@@ -338,6 +346,11 @@ class Execution(Record, rename=SHORT_NAMES):
     def parent_id(self) -> str | None:
         """Whose child it is. A detached one is nobody's."""
         return self.parent.execution_id if self.parent is not None and self.parent.depth else None
+
+    @property
+    def journal_id(self) -> str:
+        """Names its current journal. A replay without the journal begins another one."""
+        return f"{self.execution_id}/{self.journal_generation}"
 
     @property
     def is_undoing(self) -> bool:

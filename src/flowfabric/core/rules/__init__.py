@@ -45,6 +45,7 @@ from flowfabric.core.rules import (
     retention,
     rollback,
     schedules,
+    shared_compensations,
     signalling,
     spending,
     streaming,

@@ -17,10 +17,14 @@ from flowfabric.core.records import Execution, JournalRecord, Key, Notes, Payloa
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.acting import log_act
 from flowfabric.core.rules.creation import create_execution
+from flowfabric.core.rules.ending import cancel
 from flowfabric.core.rules.notes import notes_of
+from flowfabric.core.rules.shared_compensations import share_compensations
 from flowfabric.core.rules.transitions import add_blocker, mark_transition, pause_blocker, remove_blocker
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from flowfabric.core.work import Work
 
 COPYING: Final = pause_blocker("its journal is being copied; if this stays, cancel it and fork again")
@@ -40,29 +44,59 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
         ExecutionNotFound: the original is gone.
         Contention: the original was replayed meanwhile.
         LaneClosed: its lane takes no submissions.
+        ReplayNotAllowed: see ``refuse_undone``.
     """
     original = work.execution(args.request.execution_id)
-    fork = work.read(Execution, args.fork_id) or _create_fork(work, original, args)
-    if COPYING not in fork.blockers:
+    fork = work.read(Execution, args.fork_id)
+    if fork is not None and COPYING not in fork.blockers:
         return False
     entries = [entry for entry in work.read_all(JournalRecord, args.entries) if entry is not None]
     if len(entries) < len(args.entries):
         raise errors.Contention(execution_id=original.execution_id)
+    if fork is None:
+        refuse_undone(original, entries, args.request.step)
+        fork = _create_fork(work, original, args)
+    elif _is_undone(original, entries):
+        cancel(work, work.edit(fork), "its original was rolled back while its journal was copied", "fork")
+        return False
     copies = [
         replace(entry, execution_id=args.fork_id, generation=0, position=position)
         for position, entry in enumerate(entries, args.offset)
     ]
     fork = work.edit(fork)
-    for copy, there in zip(
-        copies, work.read_all(JournalRecord, [one.identity for one in copies]), strict=True
-    ):
-        if there is None:
-            work.add(copy)
-            fork.compensations += copy.compensation is CompensationState.REGISTERED
+    existing = work.read_all(JournalRecord, [copy.identity for copy in copies])
+    new = [copy for copy, there in zip(copies, existing, strict=True) if there is None]
+    for copy in new:
+        work.add(copy)
+    if registered := [copy for copy in new if copy.compensation is CompensationState.REGISTERED]:
+        share_compensations(work, original, fork, registered)
     if args.is_last:
         remove_blocker(fork, COPYING.kind)
         mark_transition(work, fork)
     return True
+
+
+def refuse_undone(original: Execution, entries: Iterable[JournalRecord], step: str) -> None:
+    """Refuse a fork that would go on from effects which a rollback undoes.
+
+    Raises:
+        ReplayNotAllowed: one of the entries is a compensation that has run, or is going to.
+    """
+    if _is_undone(original, entries):
+        raise errors.ReplayNotAllowed(
+            f"A rollback undoes what came before {step!r}. Fork from an earlier step, or replay it.",
+            execution_id=original.execution_id,
+        )
+
+
+def _is_undone(original: Execution, entries: Iterable[JournalRecord]) -> bool:
+    """An entry of an earlier generation counts, too: the original may have been rolled back and replayed."""
+    is_rolled_back = original.rollback is not None or original.is_undone_elsewhere
+    return any(
+        is_rolled_back or entry.generation != original.journal_generation
+        for entry in entries
+        if entry.compensation is not None
+    )
 
 
 def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Execution:
@@ -100,8 +134,9 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
         if (notes := notes_of(work, original)) is not None:
             fork.notes_version = 1
             work.add(Notes(execution_id=args.fork_id, document=notes))
-    # Results of children and of upstream members stay where they are, so retention has to know of the fork.
-    if fork.inputs_of or (args.entries and (original.next_child or FORKED_FROM_TAG in original.tags)):
+    # What a fork reads or shares stays with the original, so retention has to know of the fork.
+    may_share = original.next_child or original.compensations or FORKED_FROM_TAG in original.tags
+    if fork.inputs_of or (args.entries and may_share):
         work.edit(original).fork_ids = (*original.fork_ids, args.fork_id)
     log_act(
         work, "forked", execution=original, fork_id=args.fork_id, step=request.step, reason=request.reason

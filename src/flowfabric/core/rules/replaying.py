@@ -29,7 +29,7 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
 
     Raises:
         ExecutionNotFound, ExecutionNotTerminal, ExecutionNotEligible, MaxReplaysExhausted: in this order.
-        ReplayNotAllowed: the journal is to be kept, and the execution was rolled back.
+        ReplayNotAllowed: the journal is to be kept, and a rollback has undone what it records.
         FlowAlreadyTerminal, DepsNotSatisfied: its flow was cancelled, or it would be skipped again.
     """
     execution = work.execution(args.execution_id)
@@ -43,9 +43,12 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
     cap = replay_cap(execution)
     if execution.replay_count >= cap:
         raise errors.MaxReplaysExhausted(execution_id=args.execution_id, max_replay_count=cap)
-    if args.keep_journal and execution.rollback is not None and execution.rollback.is_finished:
+    is_undone = execution.is_undone_elsewhere or (
+        execution.rollback is not None and execution.rollback.is_finished
+    )
+    if args.keep_journal and is_undone:
         raise errors.ReplayNotAllowed(
-            "It was rolled back, so its journal tells of what was undone. Replay it without the journal.",
+            "A rollback has undone what its journal records. Replay it without the journal.",
             execution_id=args.execution_id,
         )
     execution = work.edit(execution)

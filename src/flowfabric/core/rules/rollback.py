@@ -205,4 +205,7 @@ def fail_for_good(work: Work, execution: Execution, reason: str, category: str, 
 def rollback_info(execution: Execution) -> RollbackInfo | None:
     """The rollback as callers see it."""
     rollback = execution.rollback
-    return None if rollback is None else project(RollbackInfo, rollback, total=execution.compensations)
+    if rollback is None:
+        return None
+    is_shared = execution.first_original_id is not None
+    return project(RollbackInfo, rollback, total=execution.compensations, is_shared=is_shared)

@@ -161,6 +161,13 @@ def cancel_children(
     work.add(message)
 
 
+def keep_shared_effects(work: Work, completed: Execution) -> None:
+    """Note that a sharer of compensations has completed, where it outlasts its replay and its retention."""
+    root = work.read(Execution, completed.first_original_id or completed.execution_id)
+    if root is not None and completed.journal_id not in root.completed_journals:
+        work.edit(root).completed_journals += (completed.journal_id,)
+
+
 def forget_awaited(execution: Execution) -> None:
     """The handler goes on or has ended, so what it has waited for wakes it no more."""
     execution.awaited_signals = execution.awaited_groups = execution.awaited_headroom = ()
@@ -484,6 +491,8 @@ def end_execution(
         # A rollback has cancelled them when it began; those that it has submitted since are compensations.
         if execution.rollback is None or not execution.rollback.is_finished:
             cancel_children(work, execution, f"its parent has ended as {outcome}")
+    elif execution.first_original_id is not None:
+        keep_shared_effects(work, execution)
     if execution.tags:
         _wake_schedule(work, execution)
 
@@ -503,7 +512,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     execution.failure_reason = execution.failure_category = ""
     if not keep_journal or (execution.rollback is not None and execution.rollback.is_finished):
         keep_journal = False  # it would tell of what was undone
-        execution.compensations, execution.rollback = 0, None
+        execution.compensations, execution.rollback, execution.is_undone_elsewhere = 0, None, False
     if execution.rollback is None:
         execution.cancellation_reason = execution.cancelled_by = ""
         execution.deadline_at = renewed_deadline(execution, work.now)

@@ -12,8 +12,9 @@ from flowfabric.contracts.executions import (
     FailExecutionArgs,
     ReplayExecutionArgs,
 )
+from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.journal import CompensationState, RecordStepArgs
-from flowfabric.contracts.rollback import BeginRollbackArgs
+from flowfabric.contracts.rollback import BeginRollbackArgs, ClaimCompensationArgs
 from flowfabric.core.commands import ClaimCandidateArgs
 from flowfabric.core.records import CompensatingChildren
 from flowfabric.core.rules.fencing import is_stopping
@@ -50,6 +51,26 @@ def cancel_execution_with_compensations(draw: Draw) -> CancelExecutionArgs:
     )
 
 
+@generator(ClaimCompensationArgs)
+def claim_compensation(draw: Draw) -> Any:
+    """In a rollback; or the next command on the way there."""
+    for one in draw.executions(Situation.RUNNING):
+        if one.rollback is not None and not is_stopping(one):
+            return ClaimCompensationArgs(
+                **draw.fenced(one), name=str(CompensationState.REGISTERED), ordinal=0
+            )
+    return _towards_a_rollback(draw)
+
+
+@generator(ForkExecutionArgs)
+def fork_behind_a_compensation(draw: Draw) -> Any:
+    """The fork shares it; or the step that the fork begins with."""
+    original = draw.one_of([one for one in draw.executions() if one.compensations], RecordStepArgs)
+    if draw.chance(0.5) and original in draw.executions(Situation.RUNNING):
+        return RecordStepArgs(**draw.fenced(original), name="later", ordinal=0, value=draw.payload())
+    return ForkExecutionArgs(execution_id=original.execution_id, step="later")
+
+
 @generator(BeginRollbackArgs)
 def begin_rollback(draw: Draw) -> BeginRollbackArgs:
     """By a holder that a rollback waits for, or by any."""
@@ -64,6 +85,11 @@ def replay_execution_that_was_rolled_back(draw: Draw) -> Any:
     for one in draw.executions():
         if one.rollback is not None and one.rollback.is_finished:
             return ReplayExecutionArgs(execution_id=one.execution_id, keep_journal=True)
+    return _towards_a_rollback(draw)
+
+
+def _towards_a_rollback(draw: Draw) -> Any:
+    """The next command on the way from a compensation to the end of its rollback."""
     for one in draw.executions(Situation.RUNNING):
         if is_stopping(one):
             return begin_rollback(draw)
