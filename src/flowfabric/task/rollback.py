@@ -23,9 +23,10 @@ from flowfabric.branching.branches import (
 )
 from flowfabric.branching.threads import run_branch_in_thread
 from flowfabric.contracts.journal import CompensationState, JournalKind
+from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationLeft
 from flowfabric.task.compensations import Compensation
 from flowfabric.task.exceptions import summary
-from flowfabric.task.failures import beside
+from flowfabric.task.failures import Place, beside
 from flowfabric.task.retries import run_step
 
 if TYPE_CHECKING:
@@ -84,6 +85,8 @@ async def roll_back(task: Claimed, handler: Callable[[], Any], *, is_async: bool
     for place, (name, _, options, call) in sorted(
         compensations.found.items(), key=lambda one: -one[1].number
     ):
+        if await _is_left_to_others(task, place):
+            continue
         undoer = task._with(dataclasses.replace(options, retries=options.retries or RETRIES))
         needs_thread = not is_async and options.in_callers_thread
         step = functools.partial(_call, call, in_thread=True) if needs_thread else call
@@ -99,6 +102,14 @@ async def roll_back(task: Claimed, handler: Callable[[], Any], *, is_async: bool
     if failed:
         names = ", ".join(repr(name) for name, _ in failed)
         raise ExceptionGroup(f"the rollback could not run {names}", [error for _, error in failed])
+
+
+async def _is_left_to_others(task: Claimed, place: Place) -> bool:
+    """Whether a fork or the original shares this compensation, and it is not this rollback's to run."""
+    if task._claim.rollback is None or not task._claim.rollback.is_shared:
+        return False
+    claiming = ClaimCompensationArgs(**task._leased_work, name=place[0], ordinal=place[1])
+    return isinstance(await task._leased.execute(claiming), CompensationLeft)
 
 
 async def _replay(task: Claimed, handler: Callable[[], Any]) -> str:
