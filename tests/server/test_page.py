@@ -359,6 +359,13 @@ async def test_a_wrong_answer_and_a_late_one_say_why_they_do_not_count(client, s
     assert "is closed" in (await client.post(address, data={"pressed": "Approve"})).text
 
 
+async def test_signals_that_were_never_read_are_named(client, shop):
+    run = await shop.ff.submit("anything")
+    await run.signal("paid")
+    await run.cancel()
+    assert "were never read:</b> paid" in await read(client, f"/ui/executions/{run.execution_id}")
+
+
 # Streams
 
 

@@ -92,11 +92,13 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
             check_capabilities(self.policy.routing_requirements.required_capabilities)
 
 
-class ExecutionCompleted(Outcome, tag="Completed"):
+class ExecutionCompleted(Outcome, tag="Completed", omit_defaults=True):
     """The execution ended well."""
 
     execution_id: ExecutionId
     public_state: PublicState
+    unread_signals: tuple[str, ...] | None = None
+    """The names of signals that it has accepted and no wait has taken, if there are any."""
 
 
 CompleteExecutionResult: TypeAlias = ExecutionCompleted

@@ -24,6 +24,7 @@ from flowfabric.contracts import ids
 from flowfabric.contracts.budgets import BudgetStatus
 from flowfabric.contracts.conditions import ByName, Composite, Count
 from flowfabric.contracts.cursors import StreamCursor
+from flowfabric.contracts.executions import ExecutionCompleted
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.leases import (
     IssueReclaimGrantOutcome,
@@ -86,6 +87,7 @@ OMITTED: dict[_Struct, tuple[str, ...]] = {
     PendingWaitpointInfo: ("activated_at", "expires_at"),
     ExecutionInfo: ("started_at", "completed_at"),
     StreamFrames: ("closed_at", "closed_reason"),
+    ExecutionCompleted: ("unread_signals",),
     FrameAppended: ("summary_version",),
 }
 # Numbers that the contract writes as strings of digits.

@@ -36,6 +36,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.rules.graph import cancels
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
+from flowfabric.core.rules.mailbox import names_of
 from flowfabric.core.rules.replaying import replay_cap
 from flowfabric.core.rules.resuming import resume_condition
 from flowfabric.core.rules.transitions import SUSPECT_LOSSES
@@ -163,9 +164,13 @@ def _ended(facts: Facts) -> Reason:
         upstream = f"{cause.execution_kind!r} ({cause.execution_id})"
         why = f"it depends on {upstream}, which is {public_state(cause)}: {reason}"
         change = "Replay what it depends on."
+    unread = () if facts.mailbox is None else names_of(facts.mailbox.buffered)
+    left_over = (
+        f" Signals that it accepted were never read: {', '.join(map(repr, unread))}." if unread else ""
+    )
     return Reason(
         WaitingReason.ENDED,
-        f"It has ended: {public_state(execution)}{by}{f': {why}' if why else ''}.",
+        f"It has ended: {public_state(execution)}{by}{f': {why}' if why else ''}.{left_over}",
         change,
         {
             "outcome": execution.outcome,
@@ -175,6 +180,7 @@ def _ended(facts: Facts) -> Reason:
             "caused_by": None if cause is None else cause.execution_id,
             "ended_at": execution.completed_at,
             "replays_left": max(0, left),
+            **({"unread_signals": unread} if unread else {}),
         },
     )
 

@@ -70,6 +70,7 @@ async def explain_execution(
     suspension = mailbox = None
     if execution.suspension_id is not None:
         suspension = await load_one(store, Suspension, f"{own}/{execution.suspension_id}")
+    if execution.signal_count:
         mailbox = await load_one(store, Waitpoint, mailbox_identity(own, execution.journal_generation))
     waitpoints = await load_all(store, Waitpoint, [f"{own}/{one}" for one in execution.open_waitpoint_ids])
     child_groups = await load_all(store, ChildGroup, [f"{own}/{one}" for one in execution.awaited_groups])

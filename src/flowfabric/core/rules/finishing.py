@@ -25,6 +25,7 @@ from flowfabric.core.policies import may_retry, retry_delay_ms
 from flowfabric.core.records import Execution, ExecutionResult, Traceback
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.fencing import fenced, first_answer, remember_answer
+from flowfabric.core.rules.mailbox import names_of, unread_signals
 from flowfabric.core.rules.rollback import fail_for_good, finish_rollback
 from flowfabric.core.rules.transitions import (
     delay_blocker,
@@ -70,6 +71,8 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
             )
         )
     outcome = ExecutionCompleted(execution_id=args.execution_id, public_state=public_state(execution))
+    if execution.signal_count and execution.rollback is None:
+        outcome = replace(outcome, unread_signals=names_of(unread_signals(work, execution)) or None)
     remember_answer(execution, lease, attempt, args, outcome)
     return outcome
 

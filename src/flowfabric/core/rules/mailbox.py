@@ -3,7 +3,8 @@
 The rules this module keeps:
 
 - The n-th wait for a name gets the n-th signal of that name, in the order of their arrival.
-- Work that ends while it waits leaves here what it has received and not used.
+- Work that ends while it waits leaves here what it has received and not used. Its end reports all that
+  is left.
 - The mailbox belongs to one generation of the journal: a replay that keeps the journal finds what was
   left in it, any other replay finds an empty one.
 """
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 MAILBOX: Final = "mailbox"
 """Why the mailbox is closed for all who would use it as a waitpoint."""
 
+NAMES_REPORTED_MAX: Final = 10
+
 _MAILBOXES: Final = uuid.UUID("1a5c740c-172a-4f75-9b41-73efad1e4607")
 
 
@@ -47,6 +50,17 @@ def find_mailbox(work: Work, execution: Execution) -> Waitpoint | None:
     """The mailbox, which hardly any execution has; do not change it."""
     identity = mailbox_identity(execution.execution_id, execution.journal_generation)
     return work.read_new(Waitpoint, identity)
+
+
+def unread_signals(work: Work, execution: Execution) -> tuple[BufferedSignal, ...]:
+    """The signals that the execution has accepted and no wait has taken."""
+    mailbox = find_mailbox(work, execution)
+    return () if mailbox is None else mailbox.buffered
+
+
+def names_of(signals: Iterable[BufferedSignal]) -> tuple[str, ...]:
+    """The first few of their different names, to be shown."""
+    return tuple(dict.fromkeys(signal.signal_name for signal in signals))[:NAMES_REPORTED_MAX]
 
 
 def open_mailbox(work: Work, execution: Execution) -> Waitpoint:

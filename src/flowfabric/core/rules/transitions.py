@@ -35,7 +35,7 @@ from flowfabric.core.records import (
     in_order,
     schedule_identity,
 )
-from flowfabric.core.rules.mailbox import keep_unused
+from flowfabric.core.rules.mailbox import keep_unused, names_of, unread_signals
 from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState
 
 if TYPE_CHECKING:
@@ -472,6 +472,9 @@ def end_execution(
         window_ms = idempotency_window_ms(execution.policy)
         execution.keyed_until = min(work.now + window_ms, SAFE_INTEGER_MAX)
     mark_transition(work, execution)
+    if execution.signal_count and (unread := unread_signals(work, execution)):
+        names = ", ".join(names_of(unread))
+        publish(work, execution, Family.EXECUTION, "signals_unread", count=len(unread), names=names)
     publish(
         work,
         execution,
