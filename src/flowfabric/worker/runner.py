@@ -19,6 +19,7 @@ from flowfabric.codec import Undecodable, Unencodable, decode_value, encode_valu
 from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
     DelayExecutionArgs,
+    ExecutionCompleted,
     ExpireExecutionArgs,
     ExpireReason,
     FailExecutionArgs,
@@ -167,6 +168,9 @@ class Runner:
             else:
                 if lease.error is not None:
                     _log_failure(claim, lease.error, is_final=isinstance(answer, TerminalFailed))
+                elif type(answer) is ExecutionCompleted and answer.unread_signals:
+                    unread = "%s has completed without reading the signals that it accepted: %s"
+                    log.warning(unread, claim.execution_id, ", ".join(answer.unread_signals))
         if lease.has_compensations and (lease.must_stop or lease.stopped is not None):
             stopped = BeginRollbackArgs(execution_id=claim.execution_id, fence=claim.fence)
             with suppress(errors.FlowFabricError):  # none waits, or it begins when the lease has run out
