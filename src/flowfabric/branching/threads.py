@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from flowfabric.branching.branches import current_branch
 from flowfabric.branching.handler_run import Join
+from flowfabric.branching.running_threads import counted
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -144,7 +145,7 @@ def _job(
         if not loop.is_closed():
             loop.call_soon_threadsafe(_answer, answered, answer)
 
-    return run, answered
+    return counted(run), answered
 
 
 def _result(answer: _Answer) -> Any:
