@@ -27,7 +27,7 @@ from flowfabric.contracts.executions import CancelExecutionArgs, DelayExecutionA
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.ids import LeaseFence, partition_of
 from flowfabric.contracts.journal import CompensationState, RecordStepArgs
-from flowfabric.contracts.leases import IssueClaimGrantArgs, IssueGrantAndClaimArgs
+from flowfabric.contracts.leases import IssueClaimGrantArgs, IssueGrantAndClaimArgs, ReportStopArgs
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
 from flowfabric.contracts.partitions import Partition
 from flowfabric.contracts.policy import ExecutionPolicy
@@ -338,7 +338,23 @@ async def a_compensation_that_a_fork_shares(caller):
         await completed(caller, claim)
 
 
+async def a_place_that_outlasts_its_lease(caller):
+    await caller.ask(quota_creation(cap=1))
+    execution_id = await created(caller, policy=ExecutionPolicy(quota_policy_id=quota_creation().name))
+    await caller.ask(
+        CheckAdmissionArgs(quota_policy_id=quota_creation().quota_policy_id, execution_id=execution_id)
+    )
+    claim = (await caller.ask(caller.bed.claiming(execution_id, reports_stops=True))).work
+    await caller.ask(CancelExecutionArgs(execution_id=execution_id, reason="unwanted"))
+    for has_stopped in (False, True):
+        await caller.pass_time(TTL_MS // 2)
+        await caller.ask(
+            ReportStopArgs(execution_id=execution_id, fence=claim.fence, has_stopped=has_stopped)
+        )
+
+
 SCENARIOS = [
+    a_place_that_outlasts_its_lease,
     a_compensation_that_a_fork_shares,
     a_parent_that_waits_for_the_rollback_of_its_child,
     waiting_for_an_execution_in_another_partition,

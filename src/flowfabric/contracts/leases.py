@@ -318,6 +318,8 @@ class ClaimBatchArgs(Command[ClaimBatchResult]):
     """The versions of its handlers by kind; 1 where absent. It gets no work that began with a later one."""
     with_journals: bool = False
     """Whether resumed work may bring a short journal along."""
+    reports_stops: bool = False
+    """Whether the worker sends ``ReportStopArgs``. Only then does a place in a quota outlast a lease."""
 
     def validate(self) -> None:
         """Check the worker's capabilities."""
@@ -346,6 +348,24 @@ class RenewLeaseArgs(Command[RenewLeaseResult]):
     lease_history_grace_ms: DurationMs = LEASE_HISTORY_GRACE_MS
     alone: bool = False
     """Whether the holder's process runs nothing else, so that nothing else can end it."""
+
+
+class StopReported(Outcome, tag="Reported"):
+    """The report was taken note of, or no place was kept for this lease."""
+
+
+ReportStopResult: TypeAlias = StopReported
+
+
+class ReportStopArgs(Command[ReportStopResult]):
+    """Say whether the code has stopped that ran under a lease which was taken away.
+
+    Its place in the quota is freed once it has, or when no report has come for as long as the lease lasted.
+    """
+
+    execution_id: ExecutionId
+    fence: LeaseFence
+    has_stopped: bool = True
 
 
 class LeaseMarkedExpired(Outcome, tag="MarkedExpired"):

@@ -99,6 +99,8 @@ class ClaimCandidateArgs(Command[ClaimCandidateResult]):
     """The versions of these handlers; 1 where absent."""
     policies: dict[str, ExecutionPolicy] = msgspec.field(default_factory=dict)
     """The worker's own policies by execution kind, for executions that bring none."""
+    reports_stops: bool = False
+    """As in ``ClaimBatchArgs``."""
 
 
 class TickScheduleArgs(Command[ScheduleUpdated]):

@@ -136,12 +136,24 @@ class WorkingSet:
 class Work:
     """What one rule may read, and the changes it makes."""
 
-    __slots__ = ("_set", "appends", "envelope", "events", "now", "reads", "trims", "writes")
+    __slots__ = (
+        "_set",
+        "appends",
+        "envelope",
+        "events",
+        "now",
+        "presented_lease_id",
+        "reads",
+        "trims",
+        "writes",
+    )
 
     def __init__(self, working_set: WorkingSet, envelope: Envelope) -> None:
         self._set = working_set
         self.envelope = envelope
         self.now = working_set.now
+        self.presented_lease_id = ""
+        """The lease whose fence the command has presented, so that it comes from the holder."""
         self.reads: set[Key] = set()
         self.writes: dict[Key, Record | None] = {}
         self.events: list[Event] = []

@@ -208,6 +208,7 @@ def _claims_of(candidates: list[Candidate], args: ClaimBatchArgs) -> list[ClaimC
             kinds=(own := narrowed.get(one.scope, args)).kinds,
             versions=own.versions,
             policies=own.policies,
+            reports_stops=args.reports_stops,
         )
         for one in candidates
     ]

@@ -176,6 +176,9 @@ async def _remove_all(
     while True:
         [owned] = await _list_owned(engine.store, [identity])
         if releases := _pending_releases(owned):  # nobody else would tell the quota policies
+            now = await engine.store.now()
+            if any(one.is_held(now) for one in await load_all(engine.store, PendingRelease, releases)):
+                return RetentionSettled(action=KEPT)
             for command in (apply_pending_release, forget_pending_release):
                 await execute_all(engine, [command(release) for release in releases])
             continue

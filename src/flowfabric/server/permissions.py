@@ -140,6 +140,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "record_step",
         "register_worker",
         "renew_lease",
+        "report_stop",
         "report_usage",
         "request_approval",
         "reserve_usage",

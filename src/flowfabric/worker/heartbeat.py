@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
 from flowfabric.contracts.executions import ExpireReason
-from flowfabric.contracts.leases import LeaseRenewed
+from flowfabric.contracts.leases import LeaseRenewed, ReportStopArgs
 from flowfabric.leased import Lease
 
 if TYPE_CHECKING:
@@ -52,6 +52,7 @@ class HeldLease(Lease):
         stopped: why the handler was stopped; None if it was not.
         error: what the handler raised, if it has failed.
         timer: stops it at the earlier of its time limits.
+        threads: those of the handler that still run; None unless it has a place in a quota.
     """
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
@@ -61,6 +62,8 @@ class HeldLease(Lease):
         self.stopped: Stop | None = None
         self.error: BaseException | None = None
         self.timer: asyncio.TimerHandle | None = None
+        has_quota = claim.policy is not None and claim.policy.quota_policy_id is not None
+        self.threads: set[object] | None = set() if has_quota else None
         timeout_at, deadline_at = claim.attempt_timeout_at, claim.execution_deadline_at
         if timeout_at is not None and (deadline_at is None or timeout_at <= deadline_at):
             self._stop_at(timeout_at, Stop.ATTEMPT_TIMEOUT)
@@ -79,6 +82,19 @@ class HeldLease(Lease):
             if first and not self.over and self.run is not None:
                 log.warning("the handler of %s is stopped: %s", self.claim.execution_id, why)
                 self.run.cancel()
+
+    @property
+    def may_keep_place(self) -> bool:
+        """Whether it has a place in a quota that the store may keep until it is told of the stop."""
+        if self.threads is None or self.is_abandoned:
+            return False
+        return self.must_stop or self.stopped not in (None, Stop.GIVE_BACK)
+
+    def stop_report(self, *, has_stopped: bool) -> ReportStopArgs:
+        """The command that keeps that place, or frees it."""
+        return ReportStopArgs(
+            execution_id=self.claim.execution_id, fence=self.claim.fence, has_stopped=has_stopped
+        )
 
     def _stop_at(self, instant: int, why: Stop) -> None:
         """Stop the handler at an instant of the store's clock, which the claim tells."""
@@ -164,10 +180,15 @@ class Heartbeat:
 
 
 async def renew(engine: AnyEngine, namespace: str, leases: Sequence[HeldLease]) -> list[Any]:
-    """Renew leases through this engine. Returns its answers."""
+    """Renew leases through this engine, or else their places in quotas. Returns the answers to the former."""
     asked_at = time.monotonic()
     answers = await engine.execute_many([lease.renewal() for lease in leases], namespace=namespace)
+    still_running = []
     for lease, answer in zip(leases, answers, strict=True):
         if isinstance(answer, LeaseRenewed):
             lease.keep(asked_at)
+        elif lease.threads is not None and isinstance(answer, errors.StateRefusal):
+            still_running.append(lease.stop_report(has_stopped=False))
+    if still_running:
+        await engine.execute_many(still_running, namespace=namespace)
     return answers

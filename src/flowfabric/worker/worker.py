@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Meta
 
 from flowfabric import errors
+from flowfabric.branching.running_threads import running_threads
 from flowfabric.contracts.check import check
 from flowfabric.contracts.leases import ClaimBatchArgs, LeaseTtlMs
 from flowfabric.contracts.limits import CLAIM_BATCH_MAX, WORKER_TTL_MS
@@ -34,6 +35,7 @@ from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.registration import Registration, release_of
 from flowfabric.worker.runner import Runner, RunTracing
 from flowfabric.worker.slots import Slot, Slots
+from flowfabric.worker.stopping import report_when_stopped
 from flowfabric.worker.watchdog import OpenEngine, Watchdog
 
 if TYPE_CHECKING:
@@ -138,6 +140,8 @@ class Worker:
             dependency_overrides=dependency_overrides,
         )
         self._running: dict[asyncio.Task[Any], tuple[HeldLease, Slot]] = {}
+        self._reporting: set[asyncio.Task[None]] = set()
+        """These free the places in quotas of runs that were stopped."""
         self._slots = Slots(self.options.concurrency, self._wake_up)
         """Of handlers that have not ended. Their runs go on until the outcome is on disk."""
         self._wake = asyncio.Event()
@@ -226,7 +230,7 @@ class Worker:
                 self._watchdog.stop()
                 registration.cancel()
                 heartbeat.cancel()
-                for task in self._running:
+                for task in (*self._running, *self._reporting):
                     task.cancel()
                 await self._runner.close()
 
@@ -302,8 +306,12 @@ class Worker:
             if is_stopping:
                 lease.stop(Stop.GIVE_BACK)
             slot = self._slots.take()
+            context = None
+            if lease.threads is not None:
+                context = copy_context()
+                context.run(running_threads.set, lease.threads)
             task = loop.create_task(
-                self._runner.run(lease, slot), name=f"flowfabric {lease.claim.execution_id}"
+                self._runner.run(lease, slot), name=f"flowfabric {lease.claim.execution_id}", context=context
             )
             self._running[task] = lease, slot
             task.add_done_callback(self._finished)
@@ -313,6 +321,13 @@ class Worker:
         self._heartbeat.let_go(lease)
         slot.leave()  # it may have been cancelled before it began, or frozen by a simulation
         self._wake_up()
+        if lease.may_keep_place and not task.cancelled():
+            reporting = asyncio.create_task(
+                report_when_stopped(self._engine, self._namespace, lease, self._heartbeat.period_s),
+                name="flowfabric quota place",
+            )
+            self._reporting.add(reporting)
+            reporting.add_done_callback(self._reporting.discard)
         if not task.cancelled() and task.exception() is not None:
             log.error("the run of %s broke", lease.claim.execution_id, exc_info=task.exception())
 
@@ -333,6 +348,8 @@ class Worker:
             await asyncio.wait(self._running, timeout=GIVE_BACK_S)
         for task in self._running:
             log.warning("%s did not end when it was stopped; it is left behind", task.get_name())
+        if self._reporting:
+            await asyncio.wait(self._reporting, timeout=GIVE_BACK_S)
 
     def _make_claim_args(self) -> ClaimBatchArgs:
         options, handlers = self.options, self._handlers
@@ -345,6 +362,7 @@ class Worker:
             lease_ttl_ms=options.lease_ttl_ms,
             policies=policies,
             with_journals=True,
+            reports_stops=True,
             kinds=frozenset(handlers) or NO_KINDS,
             versions={kind: handler.version for kind, handler in handlers.items() if handler.version},
         )

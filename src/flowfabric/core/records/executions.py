@@ -52,6 +52,8 @@ class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_
     revoke_reason: str = ""
     alone: bool = False
     """Whether nothing else runs in the holder's process."""
+    reports_stop: bool = False
+    """Whether it has a place in a quota, and its holder says when the handler's code has stopped."""
 
 
 class ReleasedLease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, gc=False):
@@ -311,6 +313,8 @@ class Execution(Record, rename=SHORT_NAMES):
     rollback: Rollback | None = None
     admitted_round: int | None = None
     """The lease epoch that the quota policy has admitted, while that admission is held."""
+    stopping_round: int | None = None
+    """The latest admission that was left to code which had not stopped. No later claim takes it over."""
     held_back: bool = False
     """Whether there was no headroom for it when its turn came; until its next claim."""
     held_back_count: int = 0

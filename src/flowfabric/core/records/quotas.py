@@ -7,6 +7,7 @@ from flowfabric.contracts.partitions import (
     QUOTA_PARTITIONS,
 )
 from flowfabric.core.records.base import Record
+from flowfabric.core.records.executions import Lease
 
 
 class QuotaPolicy(Record):
@@ -84,10 +85,13 @@ class Admission(Record):
     admitted_at: int
     settle_at: int | None = None
     """When to see whether it was used; None once it is known to be."""
+    is_superseded: bool = False
+    """Whether the execution was admitted again while the code of this round was still stopping."""
 
     @property
     def identity(self) -> str:
-        return admission_identity(self.quota_policy_id, self.admitted_id)
+        identity = admission_identity(self.quota_policy_id, self.admitted_id)
+        return f"{identity}/{self.round}" if self.is_superseded else identity
 
 
 def admission_identity(quota_policy_id: str, execution_id: str) -> str:
@@ -104,7 +108,15 @@ class PendingRelease(Record):
     quota_policy_id: str
     round: int
     due_at: int
+    lease_epoch: int | None = None
+    """Of a lease that was taken from its holder, who knows no round: after a reclaim they differ."""
+    held_for: Lease | None = None
+    """That lease, while its code may still be running. It keeps the place until ``due_at``."""
 
     @property
     def identity(self) -> str:
-        return f"{self.execution_id}/{self.round}"
+        return f"{self.execution_id}/{self.lease_epoch or self.round}"
+
+    def is_held(self, now: int) -> bool:
+        """Whether it must not be applied yet."""
+        return self.held_for is not None and self.due_at > now

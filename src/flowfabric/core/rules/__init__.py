@@ -48,6 +48,7 @@ from flowfabric.core.rules import (
     shared_compensations,
     signalling,
     spending,
+    stopping,
     streaming,
     submitting,
     suspending,

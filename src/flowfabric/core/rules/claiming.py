@@ -66,6 +66,7 @@ class Claimant(msgspec.Struct, frozen=True, kw_only=True):
     policy_json: str = ""
     attempt_timeout_ms: int | None = None
     """Applies where no policy limits the attempt."""
+    reports_stops: bool = False
 
 
 def held(outcome: ClaimCandidateResult) -> ClaimCandidateResult:
@@ -125,6 +126,7 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         lease_id=args.lease_id,
         attempt_id=args.attempt_id,
         lease_ttl_ms=args.lease_ttl_ms,
+        reports_stops=args.reports_stops,
     )
     if policy := args.policies.get(execution.execution_kind):
         adopt_policy(execution, policy)
@@ -323,6 +325,7 @@ def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
         acquired_at=work.now,
         expires_at=work.now + claimant.lease_ttl_ms,
         ttl_ms=claimant.lease_ttl_ms,
+        reports_stop=claimant.reports_stops and execution.admitted_round is not None,
     )
     execution.phase = LifecyclePhase.ACTIVE
     execution.blockers = ()

@@ -76,8 +76,10 @@ def check_lease(work: Work, execution: Execution, fence: LeaseFence | None) -> t
     if lease.state is LeaseState.REVOKED:
         raise errors.LeaseRevoked(execution_id=execution.execution_id)
     current = lease.lease_id, lease.epoch, attempt.attempt_id
-    if fence is not None and (fence.lease_id, fence.lease_epoch, fence.attempt_id) != current:
-        raise errors.StaleLease(execution_id=execution.execution_id, current_epoch=lease.epoch)
+    if fence is not None:
+        if (fence.lease_id, fence.lease_epoch, fence.attempt_id) != current:
+            raise errors.StaleLease(execution_id=execution.execution_id, current_epoch=lease.epoch)
+        work.presented_lease_id = lease.lease_id
     return lease, attempt
 
 

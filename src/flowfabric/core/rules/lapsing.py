@@ -29,7 +29,7 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.acting import log_act
 from flowfabric.core.rules.fencing import fenced
 from flowfabric.core.rules.reading import find
-from flowfabric.core.rules.transitions import extend_lease, lapse_lease
+from flowfabric.core.rules.transitions import extend_lease, give_admission_back, lapse_lease
 from flowfabric.core.vocabulary import LeaseState
 
 if TYPE_CHECKING:
@@ -107,6 +107,8 @@ def revoke_lease(work: Work, args: RevokeLeaseArgs) -> RevokeLeaseResult:
     if lease.expires_at <= work.now:
         lapse_lease(work, execution, LeaseState.EXPIRED)
         return LeaseAlreadyGone(reason=GONE[LeaseState.EXPIRED])
+    if lease.reports_stop:  # the code that runs on keeps the place, so a reclaim needs another one
+        give_admission_back(work, execution)
     lapse_lease(work, execution, LeaseState.REVOKED, reason=args.reason, by_operator=True)
     log_act(
         work,

@@ -7,12 +7,15 @@ The rules this module keeps:
   that the next one takes holds the oldest that counts, so no window ever has more.
 - An execution is held back only on a policy that is marked as ``waiting`` and has no room, and the
   commit that holds it back rests on the policy. So no admission that is given back can overlook it.
+- The admission of code that is still stopping stays on record, so a retry beside it needs a second place.
 - A key is counted in a copy of its policy, which is made at its first admission and removed when idle.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Protocol
+
+from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.ids import quota_key_id_of, quota_policy_id_of
@@ -268,15 +271,19 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
         _expect_waiting(work, quota, frees_at)
         spread_ms = round(work.envelope.random * (args.jitter_ms or 0))
         return AdmissionRateExceeded(retry_after_ms=frees_at - work.now + spread_ms)
-    if admission is None and not has_concurrency_room(quota):
+    is_still_in_use = admission is not None and admission.round == execution.stopping_round
+    needs_place = admission is None or is_still_in_use
+    if needs_place and not has_concurrency_room(quota):
         _expect_waiting(work, quota, None)
         return AdmissionConcurrencyExceeded()
     quota = work.edit(quota)
     if counts:
         _take_place_in_window(work, quota)
-    if admission is None:
+    if needs_place:
         quota.active += 1
         quota.revision += 1
+    if admission is not None and is_still_in_use:
+        work.add(replace(admission, is_superseded=True, settle_at=None))
     work.add(
         Admission(
             quota_policy_id=quota.quota_policy_id,
@@ -398,10 +405,14 @@ def apply_pending_release(work: Work, args: ApplyPendingReleaseArgs) -> Settled:
     pending_release = work.read_unchecked(PendingRelease, args.release_id)
     if pending_release is None:
         return Settled(action="gone")
+    if pending_release.is_held(work.now):
+        return Settled(action="kept")
     quota = work.read(QuotaPolicy, quota_identity(pending_release.quota_policy_id))
     identity = admission_identity(pending_release.quota_policy_id, pending_release.execution_id)
     admission = work.read(Admission, identity)
-    if quota is None or admission is None or admission.round != pending_release.round:
+    if admission is None or admission.round != pending_release.round:
+        admission = work.read(Admission, f"{identity}/{pending_release.round}")  # it may be superseded
+    if quota is None or admission is None:
         return Settled(action="kept")
     _remove_admission(work, quota, admission)
     return Settled(action="released")
@@ -417,6 +428,8 @@ def forget_pending_release(work: Work, args: ForgetPendingReleaseArgs) -> Settle
     pending_release = work.read(PendingRelease, args.release_id)
     if pending_release is None:
         return Settled(action="gone")
+    if pending_release.is_held(work.now):
+        return Settled(action="kept")
     work.remove(pending_release)
     return Settled(action="forgotten")
 
@@ -434,8 +447,12 @@ def settle_admission(work: Work, args: SettleAdmissionArgs) -> Settled:
         return Settled(action="kept")
     execution = work.read(Execution, admission.admitted_id)
     # The policy is compared too: an execution that ends releases only its own policy's admission.
-    held = execution and (execution.admitted_round, execution.quota_id)
-    if held == (admission.round, admission.quota_policy_id):
+    is_own = execution is not None and execution.quota_id == admission.quota_policy_id
+    if (
+        execution is not None
+        and is_own
+        and admission.round in (execution.admitted_round, execution.stopping_round)
+    ):
         work.edit(admission).settle_at = None
         return Settled(action="confirmed")
     grant = None if execution is None else execution.grant

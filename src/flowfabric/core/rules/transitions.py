@@ -321,20 +321,32 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
     if execution.lease is None or attempt is None:
         return
     publish_lease(work, execution, "released", reason=reason)
+    if execution.admitted_round is not None:
+        give_admission_back(work, execution)
     execution.lease = None
     execution.held_back_count = 0
-    if execution.admitted_round is not None and (quota_id := execution.quota_id) is not None:
-        release = PendingRelease(
-            execution_id=execution.execution_id,
-            quota_policy_id=quota_id,
-            round=execution.admitted_round,
-            due_at=work.now,
-        )
-        work.add(release)
-        execution.admitted_round = None
     if attempt.timeout_at is not None:
         remaining = max(0, attempt.timeout_at - work.now)
         execution.attempt = replace(attempt, timeout_ms=remaining, timeout_at=None)
+
+
+def give_admission_back(work: Work, execution: Execution) -> None:
+    """Free the lease's place in the quota: at once, unless its code may still run; see ``rules.stopping``."""
+    lease, quota_id = execution.lease, execution.quota_id
+    if lease is None or quota_id is None or execution.admitted_round is None:
+        return
+    release = PendingRelease(
+        execution_id=execution.execution_id,
+        quota_policy_id=quota_id,
+        round=execution.admitted_round,
+        due_at=work.now,
+    )
+    is_alive = lease.state is LeaseState.HELD and lease.expires_at > work.now
+    if lease.reports_stop and is_alive and work.presented_lease_id != lease.lease_id:
+        release.lease_epoch, release.held_for, release.due_at = lease.epoch, lease, lease.expires_at
+        execution.stopping_round = execution.admitted_round
+    work.add(release)
+    execution.admitted_round = None
 
 
 def interrupt_attempt(work: Work, execution: Execution, suspension_id: str) -> None:

@@ -26,6 +26,7 @@ pytest.register_assert_rewrite(
     "flowfabric.testing.conformance.retention",
     "flowfabric.testing.conformance.scenarios",
     "flowfabric.testing.conformance.schedules",
+    "flowfabric.testing.conformance.stopping",
     "flowfabric.testing.conformance.waiters",
     "flowfabric.testing.conformance.workers",
 )
@@ -43,6 +44,7 @@ from flowfabric.testing.conformance.protocol import ProtocolConformance  # noqa:
 from flowfabric.testing.conformance.retention import RetentionConformance  # noqa: E402
 from flowfabric.testing.conformance.scenarios import ScenarioConformance  # noqa: E402
 from flowfabric.testing.conformance.schedules import ScheduleConformance  # noqa: E402
+from flowfabric.testing.conformance.stopping import StoppingConformance  # noqa: E402
 from flowfabric.testing.conformance.waiters import WaiterConformance  # noqa: E402
 from flowfabric.testing.conformance.workers import DeathConformance, WorkerConformance  # noqa: E402
 
@@ -61,6 +63,7 @@ __all__ = [
     "RetentionConformance",
     "ScenarioConformance",
     "ScheduleConformance",
+    "StoppingConformance",
     "StoreConformance",
     "WaiterConformance",
     "WorkerConformance",
@@ -75,6 +78,7 @@ class StoreConformance(
     FlowConformance,
     BudgetConformance,
     AdmissionConformance,
+    StoppingConformance,
     RetentionConformance,
     LaneConformance,
     FeedConformance,

@@ -19,8 +19,9 @@ if TYPE_CHECKING:
 FENCED: Final = tuple(
     name
     for name, (command_type, _) in command_types().items()
-    if {"fence", "lease_epoch"} & set(command_type.__struct_fields__)
+    if {"fence", "lease_epoch"} & set(command_type.__struct_fields__) and name != "report_stop"
 )
+"""A stop is reported under a lease that is over, so its fence only names that lease."""
 STALE: Final = (errors.StaleLease, errors.StaleOwnerCannotAppend)
 
 WRONG_PARTS: Final = ("older_epoch", "newer_epoch", "other_lease", "other_attempt")

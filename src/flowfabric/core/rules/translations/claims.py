@@ -131,7 +131,14 @@ def issue_grant_and_claim(work: Work, args: IssueGrantAndClaimArgs) -> IssueGran
 def _claimant(
     args: Command[Any], policy_json: str = "", timeout_ms: int | None = None, **fields: str
 ) -> Claimant:
-    return project(Claimant, args, policy_json=policy_json, attempt_timeout_ms=timeout_ms or None, **fields)
+    return project(
+        Claimant,
+        args,
+        policy_json=policy_json,
+        attempt_timeout_ms=timeout_ms or None,
+        reports_stops=False,
+        **fields,
+    )
 
 
 def _claimed(answer: type[S], work: Work, execution: Execution, kind: HandleKind, **fields: object) -> S:

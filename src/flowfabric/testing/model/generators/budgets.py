@@ -27,9 +27,9 @@ from flowfabric.contracts.budgets import (
     ReportUsageArgs,
     ResetBudgetArgs,
 )
-from flowfabric.contracts.executions import CreateExecutionArgs
-from flowfabric.contracts.ids import partition_of
-from flowfabric.contracts.leases import ClaimBatchArgs
+from flowfabric.contracts.executions import CancelExecutionArgs, CreateExecutionArgs
+from flowfabric.contracts.ids import LeaseFence, partition_of
+from flowfabric.contracts.leases import ClaimBatchArgs, ReportStopArgs
 from flowfabric.contracts.partitions import Partition
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.quotas import (
@@ -385,6 +385,27 @@ def apply_pending_release(draw: Draw) -> ApplyPendingReleaseArgs:
 def forget_pending_release(draw: Draw) -> ForgetPendingReleaseArgs:
     """One that has arrived: forgetting another one would lose what it says."""
     return ForgetPendingReleaseArgs(release_id=f"{draw.execution().execution_id}/0")
+
+
+@generator(CancelExecutionArgs)
+def cancel_what_has_a_place(draw: Draw) -> CancelExecutionArgs:
+    """Its place stays taken if its worker reports stops."""
+    admitted = [one for one in draw.executions() if one.admitted_round is not None]
+    return CancelExecutionArgs(
+        execution_id=draw.one_of(admitted, ClaimBatchArgs).execution_id, reason="unwanted"
+    )
+
+
+@generator(ReportStopArgs)
+def report_stop(draw: Draw) -> ReportStopArgs:
+    """Of a lease whose place is kept, or of one that was not taken away."""
+    kept = [(one.execution_id, one.held_for) for one in draw.world.all(PendingRelease) if one.held_for]
+    if not kept:
+        running = draw.running()
+        return ReportStopArgs(execution_id=running.execution_id, fence=draw.fenced(running)["fence"])
+    execution_id, lease = draw.pick(kept)
+    fence = LeaseFence(lease_id=lease.lease_id, lease_epoch=lease.epoch, attempt_id=draw.new_id())
+    return ReportStopArgs(execution_id=execution_id, fence=fence, has_stopped=draw.chance(0.5))
 
 
 @generator(ReconcileQuotaCountersArgs)

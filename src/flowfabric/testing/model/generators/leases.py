@@ -221,6 +221,7 @@ def claim_candidate(draw: Draw) -> ClaimCandidateArgs:
         lease_ttl_ms=draw.pick((1_000, TTL_MS)),
         kinds=frozenset({"other"}) if draw.chance(0.1) else frozenset(),
         policies={"kind": ExecutionPolicy(max_replay_count=2)} if draw.chance(0.2) else {},
+        reports_stops=draw.chance(0.5),
     )
 
 
@@ -264,6 +265,7 @@ def claim_batch(draw: Draw) -> ClaimBatchArgs:
         limit=draw.pick((1, 2, 3)),
         lease_ttl_ms=TTL_MS,
         kinds=draw.pick((frozenset(), frozenset({"kind"}), frozenset({"other"}))),
+        reports_stops=draw.chance(0.7),
     )
 
 
