@@ -12,7 +12,7 @@ import uvloop
 
 from flowfabric import errors
 from flowfabric.core.events import Family
-from flowfabric.core.records import ExecutionResult, PastAttempt
+from flowfabric.core.records import ExecutionResult, PastAttempt, PendingRelease
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import Change
 from flowfabric.stores.valkey import ValkeyStore
@@ -170,6 +170,11 @@ class TestFullMemory:
         result = ExecutionResult(execution_id=execution_id(), generation=0, data=b"result")
         await store.commit(creation(result))
         assert await record_of(store, result.key) == result
+
+    def test_the_end_of_work_under_a_quota_frees_memory(self) -> None:
+        assert frees_memory(
+            creation(PendingRelease(execution_id=execution_id(), quota_policy_id="q", round=1, due_at=0))
+        )
 
     def test_what_brings_something_new_that_stays_does_not_free_memory(self) -> None:
         change = Change(counter().key, 7, counter())

@@ -14,6 +14,7 @@ from flowfabric.core.records import (
     Key,
     Message,
     PastAttempt,
+    PendingRelease,
     decode_record,
     encode_record,
     kind_of,
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.keys import Keys
     from flowfabric.stores.valkey.settings import Settings
 
-ENDING_KINDS: Final = frozenset({PastAttempt.KIND, ExecutionResult.KIND, Message.KIND})
+ENDING_KINDS: Final = frozenset({PastAttempt.KIND, ExecutionResult.KIND, Message.KIND, PendingRelease.KIND})
 """New records of these kinds come with the end of work, which frees memory sooner or later."""
 
 Argument = str | bytes | int
