@@ -47,7 +47,7 @@ class CompensationClaimed(Outcome, tag="Claimed"):
 
 
 class CompensationLeft(Outcome, tag="Left"):
-    """A fork or the original still rests on its effect, or has undone it. This rollback skips it."""
+    """It is skipped: a fork or the original rests on its effect or has undone it, or nothing is rolled back."""
 
 
 ClaimCompensationResult: TypeAlias = CompensationClaimed | CompensationLeft

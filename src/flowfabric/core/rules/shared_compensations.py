@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from flowfabric import errors
 from flowfabric.contracts.rollback import (
     ClaimCompensationArgs,
     ClaimCompensationResult,
@@ -65,12 +64,11 @@ def claim_compensation(work: Work, args: ClaimCompensationArgs) -> ClaimCompensa
 
     Raises:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
-        ExecutionNotEligible: the execution is not being rolled back.
     """
     execution = work.execution(args.execution_id)
     fenced(work, execution, args.fence, attempt_index=args.attempt_index)
     if execution.rollback is None:
-        raise errors.ExecutionNotEligible("It is not being rolled back.", execution_id=args.execution_id)
+        return CompensationLeft()
     root_id = execution.first_original_id or execution.execution_id
     shared = work.read(SharedCompensation, shared_compensation_identity(root_id, args.name, args.ordinal))
     own = None if shared is None else shared.share_of(execution.journal_id)
