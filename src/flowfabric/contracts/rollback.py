@@ -47,7 +47,7 @@ class CompensationClaimed(Outcome, tag="Claimed"):
 
 
 class CompensationLeft(Outcome, tag="Left"):
-    """It is skipped: a fork or the original rests on its effect or has undone it, or nothing is rolled back."""
+    """It is skipped: a fork or the original rests on its effect or has undone it, or this is no rollback."""
 
 
 ClaimCompensationResult: TypeAlias = CompensationClaimed | CompensationLeft
