@@ -204,6 +204,8 @@ def command_of(operation: str, *, full: bool) -> str:
     named = {name: value for name, value in NAMED.items() if name in raw}
     if operation.endswith("_schedule"):
         named["name"] = UUID
+    if operation == "suspend_branches":
+        named["executions"] = []  # with one uuid it would wait for itself, which is refused before any lookup
     return json.dumps({**raw, **named, **({"namespace": "demo"} if "namespace" in raw else {})})
 
 
