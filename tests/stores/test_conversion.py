@@ -146,8 +146,8 @@ async def old_postgres(folder, records, layout):
     return store
 
 
-async def old_valkey(folder, records, layout, count=1):
-    store = valkey.server().store(folder)
+async def old_valkey(folder, records, layout, count=1, server=valkey.server):
+    store = server().store(folder)
     shards, state = Shards(store.settings.prefix, count), OLD_STATES[layout]
     commands = [("HSET", shard.tag + state, "commits", 1) for shard in shards.all]
     commands.append(("HSET", shards.home.tag + state, "layout", layout, "shards", count))
@@ -160,7 +160,9 @@ async def old_valkey(folder, records, layout, count=1):
         commands += [("ZADD", shard.index(index), 0, row_member(*row)) for index, *row in old_rows(record)]
     with closing(Client(store.settings)) as client:
         client.open()
-        await client.write(shards.home.slot, *commands)
+        for shard in shards.all:
+            if own := [command for command in commands if command[1].startswith(shard.tag)]:
+                await client.write(shard.slot, *own)
     return store
 
 
@@ -174,6 +176,36 @@ async def converted(store):
         return await content(store)
 
 
+async def format_2(kind, folder, records):
+    """A store as format 2 has left it."""
+    if kind == "sqlite":
+        store = SqliteStore(path := str(folder / "work.db"))
+    else:
+        servers = {"postgres": postgres.server, "valkey": valkey.server, "cluster": valkey.cluster}
+        store = servers[kind]().store(folder, **({"shards": 4} if kind == "cluster" else {}))
+    await store.open()
+    for record in records:
+        await create(store, record)
+    await store.close()
+    undo = "DELETE FROM migration WHERE number > 5; "
+    if kind == "sqlite":
+        with closing(apsw.Connection(path)) as connection:
+            connection.execute(undo + "ALTER TABLE state RENAME COLUMN clock_peak_ms TO clock_mark_ms")
+    elif kind == "postgres":
+        connection = await connect(store)
+        await connection.execute(undo + "ALTER FUNCTION commit_changes RENAME TO write_commit")
+        await connection.close()
+    else:
+        with closing(Client(store.settings)) as client:
+            client.open()
+            for shard in Shards(store.settings.prefix, 4 if kind == "cluster" else 1).all:
+                [fields] = await client.read(shard.slot, ("HGETALL", shard.state))
+                old, layout = shard.tag + "shard", () if shard.shard else ("layout", 5)
+                writing = [("HSET", old, *fields, *layout)] if fields else []
+                await client.write(shard.slot, ("DEL", shard.state, old), *writing)
+    return store
+
+
 def test_short_names_never_change():
     assert {short: whole for whole, short in SHORT_NAMES.items()} == WHOLE_NAMES
     structs = Execution, Attempt, Lease, ReleasedLease
@@ -184,8 +216,8 @@ def test_short_names_never_change():
 @pytest.mark.parametrize("layout", [2, 3])
 @pytest.mark.parametrize(
     "make",
-    [old_sqlite, old_postgres, old_valkey, partial(old_valkey, count=4)],
-    ids=["sqlite", "postgres", "valkey", "shards"],
+    [old_sqlite, old_postgres, old_valkey, partial(old_valkey, count=4, server=valkey.cluster)],
+    ids=["sqlite", "postgres", "valkey", "cluster"],
 )
 async def test_records_and_rows_are_converted_and_all_timers_fire(make, layout, model, records, tmp_path):
     async with Bed(await make(tmp_path, records, layout), clock=ManualClock(model.clock.now_ms)) as bed:
@@ -195,6 +227,24 @@ async def test_records_and_rows_are_converted_and_all_timers_fire(make, layout, 
             await model.advance(TTL_MS)
             assert (await dump(bed.store))["rows"] == (await dump(model.store))["rows"]
         assert all([one.completed_at async for _, one in all_records(bed.store) if type(one) is Execution])
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres", "valkey", "cluster"])
+async def test_a_store_of_format_2_is_raised_and_goes_on(kind, model, records, tmp_path):
+    async with Bed(await format_2(kind, tmp_path, records), clock=ManualClock(model.clock.now_ms)) as bed:
+        assert await content(bed.store) == await content(model.store)
+        for one in (bed, model):
+            await one.advance(2 * TTL_MS)
+        assert (await dump(bed.store))["rows"] == (await dump(model.store))["rows"]
+
+
+@pytest.mark.parametrize("is_new", [False, True], ids=["raised", "new"])
+async def test_valkey_shows_programs_of_format_2_a_layout_that_they_refuse(is_new, tmp_path):
+    store = valkey.server().store(tmp_path) if is_new else await format_2("valkey", tmp_path, [])
+    await converted(store)
+    old = Shards(store.settings.prefix, 1).home.tag + "shard"
+    assert valkey.server().ask("HINCRBY", old, "layout", "0") == b":6"
+    assert b"not an integer" in valkey.server().ask("HINCRBY", old, "commits", "1")
 
 
 async def test_valkey_is_converted_however_often_that_is_interrupted(model, records, tmp_path, monkeypatch):

@@ -300,7 +300,7 @@ class TestLibrary:
 
     def test_whatever_counts_on_leaps_over_what_may_be_lost(self) -> None:
         """A counter that is written without it would repeat numbers after a failover."""
-        counting = re.compile(r"'HSET'[^)]*'(commits|events|put_out)'", re.DOTALL)
+        counting = re.compile(r"'HSET'[^)]*'(commits|events|put_out)'(?!, retired)", re.DOTALL)
         texts = [path.read_text() for path in Path(library_module.__file__).parent.rglob("*.lua")]
         found = [text for text in texts if counting.search(text)]
         assert found

@@ -95,7 +95,7 @@ class Statements:
             f"SELECT FROM {schema}.state WHERE id = 1 FOR UPDATE; "
             f"UPDATE {schema}.tick SET number = number + {LEAP}, last_event = last_event + {LEAP}"
         )
-        self.write_commit: Final = f"SELECT * FROM {schema}.write_commit($1::text::jsonb, $2)"
+        self.write_commit: Final = f"SELECT * FROM {schema}.commit_changes($1::text::jsonb, $2)"
         # The clock's row comes last, so that the clock is read after the records were reached;
         # one statement, so that all come from one snapshot.
         clock = f"SELECT NULL, NULL, NULL, mark_ms, clock_shift_ms, {_CLOCK_MS} {now}"

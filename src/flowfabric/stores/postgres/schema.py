@@ -20,7 +20,7 @@ What is in it:
 - ``tick`` is the latest commit, the latest event and the store's clock. A commit adds a row and
   removes the one before, instead of changing it: while a transaction elsewhere, such as a dump, keeps
   old rows alive, the newest is still the first that is found from the upper end of the index.
-- ``write_commit`` is a whole commit in one statement; see ``functions.sql``.
+- ``commit_changes`` is a whole commit in one statement; ``functions.sql`` creates it as ``write_commit``.
 
 Every text is compared by its bytes (``COLLATE "C"``), as in every other store. Keys are stored with
 the partition tag at their end (see ``stores/keys.py``).
@@ -161,6 +161,9 @@ CREATE INDEX ON {schema}.ff_execution (retention, retention_from, id) WHERE rete
 
 _FUNCTIONS: Final = files(__package__).joinpath("functions.sql").read_text(encoding="utf-8")
 
+# No data changes. An older program that still runs finds no function to commit with.
+_FORMAT_3: Final = "ALTER FUNCTION {schema}.write_commit RENAME TO commit_changes"
+
 MIGRATIONS: Final = (
     Migration(1, "records, indexes, events and frames", _FIRST_TABLES),
     Migration(
@@ -177,6 +180,7 @@ MIGRATIONS: Final = (
     ),
     Migration(4, "one row for an execution", _EXECUTIONS + _FUNCTIONS),
     Migration(5, "small flows in one record, which older programs cannot read", "SELECT"),
+    Migration(6, "format 3: journals and rollbacks that older programs would get wrong", _FORMAT_3),
 )
 
 _MIGRATION_TABLE: Final = """

@@ -2,7 +2,7 @@
 
 The rules this module keeps:
 
-- A commit is one statement, the function ``write_commit``. It takes the lock of the one row in
+- A commit is one statement, the function ``commit_changes``. It takes the lock of the one row in
   ``state`` first, so commits happen one after another: versions are compared without a race, also
   those of records that were only read or are absent, nothing can deadlock, and events are numbered
   in the order in which they become visible.

@@ -47,7 +47,7 @@ _ALL_KEYS: Final = "(" + " UNION ALL ".join(f"SELECT key FROM {table}" for table
 # declared type of a column, so that converters that somebody has registered for such types with the standard
 # library's driver leave our rows alone. The cross join makes SQLite walk the wanted keys and seek each
 # record.
-_LOAD: Final = "SELECT NULL, +clock_mark_ms, +clock_offset_ms FROM state" + "".join(
+_LOAD: Final = "SELECT NULL, +clock_peak_ms, +clock_offset_ms FROM state" + "".join(
     f" UNION ALL SELECT +{table}.key, +version, +data "
     f"FROM json_each(?) AS wanted CROSS JOIN {table} ON {table}.key = wanted.value"
     for table in TABLES
@@ -88,7 +88,7 @@ class State(msgspec.Struct, frozen=True):
 def read_state(connection: Connection) -> State:
     """The latest commit, the latest event, and the clock's mark and offset."""
     ((last_commit, last_event, mark_ms, offset_ms),) = connection.rows(
-        "SELECT +last_commit, +last_event, +clock_mark_ms, +clock_offset_ms FROM state"
+        "SELECT +last_commit, +last_event, +clock_peak_ms, +clock_offset_ms FROM state"
     )
     return State(last_commit, last_event, mark_ms, offset_ms)
 
@@ -183,7 +183,7 @@ def apply_commit(
         )
     _write_frames(connection, commit)
     connection.run(
-        "UPDATE state SET last_commit = ?, last_event = ?, clock_mark_ms = ?",
+        "UPDATE state SET last_commit = ?, last_event = ?, clock_peak_ms = ?",
         (number, last_event, clock.read(state.mark_ms, state.clock_offset_ms)),
     )
     return number
@@ -364,4 +364,4 @@ def rewrite_entries(connection: Connection, rewrites: list[Rewrite], trimmed: in
 
 def set_clock_offset(connection: Connection, offset_ms: int) -> None:
     """Shift the store's clock. The mark goes with it, so that a test may also turn it back."""
-    connection.run("UPDATE state SET clock_offset_ms = ?1, clock_mark_ms = 0", (offset_ms,))
+    connection.run("UPDATE state SET clock_offset_ms = ?1, clock_peak_ms = 0", (offset_ms,))

@@ -161,12 +161,16 @@ CREATE INDEX ff_by_due ON ff_execution (due_at, id) WHERE due_at IS NOT NULL;
 CREATE INDEX ff_by_retention ON ff_execution (retention, retention_from, id) WHERE retention IS NOT NULL;
 """.replace("{move}", MOVE_EXECUTIONS.replace("{schema}", "main"))
 
+# No data changes. Every load and commit of an older program that still runs reads this column, and fails.
+_FORMAT_3: Final = "ALTER TABLE state RENAME COLUMN clock_mark_ms TO clock_peak_ms;"
+
 MIGRATIONS: Final = (
     Migration(1, "records, indexes, events and frames", _FIRST_TABLES),
     Migration(2, "events by namespace, and a log that is trimmed", _FEEDS),
     Migration(3, "one log entry for a commit, and reservations in queues", _LOG_ENTRIES),
     Migration(4, "one row for an execution", _EXECUTIONS),
     Migration(5, "small flows in one record, which older programs cannot read", "SELECT 1;"),
+    Migration(6, "format 3: journals and rollbacks that older programs would get wrong", _FORMAT_3),
 )
 
 _MIGRATION_TABLE: Final = (

@@ -49,7 +49,7 @@ class Keys:
         """The slot of all these keys."""
         tag = f"{{{hashed}}}"
         self.tag: Final = tag
-        self.state: Final = f"{tag}shard"
+        self.state: Final = f"{tag}shard_state"
         """A hash: numbers of commits, events and trimmed events, the clock's mark and offset, the layout,
         and which server's line of writes the numbers belong to."""
         self._record = f"{tag}record:"

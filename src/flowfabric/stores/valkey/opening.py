@@ -13,7 +13,14 @@ from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.keys import Keys, Shards
 from flowfabric.stores.valkey.library import library
 from flowfabric.stores.valkey.settings import CLUSTER_SHARDS
-from flowfabric.stores.valkey.upgrade import EARLIER_STATES, FORMAT_1_LAYOUT, LAYOUT, move_state, upgrade
+from flowfabric.stores.valkey.upgrade import (
+    EARLIER_STATES,
+    FORMAT_1_LAYOUT,
+    FORMAT_2_STATE,
+    LAYOUT,
+    move_state,
+    upgrade,
+)
 
 if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
@@ -163,7 +170,7 @@ async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:
     reading = ("HMGET", home.state, "layout", "shards", "clock_offset_ms")
     [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
     if layout is None:
-        for name in EARLIER_STATES:
+        for name in (*EARLIER_STATES, FORMAT_2_STATE):
             with suppress(errors.StoreCorrupt):  # it was moved
                 [before] = await client.read(home.slot, ("HMGET", home.tag + name, "layout", "shards"))
                 if all(before):  # refused before its programs are locked out
@@ -184,7 +191,7 @@ async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:
         )
     found = Shards(settings.prefix, int(shards))
     if int(layout) < LAYOUT:
-        await upgrade(client, found)
+        await upgrade(client, found, int(layout))
     return found
 
 

@@ -1,8 +1,9 @@
-"""From format 1, which had a stream of events for each family, to format 2, which has log entries.
+"""Converting a store of format 1 or 2 to format 3. Records stay as they are.
 
-First the state of every shard is moved, so that a program of format 1 that still runs fails before it writes.
-Then events and timers are moved in small steps, each of which is atomic. The layout is raised last: after an
-interruption whoever opens the store next goes on. Records stay as they are.
+First the state of every shard is moved, so that an older program that still runs fails before it writes. That
+is all for format 2. Format 1 had a stream of events for each family and an index for each kind of timer;
+these are moved in small steps, each of which is atomic. The layout is raised last: after an interruption
+whoever opens the store next goes on.
 """
 
 from __future__ import annotations
@@ -21,10 +22,13 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.keys import Keys, Shards
 
 FORMAT_1_LAYOUT: Final = 2
-LAYOUT: Final = 5
+FORMAT_2_LAYOUT: Final = 5
+LAYOUT: Final = 6
 """How the keys are laid out. A program refuses a store with a layout that it does not know."""
 EARLIER_STATES: Final = ("state", "counters")
 """The key of a shard's state in layouts 2 and 3. Only moving it stops programs that are running."""
+FORMAT_2_STATE: Final = "shard"
+"""The same in layouts 4 and 5."""
 MOVED_AT_ONCE: Final = 500
 FORMAT_1_TIMERS: Final = ("due_delay", "due_lease", "due_reclaim", "due_attempt", "due_deadline")
 
@@ -35,16 +39,23 @@ async def move_state(client: Client, shard: Keys) -> None:
     """Take over what earlier layouts have counted in a shard, if anything, and lock their programs out."""
     for name in EARLIER_STATES:
         await client.invoke(shard.slot, "move_state", [shard.state, shard.tag + name], [])
+    await client.invoke(shard.slot, "retire_state", [shard.state, shard.tag + FORMAT_2_STATE], [LAYOUT])
 
 
-async def upgrade(client: Client, shards: Shards) -> None:
-    """Bring a store of format 1 to this one."""
-    log.warning("converting %s; this may take a minute", client.settings.place)
+async def upgrade(client: Client, shards: Shards, layout: int) -> None:
+    """Bring a store of an earlier layout to this one."""
     for shard in shards.all:
         await move_state(client, shard)
-    for shard in shards.all:
-        await _move_rows(client, shard)
-    home = shards.home
+    if layout < FORMAT_2_LAYOUT:
+        log.warning("converting %s; this may take a minute", client.settings.place)
+        for shard in shards.all:
+            await _move_rows(client, shard)
+        await _move_events(client, shards.home)
+    await client.invoke(shards.home.slot, "set_layout", [shards.home.state], [LAYOUT])
+
+
+async def _move_events(client: Client, home: Keys) -> None:
+    """Make a log entry of each event in the streams of the families."""
     for family in Family:
         stream = f"{home.tag}log:{family}"
         while page := (await client.read(home.slot, ("XRANGE", stream, "-", "+", "COUNT", MOVED_AT_ONCE)))[0]:
@@ -60,7 +71,6 @@ async def upgrade(client: Client, shards: Shards) -> None:
             await client.invoke(
                 home.slot, "move_events", [home.log, home.topics, stream, *listings], arguments
             )
-    await client.invoke(home.slot, "set_layout", [home.state], [LAYOUT])
 
 
 async def _move_rows(client: Client, shard: Keys) -> None:

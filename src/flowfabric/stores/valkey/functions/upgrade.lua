@@ -1,4 +1,4 @@
--- The steps from format 1 to format 2; see upgrade.py. Each may be repeated, and by several at once.
+-- The steps from earlier formats to this one; see upgrade.py. Each may be repeated, and by several at once.
 
 -- Move the state of a shard, and leave something of another type in its place.
 --
@@ -11,6 +11,23 @@ local function move_state(keys)
     server.call('HSET', keys[1], unpack(fields))
   end
   return server.call('SET', keys[2], 'this store needs a newer FlowFabric')
+end
+
+-- The same for the state of format 2. It stays a hash with the new layout, by which programs of that format
+-- refuse to open the store. Its counters become text, so one that still runs fails before it writes.
+--
+-- KEYS  the state, the state of format 2   ARGV  the layout
+local function retire_state(keys, arguments)
+  local retired = 'this store needs a newer FlowFabric'
+  if server.call('HGET', keys[2], 'commits') == retired then
+    return 0
+  end
+  local fields = server.call('HGETALL', keys[2])
+  if #fields > 0 then
+    server.call('HSET', keys[1], unpack(fields))
+  end
+  return server.call('HSET', keys[2], 'layout', arguments[1], 'commits', retired, 'events', retired,
+    'trimmed', retired)
 end
 
 -- Make entries of the first events of a family.
@@ -56,5 +73,6 @@ end
 
 register('set_layout', set_layout, {'allow-oom'})
 register('move_state', move_state, {'allow-oom'})
+register('retire_state', retire_state, {'allow-oom'})
 register('move_events', move_events, {'allow-oom'})
 register('move_rows', move_rows, {'allow-oom'})
