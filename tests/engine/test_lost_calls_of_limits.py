@@ -23,13 +23,16 @@ from flowfabric.contracts.budgets import (
     UsageSoftBreach,
 )
 from flowfabric.contracts.children import CancelChildrenArgs, SubmitChildrenArgs
-from flowfabric.contracts.executions import CancelExecutionArgs
+from flowfabric.contracts.executions import CancelExecutionArgs, DelayExecutionArgs
+from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.ids import LeaseFence, partition_of
-from flowfabric.contracts.leases import IssueClaimGrantArgs, IssueGrantAndClaimArgs
+from flowfabric.contracts.journal import CompensationState, RecordStepArgs
+from flowfabric.contracts.leases import IssueClaimGrantArgs, IssueGrantAndClaimArgs, ReportStopArgs
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
 from flowfabric.contracts.partitions import Partition
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.quotas import CheckAdmissionArgs, ReleaseAdmissionArgs
+from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationClaimed, CompensationLeft
 from flowfabric.contracts.spending import RecordCostArgs, ReserveUsageArgs, SettleUsageArgs
 from flowfabric.core.rules.quotas import ADMISSION_GRACE_MS
 from flowfabric.testing.bed import LANE, TTL_MS
@@ -303,7 +306,57 @@ async def waiting_for_an_execution_in_another_partition(caller):
     await completed(caller, await claimed(caller, waiter.execution_id))
 
 
+async def a_parent_that_waits_for_the_rollback_of_its_child(caller):
+    parent, children = await started(caller), (caller.bed.creation(),)
+    submitted = await caller.ask(
+        SubmitChildrenArgs(**held(parent), name="child", ordinal=0, size=1, children=children)
+    )
+    child = await claimed(caller, submitted.entry.first_child_id)
+    await caller.ask(
+        RecordStepArgs(
+            **held(child), name="undo", ordinal=0, value=b"1", compensation=CompensationState.REGISTERED
+        )
+    )
+    await caller.ask(DelayExecutionArgs(**held(child), delay_until=0))
+    await caller.ask(CancelExecutionArgs(execution_id=parent.execution_id, reason="unwanted"))
+    await caller.pass_time(0)
+    await completed(caller, await claimed(caller, child.execution_id))
+
+
+async def a_compensation_that_a_fork_shares(caller):
+    original = await started(caller)
+    for name, state in (("undo", CompensationState.REGISTERED), ("later", None)):
+        await caller.ask(
+            RecordStepArgs(**held(original), name=name, ordinal=0, value=b"1", compensation=state)
+        )
+    await caller.ask(DelayExecutionArgs(**held(original), delay_until=0))
+    fork = await caller.ask(ForkExecutionArgs(execution_id=original.execution_id, step="later"))
+    for one, expected in ((original, CompensationLeft()), (fork, CompensationClaimed())):
+        await caller.ask(CancelExecutionArgs(execution_id=one.execution_id, reason="unwanted"))
+        claim = await claimed(caller, one.execution_id)
+        assert await caller.ask(ClaimCompensationArgs(**held(claim), name="undo", ordinal=0)) == expected
+        await completed(caller, claim)
+
+
+async def a_place_that_outlasts_its_lease(caller):
+    await caller.ask(quota_creation(cap=1))
+    execution_id = await created(caller, policy=ExecutionPolicy(quota_policy_id=quota_creation().name))
+    await caller.ask(
+        CheckAdmissionArgs(quota_policy_id=quota_creation().quota_policy_id, execution_id=execution_id)
+    )
+    claim = (await caller.ask(caller.bed.claiming(execution_id, reports_stops=True))).work
+    await caller.ask(CancelExecutionArgs(execution_id=execution_id, reason="unwanted"))
+    for has_stopped in (False, True):
+        await caller.pass_time(TTL_MS // 2)
+        await caller.ask(
+            ReportStopArgs(execution_id=execution_id, fence=claim.fence, has_stopped=has_stopped)
+        )
+
+
 SCENARIOS = [
+    a_place_that_outlasts_its_lease,
+    a_compensation_that_a_fork_shares,
+    a_parent_that_waits_for_the_rollback_of_its_child,
     waiting_for_an_execution_in_another_partition,
     a_child_that_reserves_and_one_that_is_cancelled,
     reporting_usage_side_by_side,

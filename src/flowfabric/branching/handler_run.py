@@ -101,6 +101,7 @@ class HandlerRun:
     Args:
         slot: the place that it takes on its worker.
         task: the asyncio task that runs the handler, or waits for its thread; the current one when absent.
+        running_threads: the set for that attribute, if the caller looks at it after the handler's end.
 
     Attributes:
         caller: who makes the handler's own calls: that task, or the number of the thread.
@@ -125,7 +126,7 @@ class HandlerRun:
     changed: asyncio.Event | None = None
     _lending: asyncio.Task[None] | None = None
 
-    def __init__(self, slot: WorkerSlot, task: asyncio.Task[Any] | None = None) -> None:
+    def __init__(self, slot: WorkerSlot, task: asyncio.Task[Any] | None = None, running_threads: set[object] | None = None) -> None:
         task = task or asyncio.current_task()
         assert task is not None
         self.task: asyncio.Task[Any] = task
@@ -134,7 +135,7 @@ class HandlerRun:
         self.waiting = Counts()
         self.awaiting_others = Counts()
         self.threads: set[Participant] = set()
-        self.running_threads: set[object] = set()
+        self.running_threads = set() if running_threads is None else running_threads
         self._slot = slot
         self._branches: dict[asyncio.Task[Any], Participant] = {}
         self._steps = Counts()

@@ -7,7 +7,7 @@
 | ``timers`` | ``loop.call_at`` hands timers to the gate |
 | ``timeouts`` | ``Timeout.reschedule`` sets a timer for a deadline that has passed, too |
 | ``as_completed`` | it starts its coroutines in the given order, not in that of their addresses |
-| ``threads`` | ``loop.run_in_executor`` notes the threads of steps, which outlive a cancellation |
+| ``threads`` | ``loop.run_in_executor`` notes its threads, which outlive a cancellation |
 
 ``verify`` tries each of them on the running loop.
 """
@@ -299,7 +299,7 @@ def _noting_threads(run_in_executor: Callable[..., Any]) -> Callable[..., Any]:
     def noting(executor: Executor | None, function: Any, *args: Any) -> Any:
         branch = active_branch.get()
         is_thread = executor is None or isinstance(executor, ThreadPoolExecutor)
-        if branch is None or not (is_thread and branch.is_in_step) or current_call.get() is not None:
+        if branch is None or branch.run.is_over or not is_thread or current_call.get() is not None:
             return run_in_executor(executor, function, *args)
         begun = threading.Event()
 
@@ -398,7 +398,6 @@ class _Unstarted(ThreadPoolExecutor):
 
 
 async def _has_threads(root: Branch, gate: Gate) -> bool:
-    root.is_in_step = True
     future = root.run.loop.run_in_executor(_Unstarted(), int)
     is_noted = bool(root.run.running_threads)
     future.cancel()

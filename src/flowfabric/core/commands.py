@@ -70,7 +70,7 @@ class CandidateClaimed(Outcome, tag="Claimed"):
 
 
 class CandidateLeft(Outcome, tag="Left"):
-    """The worker has no handler for the candidate's kind, and does not find it again."""
+    """The worker does not find the candidate again: it lacks the handler, or children roll back first."""
 
 
 class CandidateHeld(Outcome, tag="Held"):
@@ -99,6 +99,8 @@ class ClaimCandidateArgs(Command[ClaimCandidateResult]):
     """The versions of these handlers; 1 where absent."""
     policies: dict[str, ExecutionPolicy] = msgspec.field(default_factory=dict)
     """The worker's own policies by execution kind, for executions that bring none."""
+    reports_stops: bool = False
+    """As in ``ClaimBatchArgs``."""
 
 
 class TickScheduleArgs(Command[ScheduleUpdated]):

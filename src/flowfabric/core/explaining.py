@@ -23,6 +23,7 @@ from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.core.records import (
     Blocker,
     ChildGroup,
+    CompensatingChildren,
     Execution,
     Flow,
     JournalRecord,
@@ -31,9 +32,11 @@ from flowfabric.core.records import (
     Suspension,
     Waitpoint,
     WorkerRegistration,
+    child_id,
 )
 from flowfabric.core.rules.graph import cancels
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
+from flowfabric.core.rules.mailbox import names_of
 from flowfabric.core.rules.replaying import replay_cap
 from flowfabric.core.rules.resuming import resume_condition
 from flowfabric.core.rules.transitions import SUSPECT_LOSSES
@@ -62,6 +65,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """Of a skipped execution: what failed, or was cancelled, so that it could not run any more."""
     child_groups: tuple[ChildGroup, ...] = ()
     """Those that it waits for."""
+    compensating_children: CompensatingChildren | None = None
+    """Those whose rollback its own waits for."""
     suspension: Suspension | None = None
     mailbox: Waitpoint | None = None
     """Signals that have come and that nothing has waited for."""
@@ -130,6 +135,8 @@ def _with_rollback(reason: Reason, execution: Execution) -> Reason:
     rollback = execution.rollback
     assert rollback is not None
     progress, change = f"{rollback.done} of {execution.compensations} done", reason.would_change_it
+    if rollback.left:
+        progress += f", {rollback.left} left to its forks or its original"
     if execution.phase is LifecyclePhase.TERMINAL:
         sentence = f"{reason.sentence} It was rolled back: {progress}."
         if not rollback.is_finished and execution.replay_count < replay_cap(execution):
@@ -157,9 +164,13 @@ def _ended(facts: Facts) -> Reason:
         upstream = f"{cause.execution_kind!r} ({cause.execution_id})"
         why = f"it depends on {upstream}, which is {public_state(cause)}: {reason}"
         change = "Replay what it depends on."
+    unread = () if facts.mailbox is None else names_of(facts.mailbox.buffered)
+    left_over = (
+        f" Signals that it accepted were never read: {', '.join(map(repr, unread))}." if unread else ""
+    )
     return Reason(
         WaitingReason.ENDED,
-        f"It has ended: {public_state(execution)}{by}{f': {why}' if why else ''}.",
+        f"It has ended: {public_state(execution)}{by}{f': {why}' if why else ''}.{left_over}",
         change,
         {
             "outcome": execution.outcome,
@@ -169,6 +180,7 @@ def _ended(facts: Facts) -> Reason:
             "caused_by": None if cause is None else cause.execution_id,
             "ended_at": execution.completed_at,
             "replays_left": max(0, left),
+            **({"unread_signals": unread} if unread else {}),
         },
     )
 
@@ -468,7 +480,7 @@ def _by_dependencies(facts: Facts) -> Reason:
 
 
 def _by_other_executions(facts: Facts, blocker: Blocker, details: dict[str, Detail]) -> Reason:
-    """A wait for children, for the end of other executions, or for both."""
+    """A wait for children, for their rollback, or for the end of other executions."""
     code, wanted, until = WaitingReason.CHILDREN_OPEN, [], blocker.until_ms
     if awaited := facts.execution.awaited_executions:
         code, details["executions"] = WaitingReason.EXECUTIONS_OPEN, awaited[:NAMES_SHOWN_MAX]
@@ -476,6 +488,11 @@ def _by_other_executions(facts: Facts, blocker: Blocker, details: dict[str, Deta
     if facts.child_groups:
         words, details["children"] = _open_children(facts)
         wanted.append(words)
+    if facts.compensating_children is not None:
+        parent, numbers = facts.execution, islice(facts.compensating_children.numbers(), NAMES_SHOWN_MAX)
+        children = tuple(child_id(parent.execution_id, parent.created_at, number) for number in numbers)
+        details["children"] = children
+        wanted.append(f"the rollback of its children: {_first_ids(children)}")
     instant = "" if until is None else f" It goes on at {shown_time(until)} in any case."
     change = f"They end; have one of them explained to see what holds it up.{instant}"
     return Reason(code, f"It waits for {', or for '.join(wanted)}.", change, details)

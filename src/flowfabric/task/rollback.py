@@ -19,6 +19,7 @@ from flowfabric.branching.branches import begin_member, is_inside_step, recordin
 from flowfabric.branching.calls import engine_code
 from flowfabric.branching.threads import run_branch_in_thread, uninterrupted
 from flowfabric.contracts.journal import CompensationState, JournalKind
+from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationLeft
 from flowfabric.task.compensations import Compensation
 from flowfabric.task.entries import Place, beside
 from flowfabric.task.exceptions import summary
@@ -95,6 +96,8 @@ async def roll_back(task: Claimed, handler: Callable[[], Any], *, is_async: bool
     for place, (name, _, options, call) in sorted(
         compensations.found.items(), key=lambda one: -one[1].number
     ):
+        if await _is_left_to_others(task, place):
+            continue
         undoer = task._with(dataclasses.replace(options, retries=options.retries or RETRIES))
         invoke = None if is_async else run_branch_in_thread
         try:
@@ -108,6 +111,14 @@ async def roll_back(task: Claimed, handler: Callable[[], Any], *, is_async: bool
     if failed:
         names = ", ".join(repr(name) for name, _ in failed)
         raise ExceptionGroup(f"the rollback could not run {names}", [error for _, error in failed])
+
+
+async def _is_left_to_others(task: Claimed, place: Place) -> bool:
+    """Whether a fork or the original shares this compensation, and it is not this rollback's to run."""
+    if task._claim.rollback is None or not task._claim.rollback.is_shared:
+        return False
+    claiming = ClaimCompensationArgs(**task._journal.work, name=place[0], ordinal=place[1])
+    return isinstance(await task._leased.execute(claiming), CompensationLeft)
 
 
 async def _replay(task: Claimed, handler: Callable[[], Any]) -> str:

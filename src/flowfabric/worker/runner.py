@@ -22,6 +22,7 @@ from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_val
 from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
     DelayExecutionArgs,
+    ExecutionCompleted,
     ExpireExecutionArgs,
     ExpireReason,
     FailExecutionArgs,
@@ -193,6 +194,9 @@ class Runner:
             else:
                 if lease.error is not None:
                     _log_failure(claim, lease.error, is_final=isinstance(answer, TerminalFailed))
+                elif type(answer) is ExecutionCompleted and answer.unread_signals:
+                    unread = "%s has completed without reading the signals that it accepted: %s"
+                    log.warning(unread, claim.execution_id, ", ".join(answer.unread_signals))
         if lease.has_compensations and (lease.must_stop or lease.stopped is not None):
             stopped = BeginRollbackArgs(execution_id=claim.execution_id, fence=claim.fence)
             with suppress(errors.FlowFabricError):  # none waits, or it begins when the lease has run out
@@ -226,32 +230,33 @@ class Runner:
         if handler.is_async and not (
             handler.takes_task or handler.dependencies or handler.process or claim.rollback
         ):
-            with BranchingRun(slot, lease.run):
+            with BranchingRun(slot, lease.run, lease.threads):
                 value = handler.function(*arguments)
                 value = await value if inspect.isawaitable(value) else value
         elif not handler.dependencies:
-            value = await self._call_with(leased, slot, journal, arguments, {})
+            value = await self._call_with(lease, leased, slot, journal, arguments, {})
         else:
             name = f"flowfabric-handler {claim.execution_id}"
             with nullcontext() if handler.is_async else HandlerThread(name) as thread:
                 async with self.providers.opened(handler.dependencies, thread) as provided:
                     try:
-                        value = await self._call_with(leased, slot, journal, arguments, provided)
+                        value = await self._call_with(lease, leased, slot, journal, arguments, provided)
                     finally:
                         lease.over = leased.gone  # a lease that was given up must not cut the closing short
         return _completed(claim, value, handler.result_type, leased.unreached_steps)
 
     async def _call_with(
         self,
+        lease: HeldLease,
         leased: LeasedEngine,
         slot: Slot,
         entries: tuple[JournalEntry, ...],
         arguments: list[Any],
         provided: Mapping[str, Any],
     ) -> Any:
-        lease, claim = leased.lease, leased.lease.claim
+        claim = lease.claim
         handler = self._handlers[claim.execution_kind]
-        with BranchingRun(slot, asyncio.current_task(self.loop)) as run:
+        with BranchingRun(slot, asyncio.current_task(self.loop), lease.threads) as run:
             if not (handler.takes_task or handler.process or claim.rollback):
                 return await _invoke(handler, arguments, provided, claim)
             run.package = str(getattr(handler.function, "__module__", "")).partition(".")[0]

@@ -52,6 +52,8 @@ class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_
     revoke_reason: str = ""
     alone: bool = False
     """Whether nothing else runs in the holder's process."""
+    reports_stop: bool = False
+    """Whether it has a place in a quota, and its holder says when the handler's code has stopped."""
 
 
 class ReleasedLease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, gc=False):
@@ -139,6 +141,8 @@ class ParentLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     """Whether it is replayed after its rollback, during which its parent came back to it."""
     first_success: ChildSuccess | None = None
     """Set when it is replayed after a success. Its parent sees this, whatever comes of the replay."""
+    compensation_depth: int = 0
+    """1 for a child that a rollback has submitted, 2 for a child of that one, and so on; else 0."""
 
 
 class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -152,6 +156,8 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     failure_category: str = ""
     done: int = 0
     """How many compensations have run."""
+    left: int = 0
+    """How many it has left to executions that share them."""
     is_finished: bool = False
 
 
@@ -256,8 +262,16 @@ class Execution(Record, rename=SHORT_NAMES):
     adopts_budgets: bool = False
     """Whether its budgets are all its parent's, so that those of its handler are still to be added."""
     fork_ids: tuple[str, ...] = ()
-    """Forks that read the results of its children."""
+    """Forks that read the results of its children or its upstream members, or share its compensations."""
+    first_original_id: str | None = None
+    """Set once it shares compensations: the execution that all of the sharers descend from by forks."""
+    completed_journals: tuple[str, ...] = ()
+    """In a first original: the sharers that have completed, so that their effects stay."""
+    is_undone_elsewhere: bool = False
+    """Whether a fork or its original has run a compensation of its journal, after it had ended."""
     deadline_at: int | None = None
+    submitted_deadline_at: int | None = None
+    """The deadline that its submission gave as an instant. Replays and forks derive theirs from it."""
     started_at: int | None = None
     completed_at: int | None = None
     suspension_id: str | None = None
@@ -299,6 +313,8 @@ class Execution(Record, rename=SHORT_NAMES):
     rollback: Rollback | None = None
     admitted_round: int | None = None
     """The lease epoch that the quota policy has admitted, while that admission is held."""
+    stopping_round: int | None = None
+    """The latest admission that was left to code which had not stopped. No later claim takes it over."""
     held_back: bool = False
     """Whether there was no headroom for it when its turn came; until its next claim."""
     held_back_count: int = 0
@@ -336,6 +352,16 @@ class Execution(Record, rename=SHORT_NAMES):
     def parent_id(self) -> str | None:
         """Whose child it is. A detached one is nobody's."""
         return self.parent.execution_id if self.parent is not None and self.parent.depth else None
+
+    @property
+    def journal_id(self) -> str:
+        """Names its current journal. A replay without the journal begins another one."""
+        return f"{self.execution_id}/{self.journal_generation}"
+
+    @property
+    def is_undoing(self) -> bool:
+        """Whether it is rolled back, or works for the rollback of an ancestor. No budget holds it back."""
+        return self.rollback is not None or (self.parent is not None and self.parent.compensation_depth > 0)
 
     @property
     def capabilities(self) -> tuple[str, ...]:

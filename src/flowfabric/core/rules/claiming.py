@@ -35,7 +35,7 @@ from flowfabric.core.rules.headroom import admit
 from flowfabric.core.rules.journal import journal_resumption
 from flowfabric.core.rules.lanes import refuse_claim_in_lane
 from flowfabric.core.rules.notes import notes_of
-from flowfabric.core.rules.rollback import fail_for_good, rollback_info
+from flowfabric.core.rules.rollback import fail_for_good, put_behind_children, rollback_info
 from flowfabric.core.rules.transitions import end_attempt, forget_awaited, mark_transition, publish_lease
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import Continuation, LeaseState
@@ -67,6 +67,7 @@ class Claimant(msgspec.Struct, frozen=True, kw_only=True):
     policy_json: str = ""
     attempt_timeout_ms: int | None = None
     """Applies where no policy limits the attempt."""
+    reports_stops: bool = False
 
 
 def held(outcome: ClaimCandidateResult) -> ClaimCandidateResult:
@@ -114,6 +115,8 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
     if args.kinds and (execution.execution_kind not in args.kinds or version > offered):
         execution.set_version(version)  # names the kind, too, where an earlier release has not
         return CandidateLeft()
+    if execution.rollback is not None and put_behind_children(work, execution):
+        return CandidateLeft()
     if required := execution.capabilities:
         require_capabilities(required, args.worker_capabilities)
     if execution.grant is not None:
@@ -124,6 +127,7 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         lease_id=args.lease_id,
         attempt_id=args.attempt_id,
         lease_ttl_ms=args.lease_ttl_ms,
+        reports_stops=args.reports_stops,
     )
     if policy := args.policies.get(execution.execution_kind):
         adopt_policy(execution, policy)
@@ -324,6 +328,7 @@ def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
         acquired_at=work.now,
         expires_at=work.now + claimant.lease_ttl_ms,
         ttl_ms=claimant.lease_ttl_ms,
+        reports_stop=claimant.reports_stops and execution.admitted_round is not None,
     )
     execution.phase = LifecyclePhase.ACTIVE
     execution.blockers = ()

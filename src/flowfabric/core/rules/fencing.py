@@ -76,14 +76,21 @@ def check_lease(work: Work, execution: Execution, fence: LeaseFence | None) -> t
     if lease.state is LeaseState.REVOKED:
         raise errors.LeaseRevoked(execution_id=execution.execution_id)
     current = lease.lease_id, lease.epoch, attempt.attempt_id
-    if fence is not None and (fence.lease_id, fence.lease_epoch, fence.attempt_id) != current:
-        raise errors.StaleLease(execution_id=execution.execution_id, current_epoch=lease.epoch)
+    if fence is not None:
+        if (fence.lease_id, fence.lease_epoch, fence.attempt_id) != current:
+            raise errors.StaleLease(execution_id=execution.execution_id, current_epoch=lease.epoch)
+        work.presented_lease_id = lease.lease_id
     return lease, attempt
 
 
 def is_stopping(execution: Execution) -> bool:
     """Whether a rollback was asked for, and nobody has claimed the execution since."""
     return execution.rollback is not None and execution.rollback.lease_epoch == execution.lease_epoch
+
+
+def spends_for_rollback(execution: Execution) -> bool:
+    """Whether the holder of the lease runs compensations, whose spending is counted but never refused."""
+    return execution.is_undoing and not is_stopping(execution)
 
 
 def has_lapsed(work: Work, execution: Execution) -> bool:

@@ -20,7 +20,7 @@ from flowfabric.contracts.states import (
 )
 from flowfabric.core.events import Event, Family
 from flowfabric.core.filters import reason_id_of
-from flowfabric.core.policies import idempotency_window_ms
+from flowfabric.core.policies import idempotency_window_ms, renewed_deadline
 from flowfabric.core.records import (
     Attempt,
     Blocker,
@@ -35,7 +35,7 @@ from flowfabric.core.records import (
     in_order,
     schedule_identity,
 )
-from flowfabric.core.rules.mailbox import keep_unused
+from flowfabric.core.rules.mailbox import keep_unused, names_of, unread_signals
 from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState
 
 if TYPE_CHECKING:
@@ -159,6 +159,13 @@ def cancel_children(
     )
     work.read_new(Message, message.identity)
     work.add(message)
+
+
+def keep_shared_effects(work: Work, completed: Execution) -> None:
+    """Note that a sharer of compensations has completed, where it outlasts its replay and its retention."""
+    root = work.read(Execution, completed.first_original_id or completed.execution_id)
+    if root is not None and completed.journal_id not in root.completed_journals:
+        work.edit(root).completed_journals += (completed.journal_id,)
 
 
 def forget_awaited(execution: Execution) -> None:
@@ -314,20 +321,32 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
     if execution.lease is None or attempt is None:
         return
     publish_lease(work, execution, "released", reason=reason)
+    if execution.admitted_round is not None:
+        give_admission_back(work, execution)
     execution.lease = None
     execution.held_back_count = 0
-    if execution.admitted_round is not None and (quota_id := execution.quota_id) is not None:
-        release = PendingRelease(
-            execution_id=execution.execution_id,
-            quota_policy_id=quota_id,
-            round=execution.admitted_round,
-            due_at=work.now,
-        )
-        work.add(release)
-        execution.admitted_round = None
     if attempt.timeout_at is not None:
         remaining = max(0, attempt.timeout_at - work.now)
         execution.attempt = replace(attempt, timeout_ms=remaining, timeout_at=None)
+
+
+def give_admission_back(work: Work, execution: Execution) -> None:
+    """Free the lease's place in the quota: at once, unless its code may still run; see ``rules.stopping``."""
+    lease, quota_id = execution.lease, execution.quota_id
+    if lease is None or quota_id is None or execution.admitted_round is None:
+        return
+    release = PendingRelease(
+        execution_id=execution.execution_id,
+        quota_policy_id=quota_id,
+        round=execution.admitted_round,
+        due_at=work.now,
+    )
+    is_alive = lease.state is LeaseState.HELD and lease.expires_at > work.now
+    if lease.reports_stop and is_alive and work.presented_lease_id != lease.lease_id:
+        release.lease_epoch, release.held_for, release.due_at = lease.epoch, lease, lease.expires_at
+        execution.stopping_round = execution.admitted_round
+    work.add(release)
+    execution.admitted_round = None
 
 
 def interrupt_attempt(work: Work, execution: Execution, suspension_id: str) -> None:
@@ -465,6 +484,9 @@ def end_execution(
         window_ms = idempotency_window_ms(execution.policy)
         execution.keyed_until = min(work.now + window_ms, SAFE_INTEGER_MAX)
     mark_transition(work, execution)
+    if execution.signal_count and (unread := unread_signals(work, execution)):
+        names = ", ".join(names_of(unread))
+        publish(work, execution, Family.EXECUTION, "signals_unread", count=len(unread), names=names)
     publish(
         work,
         execution,
@@ -481,7 +503,11 @@ def end_execution(
         execution.waiters_due_at = work.now
     if outcome is not TerminalOutcome.SUCCESS:
         execution.reason_id = reason_id_of(execution)
-        cancel_children(work, execution, f"its parent has ended as {outcome}")
+        # A rollback has cancelled them when it began; those that it has submitted since are compensations.
+        if execution.rollback is None or not execution.rollback.is_finished:
+            cancel_children(work, execution, f"its parent has ended as {outcome}")
+    elif execution.first_original_id is not None:
+        keep_shared_effects(work, execution)
     if execution.tags:
         _wake_schedule(work, execution)
 
@@ -490,8 +516,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     """Let an ended execution run again in a new attempt, which the next claim opens.
 
     How it ended is forgotten, and it has all its retries and reclaims again: otherwise one that
-    had used them up would fail at its first stumble. A deadline that has passed is dropped, for
-    the execution would expire at once; one that is still to come stays.
+    had used them up would fail at its first stumble. Its deadline counts again, too.
     """
     execution.outcome = TerminalOutcome.NONE
     execution.continuation = Continuation.REPLAY
@@ -502,9 +527,10 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     execution.failure_reason = execution.failure_category = ""
     if not keep_journal or (execution.rollback is not None and execution.rollback.is_finished):
         keep_journal = False  # it would tell of what was undone
-        execution.compensations, execution.rollback = 0, None
+        execution.compensations, execution.rollback, execution.is_undone_elsewhere = 0, None, False
     if execution.rollback is None:
         execution.cancellation_reason = execution.cancelled_by = ""
+        execution.deadline_at = renewed_deadline(execution, work.now)
     execution.cancelled_from = execution.completed_at = execution.resumed_suspension_id = None
     execution.retention_from = execution.waiters_due_at = None
     execution.reason_id, execution.restarted_at = "", None
@@ -517,7 +543,5 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
             execution.set_version(0)
         execution.published_waitpoint_ids = ()
         execution.notes_version = 0
-    if execution.deadline_at is not None and execution.deadline_at <= work.now:
-        execution.deadline_at = None
     make_runnable(work, execution)
     tell_flow(work, execution, "reopened")
