@@ -22,7 +22,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-browser check format bench docs failovers fuzz faults model peers races lock clean
+.PHONY: help demo test test-browser check format bench docs failovers fuzz faults handlers model peers races lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-13s %s\n' "$$name" "$$text"; done
@@ -62,6 +62,9 @@ model: $(READY) ## compare the stores with the model for 50,000 random steps eac
 
 faults: $(READY) ## lose every call of every scenario on every store
 	@ALL_LOST_CALLS=1 $(PYTEST) tests/engine/test_lost_calls*.py $(ARGS)
+
+handlers: $(READY) ## run 1,000 generated handlers again, and compare what each run sees
+	@$(PY) -m tests.generated $(ARGS)
 
 races: $(READY) ## let processes contend in 10,000 rounds on each store
 	@$(PY) -m tests.races $(ARGS)

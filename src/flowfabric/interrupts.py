@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 
 
@@ -33,6 +34,8 @@ class LeaseLostInterrupt(Interrupt):
 
 def freeze_thread() -> None:
     """Stop a thread of an abandoned handler for good, unless that would keep the process from ending."""
-    if threading.current_thread().daemon:
-        threading.current_thread().name = "frozen by a simulated crash"
+    thread = threading.current_thread()
+    is_joined_at_exit = thread in getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
+    if thread.daemon and not is_joined_at_exit:
+        thread.name = "frozen by a simulated crash"
         threading.Event().wait()

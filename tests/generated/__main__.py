@@ -29,7 +29,9 @@ def main():
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     parser.add_argument("--programs", type=int, default=1_000)
     parser.add_argument("--only", type=int, nargs="+", metavar="NUMBER")
-    parser.add_argument("--store", default="memory", choices=["memory", "sqlite", "postgres", "valkey", "cluster"])
+    parser.add_argument(
+        "--store", default="memory", choices=["memory", "sqlite", "postgres", "valkey", "cluster"]
+    )
     parser.add_argument("--uvloop", action="store_true")
     given = parser.parse_args()
     logging.disable()
@@ -43,7 +45,8 @@ def main():
             if faults := run(play(program, url)):
                 faulty.append(number)
                 print(f"{program}=> {faults[0]}\n", flush=True)
-    print(f"seed {given.seed} on {given.store}: {len(numbers)} programs, {len(faulty)} with faults {faulty or ''}")
+    outcome = f"these have faults: {faulty}" if faulty else "no faults"
+    print(f"seed {given.seed} on {given.store}: {len(numbers)} programs, {outcome}")
     return int(bool(faulty))
 
 

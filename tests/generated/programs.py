@@ -40,7 +40,9 @@ def generate(seed, number):
         for hole in ("A(", "B("):
             if hole in body:
                 inner_depth = chance.choice([depth - 1, chance.randrange(depth)])
-                body = body.replace(hole, build(inner_depth, in_step=in_step or name == "inside a step") + "(")
+                body = body.replace(
+                    hole, build(inner_depth, in_step=in_step or name == "inside a step") + "("
+                )
         own = f"n{len(functions) + 1}"
         head = f"{'' if is_plain else 'async '}def {own}(at):  # {name}"
         functions.append(f"@watched\n{head}\n{textwrap.indent(body, '    ')}\n")

@@ -141,7 +141,9 @@ class Trial:
             task.wait_for_signal("end")
 
         retries = int(program.disturbance == "retry")
-        ff.handler(plain if program.is_plain else handler, name="handler", version=program.version, retries=retries)
+        ff.handler(
+            plain if program.is_plain else handler, name="handler", version=program.version, retries=retries
+        )
         return ff
 
     @contextmanager
@@ -151,7 +153,9 @@ class Trial:
         run = HandlerRun(self, task)
         used = ("watched", "own", "build_on", "keep", "hours")
         names = {**LIBRARIES, "task": task, **{name: getattr(run, name) for name in used}}
-        names["step"], names["work"] = (run.plain_step, run.plain_work) if self.program.is_plain else (run.step, run.work)
+        names["step"], names["work"] = (
+            (run.plain_step, run.plain_work) if self.program.is_plain else (run.step, run.work)
+        )
         exec(self.program.source, names)  # noqa: S102 - generated here
         try:
             yield names

@@ -155,7 +155,9 @@ class ThreadWatch:
         module = "flowfabric." if frame is None else str(frame.f_globals.get("__name__"))
         if frame is not None and module == "threading" and frame.f_code.co_qualname == "Condition.wait":
             names = frame.f_locals
-            if names.get("waiter") in names["self"]._waiters:
+            event_user = frame.f_back and frame.f_back.f_back
+            is_starting = event_user is not None and event_user.f_code.co_qualname == "Thread.start"
+            if not is_starting and names.get("waiter") in names["self"]._waiters:
                 self._since = now
                 return State.LOCK
         elif frame is not None and not module.startswith("flowfabric."):

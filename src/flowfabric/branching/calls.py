@@ -111,8 +111,8 @@ class Call:
         """How the order lists its end."""
         if self.is_cancelled:
             flags |= Flag.CANCELLED
-        elif self.is_cancel_requested:
-            flags |= Flag.ABSORBED
+        if self.is_cancel_requested:
+            flags |= Flag.INTERRUPTED
         return Event(self.key, int(flags | (Flag.OPTIONAL if self.is_optional else 0)), self.value)
 
     def deliver(self) -> None:

@@ -50,6 +50,8 @@ LOCK_S: Final = 2.0
 """The same for a lock, which another handler may hold, where a missing call would be passed over."""
 LOOK_S: Final = 0.005
 
+_CANCELLED_TASK: Final = Flag.CANCELLED | Flag.INTERRUPTED
+
 
 class Store(Protocol):
     """What a gate needs of the journal."""
@@ -173,11 +175,13 @@ class Gate:
 
     @property
     def is_busy(self) -> bool:
-        """Whether it has something to deliver or to release, or a thread is on its way to its next call."""
+        """Whether it has or will soon have something to deliver, or a thread is on its way to a call."""
         if not self.is_ordering:
             return False
         is_holding = self._is_scheduled or self._ready or self._parked or self._starting
-        return bool(is_holding or (self.threads and None in thread_states(self.threads.values())))
+        if is_holding or any(call.is_cancel_requested for call in self._calls.values()):
+            return True
+        return bool(self.threads) and None in thread_states(self.threads.values())
 
     @property
     def has_history_ready(self) -> bool:
@@ -284,8 +288,8 @@ class Gate:
             try:
                 await call.turn
             except asyncio.CancelledError as error:
-                listed = call.listed
-                if call.is_delivered or not (self.is_ordering and listed and listed.flags & Flag.ABSORBED):
+                flags = call.listed.flags if call.listed and self.is_ordering else 0
+                if call.is_delivered or flags & _CANCELLED_TASK != Flag.INTERRUPTED:
                     call.error = error
                 self.wake()
 
@@ -441,7 +445,8 @@ class Gate:
         event = ahead[0]
         if (timer := self.timers.get(event.key)) is not None:
             # The call that it cancels has to be made first.
-            is_early = len(ahead) > 1 and ahead[1].flags & Flag.CANCELLED and ahead[1].key not in self._calls
+            cancels = timer.kind != SLEEP and len(ahead) > 1 and ahead[1].flags & Flag.INTERRUPTED
+            is_early = cancels and ahead[1].key not in self._calls
             if is_early and (self._looking or self._may_still_come(ahead[1])):
                 return False
             self.order.follow()
@@ -516,6 +521,8 @@ class Gate:
             self._missing = event, time.monotonic()
         waited_s = time.monotonic() - self._missing[1]
         in_calls = {call.task for call in self._calls.values()}
+        if self.run.caller is not self.run.task:  # it only waits for the thread of a plain handler
+            in_calls.add(self.run.task)
         states: dict[object, State | None] = {
             task: self.run.state_of(task) for task in self.tasks - in_calls - self._not_awaited
         }

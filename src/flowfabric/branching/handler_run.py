@@ -126,7 +126,12 @@ class HandlerRun:
     changed: asyncio.Event | None = None
     _lending: asyncio.Task[None] | None = None
 
-    def __init__(self, slot: WorkerSlot, task: asyncio.Task[Any] | None = None, running_threads: set[object] | None = None) -> None:
+    def __init__(
+        self,
+        slot: WorkerSlot,
+        task: asyncio.Task[Any] | None = None,
+        running_threads: set[object] | None = None,
+    ) -> None:
         task = task or asyncio.current_task()
         assert task is not None
         self.task: asyncio.Task[Any] = task

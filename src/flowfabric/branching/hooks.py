@@ -7,6 +7,7 @@
 | ``timers`` | ``loop.call_at`` hands timers to the gate |
 | ``timeouts`` | ``Timeout.reschedule`` sets a timer for a deadline that has passed, too |
 | ``as_completed`` | it starts its coroutines in the given order, not in that of their addresses |
+| ``task groups`` | before Python 3.13, a failed ``TaskGroup`` takes its own cancellation back |
 | ``threads`` | ``loop.run_in_executor`` notes its threads, which outlive a cancellation |
 
 ``verify`` tries each of them on the running loop.
@@ -36,13 +37,14 @@ if TYPE_CHECKING:
 
 # ruff: noqa: SLF001 - these are asyncio's internals
 
-NAMES: Final = ("tasks", "callbacks", "timers", "timeouts", "as_completed", "threads")
+NAMES: Final = ("tasks", "callbacks", "timers", "timeouts", "as_completed", "task groups", "threads")
 
 _lock: Final = threading.Lock()
 _installed: Final[dict[asyncio.AbstractEventLoop, LoopHooks]] = {}
 _users: Final[Counter[asyncio.AbstractEventLoop]] = Counter()
 _verified: Final[dict[type, tuple[str, ...]]] = {}
 _plain_reschedule: Final = asyncio.Timeout.reschedule
+_plain_on_task_done: Final = getattr(asyncio.TaskGroup, "_on_task_done", None)
 
 
 def install(loop: asyncio.AbstractEventLoop) -> LoopHooks:
@@ -51,6 +53,8 @@ def install(loop: asyncio.AbstractEventLoop) -> LoopHooks:
         if not _installed:
             asyncio.Timeout.reschedule = _reschedule  # type: ignore[method-assign]
             vars(asyncio.tasks)["set"] = _set_in_order
+            if sys.version_info < (3, 13):
+                asyncio.TaskGroup._on_task_done = _on_task_done  # type: ignore[method-assign]
         if loop not in _installed:
             _installed[loop] = LoopHooks(loop)
         _users[loop] += 1
@@ -67,6 +71,8 @@ def uninstall(loop: asyncio.AbstractEventLoop) -> None:
         if not _installed:
             asyncio.Timeout.reschedule = _plain_reschedule  # type: ignore[method-assign]
             vars(asyncio.tasks).pop("set", None)
+            if sys.version_info < (3, 13):
+                asyncio.TaskGroup._on_task_done = _plain_on_task_done  # type: ignore[method-assign,assignment]
 
 
 class LoopHooks:
@@ -292,6 +298,18 @@ def _set_in_order(*items: Any) -> Any:
     return set(*items)
 
 
+# Task groups
+
+
+def _on_task_done(self: Any, task: asyncio.Task[Any]) -> None:
+    """A group that fails in its exit leaves its task marked as cancelled, which breaks later timeouts."""
+    assert _plain_on_task_done is not None
+    was_requested = self._parent_cancel_requested
+    _plain_on_task_done(self, task)
+    if self._exiting and self._parent_cancel_requested and not was_requested and active_branch.get():
+        self._parent_task.uncancel()
+
+
 # Threads
 
 
@@ -329,7 +347,15 @@ async def verify() -> tuple[str, ...]:
     """The names of the installed hooks that do not work on this Python with this kind of event loop."""
     kind = type(asyncio.get_running_loop())
     if kind not in _verified:
-        checks = (_has_tasks, _has_callbacks, _has_timers, _has_timeouts, _has_as_completed, _has_threads)
+        checks = (
+            _has_tasks,
+            _has_callbacks,
+            _has_timers,
+            _has_timeouts,
+            _has_as_completed,
+            _has_groups,
+            _has_threads,
+        )
         _verified[kind] = tuple(
             [name for name, check in zip(NAMES, checks, strict=True) if not await _passes(check)]
         )
@@ -388,6 +414,20 @@ async def _has_as_completed(root: Branch, gate: Gate) -> bool:
     numbers = range(16)
     coroutines = [asyncio.sleep(0, number) for number in numbers]
     return [await one for one in asyncio.as_completed(coroutines)] == list(numbers)
+
+
+async def _has_groups(root: Branch, gate: Gate) -> bool:
+    async def fail() -> None:
+        raise LookupError
+
+    async def count_cancellations() -> int:
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                _ = group.create_task(fail())
+        task = asyncio.current_task()
+        return 1 if task is None else task.cancelling()
+
+    return not (await asyncio.gather(count_cancellations()))[0]
 
 
 class _Unstarted(ThreadPoolExecutor):

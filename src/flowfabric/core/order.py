@@ -18,9 +18,9 @@ class Flag(IntFlag):
     """What an event says besides its position."""
 
     CANCELLED = 1
-    """The call ended with the cancellation of its caller."""
-    ABSORBED = 2
-    """The caller was cancelled, and the call ended with a value or an error all the same."""
+    """The call ended with ``CancelledError``, because its task was cancelled or its group was decided."""
+    INTERRUPTED = 2
+    """Its task was cancelled. Without ``CANCELLED``, the call ended with a value or an error all the same."""
     SEQUENTIAL = 4
     """The last of some calls that had nothing beside them. The calls before it are not listed."""
     OPTIONAL = 8

@@ -12,6 +12,7 @@ from flowfabric.contracts.limits import SUBMIT_BYTES_MAX
 from flowfabric.core.commands import CopyJournalArgs
 from flowfabric.core.filters import failure_step_of
 from flowfabric.core.indexes import JOURNAL, scope_of
+from flowfabric.core.order import Flag, decode_splice, is_order_entry
 from flowfabric.core.records import Execution, JournalRecord, key_for
 from flowfabric.core.rules.forks import refuse_undone
 from flowfabric.core.rules.journal import journal_entry, published_waitpoint_id
@@ -81,14 +82,35 @@ def _entries_before(step: str, entries: list[JournalRecord], failed_step: str) -
     A step in a branch or in another step is known by its own name, too.
     """
     of_the_step = re.compile(rf"(\A| > ){re.escape(step)}(\Z|\[\d+\][ /])")
-    for position, entry in enumerate(entries):
-        if of_the_step.search(entry.name):
-            return entries[:position]
+    called = [_calls_in(entry) for entry in entries]
+    for position, calls in enumerate(called):
+        if any(map(of_the_step.search, calls)):
+            later = {name for calls in called[position:] for name in calls}
+            return [one for one in entries[:position] if not _was_running(one, entries[position], later)]
     if of_the_step.search(failed_step):
         return entries
-    paths = [*(entry.name for entry in entries), failed_step]
+    paths = [*(entry.name for entry in entries if not is_order_entry(entry.name)), failed_step]
     names = dict.fromkeys(_BELOW_A_PLACE.sub("", path.rpartition(" > ")[2]) for path in paths if path)
     shown = ", ".join(map(repr, list(names)[:NAMES_SHOWN])) or "none"
     raise errors.InvalidInput(
         field="step", value=repr(step), rule=f"a step that the execution has used: {shown}"
     )
+
+
+def _calls_in(entry: JournalRecord) -> list[str]:
+    """The entry's name, or the calls that an order entry lists. A cancelled call has no entry of its own."""
+    if not is_order_entry(entry.name):
+        return [entry.name]
+    events = decode_splice(entry.value).events if entry.value else []
+    return [
+        f"{event.key} "
+        for event in events
+        if not event.flags & (Flag.SEQUENTIAL | Flag.HINT) and event.key.endswith("]")
+    ]
+
+
+def _was_running(entry: JournalRecord, first_of_step: JournalRecord, later_calls: set[str]) -> bool:
+    """Whether it is a sleep or a timeout that ran beside the step. The fork counts its time again."""
+    if entry.wake_at is None or entry.failed_try or entry.process:
+        return False
+    return entry.wake_at > first_of_step.recorded_at or f"{entry.name}[{entry.ordinal}] " in later_calls

@@ -9,28 +9,23 @@ Where that is not possible, the work is held back. ``stored_errors`` has the par
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX, NAME_CHARS_MAX, TEXT_CHARS_MAX
 from flowfabric.task.stored_errors.placeholders import HoldBack, NotStored, inspecting
-from flowfabric.task.stored_errors.records import TAG, StoredClass, StoredObject, printable
-
-if TYPE_CHECKING:
-    from flowfabric.task.stored_errors.writer import Writer
+from flowfabric.task.stored_errors.records import StoredClass, StoredObject, printable
 
 SUMMARY_CHARS_MAX: Final = 1_000
 FAILURE_BYTES_MAX: Final = JOURNAL_BYTES_MAX // 2
-PLAIN_BYTES_MAX: Final = 32 * 1024
-"""For the copy of an exception that workers of earlier releases read."""
 
 
 class StepFailure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An exception as the journal keeps it.
 
-    Earlier releases wrote and read only ``classes``, ``text``, ``args``, ``attributes`` and ``members``.
-    These are still written, with the values that are plain JSON, for their workers.
+    ``args``, ``attributes``, ``members``, ``cancelled_after_ms`` and ``inner`` occur only in the journals of
+    store formats 1 and 2.
     """
 
     classes: tuple[tuple[str, str], ...]
@@ -74,11 +69,10 @@ def failure_of(error: BaseException) -> StepFailure:
         writer = Writer(error, redactor)
         if redactor.seen:  # a credential may occur in a text that was written before it was recognised
             writer = Writer(error, redactor)
-        plain = _plain_failure(writer, 0)
-        if len(msgspec.json.encode(plain)) > PLAIN_BYTES_MAX:
-            plain = StepFailure(classes=plain.classes, text=plain.text, args=(plain.text,))
-        failure = msgspec.structs.replace(
-            plain,
+        first = writer.objects[0]
+        failure = StepFailure(
+            classes=tuple(name[:2] for name in writer.classes[first.cls].mro),
+            text=first.text or "",
             objects=tuple(writer.objects),
             object_classes=tuple(writer.classes),
             lost=tuple(writer.lost),
@@ -121,22 +115,6 @@ def error_of(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseEx
         name = ".".join(failure.classes[0]) if failure.classes else "of a step"
         reason = f"the caught exception {name} cannot be rebuilt from what was stored"
     hold_back(reason)
-
-
-def _plain_failure(writer: Writer, index: int) -> StepFailure:
-    def is_plain(form: Any) -> bool:
-        if type(form) is dict:
-            return TAG not in form and all(map(is_plain, form.values()))
-        return type(form) is not list or all(map(is_plain, form))
-
-    stored = writer.objects[index]
-    return StepFailure(
-        classes=tuple(name[:2] for name in writer.classes[stored.cls].mro),
-        text=stored.text or "",
-        args=tuple(form if is_plain(form) else stored.text for form in stored.content or ()),
-        attributes={name: form for name, form in stored.fields.items() if is_plain(form)},
-        members=tuple(_plain_failure(writer, member) for member in stored.members),
-    )
 
 
 def _error_of_plain(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseException:

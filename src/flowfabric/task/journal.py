@@ -327,6 +327,9 @@ class JournalCall(Call):
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         journal, log = self._journal, self.log
         is_gated = log is not None and self._outer is None
+        # From here on it is handler code again, so the gate sees a cancellation that is on its way to it.
+        with suppress(ValueError):  # the garbage collector closes a coroutine in any context
+            current_call.reset(self._token)
         try:
             if isinstance(error, (Interrupt, GeneratorExit)):
                 return
@@ -336,8 +339,6 @@ class JournalCall(Call):
             if log is not None and is_gated:
                 await log.gate.deliver(self)
         finally:
-            with suppress(ValueError):  # the garbage collector closes a coroutine in any context
-                current_call.reset(self._token)
             if self.is_journalled:
                 journal.run.leave_step(self.task)
             if log is not None and is_gated:

@@ -234,13 +234,15 @@ class Runner:
                 value = handler.function(*arguments)
                 value = await value if inspect.isawaitable(value) else value
         elif not handler.dependencies:
-            value = await self._call_with(lease, leased, slot, journal, arguments, {})
+            value = await self._call_with(lease, leased, slot, journal, arguments, provided={})
         else:
             name = f"flowfabric-handler {claim.execution_id}"
             with nullcontext() if handler.is_async else HandlerThread(name) as thread:
                 async with self.providers.opened(handler.dependencies, thread) as provided:
                     try:
-                        value = await self._call_with(lease, leased, slot, journal, arguments, provided)
+                        value = await self._call_with(
+                            lease, leased, slot, journal, arguments, provided=provided
+                        )
                     finally:
                         lease.over = leased.gone  # a lease that was given up must not cut the closing short
         return _completed(claim, value, handler.result_type, leased.unreached_steps)
@@ -252,6 +254,7 @@ class Runner:
         slot: Slot,
         entries: tuple[JournalEntry, ...],
         arguments: list[Any],
+        *,
         provided: Mapping[str, Any],
     ) -> Any:
         claim = lease.claim

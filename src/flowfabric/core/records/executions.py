@@ -9,6 +9,7 @@ import msgspec
 
 from flowfabric.contracts.branches import HeadroomWait
 from flowfabric.contracts.ids import quota_key_id_of
+from flowfabric.contracts.journal import JOURNAL_FORMAT
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.contracts.states import (
@@ -392,6 +393,12 @@ class Execution(Record, rename=SHORT_NAMES):
     def counts_in_window(self) -> bool:
         """Whether its next claim takes a place in the quota's window. With a key only beginnings do."""
         return not self.quota_key or self.continuation is not Continuation.RESUME
+
+    def begin_journal(self, version: int) -> None:
+        """The first claim of a journal sets its format, and the version of its handler."""
+        self.journal_format = JOURNAL_FORMAT
+        if self.version != version:
+            self.set_version(version)
 
     def set_version(self, version: int) -> None:
         """Require a handler of this version or a later one; with 0 the next claim sets the version.

@@ -96,6 +96,7 @@ def _new_approval(work: Work, execution: Execution, args: RequestApprovalArgs) -
         token_digest="",
         created_at=work.now,
         payload_schema=args.payload_schema,
+        required_signal_names=(args.name,),
         groups=args.groups,
         question=Question(
             namespace=execution.namespace,
@@ -121,6 +122,7 @@ def _reopen(work: Work, execution: Execution, waitpoint: Waitpoint, args: Reques
             put_aside(work, execution, signal, reasons[signal.sequence])
     execution = work.edit(execution)
     waitpoint = open_again(work, execution, waitpoint)
+    waitpoint.required_signal_names = (args.name,)
     votes = tuple(vote for vote in question.votes if vote.sequence not in reasons)
     waitpoint.question = replace(question, votes=votes, place=place)
     if is_decided(waitpoint.question):

@@ -13,7 +13,6 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.journal import JOURNAL_FORMAT
 from flowfabric.contracts.leases import ClaimedWork, ReadNextClaimArgs
 from flowfabric.contracts.limits import RECLAIM_COUNT_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.policy import require_capabilities
@@ -145,9 +144,7 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
     else:
         start_attempt(work, execution, claimant)
     if not version:
-        execution.journal_format = JOURNAL_FORMAT
-        if execution.version != offered:
-            execution.set_version(offered)
+        execution.begin_journal(offered)
     payload = work.read(Payload, args.execution_id)
     assert payload is not None
     return CandidateClaimed(work=claimed_work(work, execution, payload, resumed=resumed))

@@ -1,0 +1,27 @@
+"""Generated handlers behave the same when they run again. ``make handlers`` runs many more."""
+
+import pytest
+
+from tests.generated.programs import generate
+from tests.generated.trial import Trial
+from tests.simulations import on
+
+pytestmark = [
+    pytest.mark.realtime,
+    # Programs leave tasks behind and drop coroutines, as careless handlers do.
+    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
+    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
+]
+
+
+@pytest.mark.parametrize("number", range(120))
+async def test_a_handler_sees_the_same_in_every_run(number):
+    program = generate(1, number)
+    assert await Trial(program).play() == [], str(program)
+
+
+@on("sqlite", "postgres", "valkey", "cluster")
+@pytest.mark.parametrize("number", range(4))
+async def test_so_it_does_on_every_store(sim_backend, sim_url, number):
+    program = generate(sim_backend, number)
+    assert await Trial(program).play(sim_url) == [], str(program)
