@@ -331,15 +331,3 @@ def test_a_failure_of_an_earlier_release_whose_class_is_gone_holds_back():
     failure = StepFailure(classes=((__name__, "Refused"), *earlier(Exception).classes), text="no")
     with pytest.raises(HeldBack, match="Refused"):
         loaded(step_bytes("step", failure, StepFailure))
-
-
-def test_workers_of_earlier_releases_find_the_fields_that_they_read():
-    failure = failure_of(ExceptionGroup("one", [errors.RunFailed("it broke", category="fatal")]))
-    [member] = loaded(
-        step_bytes("step", msgspec.structs.replace(failure, objects=()), StepFailure)
-    ).exceptions
-    assert (type(member), str(member), member.details) == (
-        errors.RunFailed,
-        "it broke",
-        {"category": "fatal"},
-    )

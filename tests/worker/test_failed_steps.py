@@ -262,3 +262,59 @@ async def test_a_failure_whose_class_is_defined_in_the_handler_is_raised_again(f
 
     assert (await run_once(ff, catching)).result == b"true"
     assert runs == [0]
+
+
+@pytest.mark.parametrize("raised", [Retry("later"), LookupError("wrapped")], ids=repr)
+async def test_an_error_raised_in_an_except_block_has_the_step_tried_again(ff, sim, raised) -> None:
+    bank = Bank()
+
+    @ff.handler(retries=1, backoff=AT_ONCE, version=1)
+    async def paying(task: Task) -> str:
+        try:
+            card = await task.step("charge", bank.charge, "bad")
+        except CardDeclined:
+            await asyncio.gather(task.step("alert", int), task.note(declined=True))
+            await task.sleep(60)
+            raise raised from None
+        return await task.step("ship", str, card)
+
+    assert (await run_once(ff, paying)).result == b'"bad"'
+
+
+async def test_all_failures_of_a_gather_are_tried_again_by_one_retry(ff, sim) -> None:
+    banks = [Bank() for _ in range(3)]
+
+    @ff.handler(retries=1, backoff=AT_ONCE)
+    async def paying(task: Task) -> list[str]:
+        try:
+            return await asyncio.gather(*(task.step("charge", bank.charge_slowly, "bad") for bank in banks))
+        finally:
+            await task.step("log", int)
+            await task.step("log", int)
+
+    assert (await run_once(ff, paying)).result == b'["bad","bad","bad"]'
+
+
+async def test_a_signal_that_was_accepted_stays_so_when_its_validator_would_refuse_it_now(ff, sim) -> None:
+    import pydantic
+
+    is_over = []
+
+    class Offer(pydantic.BaseModel):
+        cents: int
+
+        @pydantic.model_validator(mode="after")
+        def still_valid(self):
+            assert not is_over
+            return self
+
+    @ff.handler
+    async def paying(task: Task) -> int:
+        offer = await task.wait_for_signal("offer", payload_type=Offer)
+        await task.step("accept", is_over.append, True)
+        await task.sleep(60)
+        return offer.payload.cents
+
+    run = await ff.submit(paying)
+    await run.signal("offer", {"cents": 5})
+    assert await run.result() == 5

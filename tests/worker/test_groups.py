@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 
 from flowfabric import FlowFabric, RunFailed, SyncTask, Task, errors
+from flowfabric.task import groups
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.simulations import everywhere
 
@@ -307,3 +308,81 @@ async def test_branches_of_a_plain_handler_run_in_threads_and_wait_without_a_wor
 
     assert await result_of(ff, handler) == [[1, 2, 3], 1, [5, 0]]
     assert sorted(calls) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("group", ["map", "gather", "quorum"])
+async def test_a_failed_group_lets_running_steps_finish_and_starts_no_other(ff, calls, group):
+    has_failed = asyncio.Event()
+
+    async def mail(name):
+        if name == "bad" and not has_failed.is_set():
+            has_failed.set()
+            raise ConnectionError
+        calls.append(name)
+        await has_failed.wait()
+        await asyncio.sleep(0.01)
+
+    async def two_mails(task, name):
+        await task.step("mail", mail, name)
+        await task.step("mail", mail, f"{name} again")
+
+    @ff.handler(retries=1)
+    async def handler(task: Task):
+        calls.append("attempt")
+        if group == "map":
+            return await task.map(mail, ["a", "b", "bad", "a again", "b again", "bad again"], concurrency=3)
+        branches = [two_mails(task, name) for name in ("a", "b", "bad")]
+        return await (task.gather(*branches) if group == "gather" else task.quorum(3, branches))
+
+    await result_of(ff, handler)
+    assert calls[:4] == ["attempt", "a", "b", "attempt"]
+    assert sorted(calls[4:]) == ["a again", "b again", "bad", "bad again"]
+
+
+async def test_a_step_that_outlasts_the_grace_of_its_failed_group_is_cancelled(ff, calls, monkeypatch):
+    monkeypatch.setattr(groups, "GRACE_S", 0.02)
+
+    @ff.handler
+    async def handler(task: Task):
+        with pytest.raises(LookupError):
+            await task.gather(task.step("hang", asyncio.Event().wait), task.step("fail", fail, calls, "a"))
+        await task.sleep(HOUR)
+        return "went on"
+
+    assert (await result_of(ff, handler), calls) == ("went on", ["a"])
+
+
+@pytest.mark.parametrize("gather", [asyncio.gather, Task.gather])
+async def test_branches_behind_a_semaphore_that_waiting_branches_hold_keep_no_worker(ff, sim, gather):
+    @ff.handler
+    async def handler(task: Task):
+        two = asyncio.Semaphore(2)
+
+        async def one(number):
+            async with two:
+                return (await task.wait_for_signal(f"s{number}")).payload
+
+        return await gather(*([task] if gather is Task.gather else []), *map(one, range(3)))
+
+    run = await ff.submit(handler)
+    assert (await sim.waits(run), await run.state()) == (["s0", "s1"], "suspended")
+    sim.answers.update(s0=0, s1=1, s2=2)
+    assert await run.result() == [0, 1, 2]
+
+
+async def test_branches_at_a_queue_lend_their_slot(ff, simulating):
+    @ff.handler
+    async def child(number: int):
+        return number
+
+    @ff.handler
+    async def handler(task: Task):
+        queue = asyncio.Queue()
+
+        async def produce():
+            queue.put_nowait(await task.call(child, 7))
+
+        return (await asyncio.gather(queue.get(), produce()))[0]
+
+    async with simulating(ff, concurrency=1):
+        assert await (await ff.submit(handler)).result() == 7

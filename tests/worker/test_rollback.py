@@ -1,7 +1,9 @@
 """Compensations run before an execution ends without success."""
 
 import asyncio
+import contextlib
 import threading
+import time
 from contextlib import suppress
 from datetime import timedelta
 
@@ -362,3 +364,31 @@ async def test_a_plain_handler_is_rolled_back(ff, agency):
         with pytest.raises(RunCancelled):
             await run.result()
     assert str(agency) == "-b -a"
+
+
+@pytest.mark.parametrize("cut_off_by", ["race", "asyncio.timeout", "timeout option"])
+@pytest.mark.parametrize("waits", [False, True])
+async def test_a_rollback_waits_for_the_thread_of_a_step_that_was_cut_off(ff, sim, cut_off_by, waits):
+    seen, begun = [], threading.Event()
+
+    def book():
+        begun.set()
+        time.sleep(0.15)
+        seen.append("booked")
+
+    @ff.handler
+    async def trip(task: Task):
+        await task.on_rollback("cancel", seen.append, "cancelled")
+        with contextlib.suppress(TimeoutError):
+            if cut_off_by == "race":
+                await task.race(*(task.step("call", asyncio.to_thread, one) for one in (book, begun.wait)))
+            elif cut_off_by == "asyncio.timeout":
+                await asyncio.wait_for(task.step("call", asyncio.to_thread, book), 0.05)
+            else:
+                await task.with_options(timeout=0.05).step("call", book)
+        if waits:
+            await task.sleep(1)
+        raise LookupError
+
+    await (await ff.submit(trip)).wait()
+    assert seen == ["booked", "cancelled"]

@@ -1,6 +1,7 @@
 """A handler that waits for other executions leaves its place on the worker to them."""
 
 import asyncio
+import threading
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -144,3 +145,29 @@ async def test_too_many_who_wait_are_told_what_to_do() -> None:
         slots.take().lend()
     with pytest.raises(errors.LimitExceeded, match="Submit such work as a flow"):
         slots.take().lend()
+
+
+@pytest.mark.parametrize("how", ["plain handler", "to_thread", "timeout"])
+async def test_a_thread_keeps_its_slot_after_its_handler_has_ended(how) -> None:
+    begun, may_end, seen = threading.Event(), threading.Event(), []
+
+    def blocks() -> None:
+        begun.set()
+        may_end.wait(30)
+        seen.append("ended")
+
+    async def in_a_step(task: Task) -> None:
+        if how == "timeout":
+            await task.with_options(timeout=0.01).step("block", blocks)
+        await task.step("block", asyncio.to_thread, blocks)
+
+    async with FlowFabric("memory://") as app:
+        slow = app.handler(blocks if how == "plain handler" else in_a_step, timeout=0.05)
+        quick = app.handler(lambda: seen.append("next"), name="quick")
+        async with working(app, concurrency=1):
+            await (await app.submit(slow)).wait()
+            waiting = await app.submit(quick)
+            await asyncio.sleep(0.05)
+            may_end.set()
+            await waiting.result(timeout=30)
+    assert (begun.is_set(), seen) == (True, ["ended", "next"])

@@ -4,11 +4,12 @@ import asyncio
 
 import pytest
 
-from flowfabric import FlowFabric, SyncTask, Task
-from flowfabric.contracts import ExplainExecutionArgs
+from flowfabric import SyncTask, Task
 from flowfabric.testing.dump import dump
 from flowfabric.worker.dry_run import dry_run
 from tests.simulations import everywhere
+from tests.worker import reruns
+from tests.worker.reruns import begin, why
 
 
 @pytest.fixture
@@ -17,9 +18,7 @@ def did():
 
 
 def app_of(function, version=2, **options):
-    app = FlowFabric()
-    app.handler(name="order", version=version, **options)(function)
-    return app
+    return reruns.app_of(function, version=version, **options)
 
 
 def script(words, did):
@@ -56,17 +55,6 @@ def in_tasks(words, did):
             await task.sleep(60)
 
     return order
-
-
-async def begin(sim, app, value=None):
-    await sim.deploy(app)
-    run = await app.submit("order", value)
-    await sim.settle()
-    return run
-
-
-async def why(sim, run):
-    return (await sim.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))).sentence
 
 
 def check(sim, app, run):

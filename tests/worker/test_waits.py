@@ -287,13 +287,14 @@ async def test_threads_of_a_plain_handler_wait_at_the_same_time(ff, sim) -> None
         with ThreadPoolExecutor(2) as pool:
             return list(pool.map(ask, ["legal", "finance"]))
 
+    threads_before = threading.active_count()
     run = await ff.submit(sign)
     for name, *others in (["finance", "legal"], ["legal"]):
         await until_asked_for(ff, run, name, *others)
         await run.signal(name, name)
     assert await run.result() == ["legal", "finance"]
     assert sorted(steps) == ["finance", "legal"]
-    assert threading.active_count() < 30
+    assert threading.active_count() - threads_before < 20
 
 
 @pytest.mark.parametrize("seed", range(8))

@@ -242,7 +242,7 @@ def _gating(
         delay_s = when - loop.time() if is_absolute else when
         kind = _kind_of(callback, branch.run.package)
         owners = (getattr(callback, "__self__", None), *args[:1])
-        fire = partial(_fire, loop, kind, loop.time() + delay_s, context or copy_context(), callback, *args)
+        fire = partial(_fire, loop, kind, context or copy_context(), callback, *args)
         timer = Timer(kind, branch, delay_s, fire, owners)
         if not gate.add_timer(timer):
             return start(when, callback, *args, context=context)
@@ -261,20 +261,15 @@ def _kind_of(callback: Any, own_package: str) -> str:
     return package
 
 
-def _fire(
-    loop: asyncio.AbstractEventLoop, kind: str, when: float, context: Context, callback: Any, *args: Any
-) -> None:
-    # AnyIO sets its timer again unless the clock has reached the deadline, and a re-run does not wait.
-    is_early = kind == "anyio" and loop.time() < when
-    if is_early:
-        vars(loop)["time"] = lambda: when + 1
+def _fire(loop: asyncio.AbstractEventLoop, kind: str, context: Context, callback: Any, *args: Any) -> None:
+    # AnyIO compares a scope's deadline with the clock, and a re-run does not wait for the deadline.
+    scope: Any = getattr(callback, "__self__", None)
+    if kind == "anyio" and hasattr(scope, "_deadline"):
+        scope._deadline = min(scope._deadline, loop.time())
     try:
         context.run(callback, *args)
     except Exception as error:  # noqa: BLE001 - as the event loop does with any callback
         loop.call_exception_handler({"message": f"Exception in callback {callback!r}", "exception": error})
-    finally:
-        if is_early:
-            del vars(loop)["time"]
 
 
 def _reschedule(self: Any, when: float | None) -> None:
