@@ -79,6 +79,8 @@ class SubmitChildrenArgs(Command[SubmitChildrenResult]):
     """Where the journal is to keep the result of an only child, if it is small."""
     lineage: Annotated[tuple[Text, ...], Meta(max_length=CHILD_DEPTH_MAX)] = ()
     """The branches of the handler that the group is cancelled with."""
+    fingerprint: Amount = 0
+    """A digest of the inputs, for the group's journal entry."""
 
     def validate(self) -> None:
         """Check the children, and that the group has room for them."""

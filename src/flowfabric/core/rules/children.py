@@ -191,7 +191,8 @@ def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> Chil
         attempt_index=args.attempt_index,
         lineage=args.lineage,
     )
-    journal_once(work, parent, (args.name, args.ordinal), (msgspec.json.encode(entry), "json"))
+    value = msgspec.json.encode(entry), "json"
+    journal_once(work, parent, (args.name, args.ordinal), value, fingerprint=args.fingerprint)
     return entry
 
 

@@ -265,6 +265,7 @@ def journal_once(
     kind: JournalKind = JournalKind.STEP,
     *,
     is_checked: bool = False,
+    fingerprint: int = 0,
 ) -> bool:
     """Record a step's bytes with their encoding, or a wait's signals. False if the place has an entry."""
     record = JournalRecord(
@@ -276,6 +277,7 @@ def journal_once(
         recorded_at=work.now,
         value=msgspec.msgpack.encode(value),
         is_checked=is_checked,
+        fingerprint=fingerprint,
     )
     if is_new := work.read_new(JournalRecord, record.identity) is None:
         work.add(record)
