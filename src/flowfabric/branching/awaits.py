@@ -100,6 +100,12 @@ def held_locks(tasks: Iterable[asyncio.Task[Any]]) -> set[int]:
     return held
 
 
+def has_other_work(loop: asyncio.AbstractEventLoop) -> bool:
+    """Whether the running event loop has a timer, or another task than the current one."""
+    timers = getattr(loop, "_scheduled", None)
+    return timers is None or len(asyncio.all_tasks(loop)) > 1 or not all(one.cancelled() for one in timers)
+
+
 def _is_own_future(future: Any, is_own: Callable[[Any], bool]) -> bool:
     """Whether only the handler's own tasks and calls resolve a future, through ``gather`` and ``shield``."""
     if isinstance(future, Join) or is_own(future):

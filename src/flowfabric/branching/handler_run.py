@@ -108,7 +108,7 @@ class HandlerRun:
         salt: sets the hashes of its tasks apart from those of other executions.
         has_old_names: whether its journal names branches as store formats 1 and 2 did.
         has_pool_threads: whether a thread that the handler has started itself has made a call.
-        has_lent: whether its slot is lent because its branches wait at locks.
+        has_lent: whether its slot is lent while it stays on the worker for its waits.
         waiting: all who wait for ``task`` at the moment, as callers, and the gates that they are behind.
         awaiting_others: all who wait on the worker for other executions.
         threads: the branches that run in threads which ``task`` has started, and that the handler stays for.
@@ -117,12 +117,14 @@ class HandlerRun:
         changed: set when a branch has ended; None until somebody waits for that.
         is_over: whether the handler has ended.
         has_left: whether it was ended because its execution waits.
+        run_calls: the ``RunCalls`` that journals its calls to other runs; None if no journal needs them.
     """
 
     package = ""
     salt = moves = 0
     has_old_names = has_pool_threads = has_lent = is_over = has_left = False
     changed: asyncio.Event | None = None
+    run_calls: Any = None
     _lending: asyncio.Task[None] | None = None
 
     def __init__(self, slot: WorkerSlot, task: asyncio.Task[Any] | None = None) -> None:
@@ -254,6 +256,12 @@ class HandlerRun:
             self._slot.lend()
             self.has_lent = True
         return self.has_lent
+
+    def lend_beside_background(self) -> None:
+        """Lend the slot if only branches outside of steps keep the handler here: they may run for ever."""
+        if not self.needs_slot():
+            self._slot.lend()
+            self.has_lent = True
 
     async def take_slot_back(self, caller: object) -> None:
         """That execution has ended, so somebody goes on."""

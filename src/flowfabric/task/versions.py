@@ -50,8 +50,8 @@ _TASK_PATH: Final = re.compile(r"(?:.* > )?[^ \]]+/\d+ > ")
 """The path of an asyncio task, which is named after its function."""
 _PLACE_END: Final = re.compile(r"\[(\d+)\](?: |/\d+ > )")
 """Ends the place in the name of an entry that is about that place, or lies inside of it."""
-_NO_STEP: Final = re.compile(r"note '.*|[0-9a-f]{64}|.*\[\d+\] [a-z ]+")
-"""Notes, names that are digests and show no branch, and entries about another place."""
+_NO_STEP: Final = re.compile(r"note '.*|ff\.(?!submit).*|[0-9a-f]{64}|.*\[\d+\] [a-z ]+")
+"""Notes, calls to existing runs, digests, which show no branch, and entries about another place."""
 _INSIDE_A_CALL: Final = re.compile(r"\[\d+\] > |(?:^| > )map\[\d+\]/")
 _ABOUT_A_PLACE: Final = re.compile(r"\[\d+\] |^[0-9a-f]{64}$")
 _MAY_BE_ADDED: Final = ("note '", "usage ", "on_rollback ")
