@@ -36,6 +36,12 @@ async def second_try(context):
     return context.task_result.id
 
 
+def enqueue_in_each_try(context):
+    enqueued = tasks.task(divide).enqueue(1, by=1)
+    enqueued.refresh()
+    return 1 / (context.attempt - 1)
+
+
 def configure():
     """A process has one set of settings, so every test that uses Django calls this."""
     path = "flowfabric.integrations.django.FlowFabricBackend"
@@ -151,6 +157,14 @@ def test_each_failed_attempt_leaves_its_error():
     assert "return a / by" in failed.errors[0].traceback
     assert retried.return_value == retried.id
     assert [error.exception_class for error in retried.errors] == [ImproperlyConfigured]
+
+
+@pytest.mark.realtime
+@pytest.mark.slow
+def test_what_a_task_enqueues_is_not_journalled():
+    result = tasks.task(enqueue_in_each_try, takes_context=True).enqueue()
+    finish(result)
+    assert (result.status, result.attempts) == ("SUCCESSFUL", 2)
 
 
 def test_queue_priority_and_run_after_reach_the_execution():

@@ -19,6 +19,7 @@ from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from flowfabric import errors
+from flowfabric.branching.calls import engine_code
 from flowfabric.codec import JSON, decode_value, encode_value
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs
@@ -63,6 +64,9 @@ _apps: Final[dict[tuple[str, Options], FlowFabric]] = {}
 _started: Final[set[FlowFabric]] = set()
 _tasks: Final[dict[str, base.Task]] = {}
 _lock: Final = threading.RLock()
+
+_unjournalled: Final = engine_code()
+"""Django's tasks have no steps: a retry repeats all their calls, and a wait must not run them again."""
 
 
 class FlowFabricBackend(BaseTaskBackend):
@@ -139,13 +143,14 @@ class FlowFabricBackend(BaseTaskBackend):
         ff, database = self.started(), self._options.database
         if database is None:
             _require_submittable(ff.namespace, task.module_path, call, options)
-            transaction.on_commit(lambda: ff.submit(task.module_path, call, **options))
+            transaction.on_commit(_unjournalled(lambda: ff.submit(task.module_path, call, **options)))
         else:
             with transaction.atomic(using=database):
                 ff.within(connections[database].connection).submit(task.module_path, call, **options)
         transaction.on_commit(lambda: signals.task_enqueued.send(type(self), task_result=result), database)
         return result
 
+    @_unjournalled
     def get_result(self, result_id: str) -> base.TaskResult:
         """Read a task's state, errors and return value, for as long as its execution is retained."""
         ff = self.started()
@@ -184,6 +189,7 @@ class FlowFabricBackend(BaseTaskBackend):
         )
         return _with_value(result, decoded_result(view, Any))
 
+    @_unjournalled
     def _run(self, task: SyncTask, call: Call) -> Any:
         """The handler of every task. Database connections are treated as around a request."""
         result = self.get_result(task.execution_id)
