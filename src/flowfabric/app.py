@@ -32,6 +32,7 @@ from flowfabric.flows import Flow, FlowRun, require_flow
 from flowfabric.handlers import Handler
 from flowfabric.registering import Registering
 from flowfabric.run import Run
+from flowfabric.run_calls import Sender, handler_calls, send
 from flowfabric.runs import Runs, execution_filter
 from flowfabric.schedules import Schedule, Schedules, schedule_creation
 from flowfabric.settings import DEFAULT_URL, says_nothing, variable
@@ -236,7 +237,7 @@ class FlowFabric(Registering):
         input: Any = None,  # noqa: A002 - the word users know
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
-        """Submit one execution.
+        """Submit one execution. A handler with a ``task`` does so once, however often it runs.
 
         Args:
             handler: a registered handler, or the name of a kind that some worker handles.
@@ -249,6 +250,11 @@ class FlowFabric(Registering):
             Unencodable: the input cannot be stored; nothing was submitted.
         """
         engine = self.engine
+        if (calls := handler_calls()) is not None:
+            [run] = await self._submissions.submit_once(
+                calls, self._engine_of_runs, handler, [input], options
+            )
+            return run
         [command] = await self._submissions.creations(engine, handler, [input], options)
         return self._submissions.run(self._engine_of_runs, handler, await engine.execute(command))
 
@@ -273,6 +279,8 @@ class FlowFabric(Registering):
         """
         require_options_for_many(options)
         engine, runs = self.engine, []
+        if (calls := handler_calls()) is not None:
+            return await self._submissions.submit_once(calls, self._engine_of_runs, handler, inputs, options)
         commands = await self._submissions.creations(engine, handler, inputs, options)
         for outcome in await engine.execute_many(commands):
             if isinstance(outcome, Exception):
@@ -307,9 +315,8 @@ class FlowFabric(Registering):
             Unencodable: an input cannot be stored.
         """
         require_flow(flow)
-        engine = self.engine
-        command, ids = await flow.command(engine, self._submissions, idempotency_key)
-        return flow.run(self._engine_of_runs, self._submissions, await engine.execute(command), ids)
+        _ = self.engine
+        return await flow.submit(self._engine_of_runs, self._submissions, idempotency_key)
 
     def flow_run(self, flow_id: str) -> FlowRun:
         """The run of a flow that was submitted before, here or elsewhere."""
@@ -386,7 +393,8 @@ class FlowFabric(Registering):
             of: only those that this person may answer now and has not answered.
         """
         _ = self.engine
-        return open_approvals(self._engine_of_runs, self.namespace, of)
+        sender = Sender(self._engine_of_runs, self.namespace)
+        return open_approvals(partial(send, sender, ("approvals",)), of)
 
     def runs(
         self,

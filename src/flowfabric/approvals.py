@@ -11,10 +11,9 @@ import msgspec
 from flowfabric.contracts.questions import ListQuestionsArgs
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
-    from flowfabric.contracts.questions import QuestionInfo
-    from flowfabric.engine.interface import AnyEngine
+    from flowfabric.contracts.questions import QuestionInfo, QuestionsPage
 
 
 class Approval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -95,13 +94,12 @@ def open_approval(info: QuestionInfo) -> OpenApproval:
 
 
 async def open_approvals(
-    engine: Callable[[], AnyEngine], namespace: str, of: str | None
+    execute: Callable[[ListQuestionsArgs], Awaitable[QuestionsPage]], of: str | None
 ) -> AsyncIterator[OpenApproval]:
     """All open approvals, or those that wait for one person, page by page."""
     cursor = None
     while True:
-        asked = ListQuestionsArgs(of=of, approvals_only=True, cursor=cursor)
-        page = await engine().execute(asked, namespace=namespace)
+        page = await execute(ListQuestionsArgs(of=of, approvals_only=True, cursor=cursor))
         for info in page.questions:
             yield open_approval(info)
         if (cursor := page.next_cursor) is None:

@@ -15,8 +15,10 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Container, Iterable
+from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar, Unpack, overload
 
 import msgspec
@@ -34,8 +36,10 @@ from flowfabric.contracts.flows import (
     FlowExists,
     FlowMemberInfo,
     FlowSnapshot,
+    FlowSubmitted,
     GroupPolicy,
     ListFlowMembersArgs,
+    ListFlowMembersPage,
     NewEdge,
     OnSatisfied,
     QuorumOfEdges,
@@ -44,12 +48,15 @@ from flowfabric.contracts.flows import (
 )
 from flowfabric.contracts.ids import IdempotencyKey, Name
 from flowfabric.contracts.limits import NAME_CHARS_MAX
+from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.topics import flow_topic
-from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, InvalidInput
+from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, IdempotencyConflict, InvalidInput
 from flowfabric.handlers import require_handler
 from flowfabric.minting import deterministic_execution_id, new_execution_id, new_flow_id, new_uuid4
+from flowfabric.run import ENDED as RUN_ENDED
 from flowfabric.run import SAFETY_POLL_MS, Run
+from flowfabric.run_calls import Awaited, Ended, Open, Sender, handler_calls, journalled, send, timeout_ms_of
 from flowfabric.submissions import Submissions, SubmitOptions, require_options
 
 if TYPE_CHECKING:
@@ -247,8 +254,35 @@ class Flow:
             if name not in self.members:
                 return name
 
+    async def submit(
+        self, engine: Callable[[], AnyEngine], submissions: Submissions, idempotency_key: str | None
+    ) -> FlowRun:
+        """See ``FlowFabric.submit_flow``."""
+        if (calls := handler_calls()) is None:
+            command, ids = await self.command(engine(), submissions, idempotency_key)
+            return self.run(engine, submissions, await engine().execute(command), ids)
+
+        async def create(sender: Sender) -> SubmitFlowResult:
+            own_id = None if idempotency_key else sender.uuid()
+            command, _ = await self.command(sender, submissions, idempotency_key, flow_id=own_id)
+            if own_id is None:
+                return await sender.execute(command)
+            with suppress(IdempotencyConflict):  # it was submitted before a crash, with the inputs of then
+                await sender.execute(command)
+            return FlowSubmitted(flow_id=own_id, execution_ids=())
+
+        sender, inputs = Sender(engine, submissions.namespace), tuple(part.value for part in self._parts)
+        outcome = await calls.call(sender, ("submit_flow", self.kind), create, SubmitFlowResult, inputs)
+        ids = {name: _member_id(outcome.flow_id, name) for name in self.members}
+        return self.run(engine, submissions, outcome, ids)
+
     async def command(
-        self, clock: Clock, submissions: Submissions, idempotency_key: str | None = None
+        self,
+        clock: Clock,
+        submissions: Submissions,
+        idempotency_key: str | None = None,
+        *,
+        flow_id: str | None = None,
     ) -> tuple[SubmitFlowArgs, dict[str, str]]:
         """The command that submits this flow as it is now, and the ids of its members by name.
 
@@ -258,9 +292,13 @@ class Flow:
         """
         if idempotency_key is not None:
             require(idempotency_key, IdempotencyKey, "idempotency_key", "a str of 256 characters at most")
-        flow_id = _flow_id(submissions.namespace, idempotency_key)
+        is_found_again = bool(idempotency_key or flow_id)
+        flow_id = flow_id or _flow_id(submissions.namespace, idempotency_key)
         clock = _OneInstant(clock)
-        ids = {name: _member_id(flow_id, name, idempotency_key) for name in self.members}
+        ids = {
+            name: _member_id(flow_id, name) if is_found_again else new_execution_id(flow_id=flow_id)
+            for name in self.members
+        }
         executions = []
         for part in self._parts:
             options = SubmitOptions(**{**part.options, "execution_id": ids[part.member.name]})
@@ -345,15 +383,13 @@ _KEYED_FLOWS: Final = uuid.UUID("5f0c2c51-6a0e-4f6f-9a52-0d0d3e1f7a44")
 """The root of the ids of flows that are named by a key."""
 
 
-def _member_id(flow_id: str, name: str, idempotency_key: str | None) -> str:
-    """A keyed flow's members can be found again by whoever builds it again."""
-    if not idempotency_key:
-        return new_execution_id(flow_id=flow_id)
+def _member_id(flow_id: str, name: str) -> str:
+    """The id by which whoever builds a flow again finds its member: with the same key, or in a later run."""
     return deterministic_execution_id(str(uuid.uuid5(uuid.UUID(flow_id), name)), flow_id=flow_id)
 
 
 class FlowRun:
-    """One submitted flow, by its id.
+    """One submitted flow, by its id. In a handler its calls are journalled, like those of a ``Run``.
 
     Args:
         engine: gives the engine to ask; called whenever the run is used.
@@ -388,6 +424,10 @@ class FlowRun:
     def __repr__(self) -> str:
         return f"<FlowRun {self.flow_id}>"
 
+    @property
+    def _sender(self) -> Sender:
+        return Sender(self._engine, self._namespace)
+
     @overload
     def member(self, member: Member[R]) -> Run[R]: ...
 
@@ -414,19 +454,26 @@ class FlowRun:
         Raises:
             FlowNotFound: there is no such flow.
         """
-        cursor: int | None = None
+        name, cursor = ("flow.members", self.flow_id), None
         while True:
-            page = await self._engine().execute(
-                ListFlowMembersArgs(flow_id=self.flow_id, cursor=cursor, limit=PAGE),
-                namespace=self._namespace,
-            )
-            if page is None:
-                raise FlowNotFound(flow_id=self.flow_id)
+            read = partial(self._read_members, cursor=cursor)
+            page = await journalled(self._sender, name, read, ListFlowMembersPage)
             for member in page.members:
                 yield member
-            if page.next_cursor is None:
+            if (cursor := page.next_cursor) is None:
                 return
-            cursor = page.next_cursor
+
+    async def _read_members(self, sender: Sender, cursor: int | None) -> ListFlowMembersPage:
+        page = await sender.execute(ListFlowMembersArgs(flow_id=self.flow_id, cursor=cursor, limit=PAGE))
+        if page is None:
+            raise FlowNotFound(flow_id=self.flow_id)
+        return page
+
+    async def _members_in(self, sender: Sender, states: Container[PublicState]) -> list[FlowMemberInfo]:
+        pages = [await self._read_members(sender, None)]
+        while pages[-1].next_cursor is not None:
+            pages.append(await self._read_members(sender, pages[-1].next_cursor))
+        return [member for page in pages for member in page.members if member.public_state in states]
 
     async def view(self) -> FlowSnapshot:
         """How the flow stands.
@@ -434,19 +481,40 @@ class FlowRun:
         Raises:
             FlowNotFound: there is no such flow.
         """
-        found = await self._engine().execute(
-            DescribeFlowArgs(flow_id=self.flow_id), namespace=self._namespace
-        )
+        return await journalled(self._sender, ("flow.view", self.flow_id), self._read_view, FlowSnapshot)
+
+    async def _read_view(self, sender: Sender) -> FlowSnapshot:
+        found = await sender.execute(DescribeFlowArgs(flow_id=self.flow_id))
         if found is None:
             raise FlowNotFound(flow_id=self.flow_id)
         return found
 
     async def state(self) -> str:
         """``running``, ``completed``, ``failed`` or ``cancelled``; ``open`` while members may be added."""
-        return (await self.view()).public_flow_state
+
+        async def read(sender: Sender) -> str:
+            return (await self._read_view(sender)).public_flow_state
+
+        return await journalled(self._sender, ("flow.state", self.flow_id), read, str)
 
     async def wait(self) -> FlowSnapshot:
         """Wait for the end, whatever it is. Members of a cancelled flow may still be at work."""
+        if (calls := handler_calls()) is None:
+            return await self._wait_here()
+        awaited = Awaited(f"the flow {self.flow_id}", self._look, FlowSnapshot, self._wait_here)
+        view: FlowSnapshot = await calls.wait(self._sender, ("flow.wait", self.flow_id), awaited, None)
+        return view
+
+    async def _look(self, sender: Sender) -> Ended | Open:
+        """A flow wakes nobody, so a handler waits for its last open member: none comes after that one."""
+        view = await self._read_view(sender)
+        if view.public_flow_state in ENDED:
+            return Ended(view, view.cancelled_at)
+        open_members = await self._members_in(sender, set(PublicState) - RUN_ENDED)
+        # Cancelling a flow may spare its members.
+        return Open(open_members[-1].execution_id if open_members else None, may_end_earlier=True)
+
+    async def _wait_here(self) -> FlowSnapshot:
         with self._engine().notifier.subscribe(flow_topic(self.flow_id)) as changes:
             view = await self.view()
             if view.public_flow_state not in ENDED:
@@ -471,38 +539,46 @@ class FlowRun:
         """
         if self._members is None:
             raise LookupError(f"flow {self.flow_id} was submitted elsewhere; read its members one by one")
-        async with asyncio.timeout(seconds(timeout, "timeout")):
-            view = await self.wait()
-            if view.public_flow_state == "cancelled":
-                raise FlowRunCancelled(flow_id=self.flow_id, reason=view.cancel_reason)
-            if view.public_flow_state == "failed":
-                raise FlowRunFailed(await self._failures(view), flow_id=self.flow_id, **view.outcomes)
-            return await self._results()
 
-    async def _failures(self, view: FlowSnapshot) -> str:
+        async def look(sender: Sender) -> Ended | Open:
+            found = await self._look(sender)
+            return found if isinstance(found, Open) else await self._outcome(sender, found.value)
+
+        views: dict[str, RunView]
+        if (calls := handler_calls()) is None:
+            async with asyncio.timeout(seconds(timeout, "timeout")):
+                views = (await self._outcome(self._sender, await self.wait())).unwrap()
+        else:
+            awaited = Awaited(f"the flow {self.flow_id}", look, dict[str, RunView], self._wait_here)
+            name = "flow.result", self.flow_id
+            views = await calls.wait(self._sender, name, awaited, timeout_ms_of(timeout))
+        return {name: self.member(name).result_of(views[name]) for name in self._last if name in views}
+
+    async def _outcome(self, sender: Sender, view: FlowSnapshot) -> Ended:
+        """The last members that have succeeded, by name, or the error of a flow that has not."""
+        if view.public_flow_state == "cancelled":
+            cancelled = FlowRunCancelled(flow_id=self.flow_id, reason=view.cancel_reason)
+            return Ended(None, view.cancelled_at, cancelled)
+        if view.public_flow_state == "failed":
+            failed = FlowRunFailed(await self._failures(sender, view), flow_id=self.flow_id, **view.outcomes)
+            return Ended(None, None, failed)
+        reads = [ReadRunArgs(execution_id=self.member(name).execution_id) for name in self._last]
+        views = dict(zip(self._last, await asyncio.gather(*map(sender.execute, reads)), strict=True))
+        completed = {name: one for name, one in views.items() if one.public_state is PublicState.COMPLETED}
+        return Ended(completed, max((one.completed_at or 0 for one in views.values()), default=None))
+
+    async def _failures(self, sender: Sender, view: FlowSnapshot) -> str:
         """Which members have failed, and why. Or else which were cancelled, or are still skipped."""
         names = {run.execution_id: name for name, run in (self._members or {}).items()}
         wanted = [state for state in (PublicState.FAILED, PublicState.EXPIRED) if view.outcomes.get(state)]
         wanted = wanted or [PublicState.CANCELLED if view.outcomes.get("cancelled") else PublicState.SKIPPED]
         count = sum(view.outcomes.get(state, 0) for state in wanted)
-        told: list[str] = []
-        async for member in self.members():
-            if len(told) == min(count, FAILURES_TOLD):
-                break
-            if member.public_state in wanted:
-                name = names.get(member.execution_id, member.execution_kind)
-                told.append(f"{name!r} {member.public_state}: {member.failure_reason}")
+        told = [
+            f"{names.get(one.execution_id, one.execution_kind)!r} {one.public_state}: {one.failure_reason}"
+            for one in (await self._members_in(sender, wanted))[: min(count, FAILURES_TOLD)]
+        ]
         rest = f"; and {count - len(told)} more" if count > len(told) else ""
         return f"Flow {self.flow_id} failed. Of its {view.node_count} members, {'; '.join(told)}{rest}"
-
-    async def _results(self) -> dict[str, Any]:
-        runs = [self.member(name) for name in self._last]
-        views = await asyncio.gather(*(run.view() for run in runs))
-        return {
-            name: run.result_of(view)
-            for name, run, view in zip(self._last, runs, views, strict=True)
-            if view.public_state is PublicState.COMPLETED
-        }
 
     async def cancel(
         self,
@@ -528,7 +604,5 @@ class FlowRun:
         except ValueError as error:
             known = ", ".join(FlowCancellationPolicy)
             raise InvalidInput(field="policy", value=repr(policy), rule=f"one of {known}") from error
-        return await self._engine().execute(
-            CancelFlowArgs(flow_id=self.flow_id, reason=reason, cancellation_policy=chosen, wait=wait),
-            namespace=self._namespace,
-        )
+        cancel = CancelFlowArgs(flow_id=self.flow_id, reason=reason, cancellation_policy=chosen, wait=wait)
+        return await send(self._sender, ("flow.cancel", self.flow_id), cancel)

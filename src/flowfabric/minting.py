@@ -75,6 +75,12 @@ def new_execution_id(
     return f"{{fp:{partition}}}:{own}"
 
 
+def execution_id_of(own: str, quota_key: str | None) -> ExecutionId:
+    """The id with this uuid. Uuids with the same beginning share a partition, and so sort as they are."""
+    spread = quota_key.encode(errors="replace") if quota_key else own[:8].encode()
+    return f"{{fp:{crc_hqx(spread, 0) % FLOW_PARTITIONS}}}:{own}"
+
+
 class StickyIds:
     """Keeps submissions that follow each other closely in one partition, and then picks another.
 

@@ -68,13 +68,15 @@ async def execute_patiently(
     namespace: str,
     given_up: Callable[[], bool],
     outage: Outage,
+    *,
+    request_id: str | None = None,
 ) -> R:
     """Carry out one command, repeating it while the store fails in a way that may pass.
 
     Raises:
         FlowFabricError: a refusal, a fault that stays, or the last fault once it was given up.
     """
-    request_id, pause_ms = new_uuid4(), FIRST_PAUSE_MS
+    request_id, pause_ms = request_id or new_uuid4(), FIRST_PAUSE_MS
     try:
         while True:
             try:

@@ -1,9 +1,8 @@
-"""A run: one submitted execution, as its submitter holds it."""
+"""A run: one submitted execution, as its submitter holds it. In a handler, its calls are journalled."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
@@ -12,6 +11,7 @@ import msgspec
 from flowfabric import errors
 from flowfabric.arguments import amounts, require, seconds
 from flowfabric.branching.branches import waiting_for_others
+from flowfabric.branching.calls import engine_code
 from flowfabric.codec import decode_result, encode_message
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
@@ -29,9 +29,10 @@ from flowfabric.errors import RunCancelled, RunExpired, RunFailed, RunSkipped
 from flowfabric.following import Updates
 from flowfabric.links import make_link
 from flowfabric.minting import new_signal_id
+from flowfabric.run_calls import Awaited, Ended, Open, Sender, handler_calls, journalled, send, timeout_ms_of
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
     from datetime import timedelta
 
     from flowfabric.contracts.base import Command
@@ -60,6 +61,9 @@ ran closes no stream, so whoever follows it has to look at the execution now and
 
 class Run(Generic[T]):
     """One execution, by its id.
+
+    In a handler that takes a ``task``, outside of steps, each call but ``follow`` and ``stream`` is
+    journalled: it is made once, and later runs of the handler get the same value or error.
 
     Args:
         engine: gives the engine to ask; called whenever the run is used.
@@ -104,14 +108,32 @@ class Run(Generic[T]):
             raise RuntimeError(f"{self!r} has not been looked up yet; call its view() first")
         return self._execution_id
 
-    def _execute(self, command: Command[R]) -> Awaitable[R]:
-        return self._engine.execute(command, namespace=self._namespace)
+    @property
+    def _sender(self) -> Sender:
+        return Sender(self._engine_now, self._namespace)
 
     async def _id(self) -> str:
-        if self._execution_id is None:
-            find = FindRunArgs(namespace=self._namespace, idempotency_key=self._idempotency_key)
-            self._execution_id = await self._execute(find)
-        return self._execution_id
+        # A journal needs the id even if this object has it: in the next run of the handler it may not.
+        if self._execution_id is None or (self._idempotency_key and handler_calls() is not None):
+            name = "run.find", self._idempotency_key
+            self._execution_id = await journalled(self._sender, name, self._find, str)
+        return self.execution_id
+
+    async def _find(self, sender: Sender) -> str:
+        if self._execution_id is not None:
+            return self._execution_id
+        return await sender.execute(
+            FindRunArgs(namespace=self._namespace, idempotency_key=self._idempotency_key)
+        )
+
+    async def _current_id(self) -> str:
+        with engine_code():
+            return await self._id()
+
+    async def _current_view(self) -> RunView:
+        """``view`` without the journal."""
+        with engine_code():
+            return await self.view()
 
     async def view(self) -> RunView:
         """How the execution stands.
@@ -119,11 +141,17 @@ class Run(Generic[T]):
         Raises:
             ExecutionNotFound: there is no such execution.
         """
-        return await self._execute(ReadRunArgs(execution_id=await self._id()))
+        execution_id = await self._id()
+        return await send(self._sender, ("run.view", execution_id), ReadRunArgs(execution_id=execution_id))
 
     async def state(self) -> PublicState:
         """The execution's public state."""
-        return (await self.view()).public_state
+        execution_id = await self._id()
+
+        async def read(sender: Sender) -> PublicState:
+            return (await sender.execute(ReadRunArgs(execution_id=execution_id))).public_state
+
+        return await journalled(self._sender, ("run.state", execution_id), read, PublicState)
 
     async def result(self, timeout: timedelta | float | None = None) -> T:
         """Wait for the end and return the handler's result.
@@ -135,12 +163,25 @@ class Run(Generic[T]):
             TimeoutError: the time was over first.
             RunFailed, RunCancelled, RunExpired, RunSkipped: it ended otherwise.
         """
-        async with asyncio.timeout(seconds(timeout, "timeout")):
-            view = await self.wait()
+        if (calls := handler_calls()) is None:
+            async with asyncio.timeout(seconds(timeout, "timeout")):
+                view = await self.wait()
+        else:
+            timeout_ms, execution_id = timeout_ms_of(timeout), await self._id()
+            awaited = self._awaited(execution_id, must_succeed=True)
+            view = await calls.wait(self._sender, ("run.result", execution_id), awaited, timeout_ms)
         return self.result_of(view)
 
     async def wait(self) -> RunView:
         """Wait for the end, whatever it is. A handler that waits here holds no place of its worker."""
+        if (calls := handler_calls()) is None:
+            return await self._wait_here()
+        execution_id = await self._id()
+        awaited = self._awaited(execution_id, must_succeed=False)
+        view: RunView = await calls.wait(self._sender, ("run.wait", execution_id), awaited, None)
+        return view
+
+    async def _wait_here(self) -> RunView:
         with self._engine.notifier.subscribe(ended_topic(await self._id())) as changes:
             view = await self.view()
             if view.public_state not in ENDED:
@@ -150,29 +191,23 @@ class Run(Generic[T]):
                         view = await self.view()
             return view
 
+    def _awaited(self, execution_id: str, *, must_succeed: bool) -> Awaited:
+        async def look(sender: Sender) -> Ended | Open:
+            view = await sender.execute(ReadRunArgs(execution_id=execution_id))
+            if view.public_state not in ENDED:
+                return Open(execution_id)
+            return Ended(view, view.completed_at, _error_of(view) if must_succeed else None)
+
+        return Awaited(f"the run {execution_id}", look, RunView, self._wait_here)
+
     def result_of(self, view: RunView) -> T:
         """The handler's result, once the execution has ended.
 
         Raises:
             RunFailed, RunCancelled, RunExpired, RunSkipped: it ended otherwise.
         """
-        match view.public_state:
-            case PublicState.COMPLETED:
-                result: T = decoded_result(view, self._result_type)
-                return result
-            case PublicState.CANCELLED:
-                raise RunCancelled(execution_id=view.execution_id, reason=view.cancellation_reason)
-            case PublicState.EXPIRED:
-                raise RunExpired(execution_id=view.execution_id, reason=view.failure_reason)
-            case PublicState.SKIPPED:
-                raise RunSkipped(execution_id=view.execution_id)
-            case _:
-                raise RunFailed(
-                    execution_id=view.execution_id,
-                    reason=view.failure_reason,
-                    category=view.failure_category,
-                    attempts=view.total_attempt_count,
-                )
+        result: T = result_of(view, self._result_type)
+        return result
 
     async def cancel(self, reason: str = "cancelled by its submitter", *, rollback: bool = True) -> None:
         """Cancel the execution. A running handler is stopped when its worker renews the lease.
@@ -185,9 +220,8 @@ class Run(Generic[T]):
         Raises:
             ExecutionNotActive: it has ended otherwise already.
         """
-        await self._execute(
-            CancelExecutionArgs(execution_id=await self._id(), reason=reason, rollback=rollback)
-        )
+        cancel = CancelExecutionArgs(execution_id=await self._id(), reason=reason, rollback=rollback)
+        await send(self._sender, ("run.cancel", cancel.execution_id), cancel)
 
     async def replay(self, *, keep_journal: bool = False, limits: Mapping[str, int] | None = None) -> None:
         """Run the execution again after its end, with the same id and input.
@@ -203,7 +237,21 @@ class Run(Generic[T]):
         replay = ReplayExecutionArgs(
             execution_id=await self._id(), keep_journal=keep_journal, limits=amounts(limits, "limits") or None
         )
-        await self._execute(replay)
+        if handler_calls() is None:
+            await self._sender.execute(replay)
+            return
+        read = ReadRunArgs(execution_id=replay.execution_id)
+
+        async def count_replays(sender: Sender) -> int:
+            return (await sender.execute(read)).generation
+
+        async def replay_once(sender: Sender) -> None:
+            if await count_replays(sender) <= before:
+                await sender.execute(replay)
+
+        # A busy execution forgets request ids, so only a count on record tells a crash from a new call.
+        before = await journalled(self._sender, ("run.replays", replay.execution_id), count_replays, int)
+        await journalled(self._sender, ("run.replay", replay.execution_id), replay_once, None)
 
     async def fork(self, step: str, *, input: Any = None) -> Run[T]:  # noqa: A002 - as in submit
         """Submit another run that goes on from a step. This one stays as it is.
@@ -220,7 +268,7 @@ class Run(Generic[T]):
         fork = ForkExecutionArgs(
             execution_id=await self._id(), step=step, input_payload=data, payload_encoding=encoding
         )
-        forked = await self._execute(fork)
+        forked = await send(self._sender, ("run.fork", fork.execution_id, step), fork)
         return Run(self._engine_now, forked.execution_id, self._namespace, result_type=self._result_type)
 
     async def signal(
@@ -251,15 +299,22 @@ class Run(Generic[T]):
                 waitpoints take any signal: send it under the key of one.
             SignalLimitExceeded: the execution has received too many, or keeps too many.
         """
-        return await send_signal(
-            self._engine,
-            self._namespace,
-            await self._id(),
-            name,
-            payload,
-            source_identity=source_identity,
-            idempotency_key=idempotency_key,
-        )
+        execution_id = await self._id()
+
+        def deliver(sender: Sender) -> Awaitable[DeliverSignalResult]:
+            return send_signal(
+                sender,
+                self._namespace,
+                execution_id,
+                name,
+                payload,
+                source_identity=source_identity,
+                idempotency_key=idempotency_key,
+                signal_id=sender.uuid(),
+            )
+
+        call = "run.signal", execution_id, name
+        return await journalled(self._sender, call, deliver, DeliverSignalResult, (payload,))
 
     async def approve(self, name: str = "approval", /, *, by: str, **fields: Any) -> DeliverSignalResult:
         """Approve in a person's name, in place of their earlier answer. It is on disk when this returns.
@@ -288,7 +343,8 @@ class Run(Generic[T]):
             raise TypeError("approve() and refuse() set the field `approved`; call the one that you mean")
         payload, _ = encode_message({"approved": approved, **fields})
         answer = AnswerQuestionArgs(execution_id=await self._id(), name=name, by=by, payload=payload)
-        return await self._execute(answer)
+        method = "run.approve" if approved else "run.refuse"
+        return await send(self._sender, (method, answer.execution_id, name), answer)
 
     async def revoke(self, name: str, person: str) -> None:
         """Take a person out of an open approval: their answer, their link and later answers count nothing.
@@ -298,7 +354,7 @@ class Run(Generic[T]):
             WaitpointNotFound, ExecutionNotActive: no such approval is open; a decision stands.
         """
         revocation = RevokeAnswerArgs(execution_id=await self._id(), name=name, person=person)
-        await self._execute(revocation)
+        await send(self._sender, ("run.revoke", revocation.execution_id, name), revocation)
 
     async def waitpoint_link(
         self,
@@ -317,21 +373,28 @@ class Run(Generic[T]):
             WaitpointNotFound: nothing waits for such a signal now.
             InvalidInput: several waitpoints take it, or nobody has said where the server is.
         """
-        waitpoint_id, token = await held_token(self._engine, self._namespace, await self._id(), name)
-        return make_link(
-            await self._id(),
-            waitpoint_id,
-            token.value,
-            name=name,
-            question=question,
-            choices=choices,
-            public_url=public_url,
-            person=person,
-        )
+        execution_id = await self._id()
+
+        async def link(sender: Sender) -> str:
+            waitpoint_id, token = await held_token(sender, self._namespace, execution_id, name)
+            return make_link(
+                execution_id,
+                waitpoint_id,
+                token.value,
+                name=name,
+                question=question,
+                choices=choices,
+                public_url=public_url,
+                person=person,
+            )
+
+        call = "run.waitpoint_link", execution_id, name
+        return await journalled(self._sender, call, link, str, (person, question))
 
     async def notes(self) -> dict[str, Any]:
         """What the handler has said with ``task.note``, as it is now."""
-        notes = await self._execute(ReadNotesArgs(execution_id=await self._id()))
+        read = ReadNotesArgs(execution_id=await self._id())
+        notes = await send(self._sender, ("run.notes", read.execution_id), read)
         return msgspec.json.decode(notes.document, type=dict[str, Any])
 
     async def summary(self, attempt: int | None = None) -> dict[str, Any] | None:
@@ -340,10 +403,19 @@ class Run(Generic[T]):
         Args:
             attempt: each attempt has its own; the latest when absent.
         """
-        index = (await self.view()).current_attempt_index if attempt is None else attempt
-        asked = ReadSummaryArgs(execution_id=await self._id(), attempt_index=index)
-        summary = await self._execute(asked)
-        return None if summary is None else msgspec.json.decode(summary.document, type=dict[str, Any])
+        execution_id = await self._id()
+
+        async def read(sender: Sender) -> bytes | None:
+            index = attempt
+            if index is None:
+                index = (await sender.execute(ReadRunArgs(execution_id=execution_id))).current_attempt_index
+            summary = await sender.execute(ReadSummaryArgs(execution_id=execution_id, attempt_index=index))
+            return None if summary is None else summary.document
+
+        document = await journalled(
+            self._sender, ("run.summary", execution_id), read, bytes | None, (attempt,)
+        )
+        return None if document is None else msgspec.json.decode(document, type=dict[str, Any])
 
     def follow(self, after: str | None = None) -> Updates:
         """State, progress, notes and frames until the run has ended: ``async for update in run.follow()``.
@@ -357,7 +429,7 @@ class Run(Generic[T]):
             InvalidEventCursor: ``after`` is no cursor.
             EventsTrimmed: while iterating, if frames were removed before they were read.
         """
-        return Updates(self._engine_now, self._namespace, self._id, after)
+        return Updates(self._engine_now, self._namespace, self._current_id, after)
 
     async def stream(self, attempt: int | None = None) -> AsyncIterator[StreamFrame]:
         """Frames as they are written; ends by itself when the stream is closed.
@@ -369,7 +441,7 @@ class Run(Generic[T]):
         while True:
             async for frame in self._attempt_frames(index):
                 yield frame
-            view = await self.view()
+            view = await self._current_view()
             if attempt is not None or (view.public_state in ENDED and index >= view.current_attempt_index):
                 return
             index += 1
@@ -378,10 +450,10 @@ class Run(Generic[T]):
         after, block_ms = BEGINNING, 0
         while True:
             look = TailFramesArgs(
-                execution_id=await self._id(), attempt_index=index, after=after, block_ms=block_ms
+                execution_id=await self._current_id(), attempt_index=index, after=after, block_ms=block_ms
             )
             async with waiting_for_others() if block_ms else nullcontext():
-                page = await self._execute(look)
+                page = await self._sender.execute(look)
             for frame in page.frames:
                 yield frame
             if page.frames:
@@ -392,8 +464,34 @@ class Run(Generic[T]):
 
     async def _never_ran(self, index: int) -> bool:
         """True if the execution has ended without an attempt of this index."""
-        view = await self.view()
+        view = await self._current_view()
         return view.public_state in ENDED and index >= view.total_attempt_count
+
+
+def result_of(view: RunView, result_type: Any) -> Any:
+    """See ``Run.result_of``."""
+    if (error := _error_of(view)) is not None:
+        raise error
+    return decoded_result(view, result_type)
+
+
+def _error_of(view: RunView) -> errors.RunEnded | None:
+    match view.public_state:
+        case PublicState.COMPLETED:
+            return None
+        case PublicState.CANCELLED:
+            return RunCancelled(execution_id=view.execution_id, reason=view.cancellation_reason)
+        case PublicState.EXPIRED:
+            return RunExpired(execution_id=view.execution_id, reason=view.failure_reason)
+        case PublicState.SKIPPED:
+            return RunSkipped(execution_id=view.execution_id)
+        case _:
+            return RunFailed(
+                execution_id=view.execution_id,
+                reason=view.failure_reason,
+                category=view.failure_category,
+                attempts=view.total_attempt_count,
+            )
 
 
 def decoded_result(view: RunView, result_type: Any) -> Any:
@@ -402,9 +500,9 @@ def decoded_result(view: RunView, result_type: Any) -> Any:
 
 
 class Asked(Protocol):
-    """What sending a signal needs of an engine."""
+    """The part of an engine that carries out commands."""
 
-    async def execute(self, command: Command[R], *, namespace: str | None = None) -> R:
+    def execute(self, command: Command[R], *, namespace: str | None = None) -> Awaitable[R]:
         """Carry out one command and return its outcome."""
 
 
@@ -417,13 +515,14 @@ async def send_signal(
     *,
     source_identity: str,
     idempotency_key: str | None,
+    signal_id: str | None = None,
 ) -> DeliverSignalResult:
     """Send a signal by its name; see ``Run.signal``."""
     data, encoding = (None, None) if payload is None else encode_message(payload)
     return await engine.execute(
         SendSignalArgs(
             execution_id=execution_id,
-            signal_id=new_signal_id(),
+            signal_id=signal_id or new_signal_id(),
             signal_name=name,
             source_type="submitter",
             source_identity=source_identity,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from datetime import datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from flowfabric.arguments import milliseconds, refusal
@@ -14,19 +15,24 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.minting import new_uuid4
+from flowfabric.run_calls import Sender, journalled
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Mapping
 
     from flowfabric.engine.interface import AnyEngine
-    from flowfabric.run import Run
+    from flowfabric.run import Asked, Run
 
 log = logging.getLogger("flowfabric")
+
+_Page = tuple[ExecutionFilter, list[tuple[str, str]], str | None]
+"""The filter with its times fixed, the kinds and ids of some runs, and the cursor behind them."""
 
 
 class Runs:
     """The runs that fit a filter; ``async for`` gives them, the newest first. Each use looks anew.
+
+    In a handler each use is journalled, like the calls of a ``Run``.
 
     Args:
         engine: gives the engine to ask.
@@ -42,8 +48,7 @@ class Runs:
         wanted: ExecutionFilter,
         run_of: Callable[[str, str], Run[Any]],
     ) -> None:
-        self._engine = engine
-        self._namespace = namespace
+        self._sender = Sender(engine, namespace)
         self._filter = wanted
         self._run_of = run_of
 
@@ -51,31 +56,43 @@ class Runs:
         return f"<Runs {self._filter!r}>"
 
     async def __aiter__(self) -> AsyncIterator[Run[Any]]:
-        engine, cursor = self._engine(), None
-        wanted = self._filter.at(await engine.now())
-        while True:
-            page = await engine.execute(
+
+        async def read(wanted: ExecutionFilter | None, cursor: str | None, sender: Sender) -> _Page:
+            wanted = wanted or self._filter.at(await sender.now())
+            page = await sender.execute(
                 ListExecutionSummariesArgs(
                     filter=wanted, cursor=cursor, limit=PAGE_ROWS_MAX, newest_first=True
-                ),
-                namespace=self._namespace,
+                )
             )
-            for row in page.executions:
-                yield self._run_of(row.execution_kind, row.execution_id)
-            if (cursor := page.next_cursor) is None:
+            return (
+                wanted,
+                [(row.execution_kind, row.execution_id) for row in page.executions],
+                page.next_cursor,
+            )
+
+        wanted = cursor = None
+        while True:
+            next_page = partial(read, wanted, cursor)
+            wanted, rows, cursor = await journalled(
+                self._sender, ("runs",), next_page, _Page, (self._filter,)
+            )
+            for kind, execution_id in rows:
+                yield self._run_of(kind, execution_id)
+            if cursor is None:
                 return
 
     async def count(self) -> int:
         """How many there are."""
-        engine, cursor, count = self._engine(), None, 0
-        wanted = self._filter.at(await engine.now())
-        while True:
-            part = await engine.execute(
-                CountExecutionsArgs(filter=wanted, cursor=cursor), namespace=self._namespace
-            )
-            count += part.count
-            if (cursor := part.next_cursor) is None:
-                return count
+
+        async def count(sender: Sender) -> int:
+            wanted, cursor, total = self._filter.at(await sender.now()), None, 0
+            while True:
+                part = await sender.execute(CountExecutionsArgs(filter=wanted, cursor=cursor))
+                total += part.count
+                if (cursor := part.next_cursor) is None:
+                    return total
+
+        return await journalled(self._sender, ("runs.count",), count, int, (self._filter,))
 
     async def replay(self, *, keep_journal: bool = False) -> int:
         """Run those that have ended again, and return how many were replayed.
@@ -92,18 +109,21 @@ class Runs:
         return await self._act(BulkAct.CANCEL, reason=reason)
 
     async def _act(self, act: BulkAct, **options: Any) -> int:
-        request = StartBulkArgs(
-            bulk_id=new_uuid4(), namespace=self._namespace, act=act, filter=self._filter, **options
-        )
-        bulk = await complete_bulk(self._engine(), request)
-        if bulk.refused:
-            log.warning(
-                "could not %s %d of %r; the first: %s", act, bulk.refused, self, bulk.refusals[0].message
+        async def carry_out(sender: Sender) -> int:
+            request = StartBulkArgs(
+                bulk_id=sender.uuid(), namespace=sender.namespace, act=act, filter=self._filter, **options
             )
-        return bulk.done
+            bulk = await complete_bulk(sender, request)
+            if bulk.refused:
+                log.warning(
+                    "could not %s %d of %r; the first: %s", act, bulk.refused, self, bulk.refusals[0].message
+                )
+            return bulk.done
+
+        return await journalled(self._sender, (f"runs.{act}",), carry_out, int, (self._filter,))
 
 
-async def complete_bulk(engine: AnyEngine, request: StartBulkArgs) -> BulkView:
+async def complete_bulk(engine: Asked, request: StartBulkArgs) -> BulkView:
     """Start a bulk action and do all its rounds, so that it needs no process with background duties."""
     bulk = await engine.execute(request, namespace=request.namespace)
     while bulk.state is BulkState.RUNNING:

@@ -23,6 +23,7 @@ from flowfabric.contracts.schedules import (
 )
 from flowfabric.core.projection import project
 from flowfabric.core.timetable import local_time
+from flowfabric.run_calls import Sender, send
 from flowfabric.submissions import Submissions
 from flowfabric.timing import required_instant_ms, timing_of
 
@@ -80,6 +81,7 @@ class Schedule:
     """A schedule by its name. Making one asks the store nothing.
 
     All methods but ``delete`` raise ``ScheduleNotFound`` if there is none. Reasons go to the operators' log.
+    In a handler they are journalled, like the calls of a ``Run``.
     """
 
     def __init__(self, engine: Callable[[], AnyEngine], submissions: Submissions, name: str) -> None:
@@ -137,7 +139,8 @@ class Schedule:
         await self._execute(DeleteScheduleArgs(**self._named, reason=reason))
 
     async def _execute(self, command: Command[R]) -> R:
-        return await self._engine().execute(command, namespace=self._submissions.namespace)
+        name = "schedule", self.name, type(command).__name__.removesuffix("ScheduleArgs").lower()
+        return await send(Sender(self._engine, self._submissions.namespace), name, command)
 
 
 class Schedules:

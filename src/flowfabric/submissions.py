@@ -15,8 +15,9 @@ from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecution
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.handlers import Handler, require_handler
-from flowfabric.minting import StickyIds
+from flowfabric.minting import StickyIds, execution_id_of
 from flowfabric.run import Run
+from flowfabric.run_calls import RunCalls, Sender
 
 if TYPE_CHECKING:
     from flowfabric.engine.interface import AnyEngine, Clock
@@ -156,6 +157,46 @@ class Submissions:
             )
             commands.append(command)
         return commands
+
+    async def submit_once(
+        self,
+        calls: RunCalls,
+        engine: Callable[[], AnyEngine],
+        handler: Handler[..., Any] | str,
+        inputs: Sequence[Any],
+        options: SubmitOptions,
+    ) -> list[Run[Any]]:
+        """Submit from a handler, as one journalled call.
+
+        Raises:
+            FlowFabricError: the first refusal, if any; the others were submitted.
+        """
+
+        async def create(sender: Sender) -> list[tuple[str, bool]]:
+            commands = await self.creations(sender, handler, inputs, options)
+            own_ids = [
+                execution_id_of(sender.uuid(index), one.quota_key) for index, one in enumerate(commands)
+            ]
+            if options.get("execution_id") is None:
+                commands = [
+                    replace(one, execution_id=own) for one, own in zip(commands, own_ids, strict=True)
+                ]
+            found = []
+            for outcome, own_id in zip(await sender.execute_many(commands), own_ids, strict=True):
+                if isinstance(outcome, Exception):
+                    raise outcome
+                # What this call has submitted before a crash is no duplicate.
+                is_duplicate = isinstance(outcome, ExecutionDuplicate) and outcome.execution_id != own_id
+                found.append((outcome.execution_id, is_duplicate))
+            return found
+
+        require_handler(handler)
+        name = "submit", handler if isinstance(handler, str) else handler.kind
+        arguments = inputs, options.get("idempotency_key")
+        found = await calls.call(
+            Sender(engine, self.namespace), name, create, list[tuple[str, bool]], arguments
+        )
+        return [self.run_of(engine, handler, one, duplicate=is_duplicate) for one, is_duplicate in found]
 
     def run(
         self,

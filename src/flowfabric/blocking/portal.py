@@ -17,7 +17,9 @@ import weakref
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
+from flowfabric.branching.calls import engine_code
 from flowfabric.engine.ownership import OwnerLoop, running_loop
+from flowfabric.run_calls import handler_calls
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
@@ -103,13 +105,26 @@ class Portal:
             RuntimeError: the portal is not open, or this is the loop's own thread.
             Unavailable: the loop ended before the work did, or does nothing any more.
         """
+        return self._require_open().call(make)
+
+    def call_journalled(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """``call`` for what a handler journals. That runs in its worker's loop, as a call of its thread."""
+        if (calls := handler_calls()) is None:
+            return self.call(make)
+        if running_loop() is calls.loop:  # an async handler blocks the loop in which its journal works
+            with engine_code():
+                return self.call(make)
+        self._require_open()
+        return calls.block(make)
+
+    def _require_open(self) -> OwnerLoop:
         self.require_outside()
         if self._thread is None and self._owner is not None and self._start_again is not None:
             self._start_in_this_process(self._start_again)
         owner = self._owner
         if owner is None:
             raise RuntimeError(NOT_STARTED)
-        return owner.call(make)
+        return owner
 
     def _start_in_this_process(self, start: Callable[[], None]) -> None:
         with self._lock:
@@ -163,14 +178,23 @@ def blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Co
     return blocking_twin(lambda _, result: result, method)
 
 
+def journalled(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Concatenate[Any, P], T]:
+    """The same for a method that a handler journals."""
+    return blocking_twin(lambda _, result: result, method, is_journalled=True)
+
+
 def blocking_twin(
-    twin: Callable[[Portal, T], W], method: Callable[Concatenate[Any, P], Awaitable[T]]
+    twin: Callable[[Portal, T], W],
+    method: Callable[Concatenate[Any, P], Awaitable[T]],
+    *,
+    is_journalled: bool = False,
 ) -> Callable[Concatenate[Any, P], W]:
     """The same for a method whose result needs a twin of its own."""
 
     def call(self: Twin[Any], /, *args: P.args, **kwargs: P.kwargs) -> W:
         bound = getattr(self._inner, method.__name__)  # a subclass may have its own
-        return twin(self._portal, self._portal.call(lambda: bound(*args, **kwargs)))
+        carry = self._portal.call_journalled if is_journalled else self._portal.call
+        return twin(self._portal, carry(lambda: bound(*args, **kwargs)))
 
     # Not ``functools.wraps``: whoever unwraps, as mocks do, would take it for a coroutine function.
     call.__name__, call.__qualname__, call.__doc__ = method.__name__, method.__qualname__, method.__doc__
@@ -181,15 +205,22 @@ def blocking_twin(
 class Each(Generic[T]):
     """What an async iterator yields, one by one; each step blocks."""
 
-    def __init__(self, portal: Portal, source: AsyncIterator[T] | AsyncGenerator[T, None]) -> None:
+    def __init__(
+        self,
+        portal: Portal,
+        source: AsyncIterator[T] | AsyncGenerator[T, None],
+        *,
+        is_journalled: bool = False,
+    ) -> None:
         self._portal = portal
+        self._call = portal.call_journalled if is_journalled else portal.call
         self._source = source
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> T:
-        found = self._portal.call(self._step)
+        found = self._call(self._step)
         if not found:
             raise StopIteration
         return found[0]

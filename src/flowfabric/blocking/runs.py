@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from flowfabric.blocking.portal import Each, Twin, blocking
+from flowfabric.blocking.portal import Each, Twin, blocking, journalled
 from flowfabric.budgeting import Budget as AsyncBudget
 from flowfabric.budgeting import Quota as AsyncQuota
 from flowfabric.flows import FlowRun as AsyncFlowRun
@@ -34,18 +34,18 @@ class Run(Twin[AsyncRun[T]]):
         super().__init__(portal, run)
         self.duplicate = run.duplicate
 
-    view = blocking(AsyncRun.view)
-    state = blocking(AsyncRun.state)
-    wait = blocking(AsyncRun.wait)
-    cancel = blocking(AsyncRun.cancel)
-    replay = blocking(AsyncRun.replay)
-    signal = blocking(AsyncRun.signal)
-    approve = blocking(AsyncRun.approve)
-    refuse = blocking(AsyncRun.refuse)
-    revoke = blocking(AsyncRun.revoke)
-    waitpoint_link = blocking(AsyncRun.waitpoint_link)
-    notes = blocking(AsyncRun.notes)
-    summary = blocking(AsyncRun.summary)
+    view = journalled(AsyncRun.view)
+    state = journalled(AsyncRun.state)
+    wait = journalled(AsyncRun.wait)
+    cancel = journalled(AsyncRun.cancel)
+    replay = journalled(AsyncRun.replay)
+    signal = journalled(AsyncRun.signal)
+    approve = journalled(AsyncRun.approve)
+    refuse = journalled(AsyncRun.refuse)
+    revoke = journalled(AsyncRun.revoke)
+    waitpoint_link = journalled(AsyncRun.waitpoint_link)
+    notes = journalled(AsyncRun.notes)
+    summary = journalled(AsyncRun.summary)
 
     @property
     def execution_id(self) -> str:
@@ -59,7 +59,7 @@ class Run(Twin[AsyncRun[T]]):
             TimeoutError: the time was over first.
             RunFailed, RunCancelled, RunExpired, RunSkipped: it ended otherwise.
         """
-        return self._portal.call(lambda: self._inner.result(timeout))
+        return self._portal.call_journalled(lambda: self._inner.result(timeout))
 
     def result_of(self, view: RunView) -> T:
         """The handler's result, once the execution has ended."""
@@ -67,7 +67,7 @@ class Run(Twin[AsyncRun[T]]):
 
     def fork(self, step: str, *, input: Any = None) -> Run[T]:  # noqa: A002 - as in submit
         """Submit another run that goes on from a step; see ``flowfabric.Run.fork``."""
-        return Run(self._portal, self._portal.call(lambda: self._inner.fork(step, input=input)))
+        return Run(self._portal, self._portal.call_journalled(lambda: self._inner.fork(step, input=input)))
 
     def follow(self, after: str | None = None) -> Updates:
         """State, progress, notes and frames until the run has ended; see ``flowfabric.Run.follow``."""
@@ -81,12 +81,12 @@ class Run(Twin[AsyncRun[T]]):
 class Runs(Twin[AsyncRuns]):
     """The runs that fit a filter; see ``flowfabric.Runs``."""
 
-    count = blocking(AsyncRuns.count)
-    replay = blocking(AsyncRuns.replay)
-    cancel = blocking(AsyncRuns.cancel)
+    count = journalled(AsyncRuns.count)
+    replay = journalled(AsyncRuns.replay)
+    cancel = journalled(AsyncRuns.cancel)
 
     def __iter__(self) -> Iterator[Run[Any]]:
-        with Each(self._portal, aiter(self._inner)) as runs:
+        with Each(self._portal, aiter(self._inner), is_journalled=True) as runs:
             for run in runs:
                 yield Run(self._portal, run)
 
@@ -111,11 +111,11 @@ class FlowRun(Twin[AsyncFlowRun]):
         self.flow_id = run.flow_id
         self.duplicate = run.duplicate
 
-    view = blocking(AsyncFlowRun.view)
-    state = blocking(AsyncFlowRun.state)
-    wait = blocking(AsyncFlowRun.wait)
-    result = blocking(AsyncFlowRun.result)
-    cancel = blocking(AsyncFlowRun.cancel)
+    view = journalled(AsyncFlowRun.view)
+    state = journalled(AsyncFlowRun.state)
+    wait = journalled(AsyncFlowRun.wait)
+    result = journalled(AsyncFlowRun.result)
+    cancel = journalled(AsyncFlowRun.cancel)
 
     @overload
     def member(self, member: Member[R]) -> Run[R]: ...
@@ -133,7 +133,7 @@ class FlowRun(Twin[AsyncFlowRun]):
 
     def members(self) -> Each[FlowMemberInfo]:
         """The members with their states and joins, in the order in which they were added."""
-        return Each(self._portal, self._inner.members())
+        return Each(self._portal, self._inner.members(), is_journalled=True)
 
 
 class Budget(Twin[AsyncBudget]):

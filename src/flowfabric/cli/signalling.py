@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from argparse import ArgumentTypeError
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -221,7 +222,8 @@ def _report(arguments: Namespace, outcome: DeliverSignalResult) -> int:
 async def list_approvals(arguments: Namespace) -> int:
     """Carry out ``approvals``."""
     async with open_engine(arguments) as engine:
-        found = [one async for one in open_approvals(lambda: engine, arguments.namespace, arguments.of)]
+        execute = partial(engine.execute, namespace=arguments.namespace)
+        found = [one async for one in open_approvals(execute, arguments.of)]
     if not found:
         return print_each(arguments, [], note="no approval waits for an answer")
     rows = [

@@ -54,7 +54,7 @@ class FlowFabric(Registering):
         self.metrics = self._app.metrics
         self.tracing = self._app.tracing
 
-    submit_flow = blocking_twin(FlowRun, AsyncFlowFabric.submit_flow)
+    submit_flow = blocking_twin(FlowRun, AsyncFlowFabric.submit_flow, is_journalled=True)
     # To mypy, one of its ``**options`` might be named ``self``.
     create_budget = blocking_twin(Budget, AsyncFlowFabric.create_budget)  # type: ignore[arg-type]
     create_quota = blocking_twin(Quota, AsyncFlowFabric.create_quota)
@@ -124,7 +124,8 @@ class FlowFabric(Registering):
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
         """Submit one execution; see ``flowfabric.FlowFabric.submit``."""
-        return Run(self._portal, self._portal.call(lambda: self._app.submit(handler, input, **options)))
+        run = self._portal.call_journalled(lambda: self._app.submit(handler, input, **options))
+        return Run(self._portal, run)
 
     @overload
     def submit_many(
@@ -140,7 +141,7 @@ class FlowFabric(Registering):
         self, handler: Handler[..., Any] | str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]:
         """Submit many executions of one kind in one call."""
-        runs = self._portal.call(lambda: self._app.submit_many(handler, inputs, **options))
+        runs = self._portal.call_journalled(lambda: self._app.submit_many(handler, inputs, **options))
         return [Run(self._portal, run) for run in runs]
 
     def subscribe(self, *families: Family | str, **options: Unpack[FeedOptions]) -> Feed[AnyEvent]:
@@ -179,7 +180,7 @@ class FlowFabric(Registering):
 
     def approvals(self, *, of: str | None = None) -> Each[OpenApproval]:
         """The open approvals, or those that wait for one person, the earliest deadline first."""
-        return Each(self._portal, self._app.approvals(of=of))
+        return Each(self._portal, self._app.approvals(of=of), is_journalled=True)
 
     def runs(
         self,

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from flowfabric.blocking.portal import Twin, blocking
+from flowfabric.blocking.portal import Twin, journalled
 from flowfabric.blocking.runs import Run
 from flowfabric.schedules import Schedule as AsyncSchedule
 
@@ -22,17 +22,17 @@ class Schedule(Twin[AsyncSchedule]):
         super().__init__(portal, schedule)
         self.name = schedule.name
 
-    pause = blocking(AsyncSchedule.pause)
-    resume = blocking(AsyncSchedule.resume)
-    backfill = blocking(AsyncSchedule.backfill)
-    change = blocking(AsyncSchedule.change)
-    delete = blocking(AsyncSchedule.delete)
+    pause = journalled(AsyncSchedule.pause)
+    resume = journalled(AsyncSchedule.resume)
+    backfill = journalled(AsyncSchedule.backfill)
+    change = journalled(AsyncSchedule.change)
+    delete = journalled(AsyncSchedule.delete)
 
     def view(self) -> ScheduleView[Run[Any]]:
         """When it runs next, its last run, and what was missed or skipped."""
-        view: ScheduleView[Any] = self._portal.call(self._inner.view)
+        view: ScheduleView[Any] = self._portal.call_journalled(self._inner.view)
         return view if view.last_run is None else replace(view, last_run=Run(self._portal, view.last_run))
 
     def trigger(self, reason: str = "") -> Run[Any]:
         """Submit one run now."""
-        return Run(self._portal, self._portal.call(lambda: self._inner.trigger(reason)))
+        return Run(self._portal, self._portal.call_journalled(lambda: self._inner.trigger(reason)))

@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.arguments import milliseconds, refusal
-from flowfabric.branching.branches import current_branch, current_lineage, is_inside_step
+from flowfabric.arguments import refusal
+from flowfabric.branching.branches import current_lineage, is_inside_step
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.children import (
     CancelChildrenArgs,
@@ -28,24 +27,21 @@ from flowfabric.contracts.children import (
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
 from flowfabric.contracts.states import PublicState
-from flowfabric.run import Run
-from flowfabric.task.entries import BEGUN_ANEW, Place, beside
-from flowfabric.task.signal_waits import TIMEOUT
-from flowfabric.task.step_options import NO_OPTIONS
-from flowfabric.task.steps import run_step
+from flowfabric.run import result_of
+from flowfabric.task.entries import beside
+from flowfabric.task.fingerprints import fingerprint_of_inputs, is_reordered
 from flowfabric.task.waits import Wait
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Coroutine, Iterable, Sequence
-    from datetime import timedelta
 
+    from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.runs import RunView
     from flowfabric.handlers import Handler
     from flowfabric.submissions import SubmitOptions
     from flowfabric.task.claimed import Claimed
+    from flowfabric.task.deadlines import Deadline
     from flowfabric.task.journal import JournalCall
-
-T = TypeVar("T")
 
 RESULT: Final = " result"
 """What follows the place of a child in the name of the entry that has its result."""
@@ -64,13 +60,6 @@ def call_child(
 ) -> Coroutine[Any, Any, Any]:
     """See ``Task.call``."""
     return Group(task, handler, [value], options, is_single=True).call()
-
-
-def submit_child(
-    task: Claimed, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions, *, detach: bool
-) -> Coroutine[Any, Any, Run[Any]]:
-    """See ``Task.submit``."""
-    return Group(task, handler, [value], options, is_single=True).start(detach=detach)
 
 
 def map_children(
@@ -149,10 +138,15 @@ class FailedChildren(Exception):
 
 
 class Group:
-    """The children of one ``call``, ``submit`` or ``map``. Making it takes its place in the journal."""
+    """The children of one ``call``, ``submit`` or ``map``. Making it takes its place in the journal.
 
-    _entry: ChildGroupEntry
-    """Known once the group is submitted."""
+    Attributes:
+        entry: what the journal has about it; known once it is submitted.
+        result_type: that of the children's handler.
+        is_detached: whether its only child is nobody's.
+    """
+
+    entry: ChildGroupEntry
 
     def __init__(
         self,
@@ -162,9 +156,11 @@ class Group:
         options: SubmitOptions,
         *,
         is_single: bool,
+        is_detached: bool = False,
     ) -> None:
         submissions = task._children.submissions
         submissions.require_child(handler, options)
+        self.result_type, self.is_detached = submissions.result_type(handler), is_detached
         self._task, self._submissions = task, submissions
         self._handler, self._inputs, self._options = handler, inputs, options
         self._kind = handler if isinstance(handler, str) else handler.kind
@@ -175,43 +171,43 @@ class Group:
         self._entry_place = self._place
         self._resumes = is_inside_step()
         """Whether children go on that this attempt has cancelled: each try of a step asks for them again."""
+        self._fingerprint = 0
         self._is_new = False
         """Whether it was submitted just now, so that there is nothing to read yet."""
 
     async def call(self) -> Any:
         """Submit the only child and return its result."""
         async with self._task._journal.call(self._place) as call:
-            self._task._journal.find(self._place, JournalKind.STEP)
+            self._look_up()
             await call.raise_stored_failure()
             await self._submit()
-            return await self._only_result(call, None)
+            return await self.only_result(call, None)
 
-    async def start(self, *, detach: bool) -> Run[Any]:
-        """Submit the only child and return its run."""
+    async def start(self) -> None:
+        """Submit the only child."""
         self._resumes = False
         async with self._task._journal.call(self._place) as call:
-            if (entry := self._task._journal.find(self._place, JournalKind.STEP)) is not None:
+            if (entry := self._look_up()) is not None:
                 call.ended_at(entry.recorded_at, is_wait=False)
             await call.raise_stored_failure()
-            await self._submit(detach=detach)
-            return self._run(self._entry.first_child_id)
+            await self._submit()
 
     async def map(self, concurrency: int | None, *, return_exceptions: bool) -> list[Any]:
         """Submit all children and return their results."""
         async with self._task._journal.call(self._place) as call:
-            recorded = self._task._journal.find(self._place, JournalKind.STEP)
-            handed = await self._handed_before(call)
+            recorded = self._look_up()
+            handed = await self.handed_before(call)
             if not self._inputs and recorded is None:
                 return []
             if handed is None:
                 await self._submit(concurrency=concurrency, waits_for_all=return_exceptions)
             else:
                 self._find_entry()
-            views = await (self._ends(call, handed) if return_exceptions else self._until_decided(call, None))
+            views = await (self.ends(call, handed) if return_exceptions else self._until_decided(call, None))
             results = []
             for view in views:
                 try:
-                    results.append(self._result_of(view))
+                    results.append(self.result_of(view))
                 except errors.RunEnded as error:
                     if not return_exceptions:
                         await self._stop_if_cancelled(view)
@@ -219,53 +215,35 @@ class Group:
                     results.append(error)
             return results
 
-    # What the run of an only child asks for
-
-    async def result(self, timeout_ms: int | None) -> Any:
-        """Its result. This is a place of its own, so that a caught failure or timeout is recorded."""
-        journal = self._task._journal
-        alike = str(None if timeout_ms is None else timeout_ms / 1_000)
-        place = journal.next_place(f"result of child {self._entry.group}", alike=alike)
-        async with journal.call(place) as call:
-            await call.raise_stored_failure()
-            deadline_place = beside(place, TIMEOUT, journal.count(place, BEGUN_ANEW))
-            return await self._only_result(call, None if timeout_ms is None else (deadline_place, timeout_ms))
-
-    async def wait(self) -> RunView:
-        """How it has ended."""
-        journal = self._task._journal
-        async with journal.call(
-            journal.next_place(f"end of child {self._entry.group}", alike="awaited")
-        ) as call:
-            return (await self._ends(call, await self._handed_before(call)))[0]
-
-    async def cancel(self, reason: str, *, rollback: bool) -> None:
-        """Cancel it, unless it has ended."""
-        task, entry = self._task, self._entry
-
-        async def send() -> None:
-            if entry.parent_id == task.execution_id:
-                await task._leased.execute(
-                    CancelChildrenArgs(
-                        **task._journal.work,
-                        group=entry.group,
-                        reason=reason,
-                        for_good=True,
-                        rollback=rollback,
-                    )
-                )
-
-        await run_step(
-            task._with(NO_OPTIONS), task._journal.next_place(f"cancel child {entry.group}"), partial(send)
-        )
-
     @property
-    def is_attended(self) -> bool:
-        """Whether the code that asks is a part of the parent's handler."""
-        branch = current_branch()
-        return not self._task._run.is_over and (branch is None or branch.run is self._task._run)
+    def has_recorded_result(self) -> bool:
+        """Whether the engine has copied the result of the only child into the journal."""
+        return self._result_place in self._task._journal.recorded
 
-    async def _handed_before(self, call: JournalCall) -> FailedChildren | None:
+    async def only_result(self, call: JournalCall, deadline: Deadline | None) -> Any:
+        """Wait for the only child, and return its result."""
+        journal = self._task._journal
+        recorded = None if self._result_place is None else journal.recorded.get(self._result_place)
+        if recorded is not None:
+            await self._end_wait(call, deadline, recorded.recorded_at)
+            return None if recorded.value == _NO_RESULT else journal.value_of(recorded, self.result_type)
+        [view] = await self._until_decided(call, deadline)
+        try:
+            return self.result_of(view)
+        except errors.RunEnded:
+            await self._stop_if_cancelled(view)
+            raise
+
+    def result_of(self, view: RunView) -> Any:
+        """The result of a child that has ended. One of another type holds the parent back."""
+        try:
+            return result_of(view, self.result_type)
+        except Undecodable as error:
+            self._task._leased.hold_back(
+                f"the result of the child {self._kind!r} does not fit its type: {error}"
+            )
+
+    async def handed_before(self, call: JournalCall) -> FailedChildren | None:
         """The failures that an earlier run has got as values here. What it has caught is raised again."""
         try:
             await call.raise_stored_failure()
@@ -273,12 +251,12 @@ class Group:
             return handed
         return None
 
-    async def _ends(self, call: JournalCall, handed: FailedChildren | None) -> list[RunView]:
+    async def ends(self, call: JournalCall, handed: FailedChildren | None) -> list[RunView]:
         """How all children have ended. Failures stay once the handler has gone on, like caught ones."""
         task = self._task
         views: list[RunView] = []
         if handed is not None:
-            while len(views) < self._entry.size:
+            while len(views) < self.entry.size:
                 views += (await self._read(len(views), with_open=True)).ended
             if any(view.completed_at is None for view in handed.restore(views)):
                 views = await self._until_decided(call, None)
@@ -290,9 +268,21 @@ class Group:
             call.fails_with(FailedChildren.among(views))
         return views
 
-    async def _submit(
-        self, *, detach: bool = False, concurrency: int | None = None, waits_for_all: bool = False
-    ) -> None:
+    def _look_up(self) -> JournalEntry | None:
+        """The entry at the group's place. Results that would reach other inputs hold the parent back."""
+        journal, name = self._task._journal, self._place[0]
+        entry = journal.find(self._place, JournalKind.STEP)
+        recorded = 0 if entry is None else entry.fingerprint
+        self._fingerprint = fingerprint_of_inputs(name, self._inputs)
+        if is_reordered(recorded, self._fingerprint):
+            journal.leased.hold_back(
+                f"{name!r} has the items that it was recorded with, in another order. Sort them, or take "
+                "them from the input or from a step"
+            )
+        journal.guard.compare(self._place, recorded, self._fingerprint)
+        return entry
+
+    async def _submit(self, *, concurrency: int | None = None, waits_for_all: bool = False) -> None:
         """Send the children that the engine does not have, or has to run again."""
         task, size = self._task, len(self._inputs)
         offset = await self._submit_from()
@@ -314,9 +304,10 @@ class Group:
                 children=tuple(piece[: max(1, sum(total <= PAYLOAD_BYTES_MAX for total in sizes))]),
                 concurrency=concurrency,
                 waits_for_all=waits_for_all,
-                detach=detach,
+                detach=self.is_detached,
                 result_name=None if self._result_place is None else self._result_place[0],
-                lineage=() if detach else current_lineage(),
+                lineage=() if self.is_detached else current_lineage(),
+                fingerprint=self._fingerprint,
             )
             await task._begin()
             sending = asyncio.create_task(self._send(command), name="flowfabric children")
@@ -327,7 +318,7 @@ class Group:
 
     async def _send(self, command: SubmitChildrenArgs) -> int | None:
         submitted = await self._task._leased.execute(command)
-        self._entry = submitted.entry
+        self.entry = submitted.entry
         self._task._children.add(submitted.entry)
         return submitted.submit_from
 
@@ -339,21 +330,21 @@ class Group:
         recorded = task._journal.recorded.get(self._entry_place)
         if recorded is None:
             return None
-        self._entry = entry = task._journal.value_of(recorded, ChildGroupEntry)
+        self.entry = entry = task._journal.value_of(recorded, ChildGroupEntry)
         if entry.size != len(self._inputs):
             raise errors.JournalMismatch(
                 f"{recorded.name!r} had {entry.size} items before, and has {len(self._inputs)} now. "
                 "Take the items from the input or from a step.",
                 name=recorded.name,
             )
-        return self._entry
+        return self.entry
 
     async def _submit_from(self) -> int | None:
         """The position of the first child that has to be sent; None if earlier runs have done it all."""
         task, entry = self._task, self._find_entry()
         if entry is None:
             return 0
-        if self._result_place in task._journal.recorded:
+        if self.has_recorded_result or self.is_detached:
             return None
         is_own = entry.parent_id == task.execution_id
         if (
@@ -371,32 +362,18 @@ class Group:
         self._entry_place = beside(self._entry_place, ANEW, 0)
         return 0
 
-    async def _only_result(self, call: JournalCall, timeout: tuple[Place, int] | None) -> Any:
-        task = self._task
-        recorded = None if self._result_place is None else task._journal.recorded.get(self._result_place)
-        if recorded is not None:
-            call.ended_at(recorded.recorded_at)
-            returns = self._run(self._entry.first_child_id)._result_type
-            return None if recorded.value == _NO_RESULT else task._journal.value_of(recorded, returns)
-        [view] = await self._until_decided(call, timeout)
-        try:
-            return self._result_of(view)
-        except errors.RunEnded:
-            await self._stop_if_cancelled(view)
-            raise
-
     async def _stop_if_cancelled(self, ended: RunView) -> None:
         """A parent that is cancelled stops here. A rollback meets a child's own failure again, as it was."""
         if ended.cancellation_reason or not self._task._journal.compensations.replaying():
             await self._task._begin(is_wait=True)
 
-    async def _until_decided(self, call: JournalCall, timeout: tuple[Place, int] | None) -> list[RunView]:
+    async def _until_decided(self, call: JournalCall, deadline: Deadline | None) -> list[RunView]:
         """All children once they have ended, or only the one whose failure has decided the group.
 
         Raises:
             TimeoutError: the time was over first.
         """
-        task, entry = self._task, self._entry
+        task, entry = self._task, self.entry
         views: list[RunView] = []
         while len(views) < entry.size:
             page = ChildGroupView() if self._is_new else await self._read(len(views))
@@ -408,26 +385,25 @@ class Group:
             if page.ended:
                 continue
             await task._begin(is_wait=True)
-            deadline = None
-            if timeout is not None:
-                journal, (place, timeout_ms) = task._journal, timeout
-                now = await journal.now()
-                recorded = journal.recorded.get(place) or await journal.record_sleep(place, now + timeout_ms)
-                deadline = recorded.wake_at or 0
-                if deadline <= now:
-                    call.ended_at(deadline)
-                    raise TimeoutError(f"the child {entry.first_child_id} has not ended in time")
-            if entry.parent_id == task.execution_id:
-                await task._waits.until_over(Wait(wake_at=deadline, group=entry.group))
-            else:
-                await task._waits.until_over(Wait(wake_at=await task._leased.now() + FORK_POLL_MS))
-        call.ended_at(max((view.completed_at or 0 for view in views), default=0))
+            instants = [] if deadline is None else [await deadline.start()]
+            is_own = entry.parent_id == task.execution_id
+            if not is_own:
+                instants.append(await task._leased.now() + FORK_POLL_MS)
+            wake_at = min(filter(None, instants), default=None)
+            await task._waits.until_over(Wait(wake_at=wake_at, group=entry.group if is_own else None))
+        await self._end_wait(call, deadline, max((view.completed_at or 0 for view in views), default=0))
         return views
+
+    async def _end_wait(self, call: JournalCall, deadline: Deadline | None, ended_at: int) -> None:
+        # An earlier release may have gone on with a result that came after the deadline.
+        if deadline is not None and not self._task._run.has_old_names:
+            await deadline.require_met(ended_at)
+        call.ended_at(ended_at)
 
     async def _read(
         self, offset: int, *, with_results: bool = True, with_open: bool = False
     ) -> ChildGroupView:
-        entry = self._entry
+        entry = self.entry
         return await self._task._leased.execute(
             ReadChildGroupArgs(
                 execution_id=entry.parent_id,
@@ -438,43 +414,3 @@ class Group:
                 resumes=self._resumes,
             )
         )
-
-    def _result_of(self, view: RunView) -> Any:
-        try:
-            return self._run(view.execution_id).result_of(view)
-        except Undecodable as error:
-            self._task._leased.hold_back(
-                f"the result of the child {self._kind!r} does not fit its type: {error}"
-            )
-
-    def _run(self, execution_id: str) -> Run[Any]:
-        leased, result_type = self._task._leased, self._submissions.result_type(self._handler)
-        run: ChildRun[Any] = ChildRun(
-            lambda: leased._engine, execution_id, leased.namespace, result_type=result_type
-        )
-        run.group = self
-        return run
-
-
-class ChildRun(Run[T]):
-    """A child as its parent's handler holds it: waiting for it leaves the worker, and outlives crashes."""
-
-    group: Group
-
-    async def result(self, timeout: timedelta | float | None = None) -> T:
-        """See ``Run.result``. The timeout counts from the first time that the handler got here."""
-        if not self.group.is_attended:
-            return await super().result(timeout)
-        result: T = await self.group.result(milliseconds(timeout, "timeout"))
-        return result
-
-    async def wait(self) -> RunView:
-        """See ``Run.wait``."""
-        return await (self.group.wait() if self.group.is_attended else super().wait())
-
-    async def cancel(self, reason: str = "cancelled by its parent", *, rollback: bool = True) -> None:
-        """Cancel the child. One that has ended stays as it is."""
-        if self.group.is_attended:
-            await self.group.cancel(reason, rollback=rollback)
-        else:
-            await super().cancel(reason, rollback=rollback)

@@ -9,11 +9,15 @@ import functools
 import hashlib
 from contextlib import suppress
 from types import FunctionType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
 _SCALARS: Final = frozenset({str, int, bool, float, bytes, type(None)})
+_ORDER_BITS: Final = 24
 
 
 def _plain(value: Any) -> Any:
@@ -38,6 +42,20 @@ def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bo
         closed_over = [value for value in values if type(value) in _SCALARS]
         return digest_of(name, closed_over), bool(closed_over)
     return digest_of(name, arguments), not _SCALARS.issuperset(map(type, arguments))
+
+
+def fingerprint_of_inputs(name: str, inputs: Sequence[Any]) -> int:
+    """The fingerprint of a group of children. Only its low bits depend on the order of the inputs."""
+    digests = [digest_of(name, (one,)) for one in inputs]
+    if not any(digests):
+        return 0
+    order = digest_of(name, digests) % (1 << _ORDER_BITS)
+    return digest_of(name, sorted(digests)) >> _ORDER_BITS << _ORDER_BITS | order
+
+
+def is_reordered(recorded: int, asked: int) -> bool:
+    """Whether two results of ``fingerprint_of_inputs`` are of the same inputs in different orders."""
+    return bool(recorded) and recorded != asked and recorded >> _ORDER_BITS == asked >> _ORDER_BITS
 
 
 def digest_of(name: str, arguments: Any) -> int:

@@ -37,7 +37,7 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.links import make_link
 from flowfabric.minting import new_waitpoint_id
 from flowfabric.signal_schemas import payload_schema
-from flowfabric.task import children, groups, rollback, signal_waits, usage
+from flowfabric.task import child_runs, children, groups, rollback, signal_waits, usage
 from flowfabric.task.approvals import ApprovalWait
 from flowfabric.task.claimed import Claimed
 from flowfabric.task.entries import Place
@@ -599,7 +599,7 @@ class Task(Claimed):
         Returns:
             Its run, the same in every run of this handler. Its ``result()`` waits like ``call``.
         """
-        return children.submit_child(self, handler, input, options, detach=detach)
+        return child_runs.submit_child(self, handler, input, options, detach=detach)
 
     async def resume_signals(self) -> tuple[ResumeSignal, ...]:
         """The signals that resumed this attempt; empty if it was not resumed by signals."""

@@ -1,0 +1,124 @@
+"""The run of a child, as ``task.submit`` returns it.
+
+Waiting for it and cancelling it go through its parent's group, also inside of steps. Its other methods are
+journalled like those of any run. Retention does not keep a detached child for its parent, so its end is
+waited for and recorded like that of any run, too.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from flowfabric.arguments import milliseconds
+from flowfabric.branching.branches import current_branch
+from flowfabric.contracts.children import CancelChildrenArgs
+from flowfabric.run import Run
+from flowfabric.task.children import Group
+from flowfabric.task.deadlines import Deadline
+from flowfabric.task.entries import BEGUN_ANEW, FAILED, beside
+from flowfabric.task.run_calls import JournalledCalls
+from flowfabric.task.step_options import NO_OPTIONS
+from flowfabric.task.steps import run_step
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+    from datetime import timedelta
+
+    from flowfabric.contracts.runs import RunView
+    from flowfabric.handlers import Handler
+    from flowfabric.submissions import SubmitOptions
+    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.entries import Place
+
+T = TypeVar("T")
+
+
+def submit_child(
+    task: Claimed, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions, *, detach: bool
+) -> Coroutine[Any, Any, Run[Any]]:
+    """See ``Task.submit``."""
+    group = Group(task, handler, [value], options, is_single=True, is_detached=detach)
+
+    async def start() -> Run[Any]:
+        await group.start()
+        return ChildRun(task, group)
+
+    return start()
+
+
+class ChildRun(Run[T]):
+    """A child as its parent's handler holds it: waiting for it leaves the worker, and outlives crashes."""
+
+    def __init__(self, task: Claimed, group: Group) -> None:
+        leased = task._leased
+        super().__init__(
+            lambda: leased._engine,
+            group.entry.first_child_id,
+            leased.namespace,
+            result_type=group.result_type,
+        )
+        self._task, self._group = task, group
+
+    async def result(self, timeout: timedelta | float | None = None) -> T:
+        """See ``Run.result``. It is a place of its own, so that a caught failure or timeout is recorded."""
+        if not self._is_attended:
+            return await super().result(timeout)
+        journal, group, timeout_ms = self._task._journal, self._group, milliseconds(timeout, "timeout")
+        alike = str(None if timeout_ms is None else timeout_ms / 1_000)
+        place = journal.next_place(f"result of child {group.entry.group}", alike=alike)
+        result: T
+        if group.is_detached and (place in journal.recorded or not group.has_recorded_result):
+            result = group.result_of(await self._recorded_end(place, timeout_ms, must_succeed=True))
+            return result
+        async with journal.call(place) as call:
+            await call.raise_stored_failure()
+            deadline = Deadline(self._task, call, place, timeout_ms, f"the child {self.execution_id}")
+            result = await group.only_result(call, deadline)
+            return result
+
+    async def wait(self) -> RunView:
+        """See ``Run.wait``."""
+        if not self._is_attended:
+            return await super().wait()
+        journal, group = self._task._journal, self._group
+        place = journal.next_place(f"end of child {group.entry.group}", alike="awaited")
+        # Earlier releases stored the end of a child that had not succeeded as a failure.
+        has_stored_failure = beside(place, FAILED, journal.count(place, BEGUN_ANEW)) in journal.recorded
+        if group.is_detached and not has_stored_failure:
+            return await self._recorded_end(place, None, must_succeed=False)
+        async with journal.call(place) as call:
+            return (await group.ends(call, await group.handed_before(call)))[0]
+
+    async def cancel(self, reason: str = "cancelled by its parent", *, rollback: bool = True) -> None:
+        """Cancel the child. One that has ended stays as it is."""
+        if not self._is_attended:
+            await super().cancel(reason, rollback=rollback)
+            return
+        task, entry = self._task, self._group.entry
+
+        async def send() -> None:
+            if entry.parent_id == task.execution_id:
+                await task._leased.execute(
+                    CancelChildrenArgs(
+                        **task._journal.work,
+                        group=entry.group,
+                        reason=reason,
+                        for_good=True,
+                        rollback=rollback,
+                    )
+                )
+
+        place = task._journal.next_place(f"cancel child {entry.group}")
+        await run_step(task._with(NO_OPTIONS), place, partial(send))
+
+    @property
+    def _is_attended(self) -> bool:
+        """Whether the code that asks is a part of the parent's handler."""
+        branch, run = current_branch(), self._task._run
+        return not run.is_over and (branch is None or branch.run is run)
+
+    async def _recorded_end(self, place: Place, timeout_ms: int | None, *, must_succeed: bool) -> RunView:
+        awaited = self._awaited(self.execution_id, must_succeed=must_succeed)
+        view: RunView = await JournalledCalls(self._task).wait_at(place, self._sender, awaited, timeout_ms)
+        return view

@@ -1,0 +1,327 @@
+"""A handler's calls to other runs: ``ff.submit``, the methods of ``Run`` and ``FlowRun``, and the like.
+
+The rules this module keeps:
+
+- Each call has a journal entry with its value, so later runs do not depend on the other run being kept.
+- The effect and its entry are two commits, maybe in two stores. Request ids, and the ids of what is created,
+  follow from the call's place, so a call that is repeated after a crash finds its own effect.
+- Journals of earlier releases have no such entries. So a new call is never a mismatch with the journal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+import uuid
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+
+from flowfabric import errors
+from flowfabric.branching.awaits import has_other_work
+from flowfabric.branching.branches import NOBODY, Branch, BranchCoroutine
+from flowfabric.branching.calls import current_call, engine_code
+from flowfabric.branching.threads import CallingThread
+from flowfabric.codec import BYTES
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
+from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.contracts.words import unknown_words_kept
+from flowfabric.engine.ownership import running_loop
+from flowfabric.interrupts import freeze_thread
+from flowfabric.outages import Outage, execute_patiently, may_pass
+from flowfabric.run_calls import Awaited, CallName, Ended, Open, Sender
+from flowfabric.task.deadlines import Deadline
+from flowfabric.task.entries import Place, beside
+from flowfabric.task.fingerprints import digest_of
+from flowfabric.task.waits import Wait
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from flowfabric.contracts.base import Command
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.journal import JournalCall
+
+T = TypeVar("T")
+
+PART: Final = " part"
+"""Follows a place in the names of the entries with the pieces of a value that is too large for one."""
+PART_BYTES: Final = JOURNAL_BYTES_MAX - 1_024
+POLLED_SINCE: Final = " polled since"
+"""Follows a place in the name of the entry that says when its wait began to poll."""
+
+POLL_MS_MIN: Final = 250
+POLL_MS_MAX: Final = 3_600_000
+POLL_SHARE: Final = 10
+"""The pause between two polls is a tenth of the time waited so far, within these bounds. Where the end of an
+execution will most likely wake the handler, it is the longest from the start."""
+
+_IDS: Final = uuid.UUID("7c1f4d0a-52b9-4e37-9d6c-0e8a3b5f21c4")
+_PLAIN_WORD: Final = re.compile(r"[\w.:{}/@-]{1,80}")
+
+
+class Recorded(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What the journal keeps of a call. It is MessagePack, so that a server can mask tokens in it."""
+
+    value: bytes = b""
+    ended_at: int | None = None
+    parts: tuple[int, ...] = ()
+    """The ordinals of the entries that have the value instead."""
+
+
+class JournalledCalls:
+    """The ``RunCalls`` of one run of a handler."""
+
+    def __init__(self, task: Claimed) -> None:
+        self._task, self._journal = task, task._journal
+        self.loop = task._run.loop
+
+    async def call(
+        self,
+        sender: Sender,
+        name: CallName,
+        perform: Callable[[Sender], Awaitable[T]],
+        returns: Any,
+        arguments: tuple[Any, ...],
+    ) -> T:
+        """Return the recorded value of a call. If it has none, make the call and record its value first."""
+        task, journal = self._task, self._journal
+        if running_loop() is not self.loop:
+            return await self._from_other_loop(lambda: self.call(sender, name, perform, returns, arguments))
+        own_name = _name_of(name)
+        fingerprint = digest_of(own_name, arguments)
+        place = journal.next_place(own_name, alike=f"{fingerprint:x}")
+        async with journal.call(place, is_optional=True) as call:
+            entry = journal.get(place, JournalKind.STEP)
+            journal.guard.compare(place, 0 if entry is None else entry.fingerprint, fingerprint)
+            if entry is not None:
+                call.ended_at(entry.recorded_at, is_wait=False)
+                value: T = self._read(entry, returns)[0]
+                return value
+            await call.raise_stored_failure(perform)
+            sender = RepeatableSender(task, place, sender)
+            if self._is_behind_compensations():
+                return await perform(sender)
+            await task._begin()
+            await journal.leased.confirm()
+            began = self.loop.time()
+            value = await perform(sender)
+            took_ms = round((self.loop.time() - began) * 1_000)
+            await self._record(place, value, took_ms=took_ms, fingerprint=fingerprint)
+            return value
+
+    async def send(self, sender: Sender, name: CallName, command: Command[T]) -> T:
+        """The same for a call that is one command."""
+        from flowfabric.core.registry import result_type_of  # noqa: PLC0415 - it loads all records
+
+        returns = result_type_of(type(command))
+        return await self.call(sender, name, lambda own: own.execute(command), returns, (command,))
+
+    async def wait(self, sender: Sender, name: CallName, awaited: Awaited, timeout_ms: int | None) -> Any:
+        """See ``RunCalls``."""
+
+        def wait(*, may_leave: bool) -> Awaitable[Any]:
+            place = self._journal.next_place(_name_of(name), alike=f"{timeout_ms} ms")
+            return self.wait_at(place, sender, awaited, timeout_ms, may_leave=may_leave)
+
+        if running_loop() is self.loop:
+            return await wait(may_leave=True)
+        # The journal knows nothing of that loop's timers and tasks, so they would end with the handler.
+        may_leave = not has_other_work(asyncio.get_running_loop())
+        return await self._from_other_loop(lambda: wait(may_leave=may_leave))
+
+    async def wait_at(
+        self,
+        place: Place,
+        sender: Sender,
+        awaited: Awaited,
+        timeout_ms: int | None,
+        *,
+        may_leave: bool = True,
+    ) -> Any:
+        """Return the end that is recorded at a place. If there is none, wait for it and record it first."""
+        task, journal = self._task, self._journal
+        async with journal.call(place, is_optional=True) as call:
+            if (entry := journal.get(place, JournalKind.STEP)) is not None:
+                value, ended_at = self._read(entry, awaited.returns)
+                call.ended_at(ended_at or entry.recorded_at)
+                return value
+            await call.raise_stored_failure(awaited.look)
+            sender = RepeatableSender(task, place, sender)
+            if self._is_behind_compensations():
+                if isinstance(found := await awaited.look(sender), Ended):
+                    return found.unwrap()
+                if timeout_ms is not None:
+                    raise TimeoutError(f"{awaited.what} has not ended in time")
+            await task._begin(is_wait=True)
+            await journal.leased.confirm()
+            deadline = Deadline(task, call, place, timeout_ms, awaited.what)
+            if may_leave:
+                ended = await self._until_ended(place, sender, awaited, deadline)
+            else:
+                ended = await self._until_ended_here(call, sender, awaited, deadline)
+            await deadline.require_met(ended.at)
+            ended_at = ended.at or journal.now_ms
+            call.ended_at(ended_at)
+            await self._record(place, ended.unwrap(), ended_at)
+            return ended.value
+
+    def block(self, make: Callable[[], Awaitable[T]]) -> T:
+        """See ``RunCalls``."""
+        try:
+            return CallingThread(self._task._run, self._journal.root).call(lambda _: make())
+        finally:
+            if self._task._leased.lease.is_abandoned:
+                freeze_thread()
+
+    # Waiting
+
+    async def _until_ended(self, place: Place, sender: Sender, awaited: Awaited, deadline: Deadline) -> Ended:
+        """Wait without the worker. What cannot wake the handler, as a run in another store, is polled."""
+        task, journal = self._task, self._journal
+        silent = {None, task.execution_id}
+        """Executions whose end the handler's store does not report."""
+        while isinstance(found := await awaited.look(sender), Open):
+            await task._begin(is_wait=True)
+            instants = [await deadline.start()]
+            waker = None if found.execution_id in silent else found.execution_id
+            if waker is None:
+                now, since = await journal.now(), beside(place, POLLED_SINCE, 0)
+                began_at = (journal.recorded.get(since) or await journal.record_sleep(since, 0)).recorded_at
+                instants.append(now + min(max((now - began_at) // POLL_SHARE, POLL_MS_MIN), POLL_MS_MAX))
+            elif found.may_end_earlier:
+                instants.append(await journal.now() + POLL_MS_MAX)
+            wake_at = min(filter(None, instants), default=None)
+            await task._waits.until_over(Wait(execution_id=waker, wake_at=wake_at))
+            if wake_at is None or journal.now_ms < wake_at:
+                silent.add(waker)  # it has ended, or the store does not have it
+        return found
+
+    async def _until_ended_here(
+        self, call: JournalCall, sender: Sender, awaited: Awaited, deadline: Deadline
+    ) -> Ended:
+        """Wait on the worker, with its slot lent."""
+        assert call.log is not None
+        while isinstance(found := await awaited.look(sender), Open):
+            call.log.gate.stop_looking(call)
+            at = await deadline.start()
+            try:
+                async with asyncio.timeout(None if at is None else (at - self._journal.now_ms) / 1_000):
+                    await awaited.wait_here()
+            except TimeoutError:
+                await deadline.expire()
+        return found
+
+    def _is_behind_compensations(self) -> bool:
+        """Whether a rollback has to get past a call that an earlier release has made without a record."""
+        compensations = self._journal.compensations
+        is_old_replay = self._task._run.has_old_names and compensations.replaying() is not None
+        return is_old_replay and not compensations.on_record <= compensations.found.keys()
+
+    async def _from_other_loop(self, make: Callable[[], Awaitable[T]]) -> T:
+        """Make a call for code in another event loop, such as that of ``asyncio.run`` in a plain handler."""
+        if not has_other_work(asyncio.get_running_loop()):
+            return self.block(make)
+        run, parent = self._task._run, self._journal.branch()
+        branch = Branch(run, parent.path, None if parent.is_calling else NOBODY, parent)
+
+        async def carry_out() -> T:
+            return await make()
+
+        async def as_branch() -> T:
+            current_call.set(None)
+            result: T = await asyncio.create_task(BranchCoroutine(carry_out(), branch, is_beside=True))
+            return result
+
+        with engine_code():
+            answer = asyncio.run_coroutine_threadsafe(as_branch(), run.loop)
+        return await asyncio.wrap_future(answer)
+
+    # The journal
+
+    async def _record(self, place: Place, value: Any, ended_at: int | None = None, **fields: Any) -> None:
+        """Record a value of any size. Pieces that a crash has left without their entry are passed over."""
+        journal, data = self._journal, msgspec.msgpack.encode(value)
+        recorded = Recorded(data, ended_at)
+        if len(data) > PART_BYTES:
+            parts = dict(enumerate(range(0, len(data), PART_BYTES), journal.count(place, PART)))
+            for ordinal, offset in parts.items():
+                piece = _packed(data[offset : offset + PART_BYTES])
+                await journal.record_bytes(beside(place, PART, ordinal), piece)
+            recorded = Recorded(ended_at=ended_at, parts=tuple(parts))
+        await journal.record_bytes(place, _packed(msgspec.msgpack.encode(recorded)), **fields)
+
+    def _read(self, entry: JournalEntry, returns: Any) -> tuple[Any, int | None]:
+        """A recorded value, and when the run that was waited for ended."""
+        journal, place = self._journal, (entry.name, entry.ordinal)
+        try:
+            recorded = msgspec.msgpack.decode(journal.value_of(entry, bytes), type=Recorded)
+            parts = [journal.recorded[beside(place, PART, ordinal)] for ordinal in recorded.parts]
+            data = recorded.value or b"".join(journal.value_of(part, bytes) for part in parts)
+            with unknown_words_kept():
+                return msgspec.msgpack.decode(data, type=returns), recorded.ended_at
+        except msgspec.DecodeError:
+            journal.leased.hold_back(f"this release cannot read what {entry.name!r} has recorded")
+
+
+class RepeatableSender(Sender):
+    """The sender of the call at one place. It waits for a store that is away, and mints nothing by chance."""
+
+    __slots__ = ("_base", "_count", "_leased")
+
+    def __init__(self, task: Claimed, place: Place, sender: Sender) -> None:
+        super().__init__(sender.engine, sender.namespace)
+        self._leased = task._leased
+        # Ids sort by ordinal and index, which orders the submissions of one millisecond in every queue.
+        self._base = uuid.uuid5(_IDS, f"{task.idempotency_key}/{place[0]!a}").int + (place[1] << 32)
+        self._count = 0
+
+    def execute(self, command: Command[T], *, namespace: str | None = None) -> Awaitable[T]:
+        """The n-th command of the call has the same request id in every run."""
+        leased, engine = self._leased, self.engine()
+        self._count += 1
+        return execute_patiently(
+            engine,
+            command,
+            namespace or self.namespace,
+            leased.is_ending,
+            leased._outage if engine is leased._engine else Outage(),
+            request_id=f"{self.uuid()}-{self._count}",
+        )
+
+    async def execute_many(self, commands: Sequence[Command[T]]) -> list[T | Exception]:
+        """Those that meet a fault of the store are repeated one by one."""
+        try:
+            outcomes = await super().execute_many(commands)
+        except errors.FlowFabricError as error:
+            outcomes = [error] * len(commands)
+        for index, outcome in enumerate(outcomes):
+            if isinstance(outcome, errors.FlowFabricError) and may_pass(outcome):
+                outcomes[index] = await self.execute(commands[index])
+        return outcomes
+
+    async def now(self) -> int:
+        """See ``Sender``."""
+        return (await self.execute(ServerTimeArgs())).now_ms
+
+    def uuid(self, index: int = 0) -> str:
+        """See ``Sender``. It has version 4, since version 5 marks a flow that has an idempotency key."""
+        return str(uuid.UUID(int=(self._base + index) % 2**128, version=4))
+
+
+def _name_of(name: CallName) -> str:
+    """The name of a call in the journal. Keys that could be mistaken for a path become digests."""
+    words = [word if _PLAIN_WORD.fullmatch(word) else _digest(word) for word in map(str, name)]
+    return f"ff.{' '.join(words)}"
+
+
+def _digest(text: str) -> str:
+    return hashlib.blake2b(text.encode(errors="surrogatepass"), digest_size=12).hexdigest()
+
+
+def _packed(data: bytes) -> bytes:
+    """Bytes in the form of a step's result."""
+    return msgspec.msgpack.encode((data, BYTES))
