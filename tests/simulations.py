@@ -33,13 +33,16 @@ class HttpSimulation(Simulation):
     """The app reaches the engine through a server as an admin, and the worker with the role of a worker."""
 
     app_role = "admin"
+    worker_roles = ("worker",)
 
     async def _connect(self):
         from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 
         namespace = self._app.namespace
-        roles = {"token-of-the-app": Role(self.app_role), "token-of-the-worker": Role.WORKER}
-        entries = tuple(entry_for(token, str(role), (role,), namespace) for token, role in roles.items())
+        roles = {"token-of-the-app": (self.app_role,), "token-of-the-worker": self.worker_roles}
+        entries = tuple(
+            entry_for(token, names[0], tuple(map(Role, names)), namespace) for token, names in roles.items()
+        )
         service = Service(self.engine, ServerOptions(tokens=entries))
         self._exits.callback(service.close)
         transport, clients = httpx.ASGITransport(make_app(service)), []

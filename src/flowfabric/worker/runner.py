@@ -43,6 +43,7 @@ from flowfabric.task.backoff import timed_retry, wait_ms_of
 from flowfabric.task.journal import Journal
 from flowfabric.task.processes import ProcessPool
 from flowfabric.task.rollback import roll_back
+from flowfabric.task.run_calls import JournalledCalls
 from flowfabric.task.steps import call_in_process
 from flowfabric.worker.failures import (
     category_of,
@@ -268,6 +269,7 @@ class Runner:
             task = Task(journal, self._submissions, self.processes)
             if handler.takes_task:
                 arguments.insert(0, task if handler.is_async else SyncTask(task))
+                run.run_calls = JournalledCalls(task)
             try:
                 if claim.rollback is not None:
                     await roll_back(task, handler.bound(arguments, provided), is_async=handler.is_async)
@@ -287,6 +289,7 @@ class Runner:
                     leased.failure_step = printable_name(journal.step_of(error))
                     await journal.end_attempt(journal.root_log, error)
                 raise
+            run.run_calls = None  # no later run repeats the calls of tasks that it leaves behind
             await journal.end_run()
             leased.unreached_steps = printable(journal.guard.unreached_steps())
             return value
