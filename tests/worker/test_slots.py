@@ -40,7 +40,8 @@ async def test_parents_wait_for_children_that_wait_for_children(app: FlowFabric,
     assert at_work["most"] <= concurrency
 
 
-async def test_a_handler_that_is_at_work_elsewhere_keeps_its_place(app: FlowFabric) -> None:
+@pytest.mark.parametrize("is_child", [False, True])
+async def test_a_handler_that_is_at_work_elsewhere_keeps_its_place(app: FlowFabric, is_child: bool) -> None:
     seen: list[str] = []
     may_end = asyncio.Event()
 
@@ -61,7 +62,7 @@ async def test_a_handler_that_is_at_work_elsewhere_keeps_its_place(app: FlowFabr
                 await asyncio.sleep(0.01)
 
         ticker = asyncio.create_task(tick())
-        run = await app.submit(child)
+        run = await (task.submit if is_child else app.submit)(child)
         asyncio.get_running_loop().call_later(0.1, may_end.set)
         found = await asyncio.gather(run.result(), task.step("compute", compute))
         ticker.cancel()

@@ -12,24 +12,27 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 import msgspec
 
 from flowfabric import errors
-from flowfabric.branching.branches import Try, current_tries, is_inside_step
+from flowfabric.branching.branches import BranchingRun, Try, current_tries, is_inside_step
+from flowfabric.branching.handler_run import NoSlot
 from flowfabric.contracts.executions import DelayExecutionArgs
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX, NAME_CHARS_MAX
 from flowfabric.contracts.schedules import SCHEDULED_AT_TAG
 from flowfabric.core.merge_patch import EMPTY_DOCUMENT
 from flowfabric.handlers import TaskParameter
-from flowfabric.leased import Window
+from flowfabric.leased import LeasedEngine, Window
+from flowfabric.submissions import Submissions
 from flowfabric.task.child_groups import Children
 from flowfabric.task.entries import Place, label_of
+from flowfabric.task.journal import Deployed, Journal
+from flowfabric.task.processes import ProcessPool
 from flowfabric.task.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.waits import Wait, Waits
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
-    from flowfabric.submissions import Submissions
-    from flowfabric.task.journal import Journal
-    from flowfabric.task.processes import ProcessPool
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.contracts.leases import ClaimedWork
 
 T = TypeVar("T")
 
@@ -71,20 +74,29 @@ class Claimed(TaskParameter):
     _notes = lazy(lambda task: TaskNotes(task._claim.notes))
     _waits = lazy(lambda task: Waits(task._journal))
 
-    def __init__(self, journal: Journal, submissions: Submissions, processes: ProcessPool) -> None:
-        claim = journal.claim
+    def __init__(
+        self,
+        leased: LeasedEngine,
+        claim: ClaimedWork,
+        journal: Sequence[JournalEntry] = (),
+        run: BranchingRun | None = None,
+        submissions: Submissions | None = None,
+        *,
+        processes: ProcessPool | None = None,
+        code: Deployed | None = None,
+    ) -> None:
         self.execution_id = claim.execution_id
         self.tags = claim.tags
         self.kind = claim.execution_kind
         self.lane = claim.lane_id
         self.version = claim.version
-        self._journal = journal
         self._claim = claim
-        self._leased = journal.leased
-        self._run = journal.run
-        self._fence = journal.work["fence"]
-        self._submissions = submissions
-        self._processes = processes
+        self._leased = leased
+        self._run = run or BranchingRun(NoSlot())
+        self._journal = Journal(leased, journal, self._run, code or Deployed())
+        self._fence = claim.fence
+        self._submissions = submissions or Submissions({}, leased.namespace)
+        self._processes = processes or ProcessPool()
         self._options = NO_OPTIONS
         self._parts: dict[object, Any] = {}
         self._budget_ids = () if claim.policy is None else claim.policy.budget_ids or ()

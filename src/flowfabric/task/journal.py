@@ -15,7 +15,7 @@ import asyncio
 import hashlib
 import math
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from flowfabric import errors
 from flowfabric.branching.awaits import Join
@@ -41,6 +41,17 @@ if TYPE_CHECKING:
     from flowfabric.leased import LeasedEngine
 
 
+class Deployed(NamedTuple):
+    """The deployment that runs a handler."""
+
+    release: str = ""
+    """A digest of the program's code."""
+    version: int | None = None
+    """The handler's version, if it has one."""
+    broken_hooks: Sequence[str] = ()
+    """The hooks into asyncio that do not work in this process."""
+
+
 class Journal(Entries):
     """The places of one run of a handler, and the order in which their outcomes reach it.
 
@@ -48,9 +59,7 @@ class Journal(Entries):
         leased: the engine under the run's lease.
         entries: what earlier runs have recorded.
         run: the run, whose root branch gets a gate.
-        release: names the code.
-        version: that of the handler; None if it has none.
-        broken_hooks: the hooks into asyncio that do not work here.
+        code: the deployment that runs the handler.
 
     Attributes:
         claimed_at: when the run began by the store's clock; in a rollback, when that was asked for.
@@ -60,28 +69,21 @@ class Journal(Entries):
     """
 
     def __init__(
-        self,
-        leased: LeasedEngine,
-        entries: Sequence[JournalEntry],
-        run: BranchingRun,
-        *,
-        release: str,
-        version: int | None,
-        broken_hooks: Sequence[str] = (),
+        self, leased: LeasedEngine, entries: Sequence[JournalEntry], run: BranchingRun, code: Deployed
     ) -> None:
         super().__init__(leased, entries)
         self.claim = claim = leased.lease.claim
         self.run, self.root = run, run.root
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}
-        self.guard = JournalGuard(self, entries, self.ordinals, version=version)
+        self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)
         self.compensations = Compensations(entries, is_rollback=claim.rollback is not None)
         self.leaving = asyncio.Lock()
         self.logs: dict[Gate, GateLog] = {}
-        self._broken_hooks = broken_hooks
+        self._broken_hooks = code.broken_hooks
         self._series = f"{claim.execution_id}/{claim.replay_count}/{claim.retry_count}"
         self._writer = hashlib.blake2b(
-            f"{release}/{version}/{self._series}".encode(), digest_size=4
+            f"{code.release}/{code.version}/{self._series}".encode(), digest_size=4
         ).hexdigest()
         self._used_once: set[str] = set()
         """Names that were used by calls in no known order. They must not be used again."""

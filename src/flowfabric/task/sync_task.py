@@ -47,7 +47,8 @@ class SyncTask(Claimed):
 
     _is_async = False
 
-    def __init__(self, task: Task) -> None:
+    def __init__(self, task: Task, loop: object = None) -> None:
+        """``loop`` is accepted for programs of earlier releases. Calls go to the loop of ``task``."""
         vars(self).update(vars(task))
         self._task = task
 

@@ -41,7 +41,7 @@ from flowfabric.outages import execute_patiently
 from flowfabric.submissions import Submissions
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.backoff import timed_retry, wait_ms_of
-from flowfabric.task.journal import Journal
+from flowfabric.task.journal import Deployed
 from flowfabric.task.processes import ProcessPool
 from flowfabric.task.rollback import roll_back
 from flowfabric.task.run_calls import JournalledCalls
@@ -266,15 +266,9 @@ class Runner:
             run.package = str(getattr(handler.function, "__module__", "")).partition(".")[0]
             run.salt = zlib.crc32(claim.execution_id.encode()) & 0xFFF
             run.has_old_names = claim.journal_format < JOURNAL_FORMAT
-            journal = Journal(
-                leased,
-                entries,
-                run,
-                release=self._release,
-                version=handler.version,
-                broken_hooks=self._broken_hooks,
-            )
-            task = Task(journal, self._submissions, self.processes)
+            code = Deployed(self._release, handler.version, self._broken_hooks)
+            task = Task(leased, claim, entries, run, self._submissions, processes=self.processes, code=code)
+            journal = task._journal  # noqa: SLF001 - the runner ends what the task has begun
             if handler.takes_task:
                 arguments.insert(0, task if handler.is_async else SyncTask(task))
                 run.run_calls = JournalledCalls(task)
