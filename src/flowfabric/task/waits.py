@@ -249,7 +249,7 @@ class Waits:
         is_idle = not (ended or self._is_gate_busy())
         if is_idle and self._run.lend_at_locks():
             await self._record_timers()
-        elif is_idle and any(wait.execution_id or wait.group for wait in waits):
+        elif is_idle and any(wait.execution_id or wait.group is not None for wait in waits):
             self._run.lend_beside_background()
         timers = [(one, timer) for one, timer in self._timers() if timer.due_at is not None]
         instants = [timer.due_at for _, timer in timers]
