@@ -157,15 +157,14 @@ class Task(Claimed):
         Args:
             *branches: each finds its own steps and waits again in later runs, by its position.
             return_exceptions: wait for all, and return errors in place of results. Otherwise the first
-                failure cancels the others and is raised; if it is caught, later runs raise it again.
+                failure is raised, once the others' running steps have ended or had 30 seconds.
         """
         return await groups.gather(self, branches, return_exceptions=return_exceptions)
 
     async def race(self, *branches: Awaitable[T]) -> T:
         """Run coroutines at the same time, and return the result of the first that succeeds.
 
-        The winner is recorded, and later runs run only the winner. The others are cancelled with their
-        children, and their waits are closed.
+        The winner is recorded. The others are cancelled with their children, and their waits are closed.
 
         Raises:
             ExceptionGroup: all have failed.
