@@ -53,13 +53,14 @@ class Lease:
         alone: whether nothing else runs in this process.
         is_abandoned: whether its worker counts as dead although the process lives; see ``Worker.abandon``.
         has_compensations: whether the execution may have to be rolled back.
+        is_given_up: whether the handler has returned it in order to wait.
         must_stop: whether the store has said that nothing new may begin under this lease.
     """
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
         self.claim = claim
         self.is_abandoned = False
-        self.alone = self.must_stop = False
+        self.alone = self.is_given_up = self.must_stop = False
         self.has_compensations = claim.has_compensations
         self._ttl_s = claim.lease_ttl_ms / 1_000
         self.keep(asked_at)

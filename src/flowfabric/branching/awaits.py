@@ -109,7 +109,8 @@ def _is_own_future(future: Any, is_own: Callable[[Any], bool]) -> bool:
         if getattr(callback, "__qualname__", "").startswith("shield.<locals>._outer"):
             cells = dict(zip(callback.__code__.co_freevars, callback.__closure__, strict=True))
             inner += [cells["inner"].cell_contents] if "inner" in cells else []
-    return bool(inner) and all(one.done() or _is_own_future(one, is_own) for one in inner)
+    pending = [one for one in inner if not one.done()]  # with none left, it is about to be resolved
+    return bool(pending) and all(_is_own_future(one, is_own) for one in pending)
 
 
 def _stack(task: asyncio.Task[Any]) -> Iterator[tuple[Any, FrameType]]:

@@ -232,7 +232,7 @@ class Waits:
                 await self._leased.execute(
                     DelayExecutionArgs(**work, delay_until=min(instants), source="lease_holder")
                 )
-            self._leased.gone = True
+            self._leased.gone = self._leased.lease.is_given_up = True
             raise ExecutionSuspendedInterrupt
 
     async def _stay(self, waits: list[Wait], patience_s: float) -> float:

@@ -77,7 +77,8 @@ class HeldLease(Lease):
         if self.stopped in (None, Stop.GIVE_BACK) or why is Stop.LOST:
             first, self.stopped = self.stopped is None, why
             if first and not self.over and self.run is not None:
-                log.warning("the handler of %s is stopped: %s", self.claim.execution_id, why)
+                if not self.is_given_up:
+                    log.warning("the handler of %s is stopped: %s", self.claim.execution_id, why)
                 self.run.cancel()
 
     def _stop_at(self, instant: int, why: Stop) -> None:
