@@ -6,9 +6,23 @@ from datetime import datetime, timedelta
 
 from flowfabric import arguments
 
+_FINAL = "_flowfabric_final"
+
 
 class Fatal(Exception):
     """This failure is final: no retry, whatever the policy says."""
+
+
+def mark_final(error: BaseException) -> None:
+    """Have neither the step nor the execution retried for a library's exception, which keeps its class."""
+    vars(error)[_FINAL] = True
+
+
+def is_marked_final(error: BaseException) -> bool:
+    """Whether ``mark_final`` was called for an exception, or for all members of a group."""
+    if isinstance(error, BaseExceptionGroup) and all(map(is_marked_final, error.exceptions)):
+        return True
+    return _FINAL in vars(error)
 
 
 class Retry(Exception):

@@ -31,7 +31,7 @@ from flowfabric.contracts.journal import (
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.core.journal_pointer import TRY
 from flowfabric.core.policies import retry_delay_ms
-from flowfabric.outcomes import Fatal
+from flowfabric.outcomes import Fatal, is_marked_final
 from flowfabric.task.backoff import hint_ms
 from flowfabric.task.entries import Place, beside
 from flowfabric.task.exceptions import summary
@@ -224,9 +224,8 @@ class Tries:
             self._try.stop()
         if not options.retries:
             return False
-        is_last = self._failed >= options.retries or any(
-            isinstance(one, NEVER_RETRIED) for one in leaves(error)
-        )
+        is_final = is_marked_final(error) or any(isinstance(one, NEVER_RETRIED) for one in leaves(error))
+        is_last = is_final or self._failed >= options.retries
         now = await journal.now()
         asked_ms = None if is_last else hint_ms(error, now)
         wait_ms = asked_ms or 0

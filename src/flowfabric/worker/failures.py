@@ -11,7 +11,7 @@ from flowfabric import errors
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX, TRACEBACK_BYTES_MAX
 from flowfabric.interrupts import HeldBackInterrupt
-from flowfabric.outcomes import Fatal, Retry
+from flowfabric.outcomes import Fatal, Retry, is_marked_final
 from flowfabric.task.processes import RemoteTraceback
 
 if TYPE_CHECKING:
@@ -56,6 +56,8 @@ def category_of(
     named = [name for name in listed if any(_is_named(one, name, classes) for one in (*leaves, error))]
     if found := [one for one in stated if one in listed] or named or stated:
         return found[0]
+    if is_marked_final(error):
+        return FINAL[Fatal]
     if isinstance(error, (Exception, asyncio.CancelledError)):
         return "handler_error"
     return "handler_panic"
