@@ -1,5 +1,6 @@
 """What the tests of the process pool run in other processes."""
 
+import logging
 import os
 import threading
 import time
@@ -32,3 +33,40 @@ def die_once(path: str) -> int:
         Path(path).touch()
         os.kill(os.getpid(), 9)
     return os.getpid()
+
+
+def fail_with_a_cause():
+    try:
+        refuse()
+    except TooLarge as error:
+        raise LookupError("no thumbnail") from error
+
+
+def fail_with_a_generated_class():
+    raise type("Declined", (TooLarge,), {})(pixels=3)
+
+
+def fail_in_a_group():
+    try:
+        fail_with_a_cause()
+    except LookupError as error:
+        raise ExceptionGroup("some", [error]) from None
+
+
+def log_progress(forever=False):
+    log = logging.getLogger("computing")
+    log.debug("not wanted")
+    log.info("%d pixels", 9, extra={"lock": threading.Lock(), "size": [3, 3]})
+    try:
+        refuse()
+    except TooLarge:
+        log.exception("refused")
+    while forever:
+        log.info("busy")
+
+
+def current_span():
+    from opentelemetry import trace
+
+    context = trace.get_current_span().get_span_context()
+    return f"{context.trace_id} {context.span_id}"

@@ -1,5 +1,8 @@
 """Handlers and steps with ``process=True``."""
 
+import io
+import json
+import logging
 import multiprocessing
 import os
 import subprocess
@@ -13,6 +16,7 @@ from flowfabric import RunFailed, SyncTask, Task
 from flowfabric.cli.journal import journal_rows
 from flowfabric.contracts.history import ListAttemptsArgs
 from flowfabric.contracts.journal import ReadJournalArgs
+from flowfabric.observability.logs import JsonLines
 from tests.simulations import on
 from tests.worker import computing
 from tests.worker.stage import until
@@ -56,6 +60,45 @@ async def test_errors_arrive_as_they_were_raised_and_the_process_is_used_again(f
     async with simulating(ff, processes=1):
         [pid] = set(await (await ff.submit(work)).result())
     assert pid != os.getpid()
+
+
+async def test_errors_keep_their_causes_and_generated_classes_also_in_a_later_run(ff, sim):
+    seen = []
+
+    @ff.handler
+    async def work(task: Task):
+        apart = task.with_options(process=True)
+        with pytest.raises(LookupError) as chained:
+            await apart.step("cause", computing.fail_with_a_cause)
+        with pytest.raises(computing.TooLarge) as generated:
+            await apart.step("generated", computing.fail_with_a_generated_class)
+        with pytest.raises(ExceptionGroup) as group:
+            await apart.step("group", computing.fail_in_a_group)
+        errors = chained.value.__cause__, generated.value, group.value.exceptions[0].__cause__
+        seen.append([(type(error).__name__, error.pixels) for error in errors])
+        assert "in fail_with_a_cause" in str(chained.value.__cause__.__cause__)
+        await task.sleep(1)
+
+    await (await ff.submit(work)).result()
+    assert seen == [[("TooLarge", 9), ("Declined", 3), ("TooLarge", 9)]] * 2
+
+
+async def test_a_process_logs_through_the_worker_with_its_fields_and_levels(ff, sim, caplog):
+    @ff.handler
+    async def work(task: Task):
+        await task.with_options(process=True).step("log", computing.log_progress)
+        with pytest.raises(TimeoutError):
+            await task.with_options(process=True, timeout=0.02).step("log", computing.log_progress, True)
+
+    caplog.set_level(logging.INFO, "computing")
+    caplog.handler.setStream(written := io.StringIO())
+    caplog.handler.setFormatter(JsonLines())
+    run = await ff.submit(work)
+    await run.result()
+    first, second = map(json.loads, written.getvalue().splitlines()[:2])
+    assert (first["message"], first["execution_id"]) == ("9 pixels", run.execution_id)
+    assert caplog.records[0].size == [3, 3]
+    assert "TooLarge: 9 pixels" in second["exception"]
 
 
 async def test_a_timeout_kills_the_process(ff, sim):

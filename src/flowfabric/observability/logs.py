@@ -108,6 +108,8 @@ class JsonLines(logging.Formatter):
         }
         if record.exc_info:
             entry["exception"] = without_secrets(self.formatException(record.exc_info))
+        elif record.exc_text:  # the record comes from another process
+            entry["exception"] = without_secrets(record.exc_text)
         return msgspec.json.encode(entry).decode()
 
 

@@ -19,17 +19,19 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing.reduction import ForkingPickler
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 
 from flowfabric.branching.threads import run_in_thread
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.journal import ProcessUsage
+from flowfabric.observability.process_logs import LogContext, SentRecord
+from flowfabric.task.exceptions import StepFailure, error_of, failure_of, summary
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
@@ -37,9 +39,12 @@ if TYPE_CHECKING:
 LOOK_S: Final = 0.2
 """How often a process that does not answer is looked at: one that it has forked may keep its pipe open."""
 
+_Outcome: TypeAlias = "tuple[ProcessUsage, Any, _SentError | Exception | None]"
+"""What a call has used, its result, and its error."""
+
 
 class RemoteTraceback(Exception):
-    """The cause of an exception that was raised in another process: its traceback there."""
+    """The last cause of an exception that was raised in another process: its traceback there."""
 
 
 @dataclass(frozen=True)
@@ -64,12 +69,18 @@ class ProcessPool:
         self._idle: list[_Process] = []
         self._busy: set[_Process] = set()
 
-    async def call(self, function: partial[Any], timeout_ms: int | None = None) -> Answer:
-        """Call a function in a process. Cancelling kills the process.
+    async def call(
+        self,
+        function: partial[Any],
+        timeout_ms: int | None = None,
+        in_trace: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> Answer:
+        """Call a function in a process, which logs through the caller's handlers. Cancelling kills it.
 
         Args:
             function: with its arguments.
             timeout_ms: after which it is killed. Waiting for a process, and its start, do not count.
+            in_trace: continues the caller's trace in the process.
 
         Raises:
             Unencodable: the function or an argument cannot be sent; nothing has run.
@@ -77,20 +88,23 @@ class ProcessPool:
         request = _dumps(
             function, "a process takes a function at the top of a module, and arguments that can be pickled"
         )
+        surroundings = bytes(ForkingPickler.dumps((LogContext.current(), in_trace)))
         async with self._room:
             while self._idle and not self._idle[-1].is_alive:
                 self._idle.pop().close()
             process = self._idle.pop() if self._idle else _Process()
             self._busy.add(process)
             try:
-                answer = await run_in_thread(process.call, request, timeout_ms, name="flowfabric-process")
+                usage, value, error = await run_in_thread(
+                    process.call, request, surroundings, timeout_ms, name="flowfabric-process"
+                )
             except BaseException:
                 process.kill()
                 raise
             finally:
                 self._busy.discard(process)
             self._idle.append(process)
-            return answer
+        return Answer(usage, value, error.rebuilt(function.func) if isinstance(error, _SentError) else error)
 
     def close(self) -> None:
         """Kill all processes."""
@@ -113,7 +127,7 @@ class _Process:
     def is_alive(self) -> bool:
         return not self._is_killed and self._process.is_alive()
 
-    def call(self, request: bytes, timeout_ms: int | None) -> Answer:
+    def call(self, request: bytes, surroundings: bytes, timeout_ms: int | None) -> _Outcome:
         """Send a call and block until it is over."""
         if self._process.pid is None:
             with self._far_end:
@@ -124,9 +138,15 @@ class _Process:
             if self._is_killed:
                 raise EOFError  # noqa: TRY301 - it ends like any other that was killed
             self._pipe.send_bytes(request)
+            self._pipe.send_bytes(surroundings)
             self._receive(math.inf)  # the function is imported, and begins
-            answer: Answer = ForkingPickler.loads(self._receive(timeout_s))
-            return answer
+            deadline = time.monotonic() + timeout_s
+            while isinstance(message := self._receive(deadline), SentRecord):
+                message.write()
+                if time.monotonic() >= deadline:
+                    raise TimeoutError  # noqa: TRY301 - one that keeps logging is never found silent
+            outcome: _Outcome = message
+            return outcome
         except TimeoutError:
             error = TimeoutError(f"the step took longer than its timeout of {timeout_s:g} s")
         except (EOFError, OSError):
@@ -135,16 +155,15 @@ class _Process:
         pid, code = self._process.pid or 0, self._process.exitcode or 0
         how = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
         died = ChildProcessError(f"process {pid} ended with {how}: it has crashed, or run out of memory")
-        return Answer(ProcessUsage(pid=pid), error=error or died)
+        return ProcessUsage(pid=pid), None, error or died
 
-    def _receive(self, timeout_s: float) -> bytes:
-        deadline = time.monotonic() + timeout_s
+    def _receive(self, deadline: float) -> Any:
         while not self._pipe.poll(max(0, min(LOOK_S, deadline - time.monotonic()))):
             if not self.is_alive:
                 raise EOFError
             if time.monotonic() >= deadline:
                 raise TimeoutError
-        return self._pipe.recv_bytes()
+        return self._pipe.recv()
 
     def kill(self) -> None:
         """Kill it with what it has started. The thread that waits for its answer closes it."""
@@ -176,7 +195,7 @@ def _serve(pipe: Connection) -> None:
     threading.Thread(target=_end_with_worker, daemon=True).start()
     with suppress(EOFError, OSError):
         while True:
-            pipe.send_bytes(_answer(pipe, pipe.recv_bytes()))
+            _answer(pipe)
 
 
 def _end_with_worker() -> None:
@@ -187,27 +206,41 @@ def _end_with_worker() -> None:
     os._exit(1)
 
 
-def _answer(pipe: Connection, request: bytes) -> bytes:
+def _answer(pipe: Connection) -> None:
+    """Receive one call. Say that it begins, send its log records, and then its outcome."""
+    request, surroundings = pipe.recv_bytes(), pipe.recv_bytes()
     with suppress(OSError):
         Path("/proc/self/clear_refs").write_bytes(b"5")  # Linux counts the highest memory anew
-    began_s = _cpu_s()
-    try:
+    began_s, sending, is_answered = _cpu_s(), threading.RLock(), False
+
+    def send_record(record: SentRecord) -> None:
+        with sending:  # any thread may log, also one that outlives the call
+            if not is_answered:
+                pipe.send(record)
+
+    with ExitStack() as stack:
         try:
-            function = ForkingPickler.loads(request)
-        finally:
-            pipe.send_bytes(b"")
-        value = function()
-        if inspect.iscoroutine(value):
-            value = asyncio.run(value)
-        return _dumps(
-            Answer(_usage(began_s), value), "the result of a process must be one that can be pickled"
-        )
-    except BaseException as error:  # noqa: BLE001 - it is raised again in the worker
-        sent: Any = _SentError(error)
-        return bytes(ForkingPickler.dumps(Answer(_usage(began_s), error=sent)))
-    finally:
+            try:
+                function = ForkingPickler.loads(
+                    request
+                )  # first, for its module may configure logs and traces
+                logs, in_trace = ForkingPickler.loads(surroundings)
+                stack.enter_context(in_trace())
+            finally:
+                pipe.send(None)
+            with logs.applied(send_record):
+                value = function()
+                if inspect.iscoroutine(value):
+                    value = asyncio.run(value)
+            rule = "the result of a process must be one that can be pickled"
+            outcome = _dumps((_usage(began_s), value, None), rule)
+        except BaseException as error:  # noqa: BLE001 - it is raised again in the worker
+            outcome = bytes(ForkingPickler.dumps((_usage(began_s), None, _SentError.of(error))))
         with suppress(OSError, ValueError, AttributeError):  # there may be nowhere to write to
             sys.stdout.flush()
+        with sending:
+            is_answered = True
+            pipe.send_bytes(outcome)
 
 
 def _cpu_s() -> float:
@@ -248,24 +281,81 @@ def _function_of_handler(module: str, name: str) -> Any:
     return attrgetter(name)(importlib.import_module(module)).function
 
 
+@dataclass(frozen=True)
 class _SentError:
-    """Arrives as the exception, with its traceback as the cause.
+    """An exception with its causes, in a form that can be pickled.
 
-    Pickle calls an exception's class with its ``args``, which many classes refuse or misread. Those are made
-    without their ``__init__``, and without the attributes that cannot be pickled.
+    Pickle drops causes, and calls an exception's class with its ``args``, which many classes refuse or
+    misread. So each exception of a chain is sent by itself, in its stored form if pickle would change it.
+
+    Attributes:
+        chain: the exception and its causes, the outermost first.
+        traceback: as text.
     """
 
-    def __init__(self, error: BaseException) -> None:
-        self._error = error
+    chain: tuple[BaseException | _StoredError, ...]
+    traceback: str
 
-    def __reduce__(self) -> tuple[Callable[..., BaseException], tuple[Any, ...]]:
-        error, text = self._error, "\n" + "".join(traceback.format_exception(self._error)).rstrip()
-        copied = _copy(error)
-        if type(copied) is type(error) and str(copied) == str(error):
-            return _with_traceback, (error, text)
-        kind = next(one for one in type(error).__mro__ if issubclass(one, BaseException) and _copy(one))
-        state = {name: value for name, value in vars(error).items() if _copy([value])}
-        return _rebuilt_error, (kind, _copy(error.args) or (str(error),), state, text)
+    @classmethod
+    def of(cls, error: BaseException) -> _SentError:
+        """Prepare an exception for sending. This never raises."""
+        text = "\n" + "".join(traceback.format_exception(error)).rstrip()
+        chain = [error]
+        while (cause := chain[-1].__cause__) is not None and all(cause is not one for one in chain):
+            chain.append(cause)
+        return cls(tuple(one if _survives_pickle(one) else _stored(one) for one in chain), text)
+
+    def rebuilt(self, function: Any) -> BaseException:
+        """The exception. The variables and imports of the function that has raised it lead to classes."""
+        cause: BaseException = RemoteTraceback(self.traceback)
+        for sent in reversed(self.chain):
+            error = sent if isinstance(sent, BaseException) else sent.rebuilt(function)
+            error.__cause__, cause = cause, error
+        return cause
+
+
+@dataclass(frozen=True)
+class _StoredError:
+    """An exception that cannot be pickled.
+
+    Attributes:
+        failure: its stored form.
+        summary: its class and message.
+        classes: those of its class and bases that can be pickled. Loading them imports their modules.
+        attributes: those that can be pickled, which keeps more than the stored form does.
+    """
+
+    failure: StepFailure
+    summary: str
+    classes: tuple[type, ...]
+    attributes: dict[str, Any]
+
+    def rebuilt(self, function: Any) -> BaseException:
+        try:
+            error = error_of(self.failure, function, _refuse)
+        except AttributeError:
+            return ChildProcessError(f"the process has raised {self.summary}")
+        vars(error).update(self.attributes)
+        return error
+
+
+def _survives_pickle(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup) and any(
+        one.__cause__ is not None or not _survives_pickle(one) for one in error.exceptions
+    ):
+        return False
+    with suppress(Exception):
+        copy = _copy(error)
+        return (
+            type(copy) is type(error) and str(copy) == str(error) and vars(copy).keys() >= vars(error).keys()
+        )
+    return False
+
+
+def _stored(error: BaseException) -> _StoredError:
+    classes = tuple(kind for kind in type(error).__mro__ if _copy(kind))
+    attributes = {name: value for name, value in vars(error).items() if _copy([value])}
+    return _StoredError(failure_of(error), summary(error), classes, attributes)
 
 
 def _copy(value: Any) -> Any:
@@ -275,16 +365,5 @@ def _copy(value: Any) -> Any:
     return None
 
 
-def _rebuilt_error(kind: type[BaseException], args: tuple[Any, ...], state: Any, text: str) -> BaseException:
-    try:
-        error = kind.__new__(kind, *args)
-    except TypeError:
-        error = RuntimeError()
-    error.args = args
-    vars(error).update(state)
-    return _with_traceback(error, text)
-
-
-def _with_traceback(error: BaseException, text: str) -> BaseException:
-    error.__cause__ = RemoteTraceback(text)
-    return error
+def _refuse(reason: str) -> NoReturn:
+    raise AttributeError(reason)

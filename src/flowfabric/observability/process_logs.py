@@ -1,0 +1,122 @@
+"""Logging in the processes of a worker's pool.
+
+A process has only the logging that its imports configure. So its records are sent to the worker, whose
+handlers write them, except for those of loggers that have handlers in the process too.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.observability.logs import bound, bound_fields
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+_PLAIN: Final = (str, int, float, bool, type(None))
+
+
+@dataclass(frozen=True)
+class SentRecord:
+    """A log record on its way to the worker.
+
+    Attributes:
+        attributes: those of the record, as plain data.
+        handled_by: the loggers whose handlers have had it in the process.
+    """
+
+    attributes: dict[str, Any]
+    handled_by: frozenset[str]
+
+    def write(self) -> None:
+        """Hand it to the worker's handlers."""
+        record = logging.makeLogRecord(self.attributes)
+        loggers = list(_loggers_of(record))
+        handlers = [
+            one for logger in loggers if logger.name not in self.handled_by for one in logger.handlers
+        ]
+        if not (handlers or self.handled_by) and logging.lastResort is not None:
+            handlers = [logging.lastResort]
+        for handler in handlers:
+            if record.levelno >= handler.level:
+                handler.handle(record)
+
+
+@dataclass(frozen=True)
+class LogContext:
+    """What a process needs in order to log as the worker would.
+
+    Attributes:
+        fields: what the lines belong to.
+        levels: of the loggers that have one.
+        disabled: the level that was given to ``logging.disable``.
+    """
+
+    fields: Mapping[str, str | int]
+    levels: Mapping[str, int]
+    disabled: int
+
+    @classmethod
+    def current(cls) -> LogContext:
+        """That of the calling code."""
+        manager = logging.root.manager
+        named = [one for one in list(manager.loggerDict.values()) if isinstance(one, logging.Logger)]
+        levels = {logger.name: logger.level for logger in named if logger.level}
+        return cls(dict(bound_fields()), levels | {"": logging.root.level}, manager.disable)
+
+    @contextmanager
+    def applied(self, send: Callable[[SentRecord], None]) -> Iterator[None]:
+        """Log with these fields and levels, and send every record to the worker."""
+        for name, level in self.levels.items():
+            logging.getLogger(name).setLevel(level)
+        logging.disable(self.disabled)
+        logging.root.addHandler(sender := _Sender(send))
+        try:
+            with bound(**self.fields):
+                yield
+        finally:
+            logging.root.removeHandler(sender)
+
+
+class _Sender(logging.Handler):
+    def __init__(self, send: Callable[[SentRecord], None]) -> None:
+        super().__init__()
+        self._send = send
+        self._pid = os.getpid()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        handled_by = frozenset(
+            logger.name
+            for logger in _loggers_of(record)
+            if any(not isinstance(one, (_Sender, logging.NullHandler)) for one in logger.handlers)
+        )
+        try:
+            if os.getpid() == self._pid:
+                self.format(record)  # it sets `message` and `exc_text`
+                attributes = {name: _plain(value) for name, value in vars(record).items()}
+                attributes |= {"msg": record.message, "args": None, "exc_info": None}
+                self._send(SentRecord(attributes, handled_by))
+            elif not handled_by and logging.lastResort and record.levelno >= logging.lastResort.level:
+                logging.lastResort.handle(record)  # a forked process must not write to the pipe
+        except Exception:  # noqa: BLE001 - as every handler does
+            self.handleError(record)
+
+
+def _plain(value: Any) -> Any:
+    if type(value) is dict:
+        return {str(key): _plain(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(_plain, value))
+    return value if type(value) in _PLAIN else str(value)
+
+
+def _loggers_of(record: logging.LogRecord) -> Iterator[logging.Logger]:
+    """The logger of a record, and those that it propagates to."""
+    logger: logging.Logger | None = logging.getLogger(record.name)
+    while logger is not None:
+        yield logger
+        logger = logger.parent if logger.propagate else None
