@@ -1,4 +1,4 @@
-"""OpenTelemetry traces: one span for each command, handler and request, in the trace of who asked.
+"""OpenTelemetry traces: one span for each command, handler, step and request, in the trace of who asked.
 
 ``Tracing`` goes where commands, handlers and requests pass::
 
@@ -11,6 +11,7 @@ The rules this module keeps:
 
 - An attribute names things by their ids. None holds a payload, a path as it was asked for, or a secret.
 - An exception has words of users and of stores in it, so a span tells its code only.
+- A step has a span for each try that runs, and none when the journal answers. A frame has none.
 - Where no provider is configured, spans come to nothing, and everything else goes on.
 """
 
@@ -22,11 +23,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
-from opentelemetry import trace
+from opentelemetry import context, trace
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
-from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode
+from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from flowfabric.contracts.executions import TRACE_TAGS
@@ -36,6 +37,7 @@ from flowfabric.version import installed_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
+    from contextlib import AbstractContextManager
 
     from opentelemetry.trace import Span
 
@@ -49,6 +51,9 @@ SERVER_ERRORS: Final = 500
 EXPORT_S: Final = 2.0
 """How long a collector is tried for one batch of spans: so much longer an end takes without it."""
 EXPORT_VARIABLES: Final = ("OTEL_EXPORTER_OTLP_TIMEOUT", "OTEL_EXPORTER_OTLP_TRACES_TIMEOUT")
+
+UNTRACED: Final = "ff.append_frame"
+"""A model's answer has a frame for each token."""
 
 HOST_CHARS_MAX: Final = 253
 _PORTS: Final = {"http": 80, "https": 443}
@@ -66,6 +71,7 @@ class Tracing:
         self.backend: str | None = None
         """The kind of the store, once it is known."""
         start = trace.get_tracer(SERVICE, installed_version(), provider).start_as_current_span
+        self._is_exporting = False
         self._start = partial(start, record_exception=False, set_status_on_exception=False)
 
     @classmethod
@@ -87,7 +93,9 @@ class Tracing:
                 BatchSpanProcessor(OTLPSpanExporter(timeout=export_timeout_s(os.environ)))
             )
             trace.set_tracer_provider(provider)
-        return cls()
+        tracing = cls()
+        tracing._is_exporting = True
+        return tracing
 
     # Commands
 
@@ -98,6 +106,10 @@ class Tracing:
     @contextmanager
     def span(self, name: str, attributes: Mapping[str, str | int]) -> Iterator[Span]:
         """A span that is open for as long as the context is, and sees exceptions pass."""
+        if name == UNTRACED:
+            with trace.use_span(_unsampled(), record_exception=False, set_status_on_exception=False) as span:
+                yield span
+            return
         backend = {} if self.backend is None else {"backend": self.backend}
         with self._start(name, attributes={**attributes, **backend}) as span, _marking_errors(span):
             yield span
@@ -138,6 +150,33 @@ class Tracing:
         ) as span:
             yield lambda category: span.set_status(Status(StatusCode.ERROR, category))
 
+    # Steps
+
+    @contextmanager
+    def step(self, name: str, attributes: Mapping[str, str | int]) -> Iterator[None]:
+        """The span of one try of a step."""
+        with self._start(f"ff.step {name}", attributes=attributes) as span:
+            try:
+                yield
+            except Exception as error:
+                span.set_attribute("error.type", type(error).__qualname__)
+                span.set_status(Status(StatusCode.ERROR, type(error).__qualname__))
+                raise
+
+    def for_thread(self, function: Callable[[], Any]) -> Callable[[], Any]:
+        """A function that runs in the current span, whichever thread calls it."""
+        current = context.get_current()
+
+        def call() -> Any:
+            with _attached(current):
+                return function()
+
+        return call
+
+    def for_process(self) -> Callable[[], AbstractContextManager[object]]:
+        """What continues the current span in another process. It can be pickled."""
+        return partial(_continued, self.headers(), is_exporting=self._is_exporting)
+
     # HTTP
 
     def headers(self) -> dict[str, str]:
@@ -165,6 +204,7 @@ class Tracing:
             server: the server's address. Maps of services are drawn from it.
         """
         known = list({caller.span_id: caller for caller in callers if caller.is_valid}.values())
+        known = [caller for caller in known if caller.trace_flags.sampled] or known[:1]
         parent = trace.set_span_in_context(trace.NonRecordingSpan(known[0])) if known else None
         attributes: dict[str, str | int] = {"http.request.method": method, "http.route": route}
         if server:
@@ -202,6 +242,36 @@ class Tracing:
             attributes={"http.request.method": method, **_address_of(f"//{carrier.get('host', '')}")},
         ) as span:
             yield lambda route, status, request_id: _end_request(span, method, route, status, request_id)
+
+
+def _unsampled() -> Span:
+    """A parent whose children, such as requests to a server and their spans there, are not recorded."""
+    current = trace.get_current_span().get_span_context()
+    return trace.NonRecordingSpan(
+        SpanContext(current.trace_id or 1, current.span_id or 1, is_remote=False, trace_flags=TraceFlags())
+    )
+
+
+@contextmanager
+def _attached(current: context.Context) -> Iterator[None]:
+    token = context.attach(current)
+    try:
+        yield
+    finally:
+        context.detach(token)
+
+
+@contextmanager
+def _continued(headers: Mapping[str, str], *, is_exporting: bool) -> Iterator[None]:
+    """Continue a trace in a process of the pool, which may be killed at any time afterwards."""
+    if is_exporting:
+        Tracing.exporting()
+    try:
+        with _attached(_W3C.extract(headers)):
+            yield
+    finally:
+        if isinstance(provider := trace.get_tracer_provider(), TracerProvider):
+            provider.force_flush()
 
 
 def _address_of(url: str) -> dict[str, str | int]:

@@ -15,7 +15,7 @@ import asyncio
 import hashlib
 import math
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from flowfabric import errors
 from flowfabric.branching.awaits import Join
@@ -34,11 +34,25 @@ from flowfabric.task.step_values import step_value
 from flowfabric.task.versions import JournalGuard
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Mapping, Sequence
+    from contextlib import AbstractContextManager
 
     from flowfabric.branching.branches import BranchingRun
     from flowfabric.contracts.journal import JournalEntry, JournalKind
     from flowfabric.leased import LeasedEngine
+
+
+class StepTracing(Protocol):
+    """What opens a span around each try of a step; see ``flowfabric.observability.tracing``."""
+
+    def step(self, name: str, attributes: Mapping[str, str | int]) -> AbstractContextManager[None]:
+        """The span of one try."""
+
+    def for_thread(self, function: Callable[[], Any]) -> Callable[[], Any]:
+        """A function that runs in the current span, whichever thread calls it."""
+
+    def for_process(self) -> Callable[[], AbstractContextManager[object]]:
+        """What continues the current span in another process."""
 
 
 class Journal(Entries):
@@ -51,6 +65,7 @@ class Journal(Entries):
         release: names the code.
         version: that of the handler; None if it has none.
         broken_hooks: the hooks into asyncio that do not work here.
+        tracing: opens the spans of steps.
 
     Attributes:
         claimed_at: when the run began by the store's clock; in a rollback, when that was asked for.
@@ -68,10 +83,14 @@ class Journal(Entries):
         release: str,
         version: int | None,
         broken_hooks: Sequence[str] = (),
+        tracing: StepTracing | None = None,
     ) -> None:
         super().__init__(leased, entries)
         self.claim = claim = leased.lease.claim
         self.run, self.root = run, run.root
+        self.tracing = tracing
+        self.own_names: dict[str, str] = {}
+        """With tracing, what the caller has called each place. The journal's name may be a digest."""
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}
         self.guard = JournalGuard(self, entries, self.ordinals, version=version)
@@ -142,6 +161,8 @@ class Journal(Entries):
         if not is_in_order:
             self._used_once.add(full_name)
         self.ordinals[full_name] = ordinal + 1
+        if self.tracing is not None:
+            self.own_names[full_name] = name
         for scope in branch.scopes:
             if isinstance(scope, Try):
                 scope.names.add(full_name)

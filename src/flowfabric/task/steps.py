@@ -13,6 +13,7 @@ import inspect
 import random
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
@@ -157,13 +158,14 @@ class Tries:
         """Try until the function returns, or raise the error of the last try."""
         journal, outer = self._journal, self._call.log
         assert outer is not None
+        try_once = self._try_once if journal.tracing is None else self._try_in_span
         while True:
             if self._next_at is not None:
                 await self._task._sleep_until(self._next_at)
                 await self._task._begin()
             gate = Gate(journal.run, self._call.task)
             try:
-                value = await self._try_once(function, gate)
+                value = await try_once(function, gate)
             except BaseException as error:
                 inner = journal.logs.pop(gate, None)
                 self.has_made_calls |= inner is not None
@@ -181,6 +183,18 @@ class Tries:
                 for cleanup in inner.take_cleanups():
                     await cleanup()
             return value
+
+    async def _try_in_span(self, function: functools.partial[Any], gate: Gate) -> Any:
+        journal, (name, ordinal) = self._journal, self._place
+        assert journal.tracing is not None
+        attributes: dict[str, str | int] = {
+            "execution_id": journal.claim.execution_id,
+            "step": name,
+            "step_ordinal": ordinal,
+            "try_index": self._try.index,
+        }
+        with journal.tracing.step(journal.own_names.get(name, name), attributes):
+            return await self._try_once(function, gate)
 
     async def _try_once(self, function: functools.partial[Any], gate: Gate) -> Any:
         """Call the function once, within the step's timeout."""
@@ -209,6 +223,8 @@ class Tries:
         branch.gate, branch.is_in_step = gate, True
         branch.scopes += (self._try,)
         in_branch, in_call = active_branch.set(branch), current_call.set(None)
+        if invoke is not None and self._journal.tracing is not None:
+            function = self._journal.tracing.for_thread(function)
         try:
             value = function() if invoke is None else await invoke(function)
             return await value if inspect.isawaitable(value) else value
@@ -253,7 +269,8 @@ class Tries:
 async def call_in_process(task: Claimed, place: Place, function: functools.partial[Any]) -> Any:
     """Make one try in a process of the worker's pool, and record what it has used."""
     journal = task._journal
-    answer = await task._processes.call(function, task._options.timeout_ms)
+    in_trace = nullcontext if journal.tracing is None else journal.tracing.for_process()
+    answer = await task._processes.call(function, task._options.timeout_ms, in_trace)
     await journal.record_sleep(beside(place, PROCESS, journal.count(place, PROCESS)), 0, process=answer.usage)
     if answer.error is not None:
         raise answer.error

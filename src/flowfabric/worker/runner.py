@@ -40,7 +40,7 @@ from flowfabric.outages import execute_patiently
 from flowfabric.submissions import Submissions
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.backoff import timed_retry, wait_ms_of
-from flowfabric.task.journal import Journal
+from flowfabric.task.journal import Journal, StepTracing
 from flowfabric.task.processes import ProcessPool
 from flowfabric.task.rollback import roll_back
 from flowfabric.task.steps import call_in_process
@@ -73,7 +73,7 @@ log = logging.getLogger("flowfabric.worker")
 LEASE_HOLDER = "lease_holder"
 
 
-class RunTracing(Protocol):
+class RunTracing(StepTracing, Protocol):
     """What opens a span around each run of a handler."""
 
     def running(
@@ -264,6 +264,7 @@ class Runner:
                 release=self._release,
                 version=handler.version,
                 broken_hooks=self._broken_hooks,
+                tracing=self._tracing,
             )
             task = Task(journal, self._submissions, self.processes)
             if handler.takes_task:
