@@ -10,11 +10,12 @@ import asyncio
 import gc
 import sys
 import time
+from collections.abc import Callable
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final, Self
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Iterable, Iterator
     from types import FrameType
 
 # ruff: noqa: SLF001 - see the module's docstring
@@ -27,6 +28,11 @@ THREAD_BUSY_S: Final = 1.0
 _JOINS: Final = frozenset({"_wait", "_wait_for_one", "__aexit__", "_aexit"})
 """The functions in which ``wait``, ``as_completed`` and task groups wait for other tasks."""
 _GENERATOR_STEPS: Final = frozenset({"async_generator_asend", "async_generator_athrow", "coroutine_wrapper"})
+_HANDOVERS: Final = ("Event.wait", "Queue.get", "MemoryObject", "UnreliableObjectReceiveStream.__anext__")
+"""How the names of the functions of asyncio and AnyIO begin in which one task waits for news of another."""
+
+Framework = Callable[[str], bool]
+"""Says whether a module belongs to a framework that runs handler code in asyncio tasks of its own."""
 
 
 class Join(asyncio.Future[Any]):
@@ -51,14 +57,20 @@ class State(Enum):
     """It is runnable, or waits for I/O or for anything that is not recognised."""
 
 
-def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool]) -> State:
-    """What a task is doing. ``is_own`` tells the tasks of the same handler, which are judged separately."""
+def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Callable[[Any], bool]) -> State:
+    """What a task is doing.
+
+    Args:
+        task: the task.
+        is_own: tells the tasks of the same handler, which are judged separately.
+        is_idle: tells the suspended tasks that are idle whatever they await.
+    """
     if task.done():
         return State.IDLE
     awaited = getattr(task, "_fut_waiter", None)
     if awaited is None or awaited.done():
         return State.WORK
-    if _is_own_future(awaited, is_own):
+    if _is_own_future(awaited, is_own) or is_idle(task):
         return State.IDLE
     frames = [frame for _, frame in _stack(task)][-2:]
     places = [(str(frame.f_globals.get("__name__")), frame.f_code.co_name) for frame in frames]
@@ -68,7 +80,7 @@ def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool]) -> State:
         case [*_, ("asyncio.tasks", "wait_for")]:  # on Python 3.11, another task runs the awaitable
             inner = frames[-1].f_locals.get("fut")
             if isinstance(inner, asyncio.Task) and not inner.done():
-                return state_of(inner, is_own)
+                return state_of(inner, is_own, is_idle)
             return State.IDLE if _is_own_future(inner, is_own) else State.WORK
         case [*_, ("asyncio.tasks", "sleep")]:
             return State.SLEEP
@@ -76,6 +88,29 @@ def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool]) -> State:
             is_io = any(module.startswith(("anyio.", "flowfabric.engine.")) for module, _ in outer)
             return State.WORK if is_io else State.LOCK
     return State.WORK
+
+
+def waits_for_framework(task: asyncio.Task[Any], framework: Framework, *, is_frameworks: bool) -> bool:
+    """Whether a framework's code waits for another of its tasks: at a future, event, queue or stream.
+
+    Args:
+        task: where the code runs.
+        framework: tells its modules.
+        is_frameworks: whether it has started the task, which may then consist of nothing but the wait.
+    """
+    awaited = getattr(task, "_fut_waiter", None)
+    if type(awaited) is not asyncio.Future or any(
+        getattr(callback, "__qualname__", "").startswith("_chain_future")
+        for callback, _ in awaited._callbacks
+    ):
+        return False  # a task, or the future of a thread
+    for _, frame in reversed(list(_stack(task))):
+        module = str(frame.f_globals.get("__name__"))
+        if not (
+            module.startswith(("asyncio.", "anyio.")) and frame.f_code.co_qualname.startswith(_HANDOVERS)
+        ):
+            return framework(module)
+    return is_frameworks
 
 
 def awaited_lock(task: asyncio.Task[Any]) -> object:

@@ -5,6 +5,7 @@ rules this module keeps:
 
 - A branch is named by the function that it runs, and by how many of that function its parent has begun
   before it. So the tasks that a library starts for itself change no other name.
+- The tasks of a framework that calls the handler back, such as an agent library, have no names of their own.
 - A call is in order if the asyncio task or the thread that owns the branch makes it. The order of other
   calls, such as those from the threads of a pool, is unknown.
 - An exception of a branch reaches the code that awaits it, and never the event loop.
@@ -17,7 +18,7 @@ import threading
 import zlib
 from abc import abstractmethod
 from collections.abc import Coroutine
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
@@ -28,6 +29,7 @@ from flowfabric.interrupts import ExecutionSuspendedInterrupt
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
 
+    from flowfabric.branching.awaits import Framework
     from flowfabric.branching.gate import Gate
 
 
@@ -37,6 +39,8 @@ active_branch: Final[ContextVar[Branch | None]] = ContextVar("flowfabric_branch"
 
 NOBODY: Final = object()
 """The caller of a branch whose calls are in no known order."""
+FRAMEWORK: Final = object()
+"""The caller of a branch that a framework runs. Frameworks move contexts between tasks, so any task calls."""
 
 
 class ExitInBranch(BaseException):
@@ -110,6 +114,7 @@ class Branch:
     Attributes:
         gate: delivers the events of its code; None in a handler that takes no ``task``.
         scopes: the members of groups and the tries of steps that it runs in, the outermost first.
+        framework: says which modules belong to the framework that it runs in, if there is one.
         begun_at: the tick at which it was begun.
         went_on_at: the latest tick at which it made a journalled call, or began a branch that has made one.
     """
@@ -119,6 +124,7 @@ class Branch:
         "begun_at",
         "begun_by",
         "caller",
+        "framework",
         "gate",
         "is_in_step",
         "is_member",
@@ -136,6 +142,7 @@ class Branch:
         self.gate: Gate | None = None if begun_by is None else begun_by.gate
         self.is_in_step: bool = begun_by is not None and begun_by.is_in_step
         self.is_member = False
+        self.framework: Framework | None = None if begun_by is None else begun_by.framework
         self.scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.scopes
         self.begun_at = next_tick()
         self.went_on_at = 0
@@ -147,7 +154,14 @@ class Branch:
         """Whether this code belongs to the branch itself, so that its calls are in order."""
         if isinstance(self.caller, int):  # whatever event loop a plain handler runs in its own thread
             return self.caller == threading.get_ident()
+        if self.caller is FRAMEWORK:
+            return isinstance(task := current_caller(), asyncio.Task) and task.get_loop() is self.run.loop
         return self.caller is current_caller()
+
+    @property
+    def is_frameworks(self) -> bool:
+        """Whether a framework has begun it for itself."""
+        return self.caller is FRAMEWORK
 
     @property
     def is_stopped(self) -> bool:
@@ -370,6 +384,24 @@ def own_branch(function: Callable[..., Any], *arguments: Any) -> Any:
     assert branch is not None
     branch.caller = branch.run.caller = threading.get_ident()
     return function(*arguments)
+
+
+@contextmanager
+def framework_branch(parent: Branch, path: str, framework: Framework) -> Iterator[None]:
+    """Run a framework that makes the handler's calls from asyncio tasks of its own.
+
+    Those tasks change with its version, so all of them use ``path``. While they wait for each other, they do
+    not keep the handler on its worker.
+    """
+    is_in_order = parent.is_calling or parent.run.has_old_names
+    branch = Branch(parent.run, path, FRAMEWORK if is_in_order else NOBODY, parent)
+    branch.framework = parent.run.framework = framework
+    token = active_branch.set(branch)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector closes a coroutine in any context
+            active_branch.reset(token)
 
 
 def leave_branch() -> None:

@@ -12,7 +12,14 @@ from contextlib import contextmanager, suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from flowfabric.branching.awaits import State, awaited_lock, held_locks, state_of
+from flowfabric.branching.awaits import (
+    Framework,
+    State,
+    awaited_lock,
+    held_locks,
+    state_of,
+    waits_for_framework,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator
@@ -54,6 +61,10 @@ class Participant(Protocol):
     caller: object
     is_in_step: bool
     is_member: bool
+
+    @property
+    def is_frameworks(self) -> bool:
+        """Whether a framework has begun it for itself."""
 
     @property
     def gate(self) -> object:
@@ -107,6 +118,7 @@ class HandlerRun:
         package: the top-level package of the handler's function.
         salt: sets the hashes of its tasks apart from those of other executions.
         has_old_names: whether its journal names branches as store formats 1 and 2 did.
+        framework: tells the modules of the framework that the handler has entered, if it has.
         has_pool_threads: whether a thread that the handler has started itself has made a call.
         has_lent: whether its slot is lent because its branches wait at locks.
         waiting: all who wait for ``task`` at the moment, as callers, and the gates that they are behind.
@@ -122,6 +134,7 @@ class HandlerRun:
     package = ""
     salt = moves = 0
     has_old_names = has_pool_threads = has_lent = is_over = has_left = False
+    framework: Framework | None = None
     changed: asyncio.Event | None = None
     _lending: asyncio.Task[None] | None = None
 
@@ -343,7 +356,15 @@ class HandlerRun:
 
     def state_of(self, task: asyncio.Task[Any]) -> State:
         """What one of the handler's tasks is doing."""
-        return State.IDLE if self.waiting[task] else state_of(task, self._branches.__contains__)
+        if self.waiting[task]:
+            return State.IDLE
+        return state_of(task, self._branches.__contains__, self._waits_for_framework)
+
+    def _waits_for_framework(self, task: asyncio.Task[Any]) -> bool:
+        if self.framework is None:
+            return False
+        is_frameworks = task in self._branches and self._branches[task].is_frameworks
+        return waits_for_framework(task, self.framework, is_frameworks=is_frameworks)
 
     def _is_busy(self, task: asyncio.Task[Any]) -> bool:
         """A step that waits at a lock is at work, unless another of its branches waits for ``task``."""

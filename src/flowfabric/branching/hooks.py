@@ -24,8 +24,15 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.branching.awaits import State
-from flowfabric.branching.branches import NOBODY, Branch, BranchCoroutine, BranchingRun, active_branch
+from flowfabric.branching.awaits import Framework, State
+from flowfabric.branching.branches import (
+    FRAMEWORK,
+    NOBODY,
+    Branch,
+    BranchCoroutine,
+    BranchingRun,
+    active_branch,
+)
 from flowfabric.branching.calls import ENGINE, SLEEP, TIMEOUT, Timer, current_call
 from flowfabric.branching.gate import Gate
 from flowfabric.branching.handler_run import NoSlot
@@ -178,6 +185,10 @@ def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> Bra
     if is_ours and not is_wait_for and creator and _module_of(creator).startswith("flowfabric."):
         return None
 
+    if parent.framework is not None and _is_created_by(parent.framework, creator):
+        caller = NOBODY if parent.caller is NOBODY else FRAMEWORK
+        return BranchCoroutine(coroutine, Branch(parent.run, parent.path, caller, parent), is_beside=True)
+
     path, is_in_order = parent.path, parent.is_calling
     function = str(getattr(coroutine, "__name__", type(coroutine).__name__))
     if parent.run.has_old_names:
@@ -191,6 +202,12 @@ def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> Bra
             path = parent.path_below(_label(function, module, parent.run.package))
     branch = Branch(parent.run, path, None if is_in_order else NOBODY, parent)
     return BranchCoroutine(coroutine, branch, is_beside=not is_wait_for)
+
+
+def _is_created_by(framework: Framework, creator: FrameType | None) -> bool:
+    while creator is not None and _module_of(creator).startswith(("asyncio.", "anyio.")):
+        creator = creator.f_back
+    return creator is not None and framework(_module_of(creator))
 
 
 def _label(function: str, module: str, own_package: str) -> str:
