@@ -404,11 +404,6 @@ def framework_branch(parent: Branch, path: str, framework: Framework) -> Iterato
             active_branch.reset(token)
 
 
-def leave_branch() -> None:
-    """Keep the asyncio tasks that this one begins from becoming branches of the handler."""
-    active_branch.set(None)
-
-
 def step_path(name: str, ordinal: int) -> str:
     """The prefix of the names of everything that is journalled in a step."""
     return f"{name}[{ordinal}] > "

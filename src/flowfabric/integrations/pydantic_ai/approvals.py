@@ -1,0 +1,81 @@
+"""Approvals of tool calls."""
+
+from __future__ import annotations
+
+import uuid
+from itertools import islice
+from typing import Any, Final
+
+from pydantic_ai import DeferredToolRequests, DeferredToolResults, ToolDenied
+from pydantic_ai.messages import ToolCallPart
+
+from flowfabric.codec import encode_value
+from flowfabric.contracts.limits import TEXT_CHARS_MAX
+from flowfabric.integrations.pydantic_ai.context import current_context
+from flowfabric.integrations.pydantic_ai.streaming import emit_text
+
+ITEM_CHARS: Final = 8
+"""A shortened list or object keeps one item for so many characters that a shortened text keeps."""
+
+_ARGUMENTS: Final = uuid.UUID("5d0f6c1b-8f0b-4a55-9a7e-3c1f0e6b2d94")
+
+
+async def wait_for_approvals(requests: DeferredToolRequests) -> DeferredToolResults:
+    """Ask for the approval of all tool calls of a response at once, and wait for every decision."""
+    context, calls = current_context(), requests.approvals
+
+    async def decide(call: ToolCallPart) -> bool | ToolDenied:
+        options = dict(context.approval)
+        if "question" not in options:
+            options["question"] = await _question(call.tool_name, requests.validated_args[call.tool_call_id])
+        decision = await context.task.wait_for_approval(call.tool_name, **options)
+        comment = getattr(decision.answers[-1].payload, "comment", "")
+        return decision.approved or ToolDenied(comment or "Refused.")
+
+    if len(calls) == 1 or context.has_old_names:
+        decisions = [await decide(call) for call in calls]
+    else:
+        decisions = await context.task.gather(*map(decide, calls))
+    return DeferredToolResults(
+        approvals={call.tool_call_id: decision for call, decision in zip(calls, decisions, strict=True)}
+    )
+
+
+async def _question(tool: str, arguments: dict[str, Any]) -> str:
+    """The question about a call. Arguments that do not fit into it are emitted in full."""
+    whole = _json(arguments)
+    if len(question := f"Call {tool} with {whole}?") <= TEXT_CHARS_MAX:
+        return question
+
+    # A digest, so that calls which differ only in what is left out have different questions.
+    digest, task = uuid.uuid5(_ARGUMENTS, whole).hex, current_context().task
+    await task.step(f"{tool} arguments", emit_text, task, "tool_arguments", whole, digest)
+    notice = (
+        f"\nThis is shortened. All {len(whole):,} characters are in the run's output, "
+        f"as tool_arguments frames with the correlation id {digest}."
+    )
+    room = limit = TEXT_CHARS_MAX - len(f"Call {tool} with ?{notice}")
+    while len(shown := _json(_shortened(arguments, limit))) > room and limit > ITEM_CHARS:
+        limit = limit * 9 // 10
+    return f"Call {tool} with {shown[:room]}?{notice}"
+
+
+def _shortened(value: Any, limit: int) -> Any:
+    """Cut the long texts, lists and objects in a value, so that they hide none of the short ones.
+
+    >>> _shortened({"body": "x" * 99, "to": ["ada", "bob", "eve"]}, 16)
+    {'body': 'xxxxxxxxxxxxxxxx[83 more characters]', 'to': ['ada', 'bob', '[1 more items]']}
+    """
+    if isinstance(value, str) and len(value) > limit:
+        return f"{value[:limit]}[{len(value) - limit} more characters]"
+    if not isinstance(value, (list, dict)):
+        return value
+    count = max(limit // ITEM_CHARS, 1)
+    more = [f"[{len(value) - count} more items]"] if len(value) > count else []
+    if isinstance(value, list):
+        return [*(_shortened(item, limit) for item in value[:count]), *more]
+    return {key: _shortened(item, limit) for key, item in islice(value.items(), count)} | dict.fromkeys(more)
+
+
+def _json(value: Any) -> str:
+    return encode_value(value)[0].decode()

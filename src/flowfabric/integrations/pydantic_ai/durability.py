@@ -1,0 +1,179 @@
+"""Running an agent in a handler, and the capability through which Pydantic AI reaches the journal."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from contextvars import ContextVar
+from typing import Any, Final, Self, TypeVar
+
+from pydantic_ai import Agent, AgentRunResult, DeferredToolRequests, DeferredToolResults, RunContext
+from pydantic_ai.capabilities import WrapRunHandler, WrapToolExecuteHandler
+from pydantic_ai.durable_exec import (
+    JSON_CODEC,
+    BaseDurabilityCapability,
+    DurabilityEngineSpec,
+    ExternalEventWaiter,
+    JournalCallableOperationBackend,
+    RoleBasedOperationConfig,
+    replay_scope,
+)
+from pydantic_ai.toolsets import AbstractToolset, WrapperToolset
+
+from flowfabric.branching.awaits import Join
+from flowfabric.branching.calls import engine_code
+from flowfabric.integrations.pydantic_ai.approvals import wait_for_approvals
+from flowfabric.integrations.pydantic_ai.context import (
+    AgentContext,
+    agent_branch,
+    current_context,
+    find_context,
+    tool_call_branch,
+    using,
+)
+from flowfabric.integrations.pydantic_ai.external_events import SignalWaiter
+from flowfabric.integrations.pydantic_ai.steps import StepBackend, marking_final_errors
+from flowfabric.interrupts import Interrupt
+from flowfabric.outcomes import Fatal
+from flowfabric.task import Task
+from flowfabric.task.groups import GRACE_S
+
+T = TypeVar("T")
+
+_running_calls: Final[ContextVar[list[Join]]] = ContextVar("flowfabric_tool_calls")
+"""The tool calls of the current agent run that have begun and not ended."""
+
+
+async def run_agent(
+    task: Task,
+    agent: Agent[Any, T],
+    prompt: Any = None,
+    *,
+    reserve_tokens: int | None = None,
+    approval: Mapping[str, Any] | None = None,
+    **options: Any,
+) -> AgentRunResult[T]:
+    """Run an agent in a handler. When the handler runs again, finished calls come from its journal.
+
+    The tool calls of one response run concurrently. Each call of a tool that requires approval becomes an
+    approval named after the tool. A refusal goes back to the model.
+
+    Args:
+        task: the handler's; ``task.with_options(retries=3)`` retries each model request and tool call,
+            unless the error would only come again.
+        agent: one with the capability ``FlowFabricDurability``.
+        prompt: the user prompt.
+        reserve_tokens: reserve so many ``tokens`` of the execution's budgets and limits before each
+            model request, and settle with what the response has used. A request that broke off, or whose
+            response has no usage, counts as reserved.
+        approval: options of ``Task.wait_for_approval``, such as ``of`` and ``timeout``.
+        options: for ``Agent.run``.
+
+    Raises:
+        TypeError: the agent lacks the capability.
+    """
+    if FlowFabricDurability.from_agent(agent) is None:
+        raise TypeError("this agent would not be durable; give it capabilities=[FlowFabricDurability()]")
+    context = AgentContext(task=task, reserve_tokens=reserve_tokens, approval=approval or {})
+    with using(context), agent_branch(), replay_scope(), marking_final_errors():
+        result: AgentRunResult[T] = await agent.run(prompt, **options)
+        return result
+
+
+class FlowFabricDurability(BaseDurabilityCapability[Any]):
+    """The capability that lets ``run_agent`` record an agent's calls. Elsewhere it changes nothing.
+
+    Steps are named after the agent and its tools, so rename those as carefully as steps.
+    """
+
+    engine_spec = DurabilityEngineSpec(
+        engine_name="FlowFabric",
+        durable_unit_noun="step",
+        durable_container_noun="handler",
+        codec=JSON_CODEC,
+        serialization_failure=lambda error: Fatal(f"the agent's step cannot be recorded: {error}"),
+        control_flow_error_types=(Interrupt,),
+        unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),
+    )
+
+    @property
+    def in_durable_context(self) -> bool:
+        """Whether this code runs below ``run_agent``."""
+        return find_context() is not None
+
+    def get_durable_operation_backend(self) -> JournalCallableOperationBackend[None]:
+        """What Pydantic AI hands its calls to."""
+        config = RoleBasedOperationConfig(model=None, event=None, capability=None, tool=None)
+        return StepBackend(agent_name=self.name, default_model_id=self.default_model_id, config=config)
+
+    async def wrap_run(self, ctx: RunContext[Any], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
+        """Prepare one agent run, which may be that of an agent that a tool delegates to."""
+        with ExitStack() as stack:
+            if (context := find_context()) is not None:
+                _running_calls.set([])
+                if context.has_old_names:
+                    stack.enter_context(Agent.parallel_tool_call_execution_mode("sequential"))
+                    stack.enter_context(agent_branch("run" if context.is_in_step else ""))
+            return await super().wrap_run(ctx, handler=handler)
+
+    async def wrap_tool_execute(
+        self, ctx: RunContext[Any], *, args: dict[str, Any], handler: WrapToolExecuteHandler, **call: Any
+    ) -> Any:
+        """Run a tool call in its branch. If it fails, let the other running calls finish first."""
+        if not self.in_durable_context:
+            return await super().wrap_tool_execute(ctx, args=args, handler=handler, **call)
+        with tool_call_branch(ctx) as is_concurrent:
+            running = _running_calls.get() if is_concurrent else []
+            running.append(own := Join())
+            try:
+                try:
+                    return await super().wrap_tool_execute(ctx, args=args, handler=handler, **call)
+                finally:
+                    running.remove(own)
+                    own.wake()
+            except Exception:
+                # Pydantic AI would cancel them in the middle of their steps, and a retry would repeat those.
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(GRACE_S if running else None):
+                        while running:
+                            await asyncio.wait(running)
+                raise
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
+        """The toolset with its calls as steps."""
+        durable = super().get_wrapper_toolset(toolset)
+        return _Connections(durable or toolset) if self.in_durable_context else durable
+
+    async def handle_deferred_tool_calls(
+        self, ctx: RunContext[Any], *, requests: DeferredToolRequests
+    ) -> DeferredToolResults | None:
+        """Wait for the approval of each tool call that needs one."""
+        return await wait_for_approvals(requests) if self.in_durable_context and requests.approvals else None
+
+    async def durable_sleep(self, seconds: float) -> None:
+        """Wait between two model requests, such as polls of a batch job, without holding a worker."""
+        context = current_context()
+        if context.has_old_names:  # its journal has the requests, and no sleeps between them
+            await asyncio.sleep(seconds)
+        else:
+            await context.task.sleep(max(seconds, 0), f"{self.name}__sleep")
+
+    def external_event_waiter(self) -> ExternalEventWaiter:
+        """What makes ``wait_for_external_event`` durable; see ``resolve_external_event``."""
+        return SignalWaiter()
+
+
+class _Connections(WrapperToolset[Any]):
+    """The tasks that toolsets start for their connections, as to an MCP server, are no handler code.
+
+    They are always at work, so they would keep a waiting handler on its worker.
+    """
+
+    async def __aenter__(self) -> Self:
+        with engine_code():
+            return await super().__aenter__()
+
+    async def __aexit__(self, *error: object) -> bool | None:
+        with engine_code():
+            return await super().__aexit__(*error)

@@ -1,0 +1,123 @@
+"""Pydantic AI's waits for external events, as waits for signals at published waitpoints."""
+
+# ruff: noqa: SLF001 - the integration is a part of the engine
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from typing import TYPE_CHECKING, Final, cast
+
+import msgspec
+from pydantic import JsonValue
+from pydantic_ai.external_events import ExternalEventError, ExternalEventWaiter
+from pydantic_core import to_json
+
+from flowfabric import errors
+from flowfabric.codec import JSON
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.keyring import WaitpointToken
+from flowfabric.contracts.signals import DeliverSignalArgs
+from flowfabric.integrations.pydantic_ai.context import current_context
+from flowfabric.minting import new_signal_id
+from flowfabric.task.signals import SignalTimeout
+
+if TYPE_CHECKING:
+    from flowfabric.app import FlowFabric
+    from flowfabric.task import Task
+    from flowfabric.task.signals import PublishedWaitpoint
+
+PREFIX: Final = "ff_"
+"""Logs mask tokens that begin like this."""
+RESOLVED: Final = "external_event"
+FAILED: Final = "external_event_failure"
+"""The source type of a signal whose payload is the reason why no answer comes."""
+FOR_EVER: Final = timedelta(days=100 * 365)
+
+
+class _Token(msgspec.Struct, array_like=True):
+    """What a resume token encodes."""
+
+    execution_id: str
+    waitpoint_id: str
+    secret: str
+    name: str
+
+
+class SignalWaiter(ExternalEventWaiter):
+    """Publishes a waitpoint, hands its token out in a step, and waits for a signal with the wait's name."""
+
+    async def wait(
+        self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None
+    ) -> JsonValue:
+        """See ``ExternalEventWaiter.wait``."""
+        task = current_context().task
+        waitpoint = await task.create_waitpoint(name, expires_in=FOR_EVER)
+        token = _Token(task.execution_id, waitpoint.waitpoint_id, waitpoint.token, name)
+        encoded = base64.urlsafe_b64encode(msgspec.json.encode(token)).rstrip(b"=").decode()
+
+        async def hand_out() -> object:
+            return await ask(PREFIX + encoded)
+
+        answer = cast("JsonValue", await task.step(f"ask {name}", hand_out))
+        if answer is not None:
+            await _close(task, waitpoint)
+            return answer
+        try:
+            signal = await task.wait_for_signal(name, waitpoint=waitpoint, timeout=timeout)
+        except SignalTimeout as error:
+            raise ExternalEventError(f"No resolution arrived within {timeout}.") from error
+        if signal.source_type == FAILED:
+            raise ExternalEventError(signal.payload)
+        return cast("JsonValue", signal.payload)
+
+
+async def _close(task: Task, waitpoint: PublishedWaitpoint) -> None:
+    """Close a waitpoint that is not needed: an execution may have only so many open ones."""
+    journal = task._journal
+    place = journal.next_place(f"close {waitpoint.waitpoint_key}")
+    async with journal.call(place):
+        if journal.find(place, JournalKind.STEP) is None:
+            await task._begin()
+            await journal.record_note(place, given_up=(waitpoint.waitpoint_id,))
+
+
+async def resolve_external_event(ff: FlowFabric, token: str, payload: object) -> None:
+    """End an agent's wait for an external event with an answer. It is on disk when this returns.
+
+    Args:
+        ff: an app on the execution's store, in any process.
+        token: the resume token that ``ask``, or a handler of ``HandleDeferredToolCalls``, was given.
+        payload: anything that Pydantic can write as JSON, such as ``DeferredToolResults``.
+
+    Raises:
+        InvalidInput, InvalidToken: FlowFabric has not issued this token.
+        WaitpointClosed, ExecutionNotActive: the wait is over.
+    """
+    await _deliver(ff, token, payload, RESOLVED)
+
+
+async def fail_external_event(ff: FlowFabric, token: str, reason: str) -> None:
+    """Have the wait raise ``ExternalEventError`` with a reason; see ``resolve_external_event``."""
+    await _deliver(ff, token, reason, FAILED)
+
+
+async def _deliver(ff: FlowFabric, token: str, payload: object, source_type: str) -> None:
+    try:
+        wait = msgspec.json.decode(base64.urlsafe_b64decode(token.removeprefix(PREFIX) + "=="), type=_Token)
+    except ValueError:
+        raise errors.InvalidInput(field="token", rule="a resume token of an agent's wait") from None
+    signal = DeliverSignalArgs(
+        execution_id=wait.execution_id,
+        waitpoint_id=wait.waitpoint_id,
+        waitpoint_token=WaitpointToken(wait.secret),
+        signal_id=new_signal_id(),
+        signal_name=wait.name,
+        signal_category="",
+        source_type=source_type,
+        source_identity="",
+        payload=to_json(payload, by_alias=True),
+        payload_encoding=JSON,
+    )
+    await ff.run(wait.execution_id)._execute(signal)

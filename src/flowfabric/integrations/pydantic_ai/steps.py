@@ -1,0 +1,142 @@
+"""An agent's model requests, tool calls and other operations as steps."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from typing import Any, Final, Generic, TypeVar
+
+from pydantic_ai.durable_exec import (
+    BoundDurableOperation,
+    DurableOperation,
+    DurableOperationId,
+    JournalCallableOperationBackend,
+    ModelCompactMessagesId,
+    ModelRequestId,
+    is_non_retryable,
+    record_durable_unit,
+)
+from pydantic_ai.exceptions import (
+    FallbackExceptionGroup,
+    ModelAPIError,
+    ModelConnectionError,
+    ModelHTTPError,
+    ModelQuotaExceededError,
+    ModelRateLimitError,
+    ModelRequestRejectedError,
+    ModelUnavailableError,
+    UsageLimitExceeded,
+    UserError,
+)
+
+from flowfabric.integrations.pydantic_ai.context import agent_branch, current_context, tool_call_branch, using
+from flowfabric.outcomes import mark_final
+from flowfabric.task import Task
+
+P = TypeVar("P")
+W = TypeVar("W")
+R = TypeVar("R")
+
+REJECTED: Final = frozenset(range(400, 500)) - {408, 409, 425, 429}
+"""The HTTP statuses that the same request gets again."""
+
+_REFUSALS: Final = (
+    ModelHTTPError,
+    ModelRequestRejectedError,
+    ModelRateLimitError,
+    ModelQuotaExceededError,
+    ModelUnavailableError,
+)
+
+
+class StepBackend(JournalCallableOperationBackend[None]):
+    """Runs each of Pydantic AI's durable operations as a step."""
+
+    def bind(self, operation: DurableOperation[P, W, R]) -> BoundDurableOperation[P, W, R]:
+        """Have an operation journalled in the branch of the tool call that it belongs to, if any."""
+        return _InToolCall(super().bind(operation))
+
+    async def execute(
+        self, *, operation_id: DurableOperationId, name: str, body: Callable[[], Awaitable[Any]], **_: object
+    ) -> object:
+        """Return the recorded result of an operation, after running it if there is none."""
+        context, has_run = current_context(), False
+        is_paid = isinstance(operation_id, (ModelRequestId, ModelCompactMessagesId))
+
+        async def step() -> Any:
+            nonlocal has_run
+            has_run = True
+            with (
+                marking_final_errors(),
+                using(replace(context, is_in_step=True)),
+                agent_branch("body") if context.has_old_names else nullcontext(),
+            ):
+                if is_paid and context.reserve_tokens is not None:
+                    return await _request_within_budget(context.task, context.reserve_tokens, body)
+                return await body()
+
+        try:
+            return await context.task.step(name, step)
+        finally:
+            record_durable_unit(executed=has_run)  # or the library's spans and metrics count replayed steps
+
+
+@dataclass
+class _InToolCall(Generic[P, W, R]):
+    bound: BoundDurableOperation[P, W, R]
+
+    @property
+    def operation(self) -> DurableOperation[P, W, R]:
+        return self.bound.operation
+
+    async def __call__(self, params: P, *, config: object | None = None) -> R:
+        with tool_call_branch(getattr(params, "ctx", None) or getattr(params, "run_context", None)):
+            return await self.bound(params, config=config)
+
+
+@contextmanager
+def marking_final_errors() -> Iterator[None]:
+    """Keep steps and executions from being retried for errors that would come again."""
+    try:
+        yield
+    except Exception as error:
+        if _is_final(error):
+            mark_final(error)
+        raise
+
+
+def _is_final(error: BaseException) -> bool:
+    if isinstance(error, FallbackExceptionGroup):
+        return all(map(_is_final, error.exceptions))
+    is_rejected = isinstance(error, ModelHTTPError) and error.status_code in REJECTED
+    return is_rejected or isinstance(error, ModelRequestRejectedError) or is_non_retryable(error)
+
+
+async def _request_within_budget(task: Task, tokens: int, request: Callable[[], Awaitable[Any]]) -> Any:
+    """Make a model request in a reservation. All of that counts unless the cost is known."""
+    async with task.reserve(tokens=tokens) as spent:
+        spent.settle(tokens=tokens)
+        try:
+            result = await request()
+        except Exception as error:
+            if _has_cost_nothing(error):
+                spent.settle(tokens=0)
+            raise
+        response = result.get("response", result)  # bare, or with details
+        used = response["usage"]["input_tokens"] + response["usage"]["output_tokens"]
+        # A job at the provider reports its usage with its last response.
+        is_known = response["usage"]["output_tokens"] or response.get("state") == "suspended"
+        spent.settle(tokens=used if is_known else max(used, tokens))
+    return result
+
+
+def _has_cost_nothing(error: BaseException) -> bool:
+    """Whether a request was not sent, or the provider has refused it before it generated anything."""
+    if isinstance(error, FallbackExceptionGroup):
+        return all(map(_has_cost_nothing, error.exceptions))
+    if isinstance(error, ModelConnectionError):
+        return error.phase in ("pool", "connect")
+    if isinstance(error, ModelAPIError):
+        return isinstance(error, _REFUSALS) and not error.in_stream
+    return isinstance(error, (UserError, UsageLimitExceeded, ConnectionRefusedError))

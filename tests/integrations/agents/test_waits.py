@@ -1,0 +1,158 @@
+"""An agent's approvals, delays and external events hold no worker."""
+
+import json
+from datetime import timedelta
+
+import pytest
+from pydantic_ai import Agent, DeferredToolResults
+from pydantic_ai.capabilities import HandleDeferredToolCalls, RetryOnModelErrors
+from pydantic_ai.exceptions import ModelRateLimitError
+from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+from pydantic_ai.models.function import FunctionModel
+
+from flowfabric import Task, errors
+from flowfabric.integrations.pydantic_ai import (
+    FlowFabricDurability,
+    fail_external_event,
+    resolve_external_event,
+    run_agent,
+)
+from tests.integrations.agents.scripted import scripted
+from tests.simulations import START, on
+
+
+async def submit(ff, agent, **options):
+    @ff.handler(version=1)
+    async def work(task: Task):
+        return (await run_agent(task, agent, "go", **options)).output
+
+    return await ff.submit(work)
+
+
+async def test_the_approvals_of_one_response_are_open_together_and_each_decides_its_own_call(ff, sim):
+    calls = []
+    run = await submit(ff, scripted(calls, ["pay a", "pay b", "pay c"]), approval={"of": ["ada"]})
+    await sim.settle()
+    asked = {one.question: one.waitpoint_id async for one in ff.approvals(of="ada")}
+    for item, answer in [("c", run.approve), ("a", run.refuse), ("b", run.approve)]:
+        assert await run.state() == "suspended"
+        await answer(asked[f'Call pay with {{"item":"{item}"}}?'], by="ada", comment="too-dear")
+        await sim.settle()
+    assert await run.result() == "too-dear paid-b paid-c"
+    assert sorted(calls) == ["agent 0", "agent 1", "pay b", "pay c"]
+
+
+@pytest.mark.parametrize("body", ["wörd\n" * 20_000, [{"row": row} for row in range(5_000)]], ids=type)
+async def test_a_long_call_is_shown_shortened_and_emitted_in_full(ff, sim, body):
+    arguments, sent = {"mail": {"body": body, "to": "all@example.com"}, "urgent": True}, []
+
+    async def model(messages, info):
+        return ModelResponse([TextPart("done") if messages[1:] else ToolCallPart("send", arguments)])
+
+    agent = Agent(FunctionModel(model), name="writer", capabilities=[FlowFabricDurability()])
+
+    @agent.tool_plain(requires_approval=True)
+    async def send(mail: dict, urgent: bool) -> None:
+        sent.append(mail)
+
+    run = await submit(ff, agent)
+    await sim.settle()
+    [question] = [one.question async for one in ff.approvals()]
+    assert '"to":"all@example.com"},"urgent":true}?\nThis is shortened.' in question
+    await run.approve("send", by="ada")
+    frames = [frame async for frame in run.stream()]
+    assert json.loads(b"".join(frame.payload for frame in frames)) == arguments
+    assert frames[0].fields["correlation_id"] in question
+    assert sent == [arguments["mail"]]
+
+
+async def test_the_delay_before_another_request_is_a_durable_sleep(ff, sim):
+    refusals = [ModelRateLimitError("any", "slow down", retry_after=3_600)]
+
+    async def model(messages, info):
+        if refusals:
+            raise refusals.pop()
+        return ModelResponse([TextPart(str(sim.now - START))])
+
+    capabilities = [RetryOnModelErrors(max_delay=86_400), FlowFabricDurability()]
+    run = await submit(ff, Agent(FunctionModel(model), name="patient", capabilities=capabilities))
+    assert await run.result() == "1:00:00"
+
+
+async def test_a_job_at_the_provider_is_polled_without_a_worker_and_counted_once(ff, sim):
+    polls, cancelled = [], []
+
+    class Background(FunctionModel):
+        def continuation_delay(self, response):
+            return 600
+
+        async def cancel_suspended_response(self, response):
+            cancelled.append(response)
+
+        async def request(self, *_):
+            polls.append((sim.now - START).seconds)
+            if len(polls) < 4:
+                return ModelResponse([], state="suspended", provider_response_id="job")
+            return ModelResponse([TextPart("done")], provider_response_id="job")
+
+    agent = Agent(Background(print), name="batch", capabilities=[FlowFabricDurability()])
+
+    @ff.handler(limits={"tokens": 150})
+    async def work(task: Task):
+        return (await run_agent(task, agent, "go", reserve_tokens=100)).output
+
+    assert await (await ff.submit(work)).result() == "done"
+    assert (polls, cancelled) == ([0, 600, 1_200, 1_800], [])
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        ("at once", "paid-a"),
+        ("early", "paid-a"),
+        ("late", "paid-a"),
+        ("failure", "No decision on this tool call arrived: nobody is there"),
+        ("never", "No decision on this tool call arrived: No resolution arrived within 30 days, 0:00:00."),
+    ],
+)
+async def test_an_external_event_is_asked_for_once_and_ends_its_wait(ff, sim, answer, expected):
+    asked = []
+
+    async def ask(ctx, requests, token):
+        asked.append((token, results := requests.build_results(approve_all=True)))
+        if answer == "early":
+            await resolve_external_event(ff, token, results)
+        return results if answer == "at once" else None
+
+    handling = HandleDeferredToolCalls(ask, timeout=timedelta(days=30), id="desk")
+    run = await submit(ff, scripted([], ["pay a"], capabilities=[handling]))
+    await sim.advance(timedelta(days=2 * (answer == "late")))
+    if answer == "late":
+        await resolve_external_event(ff, *asked[0])
+    elif answer == "failure":
+        await fail_external_event(ff, asked[0][0], "nobody is there")
+    assert await run.result() == expected
+    assert len(asked) == 1
+
+
+@on("http")
+async def test_a_resume_token_answers_only_its_own_wait(ff, sim):
+    asked = []
+
+    async def ask(ctx, requests, token):
+        asked.append((token, requests.build_results(approve_all=True)))
+        return asked[0][1] if len(asked) == 1 else None
+
+    handling = HandleDeferredToolCalls(ask, id="desk")
+    run = await submit(ff, scripted([], ["pay a"], ["pay b"], ["pay c"], capabilities=[handling]))
+    await sim.settle()
+    await resolve_external_event(ff, *asked[1])
+    await sim.settle()
+    for token, _ in asked[:2]:
+        with pytest.raises(errors.WaitpointClosed):
+            await resolve_external_event(ff, token, asked[2][1])
+    with pytest.raises(errors.InvalidInput):
+        await resolve_external_event(ff, "ff_ü", DeferredToolResults())
+    assert await run.state() == "suspended"
+    await resolve_external_event(ff, *asked[2])
+    assert await run.result() == "paid-a paid-b paid-c"
