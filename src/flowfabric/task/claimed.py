@@ -22,8 +22,9 @@ from flowfabric.handlers import TaskParameter
 from flowfabric.leased import LeasedEngine, Window
 from flowfabric.submissions import Submissions
 from flowfabric.task.child_groups import Children
+from flowfabric.task.deployment import Deployment
 from flowfabric.task.entries import Place, label_of
-from flowfabric.task.journal import Deployed, Journal
+from flowfabric.task.journal import Journal
 from flowfabric.task.processes import ProcessPool
 from flowfabric.task.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.waits import Wait, Waits
@@ -83,7 +84,7 @@ class Claimed(TaskParameter):
         submissions: Submissions | None = None,
         *,
         processes: ProcessPool | None = None,
-        code: Deployed | None = None,
+        code: Deployment | None = None,
     ) -> None:
         self.execution_id = claim.execution_id
         self.tags = claim.tags
@@ -93,7 +94,7 @@ class Claimed(TaskParameter):
         self._claim = claim
         self._leased = leased
         self._run = run or BranchingRun(NoSlot())
-        self._journal = Journal(leased, journal, self._run, code or Deployed())
+        self._journal = Journal(leased, journal, self._run, code or Deployment())
         self._fence = claim.fence
         self._submissions = submissions or Submissions({}, leased.namespace)
         self._processes = processes or ProcessPool()

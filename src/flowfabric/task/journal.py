@@ -15,7 +15,7 @@ import asyncio
 import hashlib
 import math
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from flowfabric import errors
 from flowfabric.branching.awaits import Join
@@ -39,17 +39,7 @@ if TYPE_CHECKING:
     from flowfabric.branching.branches import BranchingRun
     from flowfabric.contracts.journal import JournalEntry, JournalKind
     from flowfabric.leased import LeasedEngine
-
-
-class Deployed(NamedTuple):
-    """The deployment that runs a handler."""
-
-    release: str = ""
-    """A digest of the program's code."""
-    version: int | None = None
-    """The handler's version, if it has one."""
-    broken_hooks: Sequence[str] = ()
-    """The hooks into asyncio that do not work in this process."""
+    from flowfabric.task.deployment import Deployment
 
 
 class Journal(Entries):
@@ -69,11 +59,14 @@ class Journal(Entries):
     """
 
     def __init__(
-        self, leased: LeasedEngine, entries: Sequence[JournalEntry], run: BranchingRun, code: Deployed
+        self, leased: LeasedEngine, entries: Sequence[JournalEntry], run: BranchingRun, code: Deployment
     ) -> None:
         super().__init__(leased, entries)
         self.claim = claim = leased.lease.claim
         self.run, self.root = run, run.root
+        self.tracing = code.tracing
+        self.own_names: dict[str, str] = {}
+        """With tracing, what the caller has called each place. The journal's name may be a digest."""
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}
         self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)
@@ -144,6 +137,8 @@ class Journal(Entries):
         if not is_in_order:
             self._used_once.add(full_name)
         self.ordinals[full_name] = ordinal + 1
+        if self.tracing is not None:
+            self.own_names[full_name] = name
         for scope in branch.scopes:
             if isinstance(scope, Try):
                 scope.names.add(full_name)

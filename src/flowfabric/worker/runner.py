@@ -41,7 +41,7 @@ from flowfabric.outages import execute_patiently
 from flowfabric.submissions import Submissions
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.backoff import timed_retry, wait_ms_of
-from flowfabric.task.journal import Deployed
+from flowfabric.task.deployment import Deployment, StepTracing
 from flowfabric.task.processes import ProcessPool
 from flowfabric.task.rollback import roll_back
 from flowfabric.task.run_calls import JournalledCalls
@@ -75,7 +75,7 @@ log = logging.getLogger("flowfabric.worker")
 LEASE_HOLDER = "lease_holder"
 
 
-class RunTracing(Protocol):
+class RunTracing(StepTracing, Protocol):
     """What opens a span around each run of a handler."""
 
     def running(
@@ -266,7 +266,7 @@ class Runner:
             run.package = str(getattr(handler.function, "__module__", "")).partition(".")[0]
             run.salt = zlib.crc32(claim.execution_id.encode()) & 0xFFF
             run.has_old_names = claim.journal_format < JOURNAL_FORMAT
-            code = Deployed(self._release, handler.version, self._broken_hooks)
+            code = Deployment(self._release, handler.version, self._broken_hooks, self._tracing)
             task = Task(leased, claim, entries, run, self._submissions, processes=self.processes, code=code)
             journal = task._journal  # noqa: SLF001 - the runner ends what the task has begun
             if handler.takes_task:

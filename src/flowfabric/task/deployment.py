@@ -1,0 +1,38 @@
+"""The properties of a worker's deployment that a run of a handler depends on."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from contextlib import AbstractContextManager
+
+
+class StepTracing(Protocol):
+    """Opens a span around each try of a step; see ``flowfabric.observability.tracing``."""
+
+    def step(self, name: str, attributes: Mapping[str, str | int]) -> AbstractContextManager[None]:
+        """Return the span of one try."""
+
+    def for_thread(self, function: Callable[[], Any]) -> Callable[[], Any]:
+        """Wrap a function so that it runs in the current span, in any thread."""
+
+    def for_process(self) -> Callable[[], AbstractContextManager[object]]:
+        """Return a function that continues the current span in another process."""
+
+
+class Deployment(NamedTuple):
+    """The deployment that runs a handler.
+
+    Attributes:
+        release: a digest of the program's code.
+        version: the handler's version, if it has one.
+        broken_hooks: the hooks into asyncio that do not work in this process.
+        tracing: None if tracing is off.
+    """
+
+    release: str = ""
+    version: int | None = None
+    broken_hooks: Sequence[str] = ()
+    tracing: StepTracing | None = None
