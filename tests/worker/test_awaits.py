@@ -17,6 +17,6 @@ async def test_a_task_is_at_work_from_the_moment_at_which_its_wrapped_future_is_
     waiting = asyncio.create_task(wait())
     await asyncio.sleep(0)
     inner.set_result(None)  # the wrapper learns of it in the next turn of the event loop
-    state = state_of(waiting, lambda _: False)
+    state = state_of(waiting, lambda _: False, lambda _: False)
     await waiting
     assert state is State.WORK

@@ -18,9 +18,9 @@ from flowfabric import errors
 from flowfabric.codec import JSON
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.keyring import WaitpointToken
-from flowfabric.contracts.signals import DeliverSignalArgs
+from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult
 from flowfabric.integrations.pydantic_ai.context import current_context
-from flowfabric.minting import new_signal_id
+from flowfabric.run_calls import Sender, journalled
 from flowfabric.task.signals import SignalTimeout
 
 if TYPE_CHECKING:
@@ -108,16 +108,21 @@ async def _deliver(ff: FlowFabric, token: str, payload: object, source_type: str
         wait = msgspec.json.decode(base64.urlsafe_b64decode(token.removeprefix(PREFIX) + "=="), type=_Token)
     except ValueError:
         raise errors.InvalidInput(field="token", rule="a resume token of an agent's wait") from None
-    signal = DeliverSignalArgs(
-        execution_id=wait.execution_id,
-        waitpoint_id=wait.waitpoint_id,
-        waitpoint_token=WaitpointToken(wait.secret),
-        signal_id=new_signal_id(),
-        signal_name=wait.name,
-        signal_category="",
-        source_type=source_type,
-        source_identity="",
-        payload=to_json(payload, by_alias=True),
-        payload_encoding=JSON,
-    )
-    await ff.run(wait.execution_id)._execute(signal)
+
+    def send(sender: Sender) -> Awaitable[DeliverSignalResult]:
+        signal = DeliverSignalArgs(
+            execution_id=wait.execution_id,
+            waitpoint_id=wait.waitpoint_id,
+            waitpoint_token=WaitpointToken(wait.secret),
+            signal_id=sender.uuid(),
+            signal_name=wait.name,
+            signal_category="",
+            source_type=source_type,
+            source_identity="",
+            payload=to_json(payload, by_alias=True),
+            payload_encoding=JSON,
+        )
+        return sender.execute(signal)
+
+    call = "run.signal", wait.execution_id, wait.name
+    await journalled(ff.run(wait.execution_id)._sender, call, send, DeliverSignalResult)
