@@ -7,6 +7,7 @@ judged by what it awaits: anything but a call of ``task`` or another task of the
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from contextlib import contextmanager, suppress
 from contextvars import Context
@@ -34,6 +35,8 @@ THREADS_S: Final = 0.05
 """How long the threads of a handler's own pool get to make their next call: their start cannot be seen."""
 LEND_S: Final = 0.1
 """How often a handler that waits for other executions is checked for other work."""
+GRACE_S: Final = 30.0
+"""How long the running steps of a failed group, and the tasks of a failed step, may take to end."""
 STEPS_S: Final = 300.0
 """How long steps may take to end once their handler has failed."""
 LOOK_S: Final = 1.0
@@ -160,6 +163,8 @@ class HandlerRun:
         self._branches: dict[asyncio.Task[Any], Participant] = {}
         self._steps = Counts()
         """How many steps, one in the other, each caller is in."""
+        self._left_behind: dict[object, float] = {}
+        """The gates of ended tries whose tasks still run, each with the time until which those count."""
 
     def add(self, task: asyncio.Task[Any], branch: Participant) -> None:
         """A branch has begun to run."""
@@ -169,6 +174,13 @@ class HandlerRun:
         """A branch has ended."""
         self._branches.pop(task, None)
         self.notify()
+
+    def leave_behind(self, gate: object, *, has_failed: bool) -> None:
+        """A try has ended before the tasks that it has started, such as those of a connection pool.
+
+        They belong to the process from now on: the handler neither waits for them nor cancels them.
+        """
+        self._left_behind[gate] = time.monotonic() + GRACE_S if has_failed else -math.inf
 
     def add_thread(self) -> Callable[[], None]:
         """A thread begins to run the handler's code. Returns what any thread calls when it has ended."""
@@ -335,7 +347,7 @@ class HandlerRun:
             return True
         if within is None and self._steps[self.task] and self._is_busy(self.task):
             return True
-        for task, branch in self._branches.items():
+        for task, branch in self._own_branches().items():
             counts = self._steps[task] or branch.is_in_step or (members and branch.is_member)
             if counts and (within is None or within in branch.scopes) and self._is_busy(task):
                 return True
@@ -346,7 +358,8 @@ class HandlerRun:
     def branches_at_work(self, *, at_locks: bool) -> bool:
         """Whether anybody is at work besides the task that runs the handler, or waits at a lock."""
         idle = {State.IDLE} if at_locks else {State.IDLE, State.LOCK}
-        return self._threads_at_work(lending=False) or not idle.issuperset(map(self.state_of, self._branches))
+        states = map(self.state_of, self._own_branches())
+        return self._threads_at_work(lending=False) or not idle.issuperset(states)
 
     def others_at_work(self) -> list[str]:
         """The functions of the branches that do anything but wait for ``task``, and keep the handler here.
@@ -372,7 +385,7 @@ class HandlerRun:
         """What one of the handler's tasks is doing."""
         if self.waiting[task]:
             return State.IDLE
-        return state_of(task, self._branches.__contains__, self._waits_for_framework)
+        return state_of(task, self._is_own, self._waits_for_framework)
 
     def _waits_for_framework(self, task: asyncio.Task[Any]) -> bool:
         if self.framework is None:
@@ -391,14 +404,26 @@ class HandlerRun:
         return not self.waiting[branch.gate]
 
     def _tasks(self) -> list[asyncio.Task[Any]]:
-        return [self.task, *self._branches] if self.caller is self.task else list(self._branches)
+        return [self.task, *self._own_branches()] if self.caller is self.task else list(self._own_branches())
+
+    def _own_branches(self) -> dict[asyncio.Task[Any], Participant]:
+        if not self._left_behind:
+            return self._branches
+        return {task: branch for task, branch in self._branches.items() if self._is_own(task)}
+
+    def _is_own(self, task: Any) -> bool:
+        """Whether a task is a branch, and not one that an ended step has left behind."""
+        if (branch := self._branches.get(task)) is None:
+            return False
+        until = self._left_behind.get(branch.gate)
+        return until is None or bool(self._steps[task]) or time.monotonic() < until
 
     def _is_in_step(self, task: asyncio.Task[Any]) -> bool:
         return bool(self._steps[task]) or (task in self._branches and self._branches[task].is_in_step)
 
     def _in_steps(self) -> list[asyncio.Task[Any]]:
         """The branches that run a step, a part of one, or a member of a group."""
-        return [task for task, branch in self._branches.items() if branch.is_member or self._is_in_step(task)]
+        return [task for task, one in self._own_branches().items() if one.is_member or self._is_in_step(task)]
 
     def _threads_at_work(self, *, lending: bool) -> bool:
         threads = [branch.caller for branch in self.threads]

@@ -24,6 +24,7 @@ from flowfabric import arguments
 from flowfabric.branching.awaits import Join
 from flowfabric.branching.branches import Member, begin_member, journal_name
 from flowfabric.branching.calls import LAST
+from flowfabric.branching.handler_run import GRACE_S
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.core.order import Flag
 from flowfabric.handlers import Handler
@@ -41,8 +42,6 @@ if TYPE_CHECKING:
 Start = Callable[[], Awaitable[Any]]
 """Begins what a member does."""
 
-GRACE_S: Final = 30.0
-"""How long the running steps of a failed group may take before they are cancelled."""
 LOOK_S: Final = 0.002
 
 CHILDREN_CANCELLED: Final = " children cancelled"

@@ -225,11 +225,16 @@ class Tries:
         in_branch, in_call = active_branch.set(branch), current_call.set(None)
         if invoke is not None and self._journal.tracing is not None:
             function = self._journal.tracing.for_thread(function)
+        has_failed = True
         try:
             value = function() if invoke is None else await invoke(function)
-            return await value if inspect.isawaitable(value) else value
+            value = await value if inspect.isawaitable(value) else value
+            has_failed = False
+            return value
         finally:
             gate.close()
+            if gate.has_branches:
+                self._journal.run.leave_behind(gate, has_failed=has_failed)
             current_call.reset(in_call)
             active_branch.reset(in_branch)
 

@@ -23,6 +23,7 @@ from pydantic_ai.toolsets import AbstractToolset, WrapperToolset
 
 from flowfabric.branching.awaits import Join
 from flowfabric.branching.calls import engine_code
+from flowfabric.branching.handler_run import GRACE_S
 from flowfabric.integrations.pydantic_ai.approvals import wait_for_approvals
 from flowfabric.integrations.pydantic_ai.context import (
     AgentContext,
@@ -37,7 +38,6 @@ from flowfabric.integrations.pydantic_ai.steps import StepBackend, marking_final
 from flowfabric.interrupts import Interrupt
 from flowfabric.outcomes import Fatal
 from flowfabric.task import Task
-from flowfabric.task.groups import GRACE_S
 
 T = TypeVar("T")
 
