@@ -15,6 +15,7 @@ from flowfabric.contracts.ids import (
     ExecutionId,
     LeaseFence,
     Name,
+    OptionalName,
     SuspensionId,
     TimestampMs,
     WaitpointId,
@@ -58,11 +59,11 @@ class QueuedWait(Value):
 
 
 class HeadroomWait(Value):
-    """An amount that a budget has refused to reserve, and that is waited for."""
+    """An amount that a budget has refused to reserve. Without a dimension: that a closed budget opens."""
 
     budget_id: BudgetId
-    dimension: Name
-    amount: Amount
+    dimension: OptionalName = ""
+    amount: Amount = 0
 
 
 class BranchesAnswered(Outcome, tag="Answered"):

@@ -284,6 +284,10 @@ class ClaimedWork(Value):
     """All that earlier runs have recorded; None if it has to be read."""
     journal_format: Amount = 2
     """The store format whose rules name the branches in the journal."""
+    closed_budget_ids: tuple[str, ...] = ()
+    """Attached budgets at their hard limit. The holder may only notify approvers and use what it reserved."""
+    approval_groups: tuple[str, ...] = ()
+    """With closed budgets: the steps and groups of branches in which approvals are open."""
 
     @property
     def fence(self) -> LeaseFence:

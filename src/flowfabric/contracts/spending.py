@@ -39,6 +39,7 @@ class OverLimit(Outcome, tag="OverLimit"):
     current_usage: Amount
     hard_limit: Amount
     on_hard_limit: OnHardLimit = OnHardLimit.DENY
+    """What applies to this refusal. ``pause`` means that the caller should wait for headroom."""
 
 
 ReserveUsageResult: TypeAlias = UsageCounted | OverLimit
@@ -55,6 +56,12 @@ class ReserveUsageArgs(Command[ReserveUsageResult]):
     known_dimensions_only: bool = False
     """Leave out the dimensions that the budget does not name."""
     step: OptionalName = ""
+    is_lasting: bool = False
+    """It stays open while the attempt waits without a worker, and a later run of the handler settles it."""
+    is_forced: bool = False
+    """Count the amounts even if they do not fit."""
+    own_amounts: AmountByDimension = msgspec.field(default_factory=dict)
+    """What the caller holds of this budget in enclosing blocks. Waiting cannot free that."""
 
 
 class UsageSettled(Outcome, tag="Settled"):

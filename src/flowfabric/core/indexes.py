@@ -366,6 +366,8 @@ def _awaiting_rows(execution: Execution) -> set[IndexRow]:
     member = execution.execution_id
     rows: set[IndexRow] = {
         (WANTED, scope_of(wanted.budget_id, wanted.dimension), wanted.amount, member)
+        if wanted.dimension
+        else (WAITING, wanted.budget_id, claim_order(execution.priority, execution.created_at), member)
         for wanted in execution.awaited_headroom
     }
     return rows | {

@@ -10,7 +10,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
-from flowfabric.contracts.budgets import BudgetReconciled, ReconcileBudgetCountersArgs
+from flowfabric.contracts.budgets import BudgetReconciled, OnHardLimit, ReconcileBudgetCountersArgs
 from flowfabric.contracts.quotas import QuotaReconciled, ReconcileQuotaCountersArgs
 from flowfabric.core.commands import (
     CancelForBudgetArgs,
@@ -88,14 +88,8 @@ async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:
         rows = await store.read_index(ATTACHED, budget_id, upto=budget.cancelling_at, limit=PAGE)
         commands = [CancelForBudgetArgs(execution_id=one, budget_id=budget_id) for one in members(rows)]
         cancelled = await engine.execute_unrestricted(commands, actor=ACTOR)
-    if budget.waking_at is not None and budget.closed_at is None:
-        rows = await store.read_index(WAITING, budget_id, limit=PAGE)
-        usage = await load_one(store, BudgetUsage, identity) if budget.largest_wanted else None
-        for dimension in budget.largest_wanted:
-            limit, used = budget.hard_limits.get(dimension), usage.usage.get(dimension, 0) if usage else 0
-            room = max(0, limit - used) if limit else None
-            rows += await store.read_index(WANTED, scope_of(budget_id, dimension), upto=room, limit=PAGE)
-        woken = await _unblock(engine, rows, budget_id)
+    if budget.waking_at is not None:
+        woken = await _unblock(engine, await _waiters_to_wake(engine, budget), budget_id)
     settling = SettleBudgetHeadroomArgs(
         budget_identity=identity,
         turn=budget.turn,
@@ -105,6 +99,24 @@ async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:
     if settling.woken or settling.cancelled:
         await _run(engine, settling)
     return not _any_failed(cancelled + woken)
+
+
+async def _waiters_to_wake(engine: OutboxContext, budget: Budget) -> list[Row]:
+    """A page of those for which there is room, and of those that a cancelling budget now refuses."""
+    store, is_open = engine.store, budget.closed_at is None
+    rows = await store.read_index(WAITING, budget.budget_id, limit=PAGE) if is_open else []
+    usage = await load_one(store, BudgetUsage, budget.identity) if budget.largest_wanted else None
+    if usage is None:
+        return rows
+    for dimension in budget.largest_wanted:
+        scope, limit = scope_of(budget.budget_id, dimension), budget.hard_limits.get(dimension)
+        room = limit - usage.usage.get(dimension, 0) if limit else None
+        if is_open:
+            rows += await store.read_index(WANTED, scope, upto=room and max(0, room), limit=PAGE)
+        if room is not None and budget.on_hard_limit is OnHardLimit.CANCEL:
+            unspent = room + usage.reserved.get(dimension, 0)
+            rows += await store.read_index(WANTED, scope, after=(unspent + 1, ""), limit=PAGE)
+    return rows
 
 
 async def _release_for_quota(engine: OutboxContext, identity: str) -> bool:

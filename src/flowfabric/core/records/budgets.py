@@ -99,6 +99,13 @@ class UsageReservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     step: str = ""
     has_lapsed: bool = False
     """Whether its lease has ended, so that it is shown as spent."""
+    attempt_index: int | None = None
+    """Set if it outlasts its lease: it is open until this attempt ends."""
+
+    @property
+    def is_lasting(self) -> bool:
+        """Whether a later run of the handler may settle it."""
+        return self.attempt_index is not None
 
 
 class ExecutionCost(Record):

@@ -28,6 +28,7 @@ from flowfabric.contracts.branches import (
     SuspendBranchesArgs,
     SuspendBranchesResult,
 )
+from flowfabric.contracts.budgets import OnHardLimit
 from flowfabric.contracts.conditions import Composite, Count, CountKind
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import BRANCH_WAITS_MAX
@@ -63,7 +64,7 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.budgets import fits
+from flowfabric.core.rules.budgets import fits, fits_once_settled
 from flowfabric.core.rules.fencing import fenced
 from flowfabric.core.rules.journal import GIVEN_UP, journal_entry, journal_wait
 from flowfabric.core.rules.mailbox import find_mailbox
@@ -230,6 +231,11 @@ def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool
     budget, usage = work.read_unchecked(Budget, identity), work.read_unchecked(BudgetUsage, identity)
     if budget is None or usage is None or budget.namespace != execution.namespace:
         return True
+    if not wanted.dimension:
+        return budget.closed_at is None
+    is_refused = not fits_once_settled(budget, usage, wanted.dimension, wanted.amount)
+    if is_refused and budget.on_hard_limit is OnHardLimit.CANCEL:
+        return True
     return fits(budget, usage.usage, wanted.dimension, wanted.amount)
 
 
@@ -264,10 +270,11 @@ def _blocker(work: Work, args: SuspendBranchesArgs) -> Blocker:
         wanted = args.headroom[0]
         budget = work.read_unchecked(Budget, budget_identity(wanted.budget_id))
         name = (budget and budget.name) or wanted.budget_id
+        lacking = f"{wanted.amount} more {wanted.dimension}" if wanted.dimension else "more work"
         return Blocker(
             kind=BlockerKind.BUDGET,
             reason=BlockingReason.WAITING_FOR_BUDGET,
-            detail=f"budget {name} has no room for {wanted.amount} more {wanted.dimension}",
+            detail=f"budget {name} has no room for {lacking}",
             until_ms=args.wake_at,
         )
     return Blocker(

@@ -218,6 +218,11 @@ def fits(budget: Budget, usage: dict[str, int], dimension: str, amount: int) -> 
     return not limit or usage.get(dimension, 0) + amount <= limit
 
 
+def fits_once_settled(budget: Budget, usage: BudgetUsage, dimension: str, amount: int) -> bool:
+    """Whether so much more would fit if the open reservations cost nothing."""
+    return fits(budget, usage.usage, dimension, amount - usage.reserved.get(dimension, 0))
+
+
 def open_or_close(work: Work, budget: Budget, usage: BudgetUsage) -> None:
     """Let the budget follow its counters after they, or its limits, have changed for the better.
 

@@ -30,7 +30,7 @@ from flowfabric.core.records import Attempt, Execution, Lease, PastAttempt, Payl
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.fencing import is_stopping
 from flowfabric.core.rules.graph import refuse_cancelled_flow
-from flowfabric.core.rules.headroom import admit
+from flowfabric.core.rules.headroom import admit, closed_budget_ids, open_approvals
 from flowfabric.core.rules.journal import journal_resumption
 from flowfabric.core.rules.lanes import refuse_claim_in_lane
 from flowfabric.core.rules.notes import notes_of
@@ -178,9 +178,8 @@ def read_next_claim(work: Work, args: ReadNextClaimArgs) -> ClaimedWork:
         worker_instance_id="",
     )
     pretended = replace(execution, lease=lease, attempt=attempt, deadline_at=None)
-    return replace(
-        claimed_work(work, pretended, payload, resumed=True), version=execution.version, lost_leases=0
-    )
+    claim = claimed_work(work, pretended, payload, resumed=True)
+    return replace(claim, version=execution.version, lost_leases=0, closed_budget_ids=())
 
 
 def refuse_granted(work: Work, execution: Execution) -> None:
@@ -373,8 +372,12 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
     )
     if not (has_time_limit or has_past):
         return claim
+    closed = closed_budget_ids(work, execution)
+    approvals = open_approvals(work, execution) if closed else ()
     return replace(
         claim,
+        closed_budget_ids=closed,
+        approval_groups=tuple({group: None for one in approvals for group in one.groups}),
         resumed=resumed,
         execution_deadline_at=execution.deadline_at,
         attempt_timeout_at=attempt.timeout_at,

@@ -3,7 +3,9 @@
 The rules this module keeps:
 
 - No lease is given while a budget that the execution is attached to is closed, or without the
-  admission of its quota policy. The commit of the claim rests on both.
+  admission of its quota policy. The commit of the claim rests on both. Budgets make two exceptions: an
+  execution with an open approval has people to notify, and one with a lasting reservation has to settle it.
+  Their claims name the closed budgets, and the worker begins nothing else.
 - Work that is refused is blocked, so that it leaves the claimable work and costs nothing. That
   commit rests on the record that refused it, so no headroom that returns can overlook it.
 - An execution without budgets and quota policy reads nothing for all of this.
@@ -16,7 +18,9 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.budgets import OnHardLimit
 from flowfabric.contracts.ids import budget_id_of, quota_key_id_of, quota_policy_id_of
+from flowfabric.contracts.limits import CHILD_DEPTH_MAX
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core.commands import (
     BlockedForHeadroom,
@@ -30,12 +34,16 @@ from flowfabric.core.commands import (
     UnblockWaiterArgs,
 )
 from flowfabric.core.policies import adopt_policy
+from flowfabric.core.questions import is_approval
 from flowfabric.core.records import (
     Admission,
     Blocker,
     Budget,
+    BudgetUsage,
     Execution,
+    ExecutionCost,
     QuotaPolicy,
+    Waitpoint,
     admission_identity,
     budget_identity,
     key_for,
@@ -43,10 +51,12 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.branches import HEADROOM, wake
+from flowfabric.core.rules.budgets import fits_once_settled
 from flowfabric.core.rules.ending import cancel
 from flowfabric.core.rules.quotas import has_concurrency_room, has_room, window_frees_at
 from flowfabric.core.rules.reading import find
 from flowfabric.core.rules.transitions import add_blocker, mark_transition, remove_blocker
+from flowfabric.core.rules.waitpoints import open_waitpoints
 from flowfabric.core.state import is_eligible, is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
 
@@ -106,12 +116,53 @@ def require_headroom(work: Work, execution: Execution) -> None:
         for budget_id, budget in zip(policy.budget_ids, budgets, strict=True):
             if budget is None or budget.namespace != execution.namespace:
                 raise errors.BudgetNotFound(budget_id=budget_id)
-            if budget.closed_at is not None:
+            if _is_closed_for(work, execution, budget) and not _is_exempt(work, execution):
                 raise errors.BudgetExceeded(
                     budget_id=budget_id, name=budget.name, dimension=budget.closed_dimension
                 )
     if policy.quota_policy_id is not None and execution.admitted_round is None:
         _require_admission(work, execution, policy.quota_policy_id)
+
+
+def closed_budget_ids(work: Work, execution: Execution) -> tuple[str, ...]:
+    """The closed budgets in spite of which an execution is claimed."""
+    if execution.policy is None or not execution.policy.budget_ids or execution.is_undoing:
+        return ()
+    budgets = work.read_all(Budget, map(budget_identity, execution.policy.budget_ids))
+    return tuple(one.budget_id for one in budgets if one and _is_closed_for(work, execution, one))
+
+
+def open_approvals(work: Work, execution: Execution) -> list[Waitpoint]:
+    """The waitpoints of the approvals that an execution has asked for and that are not decided."""
+    opened = open_waitpoints(work, execution.execution_id, execution.open_waitpoint_ids)
+    return [waitpoint for waitpoint in opened if is_approval(waitpoint)]
+
+
+def _is_closed_for(work: Work, execution: Execution, budget: Budget) -> bool:
+    """Reservations alone do not close a budget for a child whose ancestor holds one and may wait for it."""
+    if budget.closed_at is None:
+        return False
+    ancestor_id = execution.parent_id
+    for _ in range(CHILD_DEPTH_MAX):
+        if ancestor_id is None:
+            break
+        if _has_lasting_reservation(work, ancestor_id):
+            usage = work.read_unchecked(BudgetUsage, budget.identity)
+            return usage is None or not fits_once_settled(budget, usage, budget.closed_dimension, 1)
+        ancestor = work.read_unchecked(Execution, ancestor_id)
+        ancestor_id = None if ancestor is None else ancestor.parent_id
+    return True
+
+
+def _is_exempt(work: Work, execution: Execution) -> bool:
+    if not execution.lease_epoch:
+        return False
+    return _has_lasting_reservation(work, execution.execution_id) or bool(open_approvals(work, execution))
+
+
+def _has_lasting_reservation(work: Work, execution_id: str) -> bool:
+    cost = work.read_unchecked(ExecutionCost, execution_id)
+    return cost is not None and any(one.is_lasting for one in cost.reservations)
 
 
 def _require_admission(work: Work, execution: Execution, quota_policy_id: str) -> None:
@@ -200,7 +251,10 @@ def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> Settled:
     """Take away the blocker that waits for this headroom. Other blockers stay."""
     execution = find(work, args)
     if execution is not None and any(one.budget_id == args.waits_for for one in execution.awaited_headroom):
-        wake(work, work.edit(execution), HEADROOM)
+        if _is_refused_unclaimed(work, execution, args.waits_for):
+            cancel(work, work.edit(execution), f"budget {args.waits_for} is spent", BUDGET_BREACHED)
+        else:
+            wake(work, work.edit(execution), HEADROOM)
         return Settled(action="unblocked")
     waiting = () if execution is None else execution.blockers
     kinds = [blocker.kind for blocker in waiting if blocker.waits_for == args.waits_for]
@@ -210,6 +264,20 @@ def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> Settled:
     remove_blocker(execution, kinds[0])
     mark_transition(work, execution)
     return Settled(action="unblocked")
+
+
+def _is_refused_unclaimed(work: Work, execution: Execution, budget_id: str) -> bool:
+    """Whether a budget would cancel this waiter for its reservation, but is closed, so it cannot ask."""
+    if execution.policy is None or budget_id not in (execution.policy.budget_ids or ()):
+        return False
+    identity = budget_identity(budget_id)
+    budget, usage = work.read_unchecked(Budget, identity), work.read_unchecked(BudgetUsage, identity)
+    if budget is None or usage is None or budget.closed_at is None or execution.is_undoing:
+        return False
+    return budget.on_hard_limit is OnHardLimit.CANCEL and any(
+        one.budget_id == budget_id and not fits_once_settled(budget, usage, one.dimension, one.amount)
+        for one in execution.awaited_headroom
+    )
 
 
 @rule(CancelForBudgetArgs)

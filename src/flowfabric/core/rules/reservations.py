@@ -5,6 +5,7 @@ The rules this module keeps:
 - A reservation counts as usage from the commit that checks it against the limit. Settling corrects the
   amount. So a worker that dies in between leaves the whole amount counted, and no duty has to keep the limit.
 - A reservation stands in the ledger of the period in which it was made, and never changes another one.
+- A budget cancels work only for what is spent. A reservation that others are in the way of waits for them.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.budgets import OnHardLimit
+from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.spending import (
     OverLimit,
     ReserveUsageArgs,
@@ -42,6 +44,7 @@ from flowfabric.core.rules.budgets import (
     close_budget,
     exhausted_dimension,
     fits,
+    fits_once_settled,
     open_or_close,
     the_budget,
     the_usage,
@@ -69,6 +72,8 @@ RESERVATIONS_MAX: Final = 1_000
 """How many reservations one run of a handler may hold in one account."""
 UNSETTLED_KEPT: Final = 32
 """How many reservations of earlier leases can still be settled by a worker that was only slow."""
+RECHECK_MS_MIN: Final = 60_000
+"""The shortest pause between two checks of a waiting execution's reservations. It grows with the wait."""
 
 
 def _account_keys(args: ReserveUsageArgs | SettleUsageArgs) -> tuple[Key, ...]:
@@ -92,18 +97,22 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
         InvalidInput: a sum is above 2**53-1, or there are too many dimensions or reservations.
     """
     execution = work.execution(args.execution_id, unchecked=True)
-    lease, _ = check_lease(work, execution, args.fence)
+    lease, attempt = check_lease(work, execution, args.fence)
     reservation = UsageReservation(
         reservation_id=args.reservation_id,
         amounts=args.amounts,
         lease_epoch=lease.epoch,
         known_dimensions_only=args.known_dimensions_only,
         step=args.step,
+        attempt_index=attempt.attempt_index if args.is_lasting else None,
     )
     if args.budget_id is None:
         costs = costs_up_from(work, args.execution_id)
-        is_repeated = _find(costs[0], args.reservation_id) is not None
-        answer = UsageCounted() if is_repeated else passed_limit(execution, costs, args.amounts)
+        answer: ReserveUsageResult | None = None
+        if _find(costs[0], args.reservation_id) is not None:
+            answer = UsageCounted()
+        elif not args.is_forced:
+            answer = passed_limit(execution, costs, args.amounts)
         if answer is not None:
             work.discard()
             return answer
@@ -119,10 +128,10 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
     lacking = [
         name for name in budget.hard_limits if not fits(budget, usage.usage, name, amounts.get(name, 0))
     ]
-    if lacking and amounts and not spends_for_rollback(execution):
-        return _refuse(work, Report(budget, args.execution_id, amounts), usage, lacking)
+    if lacking and amounts and not (args.is_forced or spends_for_rollback(execution)):
+        return _refuse(work, Report(budget, args.execution_id, amounts), usage, lacking, args.own_amounts)
     ledger = ledger_of(work, budget, args.execution_id)
-    _lapse(usage, ledger, but=lease.epoch)
+    _lapse(usage, ledger, _still_open(work, execution, ledger))
     _hold(ledger, replace(reservation, amounts=amounts))
     ledger.lease_expires_at = lease.expires_at
     usage.reserved = without_zeros(added(usage.reserved, amounts))
@@ -161,34 +170,43 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
     if spent:
         settled = added(usage.usage, negated(usage.reserved))
         judge(work, Report(budget, args.execution_id, spent), usage, settled_before, settled)
+        _wake_refused(work, budget, usage)
     return UsageSettled()
 
 
 @rule(LapseReservationsArgs, subject=no_subject, reads=lambda args: (key_for(BudgetLedger, args.ledger_id),))
 def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
-    """Show as spent what was reserved under a lease that has ended. The usage stays as it is."""
+    """Show as spent what was reserved under a lease or attempt that has ended. The usage stays as it is."""
     ledger = work.read(BudgetLedger, args.ledger_id)
     if ledger is None or not ledger.open_reservations:
         return Settled(action="gone")
     budget, execution = the_budget(work, ledger.budget_id), work.read_unchecked(Execution, ledger.spender)
-    lease = None if execution is None or has_lapsed(work, execution) else execution.lease
     ledger = work.edit(ledger)
     if ledger.period != budget.period:
         ledger.reservations = ()
-    elif lease is not None and all(one.lease_epoch == lease.epoch for one in ledger.open_reservations):
-        ledger.lease_expires_at = lease.expires_at
+        return Settled(action="lapsed")
+    kept = _still_open(work, execution, ledger)
+    if kept and execution is not None:
+        pause_ms = min(max(work.now - execution.last_transition_at, RECHECK_MS_MIN), DAY_MS)
+        ledger.lease_expires_at = execution.lease.expires_at if execution.lease else work.now + pause_ms
+    if len(kept) == len(ledger.open_reservations):
         return Settled(action="kept")
-    else:
-        _lapse(work.edit(the_usage(work, budget)), ledger, but=None if lease is None else lease.epoch)
+    usage = work.edit(the_usage(work, budget))
+    _lapse(usage, ledger, kept)
+    _wake_refused(work, budget, usage)
     return Settled(action="lapsed")
 
 
-def _refuse(work: Work, report: Report, usage: BudgetUsage, lacking: list[str]) -> OverLimit:
+def _refuse(work: Work, report: Report, usage: BudgetUsage, lacking: list[str], own: Deltas) -> OverLimit:
     """Do what the budget says about amounts that do not fit. What can never fit is only denied."""
     budget = report.budget
     too_large = [name for name in lacking if report.deltas.get(name, 0) > budget.hard_limits[name]]
-    dimension = (too_large or lacking)[0]
+    needed = added(report.deltas, own)
+    spent = [name for name in lacking if not fits_once_settled(budget, usage, name, needed.get(name, 0))]
+    dimension = (too_large or spent or lacking)[0]
     action = OnHardLimit.DENY if too_large else budget.on_hard_limit
+    if action is OnHardLimit.CANCEL and not spent:
+        action = OnHardLimit.PAUSE
     (refuse if action is OnHardLimit.CANCEL else note_refusal)(work, report, usage, dimension)
     amount = report.deltas.get(dimension, 0)
     if action is OnHardLimit.PAUSE and amount > budget.largest_wanted.get(dimension, -1):
@@ -200,6 +218,16 @@ def _refuse(work: Work, report: Report, usage: BudgetUsage, lacking: list[str]) 
         hard_limit=budget.hard_limits[dimension],
         on_hard_limit=action,
     )
+
+
+def _wake_refused(work: Work, budget: Budget, usage: BudgetUsage) -> None:
+    """Wake the waiters of a budget that cancels, if so much is spent by now that one may never fit."""
+    if budget.on_hard_limit is OnHardLimit.CANCEL and not all(
+        fits_once_settled(budget, usage, name, amount) for name, amount in budget.largest_wanted.items()
+    ):
+        budget = work.edit(budget)
+        budget.waking_at = work.now
+        budget.turn += 1
 
 
 def _change_usage(
@@ -229,10 +257,12 @@ def _find(account: BudgetLedger | ExecutionCost | None, reservation_id: str) -> 
 def _hold(account: BudgetLedger | ExecutionCost, reservation: UsageReservation) -> None:
     own = [one for one in account.reservations if one.lease_epoch == reservation.lease_epoch]
     earlier = [one for one in account.reservations if one.lease_epoch != reservation.lease_epoch]
+    lasting = [one for one in earlier if one.is_lasting][-RESERVATIONS_MAX:]
+    unsettled = [one for one in earlier if not one.is_lasting][-UNSETTLED_KEPT:]
     if len(own) >= RESERVATIONS_MAX:
         advice = f"at most {RESERVATIONS_MAX} at a time in one handler; give task.map a concurrency"
         raise errors.InvalidInput(field="reservations", value=len(own) + 1, rule=advice)
-    account.reservations = (*earlier[-UNSETTLED_KEPT:], *own, reservation)
+    account.reservations = (*lasting, *unsettled, *own, reservation)
 
 
 def _drop(account: BudgetLedger | ExecutionCost, reservation: UsageReservation) -> None:
@@ -241,11 +271,25 @@ def _drop(account: BudgetLedger | ExecutionCost, reservation: UsageReservation) 
     )
 
 
-def _lapse(usage: BudgetUsage, ledger: BudgetLedger, *, but: int | None) -> None:
-    """Take what was reserved under all leases but one for spent. Both records are copies."""
+def _still_open(work: Work, execution: Execution | None, ledger: BudgetLedger) -> set[str]:
+    """The ids of the open reservations whose lease holds, or, for lasting ones, whose attempt goes on."""
+    if execution is None or has_lapsed(work, execution):
+        return set()
+    lease, attempt = execution.lease, execution.attempt
+    if attempt is None or attempt.ended_at is not None:
+        return set()
+    return {
+        one.reservation_id
+        for one in ledger.open_reservations
+        if one.attempt_index == attempt.attempt_index or (lease and one.lease_epoch == lease.epoch)
+    }
+
+
+def _lapse(usage: BudgetUsage, ledger: BudgetLedger, kept: set[str]) -> None:
+    """Show all reservations but some as spent. Both records are copies."""
     for one in ledger.open_reservations:
-        if one.lease_epoch != but:
+        if one.reservation_id not in kept:
             usage.reserved = without_zeros(added(usage.reserved, negated(one.amounts)))
     ledger.reservations = tuple(
-        one if one.lease_epoch == but else replace(one, has_lapsed=True) for one in ledger.reservations
+        one if one.reservation_id in kept else replace(one, has_lapsed=True) for one in ledger.reservations
     )

@@ -28,6 +28,9 @@ def _reserve_usage(draw: Draw) -> ReserveUsageArgs:
         budget_id=_budget_id(draw) if draw.chance(0.7) else None,
         known_dimensions_only=draw.chance(0.5),
         step="ask[0]",
+        is_lasting=draw.chance(0.3),
+        is_forced=draw.chance(0.1),
+        own_amounts=_amounts(draw) if draw.chance(0.2) else {},
     )
 
 
@@ -56,6 +59,8 @@ def _lapse_reservations(draw: Draw) -> LapseReservationsArgs:
 @generator(SuspendBranchesArgs)
 def _wait_for_headroom(draw: Draw) -> SuspendBranchesArgs:
     wanted = HeadroomWait(budget_id=_budget_id(draw), dimension="tokens", amount=draw.pick((1, 1_000)))
+    if draw.chance(0.3):
+        wanted = HeadroomWait(budget_id=wanted.budget_id)
     return SuspendBranchesArgs(
         **draw.fenced(draw.running()), suspension_id=draw.new_id(), headroom=(wanted,), wake_at=draw.later()
     )
