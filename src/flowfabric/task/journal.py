@@ -15,13 +15,15 @@ import asyncio
 import hashlib
 import math
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Self
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from flowfabric import errors
 from flowfabric.branching.awaits import Join
 from flowfabric.branching.branches import NOBODY, Branch, Member, Try, active_branch, journal_name
 from flowfabric.branching.calls import REPEATS_MAX, Call, current_call, engine_code, next_tick, shortened
 from flowfabric.branching.gate import Gate
+from flowfabric.contracts.journal import JournalKind
 from flowfabric.core.order import Flag
 from flowfabric.interrupts import Interrupt, LeaseLostInterrupt
 from flowfabric.task.compensations import Compensations, park
@@ -37,9 +39,15 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from flowfabric.branching.branches import BranchingRun
-    from flowfabric.contracts.journal import JournalEntry, JournalKind
+    from flowfabric.contracts.journal import JournalEntry
     from flowfabric.leased import LeasedEngine
     from flowfabric.task.deployment import Deployment
+    from flowfabric.task.reservations import Reservation
+
+enclosing_reservations: Final[ContextVar[tuple[Reservation, ...]]] = ContextVar(
+    "flowfabric_reservations", default=()
+)
+"""The ``task.reserve`` blocks that this code was begun in. Some may have been left since."""
 
 
 class Journal(Entries):
@@ -153,8 +161,12 @@ class Journal(Entries):
     def find(self, place: Place, kind: JournalKind) -> JournalEntry | None:
         """Look up the entry of the current call. If there is none, ``begin`` compares it with the journal."""
         entry = self.get(place, kind)
-        if entry is None and isinstance(call := current_call.get(), JournalCall):
-            call.new_place = place
+        if isinstance(call := current_call.get(), JournalCall):
+            if entry is None:
+                call.new_place = place
+            elif kind is JournalKind.STEP and not call.is_optional:
+                for reservation in enclosing_reservations.get():
+                    reservation._note_result()
         return entry
 
     # Calls

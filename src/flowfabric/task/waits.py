@@ -42,7 +42,7 @@ from flowfabric.minting import new_suspension_id
 from flowfabric.task.journal import JournalCall, waits_label
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.task.entries import Place
@@ -73,6 +73,7 @@ class Wait:
         deadline_place: where their ``timeout_at`` has to be recorded if the handler may come back to them.
         group: a group of children.
         headroom: room in a budget.
+        must_stay: says whether the handler has to keep its worker meanwhile.
         execution_id: the end of an execution that is no child.
         command: its turn to give the lease up with this command.
         reason: why the execution waits, for those who look at it.
@@ -86,6 +87,7 @@ class Wait:
         deadline_place: Place | None = None,
         group: int | None = None,
         headroom: HeadroomWait | None = None,
+        must_stay: Callable[[], bool] | None = None,
         execution_id: str | None = None,
         command: SuspendExecutionArgs | DelayExecutionArgs | None = None,
         reason: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL,
@@ -95,6 +97,7 @@ class Wait:
         self.deadline_place = deadline_place
         self.group = group
         self.headroom = headroom
+        self.must_stay = must_stay
         self.execution_id = execution_id
         self.queued: QueuedWait | None = None
         """What stands for it while more signals are waited for than one command opens."""
@@ -352,7 +355,8 @@ class Waits:
         """For how long the handler still has to stay for a step or another branch that is at work."""
         run = self._run
         now = run.loop.time()
-        if self._is_gate_busy() or run.steps_at_work() or run.awaiting_others:
+        must_stay = any(wait.must_stay and wait.must_stay() for wait in self._waits)
+        if must_stay or self._is_gate_busy() or run.steps_at_work() or run.awaiting_others:
             self._patient_since = now
             return math.inf
         # A rollback must not overtake the thread of a cancelled step.
