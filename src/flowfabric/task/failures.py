@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from flowfabric.branching.calls import next_tick
+from flowfabric.errors import BudgetExceeded
+from flowfabric.outcomes import Retry
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Sequence
@@ -127,6 +129,18 @@ def reasons_of(error: BaseException, from_calls: Container[int]) -> list[BaseExc
                 seen.add(id(one))
                 reasons.append(one)
     return reasons
+
+
+def is_out_of_budget(error: BaseException) -> bool:
+    """Whether an exception is, or was raised from, a ``BudgetExceeded`` that a retry would pay for again.
+
+    ``raise Retry(...) from`` it asks for the retry all the same.
+    """
+    found = list(leaves(error))
+    for one in found:
+        if one.__cause__ is not None and not isinstance(one, Retry):
+            found += [cause for cause in leaves(one.__cause__) if all(cause is not seen for seen in found)]
+    return any(isinstance(one, BudgetExceeded) and "is_final" in one.details for one in found)
 
 
 def leaves(error: BaseException) -> Iterator[BaseException]:

@@ -36,7 +36,7 @@ from flowfabric.outcomes import Fatal, is_marked_final
 from flowfabric.task.backoff import hint_ms
 from flowfabric.task.entries import Place, beside
 from flowfabric.task.exceptions import summary
-from flowfabric.task.failures import leaves
+from flowfabric.task.failures import is_out_of_budget, leaves
 from flowfabric.task.fingerprints import fingerprint_of
 from flowfabric.task.journal import JournalCall, waits_label
 from flowfabric.task.step_values import return_type
@@ -246,7 +246,7 @@ class Tries:
         if not options.retries:
             return False
         is_final = is_marked_final(error) or any(isinstance(one, NEVER_RETRIED) for one in leaves(error))
-        is_last = is_final or self._failed >= options.retries
+        is_last = is_final or is_out_of_budget(error) or self._failed >= options.retries
         now = await journal.now()
         asked_ms = None if is_last else hint_ms(error, now)
         wait_ms = asked_ms or 0

@@ -72,16 +72,6 @@ def _is_named(error: BaseException, name: str, classes: tuple[type[Exception], .
     return any(kind is exported or kind.__name__ == name for kind in type(error).__mro__)
 
 
-def is_out_of_budget(error: BaseException) -> bool:
-    """Whether a refused reservation or an execution's own limit has ended the handler. That is not retried.
-
-    After a report that has passed a budget a retry does help: it is not claimed before there is headroom.
-    """
-    return any(
-        isinstance(leaf, errors.BudgetExceeded) and "is_final" in leaf.details for leaf in _leaves(error)
-    )
-
-
 def held_back_reason(error: BaseException | None) -> str | None:
     """Why this version of the code cannot go on, if that is what ended the handler."""
     leaves = () if error is None else _leaves(error)

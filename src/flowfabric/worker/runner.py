@@ -42,6 +42,7 @@ from flowfabric.submissions import Submissions
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.backoff import timed_retry, wait_ms_of
 from flowfabric.task.deployment import Deployment, StepTracing
+from flowfabric.task.failures import is_out_of_budget
 from flowfabric.task.processes import ProcessPool
 from flowfabric.task.rollback import roll_back
 from flowfabric.task.run_calls import JournalledCalls
@@ -50,7 +51,6 @@ from flowfabric.worker.failures import (
     category_of,
     describe,
     held_back_reason,
-    is_out_of_budget,
     printable,
     printable_name,
     traceback_of,
