@@ -24,8 +24,9 @@ from flowfabric.submissions import Submissions
 from flowfabric.task.child_groups import Children
 from flowfabric.task.deployment import Deployment
 from flowfabric.task.entries import Place, label_of
-from flowfabric.task.journal import Journal
+from flowfabric.task.journal import Journal, enclosing_reservations
 from flowfabric.task.processes import ProcessPool
+from flowfabric.task.spending import Spending
 from flowfabric.task.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.waits import Wait, Waits
 
@@ -73,6 +74,7 @@ class Claimed(TaskParameter):
     _children = lazy(lambda task: Children(task._journal.recorded.values(), task._submissions))
     _frames = lazy(lambda _: Window(EARLIER_REQUESTS_MAX))
     _notes = lazy(lambda task: TaskNotes(task._claim.notes))
+    _spending = lazy(lambda task: Spending(task._journal, lambda: task._waits))
     _waits = lazy(lambda task: Waits(task._journal))
 
     def __init__(
@@ -101,8 +103,6 @@ class Claimed(TaskParameter):
         self._options = NO_OPTIONS
         self._parts: dict[object, Any] = {}
         self._budget_ids = () if claim.policy is None else claim.policy.budget_ids or ()
-        self._pausing: set[str] = set()
-        """The steps that have spent beyond a budget that pauses. They end first."""
         self._reopened: set[str] = set()
         """The published waitpoints that may be waited at again, because an outcome there did not count."""
 
@@ -180,10 +180,10 @@ class Claimed(TaskParameter):
         return f"{self.idempotency_key}/{key}"
 
     async def _begin(self, *, is_wait: bool = False) -> None:
-        """See ``Journal.begin``. A budget that a step has passed puts the execution aside here."""
+        """See ``Journal.begin``. Anything but a wait also needs the consent of the budgets."""
         await self._journal.begin(is_wait=is_wait)
-        if self._pausing and not is_inside_step():
-            await self._give_back()
+        if not is_wait and (self._budget_ids or enclosing_reservations.get()):
+            await self._spending.admit()
 
     async def _sleep_until(self, wake_at: int) -> None:
         """Wait for an instant that is on record. The store is not asked about one before the claim."""

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypeVar, Unpack, overload
 
 from flowfabric.blocking.children import blocking_run
-from flowfabric.branching.branches import current_caller
 from flowfabric.branching.threads import CallingThread, run_branch_in_thread
 from flowfabric.contracts.budgets import UsageAlreadyApplied, UsageApplied, UsageSoftBreach
 from flowfabric.contracts.conditions import ResumeCondition
@@ -253,8 +252,8 @@ class SyncReservation:
         self._reservation.settle(**amounts)
 
     def __enter__(self) -> Self:
-        self._task._wait(self._reservation._reserve())
-        self._reservation._at_work.enter_context(self._task._run.in_step(current_caller()))
+        self._task._wait(self._reservation._enter())
+        self._reservation._open()
         return self
 
     def __exit__(self, raised: type[BaseException] | None, *_: object) -> None:

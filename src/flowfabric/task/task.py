@@ -491,7 +491,8 @@ class Task(Claimed):
 
         The block is entered only if they fit under all hard limits. ``spent.settle(tokens=310)`` says what
         the call has cost. What is not settled is free again if the block raises, and counts in full
-        otherwise, also if the worker dies. Each time that the block runs counts, so put it inside a step.
+        otherwise, also if the worker dies. A block around steps counts once, however often the handler runs.
+        A block without steps is the paid call itself and counts each time, so put it inside a step.
 
         Args:
             budget: a name or id. Without one: all budgets of this execution that have the dimension.
@@ -499,8 +500,9 @@ class Task(Claimed):
             amounts: the most that the call can cost, by dimension.
 
         Raises:
-            BudgetExceeded: they do not fit. A budget that pauses has the handler wait instead, without a
-                worker, unless they are above the limit itself.
+            BudgetExceeded: they do not fit. A budget that pauses has the handler wait instead, unless
+                they are above the limit itself. So does one that cancels, while only other reservations
+                are in the way.
             BudgetNotFound: there is no such budget.
         """
         return Reservation(self, budget, amounts)
@@ -524,9 +526,9 @@ class Task(Claimed):
             Whether a soft limit is passed.
 
         Raises:
-            BudgetExceeded: a hard limit is passed; spend no more. A budget that pauses what it is
-                attached to puts the execution aside instead, once the step is recorded that has spent
-                it: the handler stops there and runs again when there is headroom.
+            BudgetExceeded: a hard limit is passed; spend no more. A step that it ends is not retried.
+                An attached budget that pauses raises nothing: the step is recorded, and the next one
+                waits for headroom.
             BudgetNotFound: there is no such budget.
         """
         budgets = others if budget is None else (budget, *others)

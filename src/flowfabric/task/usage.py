@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import functools
+from typing import Any, Final
 
 from flowfabric import errors
-from flowfabric.branching.branches import current_branch, is_inside_step
+from flowfabric.branching.branches import is_inside_step
 from flowfabric.contracts.budgets import (
     OnHardLimit,
     ReportUsageArgs,
@@ -18,9 +19,13 @@ from flowfabric.contracts.budgets import (
 from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.spending import OverLimit, RecordCostArgs
 from flowfabric.task.claimed import Claimed
-from flowfabric.task.reservations import current_step, exceeded
+from flowfabric.task.entries import beside
+from flowfabric.task.reservations import current_step, exceeded, reservations_around
 from flowfabric.task.step_options import NO_OPTIONS
 from flowfabric.task.steps import run_step
+
+COUNTED: Final = " counted"
+"""Follows the place of a report in the name of the note that it has counted, although it has raised."""
 
 
 async def report_usage(
@@ -32,17 +37,34 @@ async def report_usage(
     if is_inside_step():
         async with journal.unjournalled("usage"):
             await task._begin()
+            task._spending.note_payment()
             return await _report_spent(task, budgets, amounts, place, is_again=True)
+    is_new = place not in journal.recorded
     counted: UsageApplied | UsageSoftBreach | UsageAlreadyApplied = await run_step(
         task._with(NO_OPTIONS),
         place,
-        functools.partial(_report_spent, task, budgets, amounts, place, is_again=False),
+        functools.partial(_report_once, task, budgets, amounts, place),
         call=journal.call(place, is_optional=True),
     )
-    if task._pausing:
+    if is_new and task._spending.is_paused and not reservations_around():
         async with journal.unjournalled("pause"):
             await task._begin()
+            await task._spending.until_open()
     return counted
+
+
+async def _report_once(
+    task: Claimed, budgets: tuple[str, ...], amounts: dict[str, int], place: tuple[str, int]
+) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
+    """A report outside steps. After it has raised, a retry or a fork only checks the limits again."""
+    journal, note = task._journal, beside(place, COUNTED, 0)
+    if note in journal.recorded:
+        return await _report_spent(task, budgets, dict.fromkeys(amounts, 0), place, is_again=False)
+    try:
+        return await _report_spent(task, budgets, amounts, place, is_again=False)
+    except errors.BudgetExceeded:
+        await journal.record_note(note)
+        raise
 
 
 async def _report_spent(
@@ -70,21 +92,31 @@ async def _report_spent(
     )
     if isinstance(own, OverLimit):
         raise exceeded(own, is_own=True)
-    pausing: UsageHardBreach | None = None
+    pausing: dict[str, UsageHardBreach] = {}
     for budget, answer in zip(budgets, told, strict=True):
         if not isinstance(answer, UsageHardBreach):
             continue
         budget_id = budget_id_of(task._leased.namespace, budget)
-        if answer.on_hard_limit is not OnHardLimit.PAUSE or budget_id not in task._budget_ids:
+        is_attached = budget_id in task._budget_ids
+        if answer.on_hard_limit is not OnHardLimit.PAUSE or not is_attached:
+            # A retry helps only if it waits for headroom, and does not run a step that has paid.
+            may_retry = is_attached and (not is_again or answer.on_hard_limit is OnHardLimit.CANCEL)
+            finality: dict[str, Any] = {} if may_retry else {"is_final": True}
             raise errors.BudgetExceeded(
                 name=budget,
                 dimension=answer.dimension,
                 current_usage=answer.current_usage,
                 hard_limit=answer.hard_limit,
+                **finality,
             )
-        pausing = pausing or answer
-    if pausing is not None and task._leased.lease.claim.rollback is None:  # no budget holds a rollback back
-        return await _pause_behind_step(task, pausing)
+        pausing[budget_id] = answer
+    if pausing and task._leased.lease.claim.rollback is None:  # no budget holds a rollback back
+        async with task._journal.unjournalled("pause"):
+            await task._spending.pause(pausing.keys())
+        breach = next(iter(pausing.values()))
+        return UsageSoftBreach(
+            dimension=breach.dimension, current_usage=breach.current_usage, soft_limit=breach.hard_limit
+        )
     counted = [answer for answer in told if not isinstance(answer, UsageHardBreach)] or [UsageApplied()]
     return next((answer for answer in counted if isinstance(answer, UsageSoftBreach)), counted[0])
 
@@ -115,16 +147,3 @@ async def _count_spent(
             raise
         # An earlier run has spent another amount here, so this is not the same money.
         return await _count_spent(task, budget, amounts, place, is_again=True, is_named=is_named)
-
-
-async def _pause_behind_step(task: Claimed, breach: UsageHardBreach) -> UsageSoftBreach:
-    """Put the execution aside, but let a step end that is paid for: it would spend it again."""
-    branch = current_branch()
-    step = branch.path if branch is not None and branch.is_in_step else ""
-    if not step or step in task._pausing:
-        async with task._journal.unjournalled("pause"):
-            await task._give_back()
-    task._pausing.add(step)
-    return UsageSoftBreach(
-        dimension=breach.dimension, current_usage=breach.current_usage, soft_limit=breach.hard_limit
-    )
