@@ -125,6 +125,22 @@ async def in_branches(task, paid, sim):
     await task.gather(branch(2), branch(1))
 
 
+async def pays_and_waits(task, paid):
+    async with task.reserve(tokens=100) as spent:
+        spent.settle(tokens=await task.step("ask", paid.pay, 60))
+        await task.wait_for_signal("never")
+
+
+async def loses_a_race(task, paid, sim):
+    await task.race(pays_and_waits(task, paid), task.sleep(HOUR))
+
+
+async def times_out(task, paid, sim):
+    with suppress(TimeoutError):
+        async with asyncio.timeout(3_600):
+            await pays_and_waits(task, paid)
+
+
 async def child_inside(task, paid, sim):
     async with task.reserve(tokens=100) as spent:
         spent.settle(tokens=await task.call("child", 60))
@@ -151,6 +167,8 @@ async def in_a_retried_step(task, paid, sim):
         step_is_retried,
         branches_inside,
         in_branches,
+        loses_a_race,
+        times_out,
         child_inside,
         in_a_retried_step,
     ],

@@ -15,7 +15,6 @@ from flowfabric.contracts.ids import (
     ExecutionId,
     LeaseFence,
     Name,
-    OptionalName,
     SuspensionId,
     TimestampMs,
     WaitpointId,
@@ -59,11 +58,13 @@ class QueuedWait(Value):
 
 
 class HeadroomWait(Value):
-    """An amount that a budget has refused to reserve. Without a dimension: that a closed budget opens."""
+    """An amount that a budget has refused to reserve, and that is waited for."""
 
     budget_id: BudgetId
-    dimension: OptionalName = ""
-    amount: Amount = 0
+    dimension: Name
+    amount: Amount
+    until_open: bool = False
+    """Wait until the budget is no longer closed instead; dimension and amount are ignored."""
 
 
 class BranchesAnswered(Outcome, tag="Answered"):

@@ -366,7 +366,7 @@ def _awaiting_rows(execution: Execution) -> set[IndexRow]:
     member = execution.execution_id
     rows: set[IndexRow] = {
         (WANTED, scope_of(wanted.budget_id, wanted.dimension), wanted.amount, member)
-        if wanted.dimension
+        if not wanted.until_open
         else (WAITING, wanted.budget_id, claim_order(execution.priority, execution.created_at), member)
         for wanted in execution.awaited_headroom
     }

@@ -24,8 +24,9 @@ from flowfabric.submissions import Submissions
 from flowfabric.task.child_groups import Children
 from flowfabric.task.deployment import Deployment
 from flowfabric.task.entries import Place, label_of
-from flowfabric.task.journal import Journal, enclosing_reservations
+from flowfabric.task.journal import Journal
 from flowfabric.task.processes import ProcessPool
+from flowfabric.task.reserved_blocks import enclosing_reservations
 from flowfabric.task.spending import Spending
 from flowfabric.task.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.waits import Wait, Waits

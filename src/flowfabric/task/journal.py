@@ -15,8 +15,7 @@ import asyncio
 import hashlib
 import math
 from contextlib import suppress
-from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from flowfabric import errors
 from flowfabric.branching.awaits import Join
@@ -31,6 +30,7 @@ from flowfabric.task.entries import BEGUN_ANEW, FAILED, Entries, Place, beside, 
 from flowfabric.task.exceptions import StepFailure, error_of, failure_of
 from flowfabric.task.failures import Cleanup, Failure, leaves, reasons_of
 from flowfabric.task.gate_log import GateLog
+from flowfabric.task.reserved_blocks import reservations_around
 from flowfabric.task.signals import PLACES_OF_ONE_WAIT
 from flowfabric.task.step_values import step_value
 from flowfabric.task.versions import JournalGuard
@@ -42,12 +42,6 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.leased import LeasedEngine
     from flowfabric.task.deployment import Deployment
-    from flowfabric.task.reservations import Reservation
-
-enclosing_reservations: Final[ContextVar[tuple[Reservation, ...]]] = ContextVar(
-    "flowfabric_reservations", default=()
-)
-"""The ``task.reserve`` blocks that this code was begun in. Some may have been left since."""
 
 
 class Journal(Entries):
@@ -61,6 +55,7 @@ class Journal(Entries):
 
     Attributes:
         claimed_at: when the run began by the store's clock; in a rollback, when that was asked for.
+        release: names the code and its version.
         root_log: stores what passes the handler's own gate.
         logs: that one, and those of the steps that are running and have made calls.
         leaving: held while the lease is given up: whatever a branch began then would not be recorded.
@@ -83,9 +78,8 @@ class Journal(Entries):
         self.logs: dict[Gate, GateLog] = {}
         self._broken_hooks = code.broken_hooks
         self._series = f"{claim.execution_id}/{claim.replay_count}/{claim.retry_count}"
-        self._writer = hashlib.blake2b(
-            f"{code.release}/{code.version}/{self._series}".encode(), digest_size=4
-        ).hexdigest()
+        self.release = f"{code.release}/{code.version}"
+        self._writer = hashlib.blake2b(f"{self.release}/{self._series}".encode(), digest_size=4).hexdigest()
         self._used_once: set[str] = set()
         """Names that were used by calls in no known order. They must not be used again."""
         self._origins: dict[int, tuple[BaseException, str]] = {}
@@ -165,7 +159,7 @@ class Journal(Entries):
             if entry is None:
                 call.new_place = place
             elif kind is JournalKind.STEP and not call.is_optional:
-                for reservation in enclosing_reservations.get():
+                for reservation in reservations_around():
                     reservation._note_result()
         return entry
 

@@ -32,7 +32,7 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.spending import OverLimit, ReserveUsageArgs, SettleUsageArgs
 from flowfabric.minting import new_uuid4
 from flowfabric.task.entries import beside, label_of
-from flowfabric.task.journal import enclosing_reservations
+from flowfabric.task.reserved_blocks import enclosing_reservations
 from flowfabric.task.step_values import step_bytes
 
 if TYPE_CHECKING:
@@ -122,6 +122,8 @@ class Reservation:
                 await self._enter_in_step()
             else:
                 await self._enter_outside_steps()
+            if not self._has_steps:
+                await self._task._leased.confirm()  # as before a step: the block may be the paid call
         except BaseException:
             if self._id != self._inherited_id:  # it was cancelled on its way into the block
                 with suppress(errors.FlowFabricError):
@@ -203,8 +205,7 @@ class Reservation:
 
     def _note_result(self) -> None:
         """A step in the block is answered from the journal."""
-        if self._is_around_caller():
-            self._has_steps = self._has_results = True
+        self._has_steps = self._has_results = True
 
     async def _cover(self, step: str) -> None:
         """Return once a reservation is held for a step that is about to begin, and that is on record."""
@@ -345,9 +346,13 @@ class Reservation:
         """What enclosing blocks hold in an account."""
         held: Counter[str] = Counter()
         for one in enclosing_reservations.get():
-            if one is not self and one._is_open and one._id and budget_id in one._accounts:
-                held.update(one._uncounted(one._amounts))
+            if one is not self:
+                held.update(one._held_in(budget_id))
         return dict(held)
+
+    def _held_in(self, budget_id: str | None) -> Amounts:
+        is_held = self._is_open and self._id and budget_id in self._accounts
+        return self._uncounted(self._amounts) if is_held else {}
 
     async def _settle(
         self, reservation_id: str, spent: Amounts, accounts: list[str | None] | None = None
@@ -375,11 +380,6 @@ class Reservation:
         command = RecordStepArgs(**self._journal.work, name=name, ordinal=ordinal, value=value)
         execute = leased.execute if self._is_open else leased.execute_unfenced
         self._journal.keep((await asyncio.shield(execute(command))).entry)
-
-
-def reservations_around() -> list[Reservation]:
-    """The open blocks that the calling code is directly in, the outermost first."""
-    return [one for one in enclosing_reservations.get() if one._is_around_caller()]
 
 
 def _step_level() -> tuple[int, bool]:

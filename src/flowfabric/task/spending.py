@@ -14,7 +14,7 @@ from flowfabric.branching.branches import current_tries, is_inside_step
 from flowfabric.branching.calls import current_call, shortened
 from flowfabric.contracts.branches import HeadroomWait
 from flowfabric.task.journal import JournalCall
-from flowfabric.task.reservations import reservations_around
+from flowfabric.task.reserved_blocks import reservations_around
 from flowfabric.task.waits import Wait
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class Spending:
         await self._journal.begin()
 
     async def _wait_until_open(self, budget_id: str) -> None:
-        await self.wait_for(HeadroomWait(budget_id=budget_id))
+        await self.wait_for(HeadroomWait(budget_id=budget_id, dimension="any", amount=0, until_open=True))
         if budget_id in self._closed:
             self._closed.remove(budget_id)
 

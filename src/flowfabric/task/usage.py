@@ -20,7 +20,8 @@ from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.spending import OverLimit, RecordCostArgs
 from flowfabric.task.claimed import Claimed
 from flowfabric.task.entries import beside
-from flowfabric.task.reservations import current_step, exceeded, reservations_around
+from flowfabric.task.reservations import current_step, exceeded
+from flowfabric.task.reserved_blocks import reservations_around
 from flowfabric.task.step_options import NO_OPTIONS
 from flowfabric.task.steps import run_step
 

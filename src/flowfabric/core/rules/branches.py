@@ -231,7 +231,7 @@ def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool
     budget, usage = work.read_unchecked(Budget, identity), work.read_unchecked(BudgetUsage, identity)
     if budget is None or usage is None or budget.namespace != execution.namespace:
         return True
-    if not wanted.dimension:
+    if wanted.until_open:
         return budget.closed_at is None
     is_refused = not fits_once_settled(budget, usage, wanted.dimension, wanted.amount)
     if is_refused and budget.on_hard_limit is OnHardLimit.CANCEL:
@@ -270,7 +270,7 @@ def _blocker(work: Work, args: SuspendBranchesArgs) -> Blocker:
         wanted = args.headroom[0]
         budget = work.read_unchecked(Budget, budget_identity(wanted.budget_id))
         name = (budget and budget.name) or wanted.budget_id
-        lacking = f"{wanted.amount} more {wanted.dimension}" if wanted.dimension else "more work"
+        lacking = "more work" if wanted.until_open else f"{wanted.amount} more {wanted.dimension}"
         return Blocker(
             kind=BlockerKind.BUDGET,
             reason=BlockingReason.WAITING_FOR_BUDGET,

@@ -277,6 +277,7 @@ def _is_refused_unclaimed(work: Work, execution: Execution, budget_id: str) -> b
     return budget.on_hard_limit is OnHardLimit.CANCEL and any(
         one.budget_id == budget_id and not fits_once_settled(budget, usage, one.dimension, one.amount)
         for one in execution.awaited_headroom
+        if not one.until_open
     )
 
 

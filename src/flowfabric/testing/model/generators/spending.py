@@ -60,7 +60,7 @@ def _lapse_reservations(draw: Draw) -> LapseReservationsArgs:
 def _wait_for_headroom(draw: Draw) -> SuspendBranchesArgs:
     wanted = HeadroomWait(budget_id=_budget_id(draw), dimension="tokens", amount=draw.pick((1, 1_000)))
     if draw.chance(0.3):
-        wanted = HeadroomWait(budget_id=wanted.budget_id)
+        wanted = HeadroomWait(budget_id=wanted.budget_id, dimension="tokens", amount=0, until_open=True)
     return SuspendBranchesArgs(
         **draw.fenced(draw.running()), suspension_id=draw.new_id(), headroom=(wanted,), wake_at=draw.later()
     )
