@@ -15,6 +15,7 @@ from flowfabric.contracts.ids import (
     Name,
     Text,
     TimestampMs,
+    WaitpointId,
 )
 from flowfabric.contracts.limits import (
     BRANCH_WAITS_MAX,
@@ -136,6 +137,8 @@ class RecordStepArgs(Command[RecordStepResult]):
     """Further groups of waits, and ids of waitpoints, that are closed with this entry."""
     fingerprint: Amount = 0
     """A digest of the step's name and plain arguments."""
+    withdrawn_question: WaitpointId | None = None
+    """The waitpoint of a question that has changed. It is closed, and no other wait gets its answers."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):

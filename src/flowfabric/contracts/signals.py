@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta
 
@@ -26,6 +26,10 @@ from flowfabric.contracts.limits import SIGNAL_BYTES_MAX
 from flowfabric.contracts.words import Word
 
 SignalPayload: TypeAlias = Annotated[bytes, Meta(max_length=SIGNAL_BYTES_MAX)]
+
+
+LINK_SOURCE: Final = "link"
+"""The source type of an answer that was given on the page of a link."""
 
 
 class SignalEffect(Word):

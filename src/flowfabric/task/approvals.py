@@ -22,16 +22,17 @@ from flowfabric.arguments import milliseconds, names
 from flowfabric.branching.branches import Branch, active_branch, step_path
 from flowfabric.codec import Undecodable, decode_accepted, decode_value, require_type
 from flowfabric.contracts.branches import BranchWait
+from flowfabric.contracts.check import check
 from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.forks import FORKED_FROM_TAG
-from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
-from flowfabric.contracts.suspensions import FreshWaitpoint, SuspensionReasonCode
+from flowfabric.contracts.suspensions import FreshWaitpoint, Prompt, SuspensionReasonCode
 from flowfabric.links import PUBLIC_URL, make_link
 from flowfabric.settings import variable
 from flowfabric.signal_schemas import payload_schema
 from flowfabric.task.entries import BEGUN_ANEW, CLOSED, WAITS_AGAIN, beside
-from flowfabric.task.signal_waits import current_round, note_end, waitpoint_id
+from flowfabric.task.questions import Question, current_round
+from flowfabric.task.signal_waits import note_end, waitpoint_id
 from flowfabric.task.signals import (
     PLACES_OF_ONE_WAIT,
     SignalTimeout,
@@ -88,7 +89,15 @@ class ApprovalWait:
         self._notify = notify
         self._remind_every_ms = milliseconds(remind_every, "remind_every", may_be_zero=False)
         self._first = task._journal.next_place(name)
-        self._place, _ = current_round(task._journal, self._first)
+        self._name, self._terms, self._schema = name, terms, schema
+        self._question = Question(task, self._first, Prompt(signal_name=name, question=question))
+        self._notified: set[tuple[str, int]] = set()
+        self._prepare_request()
+
+    def _prepare_request(self) -> None:
+        """Set the place, the waitpoint and the request to those of the current question."""
+        task, name = self._task, self._name
+        self._place, _ = current_round(task._journal, self._question.place)
         self._waitpoint = FreshWaitpoint(
             waitpoint_id=waitpoint_id(task, self._place, name), waitpoint_key=name
         )
@@ -96,14 +105,13 @@ class ApprovalWait:
             **task._journal.work,
             waitpoint_id=self._waitpoint.waitpoint_id,
             name=name,
-            question=question,
-            terms=terms,
-            payload_schema=schema,
+            question=self._question.prompt.question,
+            terms=self._terms,
+            payload_schema=self._schema,
             journal_name=self._place[0],
             journal_ordinal=self._place[1],
             groups=(self._waitpoint.waitpoint_id, *enclosing_groups()),
         )
-        self._notified: set[tuple[str, int]] = set()
 
     async def decision(self, invoke: Invoke | None = None) -> Decision:
         """Wait for the decision. In a plain handler, ``invoke`` calls ``notify`` in its thread."""
@@ -121,6 +129,10 @@ class ApprovalWait:
             call.on_handled = self._withdraw
             is_outdated = journal.repeats_failures and self._place in journal.recorded
             await call.raise_stored_failure(None if is_outdated else self._notify)
+            if self._place not in journal.recorded:
+                check(self._request)
+            await self._question.record(call, lambda _: self._waitpoint.waitpoint_id)
+            self._prepare_request()
             while not isinstance(due := await self._advance(call), Decision):
                 for request in due:
                     with self._notifying():
@@ -161,7 +173,7 @@ class ApprovalWait:
         task = self._task
         while True:
             place = self._request.journal_name, self._request.journal_ordinal
-            entry = task._journal.find(place, JournalKind.WAIT)
+            entry = self._question.find(place)
             if entry is None:
                 await task._begin(is_wait=True)
                 requested = await task._leased.execute(self._request)

@@ -5,7 +5,8 @@ Entries are written once, so a wait whose outcome does not count goes on at a la
 
 - the signal could not be read;
 - the call was cancelled before it got the signal, which then goes back to the mailbox;
-- it has timed out, and that failure is retried.
+- it has timed out, and that failure is retried;
+- its question has changed; see ``questions``.
 """
 
 from __future__ import annotations
@@ -36,9 +37,11 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.core.journal_pointer import first_wait_id, journal_pointer
 from flowfabric.minting import new_suspension_id
 from flowfabric.task.entries import WAITS_AGAIN, Place, beside
+from flowfabric.task.questions import Question, current_round
 from flowfabric.task.signals import (
     PLACES_OF_ONE_WAIT,
     SignalTimeout,
+    answer_schema,
     binding_for,
     is_of_another_release,
     received,
@@ -47,11 +50,13 @@ from flowfabric.task.signals import (
 from flowfabric.task.waits import Wait
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.signals import ResumeSignal
     from flowfabric.contracts.suspensions import Prompt, SuspensionReasonCode, UnreadableSignal
     from flowfabric.task.claimed import Claimed
-    from flowfabric.task.journal import Journal, JournalCall
+    from flowfabric.task.journal import JournalCall
     from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal
 
 log = logging.getLogger("flowfabric.worker")
@@ -74,22 +79,32 @@ async def wait_for_signal(
     payload_type: Any,
     waitpoint: PublishedWaitpoint | None,
     reason: SuspensionReasonCode,
-    schema: str,
+    stated_schema: Mapping[str, Any] | None,
     prompt: Prompt | None,
 ) -> ReceivedSignal:
     """See ``Task.wait_for_signal``."""
     journal = task._journal
     first = journal.next_place(name)
+    published_id = "" if waitpoint is None else waitpoint.waitpoint_id
+    question = None if prompt is None else Question(task, first, prompt, published_id)
+
+    def binding_at(place: Place, schema: str = "") -> tuple[Binding, str]:
+        key = f"{name}:{first[1]}"
+        is_first = place == (name, 0) and not (task._claim.generation or task._run.has_old_names)
+        own_id = first_wait_id(task.execution_id, name) if is_first else waitpoint_id(task, place, key)
+        published = None if question and question.is_waitpoint_withdrawn else waitpoint
+        return binding_for(published, own_id, key, schema, question.prompt if question else None)
+
     async with journal.call(first) as call:
-        wait = SignalWait(task, call, first)
+        wait = SignalWait(task, call, first, question)
+        if question is not None:
+            wait.waitpoints = (binding_at(wait.place)[0],)
+            await question.record(call, lambda unused: binding_at(unused)[0].waitpoint_id)
+            wait = SignalWait(task, call, first, question)
+        schema = answer_schema(payload_type, question.prompt if question else None, stated_schema)
         unreadable: UnreadableSignal | None = None
         while wait.place[1] < U32_MAX:
-            key = f"{name}:{first[1]}"
-            is_first = wait.place == (name, 0) and not (task._claim.generation or task._run.has_old_names)
-            own_id = (
-                first_wait_id(task.execution_id, name) if is_first else waitpoint_id(task, wait.place, key)
-            )
-            binding, key = binding_for(waitpoint, own_id, key, schema, prompt)
+            binding, key = binding_at(wait.place, schema)
             condition = Single(waitpoint_key=key, matcher=ByName(name=name))
             entry = await wait.outcome(condition, (binding,), timeout_ms, reason, instead_of=unreadable)
             try:
@@ -170,24 +185,6 @@ def waitpoint_id(task: Claimed, place: Place, key: str) -> str:
     return str(uuid.uuid5(_WAITPOINT_IDS, f"{task.idempotency_key}/{place}/{key}"))
 
 
-def current_round(journal: Journal, first: Place) -> tuple[Place, int]:
-    """Where a wait stands, and how many of its outcomes were set aside with ``WAITS_AGAIN``."""
-    name, ordinal = first
-    starts = [ordinal]
-    while (name, ordinal) in journal.recorded:
-        if beside((name, ordinal), WAITS_AGAIN, 0) in journal.recorded:
-            starts.append(ordinal + PLACES_OF_ONE_WAIT)
-        ordinal += PLACES_OF_ONE_WAIT
-    is_not_over = len(starts) > 1 and starts[-1] == ordinal
-    if (
-        journal.repeats_failures
-        and is_not_over
-        and journal.recorded[name, ordinal - PLACES_OF_ONE_WAIT].timed_out
-    ):
-        starts.pop()  # a rollback meets the timeout that has ended the attempt
-    return (name, starts[-1]), len(starts) - 1
-
-
 def note_end(call: JournalCall, entry: JournalEntry) -> None:
     """Tell the gate when a wait has ended."""
     moments = [(signal.accepted_at, signal.sequence) for signal in entry.signals]
@@ -199,14 +196,18 @@ class SignalWait:
 
     Attributes:
         place: where its outcome is recorded.
+        waitpoints: where it waits.
     """
 
-    def __init__(self, task: Claimed, call: JournalCall, first: Place) -> None:
-        self._task, self._journal, self._call = task, task._journal, call
+    def __init__(
+        self, task: Claimed, call: JournalCall, first: Place, question: Question | None = None
+    ) -> None:
+        self._task, self._journal, self._call, self._question = task, task._journal, call, question
+        first = first if question is None else question.place
         self.place, rounds = current_round(self._journal, first)
         self._deadline_place = beside(first, TIMEOUT, rounds)
         self._is_repeated = rounds > 0
-        self._waitpoints: tuple[Binding, ...] = ()
+        self.waitpoints: tuple[Binding, ...] = ()
         self._has_lost = any(member.has_lost for member in current_members())
         call.on_cancel = self._give_up
 
@@ -220,11 +221,13 @@ class SignalWait:
         instead_of: UnreadableSignal | None = None,
     ) -> JournalEntry:
         """The entry that ends the wait. The handler may be left before there is one."""
-        journal, self._waitpoints = self._journal, waitpoints
+        journal, self.waitpoints = self._journal, waitpoints
         published = {one.waitpoint_id for one in waitpoints if isinstance(one, UsePendingWaitpoint)}
         if self._is_repeated:
             self._task._reopened.update(published)
-        entry = journal.find(self.place, JournalKind.WAIT)
+        entry = (
+            self._question.find(self.place) if self._question else journal.find(self.place, JournalKind.WAIT)
+        )
         if entry is None:
             await self._task._begin(is_wait=True)
             deadline = journal.recorded.get(self._deadline_place)
@@ -252,7 +255,7 @@ class SignalWait:
         """The call is cancelled: close its waitpoints, and keep a signal that has come for the next wait."""
         gate_log, waits = self._call.log, self._task._waits
         assert gate_log is not None
-        gate_log.given_up += [one.waitpoint_id for one in self._waitpoints if isinstance(one, FreshWaitpoint)]
+        gate_log.given_up += [one.waitpoint_id for one in self.waitpoints if isinstance(one, FreshWaitpoint)]
         # In a group that is on record as ended, that record has returned the signal.
         if not self._has_lost and (waits.asking.locked() or self.place in self._journal.recorded):
             gate_log.cleanups.append(self._return_signals)
@@ -263,4 +266,4 @@ class SignalWait:
         if entry is not None and entry.signals and not entry.timed_out:
             unused = tuple(signal.sequence for signal in entry.signals)
             await self._journal.record_note(beside(self.place, WAITS_AGAIN, 0), unused_signals=unused)
-            self._task._reopened.update(one.waitpoint_id for one in self._waitpoints)
+            self._task._reopened.update(one.waitpoint_id for one in self.waitpoints)

@@ -43,7 +43,7 @@ from flowfabric.task.claimed import Claimed
 from flowfabric.task.entries import Place
 from flowfabric.task.notes import write_notes
 from flowfabric.task.reservations import Reservation
-from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal, answer_schema, prompt_for
+from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
 from flowfabric.task.step_options import step_options
 from flowfabric.task.steps import run_step
 
@@ -226,6 +226,7 @@ class Task(Claimed):
             waitpoint: a waitpoint published before; without one a new waitpoint is made.
             reason: why the execution waits, for those who look at it.
             question: what people are asked. With it, or with one of the next two, the wait is in the inbox.
+                If a later run has another question or other choices, people are asked again.
             choices: the only answers: texts, or labels with their payloads, ``{"Yes": True, "No": False}``.
             schema: a JSON Schema for the payload and its form, where no ``payload_type`` describes it.
 
@@ -242,7 +243,7 @@ class Task(Claimed):
             payload_type=payload_type,
             waitpoint=waitpoint,
             reason=reason,
-            schema=answer_schema(payload_type, prompt, schema),
+            stated_schema=schema,
             prompt=prompt,
         )
 
@@ -266,7 +267,7 @@ class Task(Claimed):
 
         Args:
             name: what ``Run.approve`` and the command line call it.
-            question: what people are asked.
+            question: what people are asked. If a later run has another one, they are asked again.
             of: who may answer; without it, anybody who gives a name.
             quorum: how many different people must approve.
             payload_type: the type of an answer; it has a field ``approved: bool``.

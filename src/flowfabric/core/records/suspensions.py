@@ -62,6 +62,8 @@ class BufferedSignal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     source_identity: str
     waitpoint_key: str = ""
     """Of the waitpoint that had it before, if the work ended while it waited there."""
+    only_for: str = ""
+    """The waitpoint whose question it answers, if no other may take it."""
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -151,6 +153,8 @@ class Signal(Record):
     correlation_id: str | None = None
     idempotency_key: str | None = None
     created_at: int | None = None
+    only_for: str = ""
+    """See ``BufferedSignal``."""
 
     @property
     def identity(self) -> str:

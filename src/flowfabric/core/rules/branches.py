@@ -252,7 +252,9 @@ def ended_executions(work: Work, waiter: Execution, execution_ids: tuple[str, ..
 def _due(work: Work, execution: Execution, queued: tuple[QueuedWait, ...]) -> tuple[str, ...]:
     """The waitpoints of the queued waits that would be over at once."""
     mailbox = find_mailbox(work, execution)
-    kept = Counter(signal.signal_name for signal in (mailbox.buffered if mailbox else ()))
+    kept = Counter(
+        signal.signal_name for signal in (mailbox.buffered if mailbox else ()) if not signal.only_for
+    )
     opened = open_waitpoints(work, execution.execution_id, execution.open_waitpoint_ids)
     received = {(one.waitpoint_id, signal.signal_name) for one in opened for signal in one.buffered}
     due = []

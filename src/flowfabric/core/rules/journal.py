@@ -38,7 +38,7 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.child_rollbacks import report_compensations
 from flowfabric.core.rules.fencing import check_lease, fenced, is_stopping
-from flowfabric.core.rules.mailbox import buffered_signal, find_mailbox, keep_unused
+from flowfabric.core.rules.mailbox import buffered_signal, find_mailbox, hold_answer, keep_unused
 from flowfabric.core.rules.transitions import close_waitpoints, forget_losses
 
 if TYPE_CHECKING:
@@ -132,6 +132,8 @@ def _record(
             work.edit(execution).rollback = replace(execution.rollback, done=execution.rollback.done + 1)
         if isinstance(args, RecordStepArgs) and (args.ends_group or args.given_up or args.unused_signals):
             _end_waits(work, execution, args)
+        if isinstance(args, RecordStepArgs) and args.withdrawn_question is not None:
+            _withdraw_question(work, execution, args.withdrawn_question)
         if execution.lost_leases and entry.process is None:
             forget_losses(work.edit(execution))
     elif entry.kind != kind:
@@ -155,6 +157,18 @@ def _end_waits(work: Work, execution: Execution, args: RecordStepArgs) -> None:
         kept = set() if mailbox is None else {signal.sequence for signal in mailbox.buffered}
         signals = work.read_all(Signal, [f"{own}/{one}" for one in sorted({*args.unused_signals} - kept)])
         keep_unused(work, execution, "", [buffered_signal(signal) for signal in signals if signal])
+
+
+def _withdraw_question(work: Work, execution: Execution, waitpoint_id: str) -> None:
+    waitpoint = work.read(Waitpoint, f"{execution.execution_id}/{waitpoint_id}")
+    if waitpoint is None:
+        return
+    execution, was_open = work.edit(execution), waitpoint_id in execution.open_waitpoint_ids
+    close_waitpoints(work, execution, (waitpoint_id,), GIVEN_UP)
+    execution.published_waitpoint_ids = tuple(
+        one for one in execution.published_waitpoint_ids if one != waitpoint_id
+    )
+    hold_answer(work, execution, waitpoint, was_open=was_open)
 
 
 def _entry_at(work: Work, execution: Execution, name: str, ordinal: int) -> JournalRecord | None:

@@ -5,6 +5,7 @@ The rules this module keeps:
 - The n-th wait for a name gets the n-th signal of that name, in the order of their arrival.
 - Work that ends while it waits leaves here what it has received and not used. Its end reports all that
   is left.
+- An answer that was sent to a question's waitpoint, or through a link, is never taken by another waitpoint.
 - The mailbox belongs to one generation of the journal: a replay that keeps the journal finds what was
   left in it, any other replay finds an empty one.
 """
@@ -109,6 +110,17 @@ def keep_unused(
         mailbox.buffered = tuple(sorted((*mailbox.buffered, *unused), key=attrgetter("sequence")))
 
 
+def hold_answer(work: Work, execution: Execution, waitpoint: Waitpoint, *, was_open: bool) -> None:
+    """Keep the answer that was sent by name to a withdrawn question from answering the next one."""
+    name = None if waitpoint.question is None or is_approval(waitpoint) else waitpoint.question.name
+    for signal in unread_signals(work, execution):
+        is_for_it = was_open or signal.waitpoint_key == waitpoint.waitpoint_key
+        if signal.signal_name == name and is_for_it and not signal.only_for:
+            mailbox, held = open_mailbox(work, execution), replace(signal, only_for=waitpoint.waitpoint_id)
+            mailbox.buffered = tuple(held if one == signal else one for one in mailbox.buffered)
+            return
+
+
 def waitpoint_for(
     signal: BufferedSignal,
     condition: ResumeCondition,
@@ -154,6 +166,8 @@ def _takes(
 ) -> bool:
     if is_approval(waitpoint):  # what was sent before the question is no answer to it
         return False
+    if signal.only_for not in ("", waitpoint.waitpoint_id):
+        return False
     names = waitpoint.required_signal_names
     if waitpoint.state != WaitpointState.ACTIVE or (names and signal.signal_name not in names):
         return False
@@ -168,6 +182,7 @@ def buffered_signal(signal: Signal) -> BufferedSignal:
         signal_name=signal.signal_name,
         source_type=signal.source_type,
         source_identity=signal.source_identity,
+        only_for=signal.only_for,
     )
 
 

@@ -25,6 +25,7 @@ from flowfabric.contracts.limits import (
     SIGNALS_PER_EXECUTION_MAX,
 )
 from flowfabric.contracts.signals import (
+    LINK_SOURCE,
     BufferSignalArgs,
     BufferSignalResult,
     DeliverApprovalSignalArgs,
@@ -115,6 +116,7 @@ class Incoming(msgspec.Struct, frozen=True, kw_only=True):
     resume_delay_ms: int | None = None
     max_signals_per_execution: int | None = None
     signal_maxlen: int | None = None
+    only_for: str = ""
 
 
 def _incoming(args: DeliverSignalArgs | BufferSignalArgs | SendSignalArgs) -> Incoming:
@@ -348,6 +350,8 @@ def receive(
     if earlier is not None:
         return SignalDuplicate(existing_signal_id=earlier)
     _require_signalable(work, execution, waitpoint)
+    if waitpoint.question is not None or incoming.source_type == LINK_SOURCE:
+        incoming = msgspec.structs.replace(incoming, only_for=waitpoint.waitpoint_id)
     return _accept(work, execution, waitpoint, incoming, waitpoint.identity)
 
 
@@ -473,6 +477,7 @@ def _essence(sequence: int, incoming: Incoming) -> BufferedSignal:
         signal_name=incoming.signal_name,
         source_type=incoming.source_type,
         source_identity=incoming.source_identity,
+        only_for=incoming.only_for,
     )
 
 
@@ -521,6 +526,7 @@ def record_signal(
             correlation_id=incoming.correlation_id,
             idempotency_key=incoming.idempotency_key,
             created_at=incoming.created_at,
+            only_for=incoming.only_for,
         )
     )
     execution.last_mutation_at = work.now

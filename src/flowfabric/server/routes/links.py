@@ -21,7 +21,7 @@ from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.packed import JSON
 from flowfabric.contracts.questions import ListQuestionsArgs, QuestionInfo
-from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult, SignalDuplicate
+from flowfabric.contracts.signals import LINK_SOURCE, DeliverSignalArgs, DeliverSignalResult, SignalDuplicate
 from flowfabric.contracts.suspensions import (
     ListPendingWaitpointsArgs,
     PendingWaitpointInfo,
@@ -50,7 +50,6 @@ KINDS: Final = {"html": "text/html", "js": "text/javascript", "css": "text/css"}
 FILES: Final = {
     ending: (files("flowfabric.server") / "pages" / f"answer.{ending}").read_bytes() for ending in KINDS
 }
-SOURCE: Final = "link"
 CATEGORY: Final = "human"
 BY_LINK_CHARS: Final = 32
 
@@ -149,11 +148,11 @@ async def answer_waitpoint(call: Call) -> Response:
         signal_id=new_signal_id(),
         signal_name=given.name,
         signal_category=CATEGORY,
-        source_type=SOURCE,
+        source_type=LINK_SOURCE,
         source_identity=given.who,
         payload=payload,
         payload_encoding=encoding,
-        idempotency_key=f"{SOURCE}:{hashlib.sha256(given.token.encode()).hexdigest()[:BY_LINK_CHARS]}",
+        idempotency_key=f"{LINK_SOURCE}:{hashlib.sha256(given.token.encode()).hexdigest()[:BY_LINK_CHARS]}",
         waitpoint_token=WaitpointToken(given.token),
     )
     try:

@@ -18,7 +18,7 @@ from flowfabric.contracts.streams import (
     TailFramesArgs,
 )
 from flowfabric.core.commands import ExpireLiveFramesArgs
-from flowfabric.core.records import Execution, JournalRecord, StreamMeta
+from flowfabric.core.records import Execution, JournalRecord, StreamMeta, Waitpoint
 from flowfabric.testing.model.draw import Draw, generator, is_held
 from flowfabric.testing.model.steps import Pass
 
@@ -121,9 +121,14 @@ def expire_live_frames(draw: Draw) -> ExpireLiveFramesArgs:
 
 @generator(RecordStepArgs)
 def record_step(draw: Draw) -> RecordStepArgs:
-    """New, or recorded before."""
+    """New, or recorded before. It withdraws a question, if the execution has asked one."""
+    execution = draw.running()
+    asked = (
+        one for one in draw.world.all(Waitpoint) if one.question and one.execution_id == execution.identity
+    )
     return RecordStepArgs(
-        **draw.fenced(draw.running()),
+        **draw.fenced(execution),
+        withdrawn_question=next((one.waitpoint_id for one in asked), None),
         name=draw.pick(("write", "read")),
         ordinal=draw.pick((0, 1)),
         value=draw.payload(),
