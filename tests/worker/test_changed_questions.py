@@ -172,16 +172,48 @@ async def test_an_answer_that_nothing_has_used_does_not_count_for_a_new_text(sho
 
 
 @pytest.mark.parametrize("body", [with_a_step_between, in_branches])
-@pytest.mark.parametrize("is_retried", [True, False])
-async def test_a_deployment_may_reword_a_question_that_steps_have_followed(shop, sim, body, is_retried):
-    shop.error = ConnectionError() if is_retried else None
+async def test_a_deployment_may_reword_a_question_that_steps_have_followed(shop, sim, body):
     run = await shop.start(body)
     await shop.answer()
-    await sim.advance(120 if is_retried else 2)
+    await sim.advance(2)
     shop.wording = "May we pay {}?".format
     await shop.deploy()
     await run.result()
     assert shop.paid == [100]
+
+
+@pytest.mark.parametrize("body", [with_a_step_between, in_branches])
+async def test_a_retry_after_a_deployment_asks_a_changed_question_again(shop, sim, body):
+    shop.error = ConnectionError()
+    run = await shop.start(body)
+    await shop.answer()
+    await sim.advance(120)
+    shop.price = 200
+    await shop.deploy()
+    await sim.advance(HOUR)
+    assert shop.paid == []
+    assert await shop.answer() == "Pay 200?"
+    await run.result()
+    assert shop.paid == [200]
+
+
+async def test_such_a_retry_asks_only_the_last_round_of_a_loop_again(shop, sim):
+    async def twice(shop, task, price):
+        await plainly(shop, task, price)
+        await task.sleep(1)
+        await plainly(shop, task, price + 1)
+
+    run = await shop.start(twice)
+    await shop.answer()
+    await sim.advance(2)
+    shop.error = ConnectionError()
+    await shop.answer()
+    shop.wording = "May we pay {}?".format
+    await shop.deploy()
+    await sim.advance(HOUR)
+    assert await shop.answer() == "May we pay 101?"
+    await run.result()
+    assert shop.paid == [100, 101]
 
 
 @pytest.mark.parametrize("wording", ["Pay {}?", "May we pay {}?"])

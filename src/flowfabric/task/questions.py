@@ -3,8 +3,8 @@
 The journal records each question before it is asked. If a later run has another text or other choices, the
 old question is withdrawn, and the wait begins again at a later ordinal, with a new waitpoint. The exceptions:
 
-- Recorded steps have followed the answer, the input is the same, and a deployment or a volatile text explains
-  the change.
+- Recorded steps have followed the answer, the input is the same, and the text is volatile, or a deployment
+  has changed it in the same attempt or for an earlier round of a loop.
 - The text is volatile: it differs in every run, as a timestamp does. The handler runs once more to find out.
 - It has been asked again too often in this attempt.
 """
@@ -190,7 +190,10 @@ class Question:
         if answer is not None and has_gone_on and own.input == last.input:
             # A stored order that this very code has made cannot lose the call.
             is_bound = call.listed is not None and call.log is not None and call.log.is_strict
-            if is_bound or ((last.is_volatile or not is_same_code) and self._has_steps_since(call, answer)):
+            # A retry may run a failed step on what was approved, unless the loop has gone on since.
+            next_round = beside((self._first[0], self._first[1] + 1), QUESTION, 0)
+            is_reworded = not is_same_code and (is_same_attempt or next_round in self._journal.recorded)
+            if is_bound or ((last.is_volatile or is_reworded) and self._has_steps_since(call, answer)):
                 await self._note(replace(own, ordinal=last.ordinal, is_volatile=last.is_volatile))
                 return False
         if is_same_attempt and last.changes >= CHANGES_MAX:
