@@ -14,3 +14,9 @@ async def app(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[F
     url = "memory://" if request.param == "memory" else f"sqlite:///{tmp_path}/work.db?synchronous=NORMAL"
     async with FlowFabric(url) as started:
         yield started
+
+
+@pytest.fixture
+def did():
+    """The effects of a test's steps."""
+    return []

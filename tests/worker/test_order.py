@@ -15,11 +15,6 @@ from tests.simulations import everywhere
 from tests.worker.reruns import HOUR, app_of, begin, entries_of, splices_of, why
 
 
-@pytest.fixture
-def did():
-    return []
-
-
 async def turns(count):
     """Takes some turns of the event loop, so that steps end in a known order without a clock."""
     for _ in range(count * 40):
@@ -295,7 +290,7 @@ async def test_recorded_steps_that_the_completing_run_does_not_reach_are_reporte
 # Names
 
 
-async def test_names_depend_neither_on_private_functions_nor_on_the_version_of_python(ff, sim):
+async def test_names_depend_neither_on_a_librarys_private_functions_nor_on_the_version_of_python(ff, sim):
     import anyio
 
     async def fetch(task):
@@ -316,7 +311,7 @@ async def test_names_depend_neither_on_private_functions_nor_on_the_version_of_p
     *names, by_anyio = [
         entry.name for entry in sorted(await entries_of(sim, run), key=lambda one: "anyio" in one.name)
     ]
-    assert sorted(names) == ["fetch/0 > get", "get", "task/0 > get", "wait_for/0 > get"]
+    assert sorted(names) == ["_private/0 > get", "fetch/0 > get", "get", "wait_for/0 > get"]
     assert by_anyio == "anyio/0 > get"
 
 

@@ -98,6 +98,9 @@ async def test_nothing_begins_beside_code_that_runs_on_for_longer_than_its_lease
 async def test_the_place_is_free_once_the_worker_says_so_or_its_lease_is_over(ff, sim, worker):
     @ff.handler(quota="imports")
     async def load(task: Task) -> None:
+        await task.step("cancel", cancel_and_end, task)
+
+    async def cancel_and_end(task):
         await ff.run(task.execution_id).cancel()
         await (sim.crash() if worker == "dies" else task.step("refused", int))
 

@@ -10,7 +10,7 @@ import pytest
 
 from flowfabric import FixedBackoff, Retry, RunFailed, SignalTimeout, Task
 from tests.simulations import everywhere
-from tests.worker.reruns import HOUR
+from tests.worker.reruns import HOUR, app_of, begin
 
 
 async def by_timeout(work, seconds):
@@ -70,11 +70,6 @@ WAITS = {
     "in a map": lambda task: task.map(task.wait_for_approval, ["approval"]),
 }
 CASES = [*((limit, "signal") for limit in LIMITS), *((by_timeout, wait) for wait in WAITS)]
-
-
-@pytest.fixture
-def did():
-    return []
 
 
 @pytest.mark.parametrize(("limit", "wait"), CASES)
@@ -289,3 +284,148 @@ async def test_a_fork_asks_an_approval_again_with_all_its_time(ff, sim, beside, 
     await sim.advance(0.9 * HOUR)
     await fork.approve(by="ada")
     assert (await run.result(), await fork.result()) == (False, True)
+
+
+# Which timer a record belongs to
+
+
+async def test_a_timeout_that_was_met_does_not_fire_while_a_re_run_awaits_a_thread(ff, sim, did):
+    @ff.handler
+    async def order(task: Task):
+        async with asyncio.timeout(HOUR):
+            await task.sleep(60)
+            await asyncio.to_thread(time.sleep, 0.01)
+            await task.step("ship", did.append, "ship")
+        await task.sleep(2 * HOUR)
+
+    await (await ff.submit(order)).result()
+    assert did == ["ship"]
+
+
+@pytest.mark.parametrize("is_cancelled", [True, False])
+async def test_a_timeout_without_effect_does_not_fire_for_the_next_one(ff, sim, is_cancelled):
+    @ff.handler
+    async def order(task: Task):
+        async with asyncio.timeout(60):
+            await asyncio.to_thread(time.sleep, 0.01)
+        paying = asyncio.ensure_future(task.wait_for_signal("paid"))
+        done, _ = await asyncio.wait([paying], timeout=HOUR)
+        if is_cancelled:
+            paying.cancel()
+        await task.sleep(60)
+        return len(done)
+
+    assert await (await ff.submit(order)).result() == 0
+
+
+async def test_a_callback_comes_between_the_same_two_waits_in_every_run(ff, sim):
+    @ff.handler
+    async def poll(task: Task):
+        over, rounds = asyncio.Event(), 0
+        asyncio.get_running_loop().call_later(1.5 * HOUR, over.set)
+        while not over.is_set() and rounds < 8:
+            await task.sleep(HOUR)
+            rounds += 1
+        return rounds
+
+    assert await (await ff.submit(poll)).result() == 2
+
+
+@pytest.mark.parametrize("added", ["note", "step", "timeout"])
+async def test_a_timeout_stays_fired_whatever_a_deployment_adds_before_it(sim, did, added):
+    def order_with(addition):
+        async def ship():
+            did.append("ship")
+            await asyncio.Event().wait()
+
+        async def order(task: Task):
+            if addition == "note":
+                await task.note(phase="shipping")
+            if addition == "step":
+                await task.step("check", int)
+            async with asyncio.timeout(24 * HOUR if addition == "timeout" else None):
+                with contextlib.suppress(TimeoutError):
+                    await by_timeout(task.step("ship", ship), 0.02)
+            await task.step("refund", did.append, "refund")
+            await task.sleep(HOUR)
+
+        return app_of(order)
+
+    run = await begin(sim, order_with(None))
+    await sim.deploy(order_with(added))
+    await run.result()
+    assert did == ["ship", "refund"]
+
+
+async def test_a_rollback_finds_what_was_registered_after_a_timeout(ff, sim, did):
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        try:
+            await by_timeout(task.wait_for_signal("paid"), HOUR)
+        except TimeoutError:
+            await task.step("freeze", did.append, "freeze")
+            await task.on_rollback("thaw", did.append, "thaw")
+            raise
+
+    await (await ff.submit(order)).wait()
+    assert did == ["freeze", "thaw"]
+
+
+async def by_as_completed(work, seconds):
+    return await next(asyncio.as_completed([work], timeout=seconds))
+
+
+async def by_own_error(work, seconds):
+    done, _ = await asyncio.wait([asyncio.ensure_future(work)], timeout=seconds)
+    if not done:
+        raise LookupError
+    return done.pop().result()
+
+
+@pytest.mark.parametrize("limit", [by_as_completed, by_own_error])
+async def test_a_retry_waits_again_after_a_timeout_that_cancels_nothing(ff, sim, limit):
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        try:
+            await limit(task.sleep(1.5 * HOUR), HOUR)
+        except (TimeoutError, LookupError):
+            await (task.note(late=True) if limit is by_own_error else task.step("complain", int))
+            raise
+
+    await (await ff.submit(order)).result()
+
+
+@pytest.mark.parametrize("limit", [by_timeout, by_wait])
+@pytest.mark.parametrize("is_map", [False, True])
+async def test_children_are_cancelled_with_the_call_that_waits_for_them(ff, sim, did, limit, is_map):
+    @ff.handler
+    async def ship(task: Task, item: str):
+        await task.sleep(2 * HOUR)
+        await task.step("ship", did.append, item)
+
+    @ff.handler
+    async def order(task: Task):
+        with contextlib.suppress(TimeoutError):
+            await limit(task.map(ship, ["lamp"]) if is_map else task.call(ship, "lamp"), HOUR)
+        await task.sleep(3 * HOUR)
+
+    await (await ff.submit(order)).result()
+    assert did == []
+
+
+async def test_a_retry_after_such_a_timeout_continues_the_child(ff, sim, did):
+    @ff.handler
+    async def ship(task: Task):
+        await task.step("pack", did.append, "pack")
+        await task.sleep(1.5 * HOUR)
+        return "shipped"
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        try:
+            return await by_timeout(task.call(ship), HOUR)
+        except TimeoutError:
+            await task.step("complain", int)
+            raise
+
+    assert (await (await ff.submit(order)).result(), did) == ("shipped", ["pack"])

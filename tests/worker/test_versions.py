@@ -12,11 +12,6 @@ from tests.worker import reruns
 from tests.worker.reruns import begin, why
 
 
-@pytest.fixture
-def did():
-    return []
-
-
 def app_of(function, version=2, **options):
     return reruns.app_of(function, version=version, **options)
 

@@ -113,11 +113,17 @@ def waits_for_framework(task: asyncio.Task[Any], framework: Framework, *, is_fra
     return is_frameworks
 
 
-def awaited_lock(task: asyncio.Task[Any]) -> object:
-    """The lock, semaphore, event or queue that a task in the state ``LOCK`` waits at."""
+def waiting_task(task: asyncio.Task[Any]) -> asyncio.Task[Any]:
+    """A task in the state ``LOCK``, or the one that runs the awaitable of its ``wait_for`` on Python 3.11."""
     *_, (_, frame) = _stack(task)
     inner = frame.f_locals.get("fut") if frame.f_code.co_name == "wait_for" else None
-    return awaited_lock(inner) if isinstance(inner, asyncio.Task) else frame.f_locals.get("self")
+    return waiting_task(inner) if isinstance(inner, asyncio.Task) else task
+
+
+def awaited_lock(task: asyncio.Task[Any]) -> object:
+    """The lock, semaphore, event or queue that a task in the state ``LOCK`` waits at."""
+    *_, (_, frame) = _stack(waiting_task(task))
+    return frame.f_locals.get("self")
 
 
 def held_locks(tasks: Iterable[asyncio.Task[Any]]) -> set[int]:

@@ -31,6 +31,11 @@ AFTER_SIGNALS: Final = 2.0**62
 
 SLEEP: Final = "sleep"
 TIMEOUT: Final = "timeout"
+ANYIO: Final = "anyio"
+OWN_KINDS: Final = (SLEEP, TIMEOUT, ANYIO)
+"""Timers of other kinds belong to libraries that may read the clock, so later runs may set other ones."""
+READINGS: Final = ("now", "inputs")
+"""The unjournalled calls whose values are stored in the order."""
 
 current_call: Final[ContextVar[object | None]] = ContextVar("flowfabric_call", default=None)
 """The ``Call`` that this code carries out, or ``ENGINE``. None in handler code."""
@@ -135,6 +140,7 @@ class Timer:
         owners: the objects behind its callback, by which the ``TimeoutError`` that it causes is recognised.
         handle: the event loop's timer.
         due_at: its deadline by the store's clock, once that is in the journal.
+        is_dormant: whether ``due_at`` is that of an earlier run, and does not apply yet.
         not_before: the earliest instant of that clock at which it can be due.
         set_at: the tick at which it was set.
         fired_at: the tick and the position in the order at which it was delivered.
@@ -142,7 +148,7 @@ class Timer:
 
     handle: Any = None
     due_at: int | None = None
-    is_ready = False
+    is_ready = is_dormant = False
     activity = not_before = 0
     key = ""
     fired_at = (0, 0)
@@ -169,6 +175,18 @@ class Timer:
         """When it was due."""
         return NOW if self.due_at is None else (self.due_at, math.inf)
 
+    def event(self) -> Event:
+        """How the order lists it. Its duration identifies it if a deployment has changed its key."""
+        return Event(self.key, int(Flag.OPTIONAL), None if self.kind == SLEEP else self._delay_ms)
+
+    def has_duration_of(self, event: Event) -> bool:
+        """Whether it was set for about as long as the timer of an event."""
+        return event.value is None or math.isclose(self._delay_ms, event.value, rel_tol=0.01, abs_tol=5)
+
+    @property
+    def _delay_ms(self) -> int:
+        return round(min(max(self.delay_s, 0), 1e12) * 1_000)
+
     def cancel(self) -> None:
         """See ``asyncio.TimerHandle``."""
         self._is_cancelled = True
@@ -186,37 +204,54 @@ class Timer:
 
 
 class Line:
-    """The calls and timers with one path. One without a place is named after the last call that has one.
+    """The calls and timers with one path. One without a place is named after the last step or wait.
 
     Attributes:
-        repeats: how many sleeps and unjournalled calls were delivered since that call.
+        anchor: the key of that step or wait.
+        repeats: how many sleeps and unjournalled calls were delivered since the last journalled call.
         timeouts: the same for other timers.
+        readings: the same for ``READINGS``.
         tasks: how many asyncio tasks have had this path.
     """
 
-    __slots__ = ("_anchor", "_uses", "repeats", "tasks", "timeouts")
+    __slots__ = ("_uses", "anchor", "readings", "repeats", "tasks", "timeouts")
 
     def __init__(self, anchor: str) -> None:
         self.tasks = 0
         self.restart(anchor)
 
-    def restart(self, anchor: str) -> None:
-        """A journalled call was made."""
-        self._anchor = anchor
-        self._uses: dict[str, int] = {}
-        self.repeats = self.timeouts = 0
+    def restart(self, anchor: str | None) -> None:
+        """A journalled call was made. One that a deployment may add, such as a note, is no anchor."""
+        self.repeats = self.timeouts = self.readings = 0
+        if anchor is not None:
+            self.anchor = anchor
+            self._uses: dict[str, int] = {}
+
+    def count_call(self, kind: str) -> bool:
+        """Count an unjournalled call. False if there have been too many to order it."""
+        if kind in READINGS:
+            self.readings += 1
+            return self.readings <= REPEATS_MAX
+        self.repeats += 1
+        return self.repeats <= REPEATS_MAX
 
     def next_key(self, kind: str) -> str:
         """The key of the next timer or unjournalled call of a kind."""
         number = self._uses.get(kind, 0)
         self._uses[kind] = number + 1
-        return f"{self._anchor} {kind} {number}"
+        return f"{self.anchor} {kind} {number}"
 
     def return_key(self, kind: str, key: str) -> None:
         """Let the next timer have the key of one that had no effect, such as a library's connect timeout."""
         number = self._uses.get(kind, 0) - 1
-        if key == f"{self._anchor} {kind} {number}":
+        if key == f"{self.anchor} {kind} {number}":
             self._uses[kind] = number
+
+
+def anchor_and_kind(key: str) -> tuple[str, str] | None:
+    """The parts of a key that ``Line.next_key`` has made; None for that of a journalled call."""
+    parts = key.rsplit(" ", 2)
+    return (parts[0], parts[1]) if len(parts) == 3 and parts[2].isdigit() else None  # noqa: PLR2004
 
 
 def shortened(name: str) -> str:

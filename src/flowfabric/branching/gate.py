@@ -16,10 +16,9 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import time
 from collections import deque
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from flowfabric.branching.awaits import Join, State, ThreadWatch, thread_states
 from flowfabric.branching.calls import (
@@ -33,46 +32,22 @@ from flowfabric.branching.calls import (
     next_tick,
     shortened,
 )
+from flowfabric.branching.expected import ExpectedEvents
 from flowfabric.branching.order import Order
 from flowfabric.core.order import Event, Flag
 from flowfabric.interrupts import Interrupt
 
 if TYPE_CHECKING:
     from flowfabric.branching.handler_run import HandlerRun
+    from flowfabric.branching.order import Store
 
 TURNS_MAX: Final = 1_000
 """Code that does nothing but yield to the event loop counts as at rest after so many turns."""
 SPINNING_TURNS_MAX: Final = 8
 """The same for further events, until the code really comes to rest."""
-OUTSIDE_S: Final = 30.0
-"""How long I/O and sleeps outside steps may keep the code from making the call that is next in the order."""
-LOCK_S: Final = 2.0
-"""The same for a lock, which another handler may hold, where a missing call would be passed over."""
 LOOK_S: Final = 0.005
 
 _CANCELLED_TASK: Final = Flag.CANCELLED | Flag.INTERRUPTED
-
-
-class Store(Protocol):
-    """What a gate needs of the journal."""
-
-    @property
-    def is_strict(self) -> bool:
-        """Whether the stored order was made by this very code and attempt, so that no call may be missing."""
-
-    @property
-    def is_ending(self) -> bool:
-        """Whether the handler is being stopped, so that the order no longer matters."""
-
-    @property
-    def now_ms(self) -> int:
-        """The latest reading of the store's clock."""
-
-    def deadline(self, key: str) -> int | None:
-        """The recorded deadline of a timer; None if it has none."""
-
-    def hold_back(self, reason: str) -> NoReturn:
-        """Give the execution back until a worker has other code."""
 
 
 class Parked(NamedTuple):
@@ -97,6 +72,7 @@ class Gate:
         threads: its threads that are not in a call.
         timers: the pending timers, by key.
         fired: the timers that were delivered, other than sleeps.
+        called_at: the tick of the latest step or wait.
         fires_timeouts: False in a rollback, which goes no further than the handler had got.
         has_missed_timer: whether a timeout was set that the hook for timers did not see.
     """
@@ -104,7 +80,7 @@ class Gate:
     # Most steps make no calls, so a gate has to be cheap until it is opened.
     store: Store | None = None
     order: Order
-    moves = 0
+    moves = called_at = 0
     fires_timeouts = True
     has_missed_timer = False
     _is_closed = _is_scheduled = False
@@ -140,8 +116,8 @@ class Gate:
         self._alone: Call | None = None
         self._last_alone: Call | None = None
         self._starting: deque[Join] = deque()
-        self._not_awaited: set[object] = set()
-        self._missing: tuple[Event, float] | None = None
+        self._dormant: list[Timer] = []
+        self._expected = ExpectedEvents(self, store, self._calls)
         self._turns_max = TURNS_MAX
         self._poll: asyncio.TimerHandle | None = None
         self._context = Context()
@@ -208,12 +184,12 @@ class Gate:
         self._branches += 1
         self._activity += 1
         if self.line(parent_path).repeats >= REPEATS_MAX:  # a ticker that starts a task for each tick
-            self.line(path).repeats = REPEATS_MAX
+            self.line(path).repeats = self.line(path).readings = REPEATS_MAX
 
     def remove_branch(self, path: str, parent_path: str) -> None:
         """It has ended."""
         self._branches -= 1
-        if path != parent_path and self.line(path).repeats:
+        if path != parent_path and (self.line(path).repeats or self.line(path).readings):
             self.line(parent_path).repeats += 1
 
     async def take_turn(self) -> None:
@@ -227,18 +203,24 @@ class Gate:
 
     def enter(self, call: Call) -> None:
         """A call is made."""
+        ahead = self.order.ahead
         call.listed = self.order.listed.get(call.key)
-        call.is_alone = call.listed is None and not self._branches
+        call.is_alone = call.listed is None and not (
+            self._branches or (ahead and ahead[0].key in self.timers)
+        )
         call.activity = self._activity
         self._calls[call.key] = call
         if call.is_journalled:
-            self.line(call.branch.path).restart(call.key)
+            line = self.line(call.branch.path)
+            if not call.is_optional:
+                self.called_at = next_tick()
+                if ahead:
+                    self._expected.passed_anchors.add(line.anchor)
+            line.restart(None if call.is_optional else call.key)
             self._looking.add(call)
-        else:
-            self.line(call.branch.path).repeats += 1
-            if self._is_catching_up:  # the code behind it may be on its way to a wait that ended earlier
-                call.moment = FIRST
-                self._looking.add(call)
+        elif self._is_catching_up:  # the code behind it may be on its way to a wait that ended earlier
+            call.moment = FIRST
+            self._looking.add(call)
 
     async def begin(self, call: Call, *, is_wait: bool) -> None:
         """Return once a call may begin something new: after all events that earlier runs have seen.
@@ -248,9 +230,9 @@ class Gate:
         """
         if not self.is_ordering:
             return
-        if self._is_catching_up and self._is_alone(call) and not self._ready:
+        if self._is_catching_up and self._is_alone(call) and not (self._ready or self._dormant):
             self._is_catching_up = False
-        if self.order.ahead or self._is_catching_up:
+        if self.order.ahead or self._is_catching_up or self._dormant:
             self._parked.append(parked := Parked(call, is_wait, Join()))
             self.stop_looking(call)
             try:
@@ -342,14 +324,30 @@ class Gate:
         if timer.key in self.order.listed:
             self.wake()
         elif timer.kind != SLEEP and (due_at := self.store.deadline(timer.key)) is not None:
-            timer.due_at, left_s = due_at, (due_at - self.store.now_ms) / 1_000
-            timer.handle.cancel()
-            timer.handle = self.run.loop.call_later(left_s, self.ring, timer, context=self._context)
-            if left_s <= 0:
-                self.ring(timer)
+            timer.due_at, timer.is_dormant = due_at, True
+            self._dormant.append(timer)
+            self.wake()
+
+    def apply_deadlines(self) -> None:
+        """Apply the recorded deadlines of the timers whose tasks wait, as they did when those were stored.
+
+        A timeout whose block an earlier run has finished never gets here, and so does not fire late.
+        """
+        assert self.store is not None
+        for timer in self._dormant[:]:
+            task = timer.task
+            if task is None or self.run.state_of(task) in (State.IDLE, State.LOCK):
+                assert timer.due_at is not None
+                self._end_dormancy(timer)
+                left_s = (timer.due_at - self.store.now_ms) / 1_000
+                timer.handle.cancel()
+                timer.handle = self.run.loop.call_later(left_s, self.ring, timer, context=self._context)
+                if left_s <= 0:
+                    self.ring(timer)
 
     def _forget(self, timer: Timer) -> None:
         timer.forget = None
+        self._end_dormancy(timer)
         if self.timers.get(timer.key) is timer:
             del self.timers[timer.key]
             if timer.is_ready:
@@ -357,8 +355,14 @@ class Gate:
             if timer.activity == self._activity:
                 self.line(timer.branch.path).return_key(timer.kind, timer.key)
 
+    def _end_dormancy(self, timer: Timer) -> None:
+        if timer.is_dormant:
+            timer.is_dormant = False
+            self._dormant.remove(timer)
+
     def _fire(self, timer: Timer) -> None:
         timer.forget = None
+        self._end_dormancy(timer)
         timer.handle.cancel()
         self.timers.pop(timer.key, None)
         if timer.kind == SLEEP:
@@ -427,6 +431,8 @@ class Gate:
 
     def _extend_order(self) -> bool:
         """No stored event is left: deliver the earliest that is ready."""
+        if self._dormant:
+            self.apply_deadlines()
         earliest = self._earliest()
         if not self._is_catching_up:
             # Another wait may have ended earlier.
@@ -443,13 +449,19 @@ class Gate:
         """Deliver the next stored event."""
         ahead = self.order.ahead
         event = ahead[0]
-        if (timer := self.timers.get(event.key)) is not None:
-            # The call that it cancels has to be made first.
-            cancels = timer.kind != SLEEP and len(ahead) > 1 and ahead[1].flags & Flag.INTERRUPTED
-            is_early = cancels and ahead[1].key not in self._calls
-            if is_early and (self._looking or self._may_still_come(ahead[1])):
+        # The call that a timeout cancels has to be made first.
+        cancelled = ahead[1] if len(ahead) > 1 and ahead[1].flags & Flag.INTERRUPTED else None
+        if (timer := self._expected.timer_of(event, cancelled)) is not None:
+            if timer.kind != SLEEP and cancelled is not None and cancelled.key not in self._calls:
+                if self._looking or self._may_still_come(cancelled):
+                    return False
+            elif self._expected.may_pass_key_on(timer, event) and self._may_still_come(event):
                 return False
-            self.order.follow()
+            if timer.key == event.key:
+                self.order.follow()
+            else:
+                self.order.skip()
+                self.order.add(timer.event())
             return self._deliver(timer)
         call = self._calls.get(event.key)
         is_cancelled = call is not None and (call.is_cancel_requested or call.branch.is_stopped)
@@ -480,6 +492,13 @@ class Gate:
         is_on_the_way = event.flags & Flag.SEQUENTIAL and isinstance(earliest, Call)
         if is_on_the_way or (isinstance(earliest, Timer) and earliest.kind == SLEEP):
             return self._deliver_unlisted(earliest)
+        if limiter := self._expected.harmless_timer_among(self._ready.values()):
+            return self._deliver_unlisted(limiter)
+        if self._expected.is_left_out(event):
+            self._skip()
+            return True
+        if call is None and not event.flags & Flag.HINT and self._expected.advance_permit(event):
+            return True
         if self._may_still_come(event):
             return False
         if not (event.flags & Flag.HINT or self._is_nested):
@@ -507,33 +526,14 @@ class Gate:
         if self.store.is_strict and not event.flags & (Flag.OPTIONAL | Flag.HINT):
             self.store.hold_back(
                 f"the handler does not behave as it did before: {problem}. Read clocks, random numbers and "
-                "other systems in steps, and deploy that code or replay the execution"
+                "other systems, and take locks that other work shares, in steps. "
+                "Then deploy that code or replay the execution"
             )
 
     def _may_still_come(self, event: Event) -> bool:
-        """Whether code awaits something outside steps, and is given more time to reach an event."""
-        assert self.store is not None
-        limits = {State.WORK: OUTSIDE_S}
-        if not event.flags & Flag.HINT:
-            is_needed = self.store.is_strict and not event.flags & Flag.OPTIONAL
-            limits |= {State.SLEEP: OUTSIDE_S, State.LOCK: OUTSIDE_S if is_needed else LOCK_S}
-        if self._missing is None or self._missing[0] is not event:
-            self._missing = event, time.monotonic()
-        waited_s = time.monotonic() - self._missing[1]
-        in_calls = {call.task for call in self._calls.values()}
-        if self.run.caller is not self.run.task:  # it only waits for the thread of a plain handler
-            in_calls.add(self.run.task)
-        states: dict[object, State | None] = {
-            task: self.run.state_of(task) for task in self.tasks - in_calls - self._not_awaited
-        }
-        for ident in self.threads.keys() - self._not_awaited:
-            [states[ident]] = thread_states([self.threads[ident]])
-        outside = {one: limits.get(state or State.WORK, 0) for one, state in states.items()}
-        if any(waited_s < limit_s for limit_s in outside.values()):
+        if may_come := self._expected.may_still_come(event):
             self._look_again()
-            return True
-        self._not_awaited.update(one for one, limit_s in outside.items() if limit_s)
-        return False
+        return may_come
 
     def _skip(self) -> None:
         key = self.order.skip().key
@@ -591,7 +591,7 @@ class Gate:
             flags = Flag.SEQUENTIAL | (Flag.OPTIONAL if last.is_optional else 0)
             self.order.add(Event(last.key, int(flags)))
         if isinstance(one, Timer):
-            self.order.add(Event(one.key, int(Flag.OPTIONAL)))
+            self.order.add(one.event())
             return self._deliver(one)
         if one.is_wait and one.branch.is_stopped:  # the signal of a branch that has lost is for the next wait
             one.error = asyncio.CancelledError()

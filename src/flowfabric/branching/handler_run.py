@@ -23,7 +23,7 @@ from flowfabric.branching.awaits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator
+    from collections.abc import Callable, Coroutine, Iterable, Iterator
 
 
 STILL_TURNS: Final = 2
@@ -62,6 +62,7 @@ class Participant(Protocol):
     """What a run has to know of a ``Branch``."""
 
     caller: object
+    path: str
     is_in_step: bool
     is_member: bool
 
@@ -289,8 +290,10 @@ class HandlerRun:
         return self.has_lent
 
     def lend_beside_background(self) -> None:
-        """Lend the slot if only branches outside of steps keep the handler here: they may run for ever."""
-        if not self.needs_slot():
+        """Lend the slot unless a step is at work. Other code may be waiting for those that need the slot."""
+        threads = [one.caller for one in self.threads if one.is_in_step]
+        is_thread_at_work = not all(self.waiting[one] or self.awaiting_others[one] for one in threads)
+        if not (is_thread_at_work or self._any_needs_slot(filter(self._is_in_step, self._tasks()))):
             self._slot.lend()
             self.has_lent = True
 
@@ -333,8 +336,22 @@ class HandlerRun:
         What other branches do outside of steps is not asked for: they may run for ever.
         """
         own = [self.task] if self.caller is self.task else []
-        tasks = [task for task in own + self._in_steps() if not self.awaiting_others[task]]
-        return self._threads_at_work(lending=True) or any(map(self._is_busy, tasks))
+        return self._threads_at_work(lending=True) or self._any_needs_slot(own + self._in_steps())
+
+    def _any_needs_slot(self, tasks: Iterable[asyncio.Task[Any]]) -> bool:
+        """A task of a step needs none at a lock that a sibling may hold while it waits for an execution."""
+        gates = {one.gate for task, one in self._branches.items() if self.awaiting_others[task]}
+        return any(
+            self._is_busy(task)
+            for task in tasks
+            if not self.awaiting_others[task]
+            if not (self._is_inner_task(task, gates) and self.state_of(task) is State.LOCK)
+        )
+
+    def _is_inner_task(self, task: asyncio.Task[Any], gates: set[object]) -> bool:
+        """Whether a step with one of these gates has started a task, which is in no further step."""
+        branch = self._branches.get(task)
+        return branch is not None and branch.is_in_step and branch.gate in gates and not self._steps[task]
 
     def steps_at_work(self, *, members: bool = True, within: object = None) -> bool:
         """Whether a step is under way that does not wait for ``task`` itself.
@@ -386,6 +403,10 @@ class HandlerRun:
         if self.waiting[task]:
             return State.IDLE
         return state_of(task, self._is_own, self._waits_for_framework)
+
+    def path_of(self, task: asyncio.Task[Any]) -> str:
+        """The path of the branch that a task runs."""
+        return self._branches[task].path if task in self._branches else ""
 
     def _waits_for_framework(self, task: asyncio.Task[Any]) -> bool:
         if self.framework is None:

@@ -3,7 +3,7 @@
 | hook | in handler code |
 | --- | --- |
 | ``tasks`` | the task factory makes each new task a branch, with a hash that is the same in every run |
-| ``callbacks`` | ``loop.call_soon`` counts callbacks, so a gate knows when its code is at rest |
+| ``callbacks`` | ``loop.call_soon`` and its twin count callbacks, so a gate knows when its code is at rest |
 | ``timers`` | ``loop.call_at`` hands timers to the gate |
 | ``timeouts`` | ``Timeout.reschedule`` sets a timer for a deadline that has passed, too |
 | ``as_completed`` | it starts its coroutines in the given order, not in that of their addresses |
@@ -34,7 +34,7 @@ from flowfabric.branching.branches import (
     BranchingRun,
     active_branch,
 )
-from flowfabric.branching.calls import ENGINE, SLEEP, TIMEOUT, Timer, current_call
+from flowfabric.branching.calls import ANYIO, ENGINE, SLEEP, TIMEOUT, Timer, current_call
 from flowfabric.branching.gate import Gate
 from flowfabric.branching.handler_run import NoSlot
 
@@ -91,6 +91,7 @@ class LoopHooks:
         # Each of these loops implements one of the two methods by the other.
         timers = "call_at" if isinstance(loop, asyncio.BaseEventLoop) else "call_later"
         self._replace("call_soon", _counting)
+        self._replace("call_soon_threadsafe", partial(_counting_in_loop, loop))
         self._replace(timers, partial(_gating, loop, is_absolute=timers == "call_at"))
         self._replace("run_in_executor", _noting_threads)
         self.keep_factory()
@@ -217,10 +218,10 @@ def _is_created_by(framework: Framework, creator: FrameType | None) -> bool:
 
 
 def _label(function: str, module: str, own_package: str) -> str:
-    """The name of a branch. Private names change between releases, so their package stands for them."""
+    """The name of a branch. A library's private names change between releases, so its name is used."""
     package, *inner = module.split(".")
     if package in (own_package, "__main__", ""):
-        return "task" if function.startswith("_") or not module else function
+        return function if module else "task"
     return package if any(name.startswith("_") for name in (function, *inner)) else function
 
 
@@ -245,6 +246,18 @@ def _counting(call_soon: Callable[..., Any]) -> Callable[..., Any]:
     return counting
 
 
+def _counting_in_loop(loop: asyncio.AbstractEventLoop, call_soon: Callable[..., Any]) -> Callable[..., Any]:
+    """The event loop uses ``call_soon_threadsafe`` itself, to close an abandoned async generator."""
+    counting = _counting(call_soon)
+
+    def in_loop(callback: Any, *args: Any, context: Context | None = None) -> Any:
+        return (counting if asyncio._get_running_loop() is loop else call_soon)(
+            callback, *args, context=context
+        )
+
+    return in_loop
+
+
 # Timers
 
 
@@ -259,6 +272,8 @@ def _gating(
         delay_s = when - loop.time() if is_absolute else when
         kind = _kind_of(callback, branch.run.package)
         owners = (getattr(callback, "__self__", None), *args[:1])
+        if getattr(callback, "__qualname__", "").startswith("as_completed."):  # before Python 3.13
+            owners += tuple(cell.cell_contents for cell in callback.__closure__)
         fire = partial(_fire, loop, kind, context or copy_context(), callback, *args)
         timer = Timer(kind, branch, delay_s, fire, owners)
         if not gate.add_timer(timer):
@@ -281,7 +296,7 @@ def _kind_of(callback: Any, own_package: str) -> str:
 def _fire(loop: asyncio.AbstractEventLoop, kind: str, context: Context, callback: Any, *args: Any) -> None:
     # AnyIO compares a scope's deadline with the clock, and a re-run does not wait for the deadline.
     scope: Any = getattr(callback, "__self__", None)
-    if kind == "anyio" and hasattr(scope, "_deadline"):
+    if kind == ANYIO and hasattr(scope, "_deadline"):
         scope._deadline = min(scope._deadline, loop.time())
     try:
         context.run(callback, *args)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn, Protocol
 
 from flowfabric.core.order import Event, Flag
 
@@ -12,6 +12,28 @@ if TYPE_CHECKING:
 
 Change = tuple[int, int, list[Event]]
 """A position in the stored order, how many events to remove there, and the events to put in their place."""
+
+
+class Store(Protocol):
+    """What a gate needs of the journal."""
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether the stored order was made by this very code and attempt, so that no call may be missing."""
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the handler is being stopped, so that the order no longer matters."""
+
+    @property
+    def now_ms(self) -> int:
+        """The latest reading of the store's clock."""
+
+    def deadline(self, key: str) -> int | None:
+        """The recorded deadline of a timer; None if it has none."""
+
+    def hold_back(self, reason: str) -> NoReturn:
+        """Give the execution back until a worker has other code."""
 
 
 class Order:

@@ -71,7 +71,7 @@ class ChildRun(Run[T]):
         if group.is_detached and (place in journal.recorded or not group.has_recorded_result):
             result = group.result_of(await self._recorded_end(place, timeout_ms, must_succeed=True))
             return result
-        async with journal.call(place) as call:
+        async with journal.call(place, is_optional=group.is_detached) as call:
             await call.raise_stored_failure()
             deadline = Deadline(self._task, call, place, timeout_ms, f"the child {self.execution_id}")
             result = await group.only_result(call, deadline)
@@ -87,7 +87,7 @@ class ChildRun(Run[T]):
         has_stored_failure = beside(place, FAILED, journal.count(place, BEGUN_ANEW)) in journal.recorded
         if group.is_detached and not has_stored_failure:
             return await self._recorded_end(place, None, must_succeed=False)
-        async with journal.call(place) as call:
+        async with journal.call(place, is_optional=group.is_detached) as call:
             return (await group.ends(call, await group.handed_before(call)))[0]
 
     async def cancel(self, reason: str = "cancelled by its parent", *, rollback: bool = True) -> None:

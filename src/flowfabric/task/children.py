@@ -7,6 +7,7 @@ handler reads them again; only a small result of an only child is copied into th
 from __future__ import annotations
 
 import asyncio
+import functools
 import itertools
 from typing import TYPE_CHECKING, Any, Final
 
@@ -88,12 +89,14 @@ async def cancel_children_of(task: Claimed, lost: Collection[str]) -> bool:
         await asyncio.wait(children.sending)
     entries = children.take_groups_of(lost)
     for entry in entries:
-        if entry.parent_id == task.execution_id:
-            reason = "the branch of its parent that waited for it was cancelled"
-            await task._leased.execute(
-                CancelChildrenArgs(**task._journal.work, group=entry.group, reason=reason)
-            )
+        await _cancel_group(task, entry)
     return bool(entries)
+
+
+async def _cancel_group(task: Claimed, entry: ChildGroupEntry) -> None:
+    if entry.parent_id == task.execution_id:  # not a child that a fork has taken over from its original
+        reason = "the branch of its parent that waited for it was cancelled"
+        await task._leased.execute(CancelChildrenArgs(**task._journal.work, group=entry.group, reason=reason))
 
 
 class FailedChildren(Exception):
@@ -178,6 +181,7 @@ class Group:
     async def call(self) -> Any:
         """Submit the only child and return its result."""
         async with self._task._journal.call(self._place) as call:
+            call.on_cancel = functools.partial(self._give_up, call)
             self._look_up()
             await call.raise_stored_failure()
             await self._submit()
@@ -195,6 +199,7 @@ class Group:
     async def map(self, concurrency: int | None, *, return_exceptions: bool) -> list[Any]:
         """Submit all children and return their results."""
         async with self._task._journal.call(self._place) as call:
+            call.on_cancel = functools.partial(self._give_up, call)
             recorded = self._look_up()
             handed = await self.handed_before(call)
             if not self._inputs and recorded is None:
@@ -267,6 +272,19 @@ class Group:
         if any(view.public_state is not PublicState.COMPLETED for view in views):
             call.fails_with(FailedChildren.among(views))
         return views
+
+    def _give_up(self, call: JournalCall) -> None:
+        """Have the children cancelled once the handler goes on. A group does that for its own members."""
+
+        async def cancel() -> None:
+            if self._task._children.sending:
+                await asyncio.wait(self._task._children.sending)
+            if hasattr(self, "entry"):
+                await _cancel_group(self._task, self.entry)
+
+        assert call.log is not None
+        if not call.branch.is_stopped:
+            call.log.cleanups.append(cancel)
 
     def _look_up(self) -> JournalEntry | None:
         """The entry at the group's place. Results that would reach other inputs hold the parent back."""

@@ -87,14 +87,19 @@ def retried_failures(failures: Sequence[Failure], reasons: Iterable[BaseExceptio
 
 
 def retried_timers(
-    timers: Iterable[Timer], failures: Sequence[Failure], reasons: Iterable[BaseException]
+    timers: Iterable[Timer], failures: Sequence[Failure], reasons: Iterable[BaseException], called_at: int
 ) -> list[Timer]:
-    """The fired timers that start again: those behind a ``TimeoutError``, and those around a retried call."""
+    """The fired timers that start again: those behind a ``TimeoutError``, and those around a retried call.
+
+    So do those that fired after ``called_at``, the tick of the last step or wait: ``asyncio.wait`` raises
+    nothing, and leaves that to its caller.
+    """
     raisers = {id(value) for one in reasons if isinstance(one, TimeoutError) for value in _raised_among(one)}
     return [
         timer
         for timer in timers
-        if any(owner is not None and id(owner) in raisers for owner in timer.owners)
+        if timer.fired_at[0] > called_at
+        or any(owner is not None and id(owner) in raisers for owner in timer.owners)
         or any(
             timer.set_at < one.tick < timer.fired_at[0] and timer.branch in [*one.branch.lineage()]
             for one in failures

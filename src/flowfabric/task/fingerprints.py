@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import hashlib
 from contextlib import suppress
+from itertools import islice
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 
 _SCALARS: Final = frozenset({str, int, bool, float, bytes, type(None)})
 _ORDER_BITS: Final = 24
+_ITEMS_MAX: Final = 100
 
 
 def _plain(value: Any) -> Any:
@@ -41,7 +43,16 @@ def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bo
                 values.append(cell.cell_contents)
         closed_over = [value for value in values if type(value) in _SCALARS]
         return digest_of(name, closed_over), bool(closed_over)
-    return digest_of(name, arguments), not _SCALARS.issuperset(map(type, arguments))
+    return digest_of(name, [*map(_head, arguments)]), not _SCALARS.issuperset(map(type, arguments))
+
+
+def _head(value: Any) -> Any:
+    """The first items of a long list or dict, which a loop may pass to every one of its steps."""
+    if type(value) in (list, tuple) and len(value) > _ITEMS_MAX:
+        return value[:_ITEMS_MAX]
+    if type(value) is dict and len(value) > _ITEMS_MAX:
+        return dict(islice(value.items(), _ITEMS_MAX))
+    return value
 
 
 def fingerprint_of_inputs(name: str, inputs: Sequence[Any]) -> int:

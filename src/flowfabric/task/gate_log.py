@@ -224,7 +224,13 @@ class GateLog:
         if self._saving is not None:
             await asyncio.shield(self._saving)
         failures = retried_failures(self._failures, reasons)
-        timers = retried_timers(self.gate.fired, failures, reasons)
+        timers = retried_timers(self.gate.fired, failures, reasons, self.gate.called_at)
+        if (
+            timers
+            and self._entries.leased.lease.has_compensations
+            and not (was_frozen or self._order.is_saved)
+        ):
+            await self._store_change(self._order.take_change(), self._writer)  # a rollback has to meet them
         positions = [*(one.position for one in failures), *(one.fired_at[1] for one in timers)]
         keys = {one.key for one in failures} | {one.key for one in timers}
         stored_timers = [one for one in timers if one.fired_at[1] < self._order.saved]

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Self
 from flowfabric import errors
 from flowfabric.branching.awaits import Join
 from flowfabric.branching.branches import NOBODY, Branch, Member, Try, active_branch, journal_name
-from flowfabric.branching.calls import REPEATS_MAX, Call, current_call, engine_code, next_tick, shortened
+from flowfabric.branching.calls import Call, current_call, engine_code, next_tick, shortened
 from flowfabric.branching.gate import Gate
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.core.order import Flag
@@ -316,7 +316,7 @@ class JournalCall(Call):
         is_known = branch.is_calling
         if self.is_journalled:
             branch.go_on()
-        elif gate.store is None or not is_known or gate.line(branch.path).repeats >= REPEATS_MAX:
+        elif gate.store is None or not is_known or not gate.line(branch.path).count_call(self.key):
             return self
         else:
             self.key = gate.line(branch.path).next_key(self.key)

@@ -14,7 +14,7 @@ import asyncio
 import hashlib
 import re
 import uuid
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -94,6 +94,8 @@ class JournalledCalls:
         own_name = _name_of(name)
         fingerprint = digest_of(own_name, arguments)
         place = journal.next_place(own_name, alike=f"{fingerprint:x}")
+        if self._is_left_behind():  # its ids keep a later run of the handler from acting a second time
+            return await perform(RepeatableSender(task, place, sender))
         async with journal.call(place, is_optional=True) as call:
             entry = journal.get(place, JournalKind.STEP)
             journal.guard.compare(place, 0 if entry is None else entry.fingerprint, fingerprint)
@@ -127,11 +129,21 @@ class JournalledCalls:
             place = self._journal.next_place(_name_of(name), alike=f"{timeout_ms} ms")
             return self.wait_at(place, sender, awaited, timeout_ms, may_leave=may_leave)
 
+        if self._is_left_behind():
+            with engine_code():
+                async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1_000):
+                    await awaited.wait_here()
+                return cast("Ended", await awaited.look(sender)).unwrap()
         if running_loop() is self.loop:
             return await wait(may_leave=True)
         # The journal knows nothing of that loop's timers and tasks, so they would end with the handler.
         may_leave = not has_other_work(asyncio.get_running_loop())
         return await self._from_other_loop(lambda: wait(may_leave=may_leave))
+
+    def _is_left_behind(self) -> bool:
+        """Whether an asyncio task calls that has outlived the handler's run, and may serve the process."""
+        run, branch = self._task._run, self._journal.branch()
+        return run.is_over and not branch.is_member and run.is_branch(branch.caller)
 
     async def wait_at(
         self,

@@ -207,6 +207,8 @@ class Waits:
         if not waits or waits != self._pending():
             return 0.0
         instants = [wait.wake_at for wait in waits if wait.wake_at is not None]
+        for gate in self._journal.logs:
+            gate.apply_deadlines()
         if (patience_s := self._patience_s()) > 0:
             return await self._stay(waits, patience_s)
 
@@ -328,7 +330,7 @@ class Waits:
             (gate_log, timer)
             for gate_log in self._journal.logs.values()
             for timer in gate_log.gate.timers.values()
-            if timer.kind != SLEEP and gate_log.gate.is_ordering
+            if timer.kind != SLEEP and not timer.is_dormant and gate_log.gate.is_ordering
         ]
 
     async def _record_timers(self) -> list[int]:
