@@ -499,10 +499,12 @@ class Gate:
             return True
         if call is None and not event.flags & Flag.HINT and self._expected.advance_permit(event):
             return True
-        if self._may_still_come(event):
-            return False
+        return not self._may_still_come(event) and self._give_up(event, call)
+
+    def _give_up(self, event: Event, call: Call | None) -> bool:
+        """Pass over an event that will not come, or hold the execution back if the code is unchanged."""
         if not (event.flags & Flag.HINT or self._is_nested):
-            if self._deliver_unlisted(earliest):
+            if self._deliver_unlisted(self._earliest()):
                 return True
             what = (
                 "was cancelled before, and is not now"
