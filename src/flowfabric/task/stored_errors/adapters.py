@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from flowfabric.task.stored_errors.imports import package_of
 from flowfabric.task.stored_errors.instances import allocate, attributes_of, set_attributes
+from flowfabric.task.stored_errors.lazy_texts import evaluated, is_lazy
 from flowfabric.task.stored_errors.placeholders import NotStored, snapshot_of
 from flowfabric.task.stored_errors.redaction import MASK, Redactor
 
@@ -46,8 +47,10 @@ def adapter_for(kind: type) -> Adapter | None:
 
 def simplified(value: Any) -> Any:
     """A plain value that libraries accept in the place of this one; otherwise the value itself."""
+    if is_lazy(value):
+        return evaluated(value)
     names = {(package_of(str(base.__module__)), base.__name__) for base in type(value).__mro__}
-    if ("django", "Promise") in names:  # a lazily translated message
+    if ("django", "Promise") in names:  # another library's lazy text
         return str(value)
     if not names.isdisjoint(
         {("psycopg", "PGresult"), ("psycopg_binary", "PGresult"), ("psycopg_c", "PGresult")}

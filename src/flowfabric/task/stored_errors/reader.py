@@ -20,6 +20,7 @@ from flowfabric.task.stored_errors import instances
 from flowfabric.task.stored_errors.adapters import adapter_for
 from flowfabric.task.stored_errors.classes import ClassFinder
 from flowfabric.task.stored_errors.imports import package_of
+from flowfabric.task.stored_errors.lazy_texts import LAZY_TEXT, build_lazy_text
 from flowfabric.task.stored_errors.placeholders import (
     HoldBack,
     MappingPlaceholder,
@@ -140,6 +141,8 @@ class Reader:
                 kind = self._finder.find(self._classes[data])
                 if kind is not None and (issubclass(kind, BaseException) or instances.is_data_class(kind)):
                     return kind
+            elif tag == LAZY_TEXT:
+                return build_lazy_text(*self._value(data, path))
             elif tag in _COLLECTIONS:
                 return _COLLECTIONS[tag](self._value(data, path))
             else:

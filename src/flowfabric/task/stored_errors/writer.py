@@ -25,6 +25,7 @@ from flowfabric.task.stored_errors import instances
 from flowfabric.task.stored_errors.adapters import Withheld, adapter_for, simplified, without_request_data
 from flowfabric.task.stored_errors.classes import describe
 from flowfabric.task.stored_errors.imports import package_of
+from flowfabric.task.stored_errors.lazy_texts import LAZY_TEXT, is_lazy, lazy_call
 from flowfabric.task.stored_errors.placeholders import snapshot_of
 from flowfabric.task.stored_errors.records import TAG, StoredClass, StoredObject, printable, tagged
 from flowfabric.task.stored_errors.redaction import MASK, Redactor
@@ -226,6 +227,9 @@ class Writer:
             form = tagged(kind.__name__, SCALARS[kind][0](value))
         elif issubclass(kind, type) and (issubclass(value, BaseException) or instances.is_data_class(value)):
             form = tagged("class", self._class_index(value))
+        elif is_lazy(value) and (call := lazy_call(value)):
+            self._spend(OBJECT_BYTES)
+            return tagged(LAZY_TEXT, self._value(call, position))
         elif (simple := simplified(value)) is not value:
             return self._value(simple, position)
         else:
