@@ -10,22 +10,50 @@ result is stored even if it fails validation, because the work that made it is d
 
 from __future__ import annotations
 
+import functools
 import inspect
 import logging
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from types import NoneType
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
-from flowfabric.core.payload_marks import FIELDWISE, UNVALIDATED, without_class_tags
-from flowfabric.json_form import fields_of, parse_json, why, write_fieldwise, write_json, write_without_models
+from flowfabric.core.payload_marks import (
+    FIELDWISE,
+    LABELLED_ENDS,
+    UNVALIDATED,
+    split_labels,
+    with_labels,
+    without_class_tags,
+)
+from flowfabric.json_form import (
+    expanded,
+    fields_of,
+    has_private_fields,
+    has_zone,
+    parse_json,
+    why,
+    write_fieldwise,
+    write_json,
+    write_without_models,
+)
 from flowfabric.json_marks import add_marks
-from flowfabric.json_readers import Checks, Reader, reader_of
-from flowfabric.roundtrip import changed_class, is_equal, lost_part
+from flowfabric.json_readers import Checks, Reader, read_key, reader_of
+from flowfabric.roundtrip import (
+    Part,
+    changed_class,
+    class_label,
+    is_equal,
+    lost_part,
+    parts_in,
+    restored,
+    zone_label,
+)
 from flowfabric.type_hints import name_of, union_members
-from flowfabric.type_shapes import UNTYPED, Form, shape_of
+from flowfabric.type_shapes import UNTYPED, Form, Shape, shape_of
 
 JSON: Final = "json"
 BYTES: Final = "bytes"
@@ -36,11 +64,17 @@ _MASK: Final = b"**********"
 """What pydantic writes in the place of a secret."""
 _STAR: Final = ord("*")
 
+_TIME: Final = re.compile(rb":\d\d:\d\d")
+
 _BUILTIN: Final = (str, int, float, bool, dict, list)
 """Types that JSON has: a value of exactly this type is read back as one."""
+_SCALARS: Final = frozenset({str, int, float, bool, NoneType})
+_CONTAINERS: Final = frozenset({dict, list, tuple, set, frozenset})
 _RAW: Final = (bytes, bytearray, memoryview)
 _NO_FORM: Final = (TypeError, ValueError, ArithmeticError, RecursionError)
 _MISFIT: Final = (TypeError, ValueError, RecursionError, NameError, LookupError)
+
+_ALL: Final = Checks.ALL
 
 _KEPT: Final = "the result of %s is kept as it was returned, without validation: %s"
 
@@ -89,12 +123,36 @@ def encode_message(value: Any) -> tuple[bytes, str]:
     Raises:
         Unencodable: the value has no JSON form, or a part of it would not come back.
     """
-    if not isinstance(value, _RAW):
+    if isinstance(value, _RAW):
+        return encode_value(value)
+    try:
+        data = write_without_models(value)
+    except _NO_FORM:
+        data = None
+    if data is None:
+        data = add_marks(encode_value(value)[0], value)
+    if _has_private_part(value):
         with suppress(*_NO_FORM):
-            if (data := write_without_models(value)) is not None:
-                return data, JSON
-    data, encoding = encode_value(value)
-    return (add_marks(data, value) if encoding == JSON else data), encoding
+            data = add_marks(write_json(expanded(value)), value)
+    return (_with_zones(data, value) if _TIME.search(data) and has_zone(value) else data), JSON
+
+
+def _has_private_part(value: Any) -> bool:
+    """Whether a value may contain private fields of an attrs class. A record is judged by its class."""
+    parts = [value]
+    for part in parts:
+        kind: Any = type(part)
+        if kind in _CONTAINERS:
+            items = part.values() if kind is dict else part
+            parts += () if _SCALARS.issuperset(map(type, items)) else items
+        elif kind not in _SCALARS and _names_private_fields(kind):
+            return True
+    return False
+
+
+@functools.lru_cache(1_024)
+def _names_private_fields(kind: Any) -> bool:
+    return any(has_private_fields(one) for one in cast("frozenset[Any]", shape_of(kind).records))
 
 
 def encode_result(value: Any, expected: Any, owner: str) -> tuple[bytes, str]:
@@ -130,10 +188,10 @@ def _first_faithful(value: Any, expected: Any, *, result_of: str | None) -> byte
         reader = reader_of(expected)
     except NameError as error:
         raise _misfit(expected, error) from None
-    for data in _forms(value, reader, is_result=is_result):
-        is_unvalidated = data.endswith(UNVALIDATED)
+    for form in _forms(value, reader, is_result=is_result):
+        is_unvalidated = form.endswith(UNVALIDATED)
         try:
-            read = reader(data, Checks.NONE) if is_unvalidated else reader(data)
+            read = reader(form, Checks.NONE) if is_unvalidated else reader(form)
         except misfits as error:
             refusal = refusal or _misfit(expected, error)
             continue
@@ -141,11 +199,19 @@ def _first_faithful(value: Any, expected: Any, *, result_of: str | None) -> byte
             refusal = refusal or Undecodable(f"expected {name_of(expected)}, got str")
             continue
         # The reader of an input may take less of plain data, so that senders can be deployed first.
-        if not (is_equal(value, read) or (not is_result and is_equal(value, parse_json(data)))):
+        is_same = is_equal(value, read) or (not is_result and is_equal(value, parse_json(form)))
+        data, changed = form, None
+        if is_same and not (is_result and reader.shape.has_equal_members):
+            data = _with_zones(form, value) if reader.may_have_times() and has_zone(value) else form
+        elif is_unvalidated or _may_need_labels(value, reader, is_result=is_result):
+            with suppress(RecursionError):
+                data, read, changed = _labelled(form, value, read, reader.shape, is_result=is_result)
+            is_same = is_same or is_equal(value, read)
+        if not is_same:
             if loss := _loss(value, read, data, expected):
                 refusal = loss if is_result else refusal or loss
                 continue
-            if parts := changed_class(value, read, reader.union_classes):
+            if parts := changed or changed_class(value, read, reader.union_classes):
                 inexact = inexact or (data, parts)
                 continue
         if is_unvalidated:
@@ -155,14 +221,80 @@ def _first_faithful(value: Any, expected: Any, *, result_of: str | None) -> byte
         assert refusal is not None
         raise refusal
     data, (sent, read) = inexact
-    change = f"a {type(sent).__name__} would come back as a {type(read).__name__}"
-    if is_result:
-        log.warning("in the result of %s, %s", result_of, change)
-    elif (
-        fields_of(sent) is None
-    ):  # a record whose tag did not help is of a class that the reader does not name
-        raise Unencodable(f"{change}, which is written the same way; name only one of them in the union")
+    _report_change(sent, read, result_of)
     return data
+
+
+def _report_change(sent: Any, read: Any, result_of: str | None) -> None:
+    """Warn of a part of a result that changes its class, and refuse such an input."""
+    change = f"a {type(sent).__name__} would come back as a {type(read).__name__}"
+    if result_of is not None:
+        log.warning("in the result of %s, %s", result_of, change)
+    # A record whose tag did not help is of a class that the reader does not name.
+    elif fields_of(sent) is None or isinstance(read, str):
+        raise Unencodable(f"{change}, which is written the same way; name only one of them in the type")
+
+
+def _with_zones(data: bytes, value: Any) -> bytes:
+    """Label the times that have a zone."""
+    with suppress(RecursionError):
+        parts = parts_in(value, parse_json(without_class_tags(data)), shape_of(Any))
+        return with_labels(data, [zone_label(part.value) for part in parts])
+    return data
+
+
+def _may_need_labels(value: Any, reader: Reader, *, is_result: bool) -> bool:
+    """Rule out most values by their type, because comparing every part takes long."""
+    if reader.shape.has_lookalikes or reader.has_subclasses() or (reader.shape.has_times and has_zone(value)):
+        return True
+    return not is_result and write_without_models(value) is None  # its keys may have become text
+
+
+def _labelled(
+    data: bytes, value: Any, read: Any, shape: Shape, *, is_result: bool
+) -> tuple[bytes, Any, tuple[Any, Any] | None]:
+    """Label the parts that have lost their zone or, in a result, their class.
+
+    Returns:
+        The document, what is read from it, and a part that still changes its class, before and after.
+    """
+    parsed = parse_json(without_class_tags(data))
+    sent, plain = parts_in(value, parsed, shape), parts_in(read, parsed, shape)
+    zones = [zone_label(part.value) for part in sent]
+    classes = [
+        class_label(part, came.value) if is_result else "" for part, came in zip(sent, plain, strict=True)
+    ]
+    for _ in range(2):
+        labels = [name + zone for name, zone in zip(classes, zones, strict=True)]
+        again = restored(read, parsed, shape, labels, _read_part) if any(labels) else read
+        pairs = list(zip(sent, plain if again is read else parts_in(again, parsed, shape), strict=True))
+        # A label must give the value that was sent: Pydantic writes bytes as text, which is not base64.
+        fitting = [
+            name if name and is_equal(part.value, came.value) else ""
+            for name, (part, came) in zip(classes, pairs, strict=True)
+        ]
+        if fitting == classes:
+            break
+        classes = fitting
+    changes = (
+        (part.value, came.value)
+        for part, came in pairs
+        if class_label(part, came.value) and not is_equal(part.value, came.value)
+    )
+    return (data if again is read else with_labels(data, labels)), again, next(changes, None)
+
+
+def _read(reader: Reader, data: bytes, checks: Checks = Checks.ALL, *, is_result: bool = False) -> Any:
+    """Read a document and apply its labels. Only a result may name classes, for they bypass validators."""
+    if not data.endswith(LABELLED_ENDS):
+        return reader(data, checks)
+    data, labels = split_labels(data)
+    value, parsed = reader(data, checks), parse_json(without_class_tags(data))
+    return restored(value, parsed, reader.shape, labels, _read_part if is_result else None)
+
+
+def _read_part(shape: Shape, part: Part) -> Any:
+    return read_key(shape, part.parsed) if part.is_key else reader_of(shape.bare)(write_json(part.parsed))
 
 
 def _forms(value: Any, reader: Reader, *, is_result: bool) -> Iterator[bytes]:
@@ -175,18 +307,30 @@ def _forms(value: Any, reader: Reader, *, is_result: bool) -> Iterator[bytes]:
             yield data
     try:
         data = write_without_models(value) or add_marks(write_json(value), value)
+    except _NO_FORM:
+        pass  # it is reported below, unless the expanded form can be written
+    else:
+        yield data
+    written = value
+    with suppress(*_NO_FORM):
+        written = expanded(value)
+    try:
+        plain = write_json(written)
     except _NO_FORM as error:
         if is_result:
             with suppress(*_NO_FORM):
-                yield _with_tags(write_fieldwise(value), value, reader) + FIELDWISE
+                yield _with_tags(write_fieldwise(written), value, reader) + FIELDWISE
         raise _no_form(value, error) from error
-    yield data
-    tagged = [_with_tags(write_json(value), value, reader)]
+    if written is not value:
+        yield add_marks(plain, value)
+    tagged = [_with_tags(plain, value, reader)]
     with suppress(*_NO_FORM):
-        tagged.append(_with_tags(write_json(value, with_subclasses=True), value, reader))
+        tagged.append(_with_tags(write_json(written, with_subclasses=True), value, reader))
     yield from dict.fromkeys(tagged)
     if is_result:
         yield from (data + UNVALIDATED for data in dict.fromkeys(tagged))
+        with suppress(*_NO_FORM):
+            yield _with_tags(write_fieldwise(written), value, reader) + FIELDWISE
 
 
 def _with_tags(data: bytes, value: Any, reader: Reader) -> bytes:
@@ -288,7 +432,7 @@ def decode_value(data: bytes, encoding: str | None, expected: Any = Any) -> Any:
     if raw and (expected is bytes or encoding == BYTES or (encoding and not _is_untyped(wanted))):
         return raw(data)
     try:
-        return data.decode() if str in wanted and not is_json else reader_of(expected)(data)
+        return data.decode() if str in wanted and not is_json else _read(reader_of(expected), data)
     except _MISFIT as error:
         refusal = _misfit(expected, error, None if is_json else encoding)
     # It is not the JSON of such a value, so the type decides. Of our own JSON, only a document can be bytes.
@@ -322,12 +466,12 @@ def decode_result(data: bytes, encoding: str | None, expected: Any, *, is_own_ty
     is_unvalidated = data.endswith(UNVALIDATED)
     try:
         reader = reader_of(expected)
-        value = reader(data, Checks.NONE) if is_unvalidated else reader(data)
+        value = _read(reader, data, Checks.NONE if is_unvalidated else _ALL, is_result=True)
         if is_unvalidated and not (is_own_type or isinstance(value, tuple(reader.shape.records))):
-            value = reader(without_class_tags(data))
+            value = _read(reader, without_class_tags(data), is_result=True)
     except Exception as error:  # noqa: BLE001 - a validator may raise anything
         if is_own_type and not is_unvalidated:
-            return _without_validators(data, expected, _misfit(expected, error))
+            return _without_validators(data, expected, _misfit(expected, error), is_result=True)
         raise _misfit(expected, error) from None
     return value
 
@@ -344,9 +488,9 @@ def decode_accepted(data: bytes, encoding: str | None, expected: Any) -> Any:
         return _without_validators(data, expected, error)
 
 
-def _without_validators(data: bytes, expected: Any, refusal: Exception) -> Any:
+def _without_validators(data: bytes, expected: Any, refusal: Exception, *, is_result: bool = False) -> Any:
     with suppress(*_MISFIT):
-        return reader_of(expected)(data, Checks.TYPES)
+        return _read(reader_of(expected), data, Checks.TYPES, is_result=is_result)
     raise refusal from None
 
 

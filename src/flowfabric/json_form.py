@@ -6,15 +6,20 @@ JSON cannot express NaN and the infinities. A value that contains one is written
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import json
 import re
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence, ValuesView
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
 from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from datetime import datetime, time
+from operator import attrgetter
 from typing import Any, Final
+from zoneinfo import ZoneInfo
 
 import msgspec
 
@@ -22,12 +27,16 @@ from flowfabric.json_scalars import plain_scalar
 from flowfabric.type_hints import name_of
 
 _CONSTANTS: Final = re.compile(rb"NaN|Infinity")
+_STRING_OR_CONSTANT: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"|(NaN|-?Infinity)')
+_QUOTED_CONSTANT: Final = re.compile(rb'\[\t"(NaN|-?Infinity)"\t\]')
 _FLOAT: Final = 0xCB
 """The byte before a float in msgpack. A search for one byte costs next to nothing."""
 _NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 """The beginning of a float in msgpack whose exponent is all ones: of NaN and the infinities."""
 
 _ATOMS: Final = frozenset({str, int, float, bool, type(None)})
+_TIMES: Final = (datetime, time)
+_FEW: Final = 8
 
 _encode: Final = msgspec.json.Encoder().encode
 _decode: Final = msgspec.json.Decoder().decode
@@ -79,6 +88,48 @@ def write_without_models(value: Any) -> bytes | None:
     except TypeError:
         return None
     return _with_constants(data, value, None) if data.find(b"null") >= 0 else data
+
+
+def expanded(value: Any) -> Any:
+    """Return a copy in which msgspec and Pydantic can write every part; the value itself if they can already.
+
+    A key that is ``None``, a tuple, a set or a record becomes its JSON as text. An attrs instance with
+    private fields, which msgspec leaves out, becomes a dict.
+
+    Raises:
+        TypeError, ValueError, ArithmeticError, RecursionError: a key has no JSON form.
+    """
+    kind: Any = type(value)
+    if kind in _ATOMS:
+        return value
+    if (fields := fields_of(value)) is not None:
+        parts = {name: expanded(part) for name, part in fields.items()}
+        if has_private_fields(kind):
+            return {name: part for name, part in parts.items() if name[0] != "_" or _has_form(part)}
+        return with_fields(value, {name: part for name, part in parts.items() if part is not fields[name]})
+    if isinstance(value, Mapping):
+        old = [part for item in value.items() for part in item]
+        keys = (write_json(expanded(key)).decode() if is_json_key(key) else key for key in value)
+        new = [part for item in zip(keys, map(expanded, value.values()), strict=True) for part in item]
+    elif is_sequence(value) or isinstance(value, AbstractSet):
+        old = list(value)
+        new = list(map(expanded, old))
+    else:
+        return value
+    if all(one is other for one, other in zip(old, new, strict=True)):
+        return value
+    return dict(zip(new[::2], new[1::2], strict=True)) if isinstance(value, Mapping) else new
+
+
+def is_json_key(key: Any) -> bool:
+    """Whether a key has no text of its own, so that its JSON is its text."""
+    return key is None or isinstance(key, (bool, tuple, frozenset)) or fields_of(key) is not None
+
+
+def _has_form(value: Any) -> bool:
+    with suppress(TypeError, ValueError):
+        return bool(write_json(value))
+    return False
 
 
 def _with_constants(data: bytes, value: Any, hook: Callable[[Any], Any] | None) -> bytes:
@@ -147,8 +198,9 @@ def split_object(data: bytes) -> dict[str, bytes]:
     """
     try:
         members = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
-    except msgspec.DecodeError as error:
-        return {key: _dumps(part) for key, part in parse_constants(data, error).items()}
+    except msgspec.DecodeError:
+        members = msgspec.json.decode(_quote_constants(data), type=dict[str, msgspec.Raw])
+        return {key: _QUOTED_CONSTANT.sub(rb"\1", bytes(part)) for key, part in members.items()}
     return {key: bytes(part) for key, part in members.items()}
 
 
@@ -160,8 +212,16 @@ def split_array(data: bytes) -> list[bytes]:
     """
     try:
         return list(map(bytes, msgspec.json.decode(data, type=list[msgspec.Raw])))
-    except msgspec.DecodeError as error:
-        return list(map(_dumps, parse_constants(data, error)))
+    except msgspec.DecodeError:
+        items = msgspec.json.decode(_quote_constants(data), type=list[msgspec.Raw])
+        return [_QUOTED_CONSTANT.sub(rb"\1", bytes(item)) for item in items]
+
+
+def _quote_constants(data: bytes) -> bytes:
+    """Hide NaN and the infinities from msgspec. Parsing and writing the parts would drop their marks."""
+    if data.lstrip()[:1] not in (b"[", b"{"):
+        return data
+    return _STRING_OR_CONSTANT.sub(lambda found: b'[\t"%s"\t]' % found[1] if found[1] else found[0], data)
 
 
 def is_pydantic(kind: Any) -> bool:
@@ -221,6 +281,78 @@ def fields_of(value: Any) -> dict[str, Any] | None:
         own = vars(value)  # reading a deprecated field as an attribute would warn
         return {name: own.get(name) for name in keys} | (value.model_extra or {})
     return {name: getattr(value, name, None) for name in keys}
+
+
+def with_fields(record: Any, fields: dict[str, Any]) -> Any:
+    """Return a copy of a record with other values in these fields, without running its validators."""
+    if not fields:
+        return record
+    record = copy.copy(record)
+    setter = msgspec.structs.force_setattr if isinstance(record, msgspec.Struct) else object.__setattr__
+    for name, part in fields.items():
+        if is_model(record) and name in (record.model_extra or ()):
+            record.model_extra[name] = part
+        else:
+            setter(record, name, part)
+    return record
+
+
+@functools.lru_cache(1_024)
+def has_private_fields(kind: Any) -> bool:
+    """Whether this is an attrs class with fields that msgspec does not write."""
+    return any(field.name.startswith("_") for field in getattr(kind, "__attrs_attrs__", ()))
+
+
+def has_zone(value: Any) -> bool:
+    """Whether a value contains a time with a ``ZoneInfo``, of which JSON keeps only the offset."""
+    parts, seen = [value], set()
+    for part in parts:
+        kind: Any = type(part)
+        if kind in _ATOMS:
+            continue
+        if isinstance(part, _TIMES):
+            if type(part.tzinfo) is ZoneInfo:
+                return True
+        elif id(part) not in seen:  # a field that is not written may refer back
+            seen.add(id(part))
+            if (read_fields := _field_getter(kind)) is not None:
+                parts += read_fields(part)
+            elif kind is list and len(part) > _FEW:
+                parts += _possibly_zoned(part)
+            elif kind is list or is_sequence(part) or isinstance(part, AbstractSet):
+                parts += part
+            elif isinstance(part, Mapping):
+                parts += (*part, *part.values())
+    return False
+
+
+def _possibly_zoned(items: list[Any]) -> list[Any]:
+    """The parts of a long list that may contain a zone. Rows of one class are examined column by column."""
+    kinds: set[Any] = set(map(type, items))
+    names = field_keys(kinds.pop()) if len(kinds) == 1 and not is_model(items[0]) else None
+    try:
+        columns = [list(map(attrgetter(name), items)) for name in names] if names else [items]
+    except AttributeError:  # a field was never set
+        return items
+    found = []
+    for column in columns:
+        kinds = set(map(type, column))
+        is_plain = kinds == {datetime} and ZoneInfo not in set(map(type, map(attrgetter("tzinfo"), column)))
+        if not (is_plain or kinds <= _ATOMS):
+            found += column
+    return found
+
+
+@functools.lru_cache(1_024)
+def _field_getter(kind: Any) -> Callable[[Any], Iterable[Any]] | None:
+    """The fastest way to the values of a record's fields; None for any other class."""
+    if field_keys(kind) is None:
+        return None
+    if issubclass(kind, msgspec.Struct):
+        return msgspec.structs.astuple
+    if is_pydantic(kind) or not any(getattr(base, "__slots__", ()) for base in kind.__mro__):
+        return lambda record: getattr(record, "__dict__", {}).values()
+    return lambda record: (fields_of(record) or {}).values()
 
 
 def records_in(value: Any) -> Iterator[Any]:

@@ -22,12 +22,13 @@ from datetime import date, datetime
 from enum import Enum, auto
 from functools import cached_property
 from types import GenericAlias
-from typing import Annotated, Any, Final, TypeAlias, get_origin
+from typing import Annotated, Any, Final, Literal, TypeAlias, get_origin
 
 import msgspec
 
 from flowfabric.core.payload_marks import CLASS_KEY, CLASS_TAG, FIELDWISE, UNSET, without_class_tags
 from flowfabric.json_form import (
+    expanded,
     fields_of,
     is_pydantic,
     is_root_model,
@@ -48,7 +49,6 @@ from flowfabric.type_shapes import Form, Shape, collection_of, shape_of, subclas
 Read: TypeAlias = "Callable[[bytes], Any]"
 
 _MISFIT: Final = (TypeError, ValueError)
-_TAG: Final = CLASS_KEY[1:-1].decode()
 _CLOCK_BOUND: Final = {
     "FutureDate": date,
     "PastDate": date,
@@ -184,7 +184,14 @@ class Reader:
 
     def has_subclasses(self) -> bool:
         """Whether a record in a value of this type may be an instance of a subclass."""
-        return any(map(type.__subclasses__, self.shape.records)) and self.adapter is None
+        for record in self.shape.records:
+            if type.__subclasses__(record):
+                return self.adapter is None
+        return False
+
+    def may_have_times(self) -> bool:
+        """Whether a value of this type may contain a time. A subclass may have fields of any type."""
+        return self.shape.has_times or self.has_subclasses()
 
 
 class Adapter:
@@ -223,6 +230,28 @@ def reader_of(kind: Any) -> Reader:
 
 _reader: Final = functools.lru_cache(4_096)(Reader)
 _cached_reader: Final = functools.lru_cache(4_096)(lambda kind: _reader(shape_of(kind)))
+
+
+def read_key(shape: Shape, name: str) -> Any:
+    """Read the key of a JSON object as this type.
+
+    Raises:
+        TypeError, ValueError: it does not fit.
+    """
+    refusals = []
+    for one in dict.fromkeys((shape, *shape.members)):
+        try:
+            if one.is_json_key and (one.origin is not Literal or name in ("true", "false", "null")):
+                key = _reader(one)(name.encode())
+            else:
+                keyed = GenericAlias(dict, (Any if one.form is Form.ANY else one.bare, int))
+                [key] = msgspec.json.decode(write_json({name: 0}), type=keyed, dec_hook=_read_inner)
+            hash(key)
+        except _MISFIT as error:
+            refusals.append(error)
+        else:
+            return key
+    raise refusals[0]
 
 
 def _read_inner(kind: Any, value: Any) -> Any:
@@ -289,7 +318,7 @@ class _Reading:
             with suppress(*_MISFIT):
                 return self._parts(shape, data, path)
             raise error from None
-        if write_json(value) != data.replace(UNSET, b"") or any(map(_has_narrower_subclass, shape.records)):
+        if self._write(value) != data.replace(UNSET, b"") or any(map(_has_narrower_subclass, shape.records)):
             with suppress(*_MISFIT):
                 if _has_subclass(closer := self._parts(shape, data, path), shape):
                     return closer
@@ -354,14 +383,12 @@ class _Reading:
         return collection_of(shape.origin, parts)
 
     def _key(self, shape: Shape, name: str) -> Any:
-        keyed = GenericAlias(dict, (Any if shape.form is Form.ANY else shape.bare, int))
         try:
-            [key] = msgspec.json.decode(write_json({name: 0}), type=keyed, dec_hook=_read_inner)
+            return read_key(shape, name)
         except _MISFIT:
             if self._checks is not Checks.NONE:
                 raise
             return name
-        return key
 
     def _fields(self, shape: Shape, members: dict[str, bytes], path: str) -> dict[str, Any]:
         """Read the members that are fields, by field name."""
@@ -375,10 +402,7 @@ class _Reading:
 
     def _tagged(self, shape: Shape, name: str) -> list[Shape]:
         """The classes of this name that may stand here. A stored name never selects any other class."""
-        members = [shape]
-        for member in members:
-            members += member.arguments if member.form is Form.UNION else ()
-        records = [member for member in members if member.form is Form.RECORD]
+        records = [member for member in shape.members if member.form is Form.RECORD]
         if found := [one for one in records if one.origin.__qualname__ == name]:
             return found
         bases = [one.origin for one in records]
@@ -410,11 +434,7 @@ class _Reading:
                 if _reader(shape).obstacle:
                     continue
                 value = read(shape, data, path)
-                again = parse_json(
-                    write_fieldwise(value)
-                    if self._is_fieldwise
-                    else write_json(value, with_subclasses=CLASS_KEY in data)
-                )
+                again = parse_json(self._write(value, with_subclasses=CLASS_KEY in data))
             except (_UnknownClass, RecursionError):
                 raise
             except Exception as error:  # noqa: BLE001 - a validator may raise anything at another class's data
@@ -434,14 +454,22 @@ class _Reading:
             raise ValueError("; or ".join(dict.fromkeys(refusals)))
         return best[1]
 
+    def _write(self, value: Any, *, with_subclasses: bool = False) -> bytes:
+        """Write a value that was read, to compare it with the document."""
+        write: Callable[[Any], bytes] = functools.partial(write_json, with_subclasses=with_subclasses)
+        write = write_fieldwise if self._is_fieldwise else write
+        try:
+            return write(value)
+        except _MISFIT:
+            return write(expanded(value))
+
     def _record(self, shape: Shape, data: bytes, path: str) -> Any:
         """Read a record as exactly this class."""
         kind, direct = shape.origin, _reader(shape_of(shape.bare)).direct
         self._classes |= shape.records
         if not (is_root_model(kind) or data.startswith(b"{")) and direct:
             return direct(data)  # it has a form of its own
-        members = {"root": data} if is_root_model(kind) else split_object(data)
-        members.pop(_TAG, None)
+        members = {"root": data} if is_root_model(kind) else split_object(_without_own_tag(data))
         if self._checks is not Checks.ALL:
             return self._unvalidated_record(shape, members, data, path)
         if direct is None:
@@ -470,7 +498,7 @@ class _Reading:
         kind, record, kept = shape.origin, None, set()
         with suppress(Exception):  # a validator may raise anything
             record = _Reading(shape, Checks.ALL)._record(shape, without_class_tags(data), path)  # noqa: SLF001
-            written = write_fieldwise(record) if self._is_fieldwise else write_json(record)
+            written = self._write(record)
             again = {"root": written} if is_root_model(kind) else split_object(written)
             kept = {key for key, part in members.items() if again.get(key) == part}
         if record is None:
@@ -491,6 +519,10 @@ class _UnknownClass(LookupError):
     """A tag names a class that is not there. No other candidate may take its place."""
 
 
+def _without_own_tag(data: bytes) -> bytes:
+    return b"{" + data[tag.end() :] if (tag := CLASS_TAG.match(data)) else data
+
+
 def _constructed(
     shape: Shape, values: dict[str, Any], members: dict[str, bytes], *, is_validated: bool = True
 ) -> Any:
@@ -508,11 +540,13 @@ def _constructed(
         if config.forbid_unknown_fields and unknown - {config.tag_field}:
             raise ValueError(f"{name_of(kind)} has no field {min(unknown - {config.tag_field})!r}")
         return kind(**values)
-    parameters = (
-        signature_of(shape.origin).parameters.keys() if dataclasses.is_dataclass(kind) else values.keys()
-    )
+    if dataclasses.is_dataclass(kind):
+        parameters = {name: name for name in signature_of(shape.origin).parameters}
+    else:
+        fields = (one for one in kind.__attrs_attrs__ if one.init)
+        parameters = {one.name: getattr(one, "alias", None) or one.name.lstrip("_") for one in fields}
     try:
-        record = kind(**{name: value for name, value in values.items() if name in parameters})
+        record = kind(**{parameters[name]: value for name, value in values.items() if name in parameters})
     except Exception:
         if is_validated:
             raise

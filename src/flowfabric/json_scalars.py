@@ -42,6 +42,8 @@ _NUMPY_BASES: Final = {"b": bool, "i": int, "u": int, "f": float, "M": str}
 def plain_scalar(value: Any) -> Any:
     """Return the plain value that is written for a value; ``NotImplemented`` if there is none."""
     kind: Any = type(value)
+    if kind is bool:  # msgspec asks only for a key
+        return "true" if value else "false"
     if (base := _numpy_base(kind) or _text_base(kind)) is not None:
         return base(value)
     if (base := _plain_base(kind)) is not None:
@@ -49,6 +51,9 @@ def plain_scalar(value: Any) -> Any:
         return plain.replace(fold=1) if base is datetime and value.fold else plain
     if _describes_itself(kind):
         return _adapter(kind).dump_python(value, mode="json")
+    if (kind.__module__, kind.__name__) == ("django.utils.functional", "__proxy__"):
+        # A lazy text that still needs its number has a `__reduce__` of its own, and shows as "".
+        return str(value) if hasattr(kind, "casefold") and "__reduce__" not in vars(value) else NotImplemented
     return NotImplemented
 
 

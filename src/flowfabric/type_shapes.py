@@ -10,6 +10,7 @@ import typing
 from collections import abc, defaultdict, deque
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import date, time
 from enum import Enum, auto
 from functools import cached_property
 from types import NoneType
@@ -114,6 +115,47 @@ class Shape:
         return tuple(map(shape_of, (*given, Any, Any)[:count]))
 
     @cached_property
+    def members(self) -> tuple[Shape, ...]:
+        """The members of a union and of the unions in it; for any other type, the type itself."""
+        found = [self]
+        for shape in found:
+            found += [one for one in shape.arguments if one not in found] if shape.form is Form.UNION else ()
+        return tuple(one for one in found if one.form is not Form.UNION)
+
+    @cached_property
+    def is_json_key(self) -> bool:
+        """Whether a key of this type has no text of its own, so that its JSON is its text."""
+        if self.origin is Literal:
+            return any(one is None or type(one) is bool for one in typing.get_args(self.bare))
+        return self.bare in (bool, None, NoneType) or self.form in (Form.ARRAY, Form.TUPLE, Form.RECORD)
+
+    @cached_property
+    def has_times(self) -> bool:
+        """Whether a part of this type is a date or a time, whose value may have a zone."""
+        origins = (one.origin for one in self.reachable(into_models=True) if inspect.isclass(one.origin))
+        return any(issubclass(one, (date, time)) or one.__name__.endswith("Datetime") for one in origins)
+
+    @cached_property
+    def has_lookalikes(self) -> bool:
+        """Whether JSON may confuse the members of a union in this type, other than records."""
+        for shape in self.reachable(into_models=True):
+            members = [
+                one for one in shape.members if one.form is not Form.RECORD and one.bare is not NoneType
+            ]
+            if len(members) > 1 or (shape.form is Form.MAPPING and len(shape.arguments[0].members) > 1):
+                return True
+        return False
+
+    @cached_property
+    def has_equal_members(self) -> bool:
+        """Whether a union in this type names a scalar class and its base, such as ``int | Priority``."""
+        for shape in self.reachable(into_models=True):
+            kinds = [one.origin for one in shape.members if one.form is Form.SCALAR]
+            if any(base in kinds for kind in kinds for base in getattr(kind, "__mro__", ())[1:]):
+                return True
+        return False
+
+    @cached_property
     def fields(self) -> tuple[Field, ...]:
         """The fields of a record, a typed dict or a tuple.
 
@@ -188,6 +230,8 @@ class Shape:
         if self.is_alias:  # it may be recursive
             return True
         if self.form is Form.MAPPING and _is_custom(self.arguments[0].bare):  # `convert` skips such keys
+            return True
+        if self.form is Form.MAPPING and any(one.is_json_key for one in self.arguments[0].members):
             return True
         is_collection = self.form in (Form.ARRAY, Form.MAPPING)
         return is_collection and self.origin not in _MSGSPEC_COLLECTIONS

@@ -140,15 +140,6 @@ async def test_a_result_reaches_the_next_member_of_a_flow(ff, sim, name):
     assert picture(seen) == picture({"first": value})
 
 
-def test_a_result_that_json_cannot_tell_from_another_member_is_kept_with_a_warning(caplog):
-    kind = str | datetime
-    assert (
-        decode_result(*encode_result(datetime(2026, 1, 2, tzinfo=UTC), kind, "when"), kind)
-        == "2026-01-02T00:00:00Z"
-    )
-    assert "in the result of when, a datetime would come back as a str" in caplog.text
-
-
 def test_a_reader_that_demands_another_type_does_not_get_an_unvalidated_result():
     with pytest.raises(Undecodable):
         decode_result(*encode_result("text", int, "step"), int, is_own_type=False)
@@ -242,7 +233,7 @@ def test_a_sender_cannot_switch_validation_off_or_name_a_foreign_class():
     with pytest.raises(Undecodable, match="finish_reason"):
         decode_value(*encode_result(value, kind, "step"), kind)
     with pytest.raises(Undecodable, match="got the class 'Address'"):
-        decode_value(b'{"__flowfabric_class__":"Address"}', "json", Event)
+        decode_value(b'{"__flowfabric_class__"\t\t:"Address"}', "json", Event)
 
 
 def test_a_deep_tree_of_subclasses_is_read_in_one_pass_for_each_level():
