@@ -58,7 +58,7 @@ async def test_the_answer_can_wait_for_the_end(client: httpx.AsyncClient, engine
 
 async def test_a_result_comes_without_the_marks_for_python(client: httpx.AsyncClient, engine: Engine) -> None:
     run = (await submit(client)).json()
-    await finish(engine, b'[{"__flowfabric_class__":"Refund","cents"\t \t:0}]\t\t ')
+    await finish(engine, b'[{"__flowfabric_class__"\t\t:"Refund","cents"\t \t:0}]\t\t ')
     assert (await client.get(f"/v1/runs/{run['execution_id']}")).json()["result"] == [{"cents": 0}]
 
 
