@@ -48,6 +48,47 @@ async def test_a_child_is_accepted_and_runs_when_its_lane_gives_work(ff, simulat
         assert (ran, await run.state()) == ([1], "cancelled" if how == "compensation" else "suspended")
 
 
+async def submit_flow(ff, handler):
+    flow = ff.flow("one member")
+    flow.add(handler, 1)
+    await ff.submit_flow(flow)
+
+
+SUBMISSIONS = {
+    "submit": lambda ff, handler: ff.submit(handler, 1),
+    "with a key": lambda ff, handler: ff.submit(handler, 1, idempotency_key="one"),
+    "submit_many": lambda ff, handler: ff.submit_many(handler, [1]),
+    "submit_flow": submit_flow,
+}
+
+
+@pytest.mark.parametrize("how", SUBMISSIONS)
+@pytest.mark.parametrize(("measure", "lane"), [("drain_lane", "default"), ("disable_lane", "other")])
+async def test_a_submission_from_a_handler_waits_until_its_lane_is_resumed(
+    ff, simulating, measure, lane, how
+):
+    ran = []
+
+    @ff.handler(lane=lane)
+    async def other(number: int) -> None:
+        ran.append(number)
+
+    @ff.handler
+    async def submitter(task: Task) -> int:
+        await task.sleep(60)
+        await SUBMISSIONS[how](ff, other)
+        await task.sleep(60)
+        return task.attempt
+
+    async with simulating(ff) as sim:
+        run = await ff.submit(submitter)
+        await getattr(ff, measure)(lane)
+        await sim.advance(62)
+        assert (ran, await run.state()) == ([], "delayed")
+        await ff.resume_lane(lane)
+        assert (await run.result(), ran) == (0, [1])
+
+
 async def test_a_draining_lane_refuses_a_fork_like_any_submission(ff, sim):
     @ff.handler
     async def handler(task: Task) -> None:

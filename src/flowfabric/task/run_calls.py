@@ -5,6 +5,7 @@ The rules this module keeps:
 - Each call has a journal entry with its value, so later runs do not depend on the other run being kept.
 - The effect and its entry are two commits, maybe in two stores. Request ids, and the ids of what is created,
   follow from the call's place, so a call that is repeated after a crash finds its own effect.
+- A submission that a closed lane refuses waits for the lane: an operator's measure fails no work.
 - Journals of earlier releases have no such entries. So a new call is never a mismatch with the journal.
 """
 
@@ -58,6 +59,8 @@ POLL_MS_MAX: Final = 3_600_000
 POLL_SHARE: Final = 10
 """The pause between two polls is a tenth of the time waited so far, within these bounds. Where the end of an
 execution will most likely wake the handler, it is the longest from the start."""
+LANE_POLL_MS_MIN: Final = 30_000
+"""A lane stays closed for long, and many handlers may wait for it."""
 
 _IDS: Final = uuid.UUID("7c1f4d0a-52b9-4e37-9d6c-0e8a3b5f21c4")
 _PLAIN_WORD: Final = re.compile(r"[\w.:{}/@-]{1,80}")
@@ -102,13 +105,18 @@ class JournalledCalls:
                 value: T = self._read(entry, returns)[0]
                 return value
             await call.raise_stored_failure(perform)
-            sender = RepeatableSender(task, place, sender)
             if self._is_behind_compensations():
-                return await perform(sender)
-            await task._begin()
-            await journal.leased.confirm()
-            began = self.loop.time()
-            value = await perform(sender)
+                return await perform(RepeatableSender(task, place, sender))
+            while True:
+                await task._begin()
+                await journal.leased.confirm()
+                began = self.loop.time()
+                try:
+                    value = await perform(RepeatableSender(task, place, sender))
+                    break
+                except errors.LaneClosed:
+                    await task._begin(is_wait=True)
+                await task._waits.until_over(Wait(wake_at=await self._next_poll(place, LANE_POLL_MS_MIN)))
             took_ms = round((self.loop.time() - began) * 1_000)
             await self._record(place, value, took_ms=took_ms, fingerprint=fingerprint)
             return value
@@ -189,9 +197,7 @@ class JournalledCalls:
             instants = [await deadline.start()]
             waker = None if found.execution_id in silent else found.execution_id
             if waker is None:
-                now, since = await journal.now(), beside(place, POLLED_SINCE, 0)
-                began_at = (journal.recorded.get(since) or await journal.record_sleep(since, 0)).recorded_at
-                instants.append(now + min(max((now - began_at) // POLL_SHARE, POLL_MS_MIN), POLL_MS_MAX))
+                instants.append(await self._next_poll(place, POLL_MS_MIN))
             elif found.may_end_earlier:
                 instants.append(await journal.now() + POLL_MS_MAX)
             wake_at = min(filter(None, instants), default=None)
@@ -199,6 +205,13 @@ class JournalledCalls:
             if wake_at is None or journal.now_ms < wake_at:
                 silent.add(waker)  # it has ended, or the store does not have it
         return found
+
+    async def _next_poll(self, place: Place, least_ms: int) -> int:
+        """When the call at a place looks again for something that cannot wake the handler."""
+        journal = self._journal
+        now, since = await journal.now(), beside(place, POLLED_SINCE, 0)
+        began_at = (journal.recorded.get(since) or await journal.record_sleep(since, 0)).recorded_at
+        return now + min(max((now - began_at) // POLL_SHARE, least_ms), POLL_MS_MAX)
 
     async def _until_ended_here(
         self, call: JournalCall, sender: Sender, awaited: Awaited, deadline: Deadline
