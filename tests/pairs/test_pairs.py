@@ -1,0 +1,43 @@
+"""Each feature meets the disturbances at one seeded moment. ``make pairs`` plays every moment and store."""
+
+import random
+
+import pytest
+
+from tests.pairs.cases import ROWS, Series
+from tests.pairs.disturbances import DISTURBANCES
+from tests.pairs.features import FEATURES
+
+pytestmark = pytest.mark.slow
+
+ALTERNATIVES = [
+    ("replay_of_failure", "replay_of_cancellation"),
+    ("fork", "fork", "fork_and_cancel_both"),
+    ("new_version", "unfit_version", "new_version"),
+]
+"""Disturbances that are much alike, with which the features take turns."""
+
+
+def disturbances_for(feature, style):
+    """Two rows stand for plain handlers, and meet all disturbances. The others meet one in that style."""
+    names, turn = list(DISTURBANCES), list(FEATURES).index(feature)
+    if style == "plain":
+        return names if feature in ("step", "threads") else [names[turn % len(names)]]
+    others = [name for name in names if not any(name in alike for alike in ALTERNATIVES)]
+    return others + [alike[turn % len(alike)] for alike in ALTERNATIVES]
+
+
+@pytest.mark.parametrize(("feature", "style"), ROWS)
+async def test_a_feature_withstands_the_disturbances(feature, style, caplog):
+    caplog.set_level("CRITICAL", "flowfabric")  # the failures are wanted, and their tracebacks take time
+    series, names = Series(), disturbances_for(feature, style)
+    for name in names:
+
+        def choose(moments, name=name):
+            aimed = [moment for moment in moments if moment.phase in DISTURBANCES[name].aim]
+            later = [moment for moment in moments if moment.phase in ("after", "gate")]
+            return [random.Random(f"{feature} {name}").choice(aimed or later or moments)]
+
+        await series.pair(feature, style, name, choose)
+    assert not series.faults, "\n".join(series.faults)
+    assert (series.played, series.unreached) == (1 + len(names), [])

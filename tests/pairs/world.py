@@ -1,0 +1,89 @@
+"""The outside as handlers see it: services that write every call to the ledger."""
+
+from flowfabric.branching.branches import current_tries
+from flowfabric.testing.crashing import current_worker
+from tests.pairs.ledger import Effect, Execution
+
+HOUR = 3_600
+YEAR = 365 * 24 * HOUR
+NEVER = "never"
+"""The name of a signal that nobody sends."""
+PRICE, RESERVED = 4, 10
+
+
+class Declined(Exception):
+    pass
+
+
+class Connection:
+    """A dependency, which cannot be used once it is closed."""
+
+    def __init__(self):
+        self.is_open = True
+        self.worker = current_worker.get()
+
+    def use(self, function, *args):
+        assert self.is_open, "the dependency is closed"
+        return function(*args)
+
+
+class World:
+    """The services of one run of a handler.
+
+    Attributes:
+        ff: the app, for calls to other runs.
+        connection: the handler's dependency.
+        part: see ``Effect``.
+    """
+
+    def __init__(self, trial, task, ff, job, connection):
+        self.ff, self.connection, self.part = ff, connection, job["part"]
+        self._trial, self._task, self._worker = trial, task, current_worker.get()
+        first = Execution(task.kind, job["name"], trial.life)
+        self.execution = trial.ledger.executions.setdefault(task.idempotency_key, first)
+
+    def effect(self, name, **spent):
+        """Call a service in a step, and return its receipt. The main handler's calls can be made to fail."""
+        if self.execution.kind == "main" and not self._worker.is_dead:
+            self._trial.before_call(_steps())
+        return self._write(name, spent=spent)
+
+    def flaky(self, name, failures):
+        """``effect`` of a service that fails the first calls with each key."""
+        self._trial.calls_by_key[key := self._task.step_key] += 1
+        if self._trial.calls_by_key[key] <= failures:
+            raise ConnectionError(name)
+        return self.effect(name)
+
+    def decline(self, name):
+        """``effect`` of a service that answers with an error."""
+        raise Declined(self.effect(name))
+
+    def notify(self, request):
+        self._write(f"mail to {request.person}: {request.question}", is_notification=True)
+
+    async def on_rollback(self, name, through=lambda function, name: function(name)):
+        """Register the compensation of an effect."""
+        if name not in self.execution.offered:
+            self.execution.offered.append(name)
+        await self._task.on_rollback(name, through, lambda name: self._write(name, undoes=True), name)
+        self.execution.registered.setdefault(name, self._trial.ledger.position())
+
+    def job(self, name, duration=0, fails=False):
+        """The input of another handler: it has two effects, between which it sleeps or fails."""
+        return {"name": name, "part": self.part, "duration": duration, "fails": fails}
+
+    def join_worker(self):
+        """Let a simulated crash reach this thread, which has none of the handler's context variables."""
+        current_worker.set(self._worker)
+
+    def _write(self, name, **facts):
+        trial, key = self._trial, self._task.step_key
+        effect = Effect(trial.ledger.position(), name, key, self.execution, self.part, _steps(), **facts)
+        if not self._worker.is_dead:  # a thread outlives a simulated crash, which no real one does
+            trial.add_effect(effect, self._task.execution_id, current_tries()[-1].place)
+        return effect.receipt
+
+
+def _steps():
+    return tuple(one.place[0].rpartition(" > ")[2] for one in current_tries())
