@@ -145,7 +145,7 @@ async def unfit_version(trial, moment):
     trial.take_measure(lambda: trial.deploy(fits=True), holds_back="code that does not fit")
 
 
-@disturbance("rest", aim=("inside", "gate"))
+@disturbance("rest")
 async def retention(trial, moment):
     canary = await trial.ff.submit("canary", lane="unserved")
     await canary.cancel()

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from flowfabric import RunFailed, SignalTimeout
-from tests.pairs.world import HOUR, NEVER, PRICE, RESERVED, YEAR, Declined
+from tests.pairs.world import HOUR, LEFT_RUNNING, NEVER, PRICE, RESERVED, YEAR, Declined
 
 
 @dataclass(frozen=True)
@@ -240,14 +240,21 @@ async def failed_child(task, world):
 
 
 @feature
+async def child_read_later(task, world):
+    run = await task.submit("child", world.job("render"))
+    await task.wait_for_signal("rendered?")
+    return await run.result()
+
+
+@feature
 async def child_left_running(task, world):
-    await task.submit("child", world.job("index", 5 * HOUR))
+    await task.submit("child", world.job("index", 5 * HOUR), tags=LEFT_RUNNING)
 
 
 @feature
 async def detached_child(task, world):
     run = await task.submit("independent", world.job("archive"), detach=True)
-    await task.sleep(HOUR)
+    await task.wait_for_signal("archived?")
     return await run.result()
 
 

@@ -76,7 +76,7 @@ class Life:
         last_version: that of the handler which completed it.
         replay: the next life of the same execution. If that is stopped, so are this one's children.
         seen: what the features have returned, by part, in each run of the handler.
-        left_open: the children and questions that were open when it had ended without a result.
+        left_open: the children and questions that should have ended with it, and have not.
     """
 
     name: str

@@ -17,7 +17,7 @@ from flowfabric.testing import Simulation, Stuck
 from flowfabric.testing.answers import open_waits
 from tests.pairs.handlers import BUDGET, GATE, deployment
 from tests.pairs.ledger import Ledger, Life
-from tests.pairs.world import HOUR, NEVER
+from tests.pairs.world import HOUR, LEFT_RUNNING, NEVER
 from tests.simulations import START
 
 PHASES = ("before", "inside", "after", "gate", "last")
@@ -153,16 +153,15 @@ class Trial:
         view = await run.view()
         life.state, life.reason, life.notes = view.public_state, view.failure_reason, await run.notes()
         await self.read_states()
+        children = {one.execution_id async for one in self.ff.runs(kind="child", state="open")}
+        children -= {key.rpartition("/")[0] for key, one in ledger.executions.items() if one.life is not life}
         if life.state == "completed":
             life.result = run.result_of(view)
+            children -= {one.execution_id async for one in self.ff.runs(tags=LEFT_RUNNING)}
         else:
             life.was_stopped = True
-            others = {
-                key.rpartition("/")[0] for key, one in ledger.executions.items() if one.life is not life
-            }
-            children = {child.execution_id async for child in self.ff.runs(kind="child", state="open")}
-            life.left_open += [f"the child {one}" for one in children - others]
-            life.left_open += [name for name, _ in await open_waits(self.sim.engine, run.execution_id)]
+        life.left_open += [f"the child {one}" for one in children]
+        life.left_open += [name for name, _ in await open_waits(self.sim.engine, run.execution_id)]
         if self._has_frames:
             life.frames = [frame.payload.decode() async for frame in run.stream()]
         self.refused_steps = None

@@ -8,6 +8,8 @@ HOUR = 3_600
 YEAR = 365 * 24 * HOUR
 NEVER = "never"
 """The name of a signal that nobody sends."""
+LEFT_RUNNING = {"pairs.left_running": "yes"}
+"""The tags of a child that is meant to outlive a parent that completes."""
 PRICE, RESERVED = 4, 10
 
 
