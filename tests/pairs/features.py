@@ -243,7 +243,7 @@ async def failed_child(task, world):
 async def child_read_later(task, world):
     run = await task.submit("child", world.job("render"))
     await task.wait_for_signal("rendered?")
-    return await run.result()
+    return [await run.result(), await run.state()]
 
 
 @feature
@@ -255,7 +255,7 @@ async def child_left_running(task, world):
 async def detached_child(task, world):
     run = await task.submit("independent", world.job("archive"), detach=True)
     await task.wait_for_signal("archived?")
-    return await run.result()
+    return [await run.result(), await run.state()]
 
 
 @feature
