@@ -1,6 +1,8 @@
 """Code changes while work waits: what goes on, what is held back, and what a dry run says beforehand."""
 
 import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -32,6 +34,15 @@ def in_a_thread(words, did):
     def order(task: SyncTask) -> None:
         for word in words.split():
             task.sleep(60) if word == "." else task.step(word, did.append, word)
+
+    return order
+
+
+def behind_a_pool(words, did):
+    def order(task: SyncTask) -> None:
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(lambda name: task.step(name, int), ["left", "right"]))
+        in_a_thread(words, did)(task)
 
     return order
 
@@ -75,7 +86,7 @@ async def test_the_version_goes_with_the_journal_in_a_replay(sim, did, keep_jour
     assert await run.result() == version
 
 
-@pytest.mark.parametrize("shape", [script, in_a_thread, in_a_group, in_tasks])
+@pytest.mark.parametrize("shape", [script, in_a_thread, behind_a_pool, in_a_group, in_tasks])
 @pytest.mark.parametrize("changed", ["a x . c", "a . x"], ids=["renamed", "removed"])
 async def test_a_new_step_does_not_pass_a_recorded_one(sim, did, shape, changed):
     fitting = app_of(shape("a b . c", did), 1)
@@ -96,6 +107,29 @@ async def test_a_step_that_moves_into_a_group_or_out_of_it_does_not_run_again(si
     await sim.deploy(app_of(new("a .", did)))
     await sim.advance(60)
     assert (await run.state(), did) == ("waiting", ["a"])
+
+
+async def test_a_recorded_step_of_a_slow_thread_holds_nothing_back(sim, did):
+    def app(pause_s, steps):
+        def order(task: SyncTask) -> None:
+            def late():
+                time.sleep(pause_s)
+                task.step("late", did.append, "late")
+
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(task.step, "early", did.append, "early").result()
+                ending = pool.submit(late)
+                for name in steps:
+                    task.step(name, did.append, name)
+                ending.result()
+            task.sleep(60)
+
+        return app_of(order)
+
+    run = await begin(sim, app(0, []))
+    await sim.deploy(app(0.3, ["new"]))
+    await run.result()
+    assert did == ["early", "late", "new"]
 
 
 async def test_steps_behind_all_that_is_recorded_may_change(sim, did):

@@ -43,6 +43,7 @@ class Order:
         delivered: the events of this run.
         ahead: the stored events that this run has not reached.
         listed: the same, by key.
+        optional: the keys of the stored events that a run need not have, reached or not.
         saved: how many of the delivered events are stored.
     """
 
@@ -50,6 +51,7 @@ class Order:
         self.delivered: list[Event] = []
         self.ahead = deque(stored)
         self.listed = {event.key: event for event in self.ahead}
+        self.optional = {event.key for event in self.ahead if event.flags & Flag.OPTIONAL}
         self.saved = 0
         self._replaced: list[Event] = []
         """The stored events between those and ``ahead``."""

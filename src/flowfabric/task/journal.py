@@ -227,7 +227,9 @@ class Journal(Entries):
     async def _require_fit(self, call: JournalCall, gate: Gate) -> None:
         """Hold the execution back if the code does not fit the journal, or this Python lacks a hook."""
         place, call.new_place = call.new_place, None
-        is_judged = call.branch.is_calling and not (call.branch.is_in_step or self._used_once)
+        # Only the stored order tells the steps of the handler's own threads from those of its branches.
+        is_judged = call.branch.is_calling and not call.branch.is_in_step
+        is_judged = is_judged and (not self._used_once or bool(gate.order.optional))
         if place is not None and self.guard.has_records and is_judged and not gate.has_history_ready:
             await self.guard.verify(place, call.branch)
         if not self._broken_hooks:

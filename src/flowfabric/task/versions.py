@@ -22,7 +22,7 @@ from flowfabric.branching.branches import Member
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.core.order import is_order_entry
-from flowfabric.task.entries import BEGUN_ANEW, FAILED, WAITS_AGAIN
+from flowfabric.task.entries import BEGUN_ANEW, FAILED, WAITS_AGAIN, label_of
 from flowfabric.task.signals import PLACES_OF_ONE_WAIT
 from flowfabric.task.step_values import step_value
 
@@ -185,7 +185,7 @@ class JournalGuard:
         for path, place in _with_groups(new):
             if place in self._begun:
                 return None
-            if (passed := self._first_unasked(path)) is not None:
+            if (passed := self._first_unasked(path, gate)) is not None:
                 return passed
         return self._renamed_from(path, gate)
 
@@ -198,13 +198,18 @@ class JournalGuard:
             return None
         self._unbegun = [other for other in self._unbegun if not gate.has_line(other)]
         other = next((other for other in self._unbegun if _parent_of(other) == _parent_of(path)), None)
-        return None if other is None else self._first_unasked(other)
+        return None if other is None else self._first_unasked(other, gate)
 
-    def _first_unasked(self, path: str) -> Place | None:
+    def _first_unasked(self, path: str, gate: Gate) -> Place | None:
+        """Steps of threads that the handler has started itself do not count: they may come at any time."""
         recorded = self._recorded.get(path)
-        while recorded and recorded[0][1] < self._ordinals.get(recorded[0][0], 0):
+        while recorded:
+            name, ordinal = place = recorded[0]
+            is_unasked = ordinal >= self._ordinals.get(name, 0)
+            if is_unasked and (label_of(place) not in gate.order.optional or _is_submission(name)):
+                return place
             recorded.popleft()
-        return recorded[0] if recorded else None
+        return None
 
     @cached_property
     def _begun(self) -> set[Place]:
@@ -240,6 +245,10 @@ class JournalGuard:
 def _is_step(entry: JournalEntry) -> bool:
     is_other = entry.kind is not JournalKind.STEP or is_order_entry(entry.name)
     return not (is_other or _NO_STEP.fullmatch(_split(entry.name)[1]))
+
+
+def _is_submission(name: str) -> bool:
+    return _split(name)[1].startswith("ff.submit")
 
 
 def _detours(entries: Sequence[JournalEntry]) -> list[tuple[int, float]]:
