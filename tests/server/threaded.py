@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 from flowfabric.blocking.portal import Portal
 from flowfabric.engine.engine import Engine
+from flowfabric.engine.scanners import Scanners
 from flowfabric.opening import seed_signing_key
 from flowfabric.server.serving import Server, make_server
 from flowfabric.server.settings import read_settings
@@ -23,13 +24,18 @@ def served_from_a_thread(**environment: str) -> Iterator[str]:
     """The address of a server over a store in memory."""
     portal, port = Portal(), free_port()
     engine = Engine(MemoryStore())
+    scanners = Scanners(engine)
 
     async def begin() -> Server:
         await engine.start()
         await seed_signing_key(engine)
-        return make_server(engine, read_settings({"listen": f"127.0.0.1:{port}"}, environment, None))
+        scanners.start()
+        return make_server(
+            engine, read_settings({"listen": f"127.0.0.1:{port}"}, environment, None), scanners
+        )
 
     async def end() -> None:
+        await scanners.stop()
         await engine.stop()
 
     portal.open()
