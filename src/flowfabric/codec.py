@@ -221,15 +221,18 @@ def _first_faithful(value: Any, expected: Any, *, result_of: str | None) -> byte
         assert refusal is not None
         raise refusal
     data, (sent, read) = inexact
-    _report_change(sent, read, result_of)
+    _report_change(sent, read, reader, result_of)
     return data
 
 
-def _report_change(sent: Any, read: Any, result_of: str | None) -> None:
+def _report_change(sent: Any, read: Any, reader: Reader, result_of: str | None) -> None:
     """Warn of a part of a result that changes its class, and refuse such an input."""
     change = f"a {type(sent).__name__} would come back as a {type(read).__name__}"
+    named = reader.shape.records
     if result_of is not None:
         log.warning("in the result of %s, %s", result_of, change)
+    elif type(sent) in named and isinstance(read, type(sent)) and type(read) not in named:
+        raise Undecodable(f"{change}: it does not pass its own validation, only that of this subclass")
     # A record whose tag did not help is of a class that the reader does not name.
     elif fields_of(sent) is None or isinstance(read, str):
         raise Unencodable(f"{change}, which is written the same way; name only one of them in the type")

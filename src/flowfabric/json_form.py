@@ -19,7 +19,6 @@ from contextlib import suppress
 from datetime import datetime, time
 from operator import attrgetter
 from typing import Any, Final
-from zoneinfo import ZoneInfo
 
 import msgspec
 
@@ -303,15 +302,22 @@ def has_private_fields(kind: Any) -> bool:
     return any(field.name.startswith("_") for field in getattr(kind, "__attrs_attrs__", ()))
 
 
+def zone_class() -> Any:
+    """Return ``ZoneInfo``, or None if the program has not imported it. The import takes long."""
+    return getattr(sys.modules.get("zoneinfo"), "ZoneInfo", None)
+
+
 def has_zone(value: Any) -> bool:
     """Whether a value contains a time with a ``ZoneInfo``, of which JSON keeps only the offset."""
+    if (zone := zone_class()) is None:
+        return False
     parts, seen = [value], set()
     for part in parts:
         kind: Any = type(part)
         if kind in _ATOMS:
             continue
         if isinstance(part, _TIMES):
-            if type(part.tzinfo) is ZoneInfo:
+            if type(part.tzinfo) is zone:
                 return True
         elif id(part) not in seen:  # a field that is not written may refer back
             seen.add(id(part))
@@ -337,7 +343,8 @@ def _possibly_zoned(items: list[Any]) -> list[Any]:
     found = []
     for column in columns:
         kinds = set(map(type, column))
-        is_plain = kinds == {datetime} and ZoneInfo not in set(map(type, map(attrgetter("tzinfo"), column)))
+        zones = map(type, map(attrgetter("tzinfo"), column))
+        is_plain = kinds == {datetime} and zone_class() not in set(zones)
         if not (is_plain or kinds <= _ATOMS):
             found += column
     return found

@@ -13,7 +13,6 @@ from contextlib import suppress
 from datetime import datetime, time
 from ipaddress import IPv4Interface, IPv6Interface
 from typing import Any, Final, NamedTuple
-from zoneinfo import ZoneInfo
 
 from flowfabric.json_form import (
     field_keys,
@@ -23,6 +22,7 @@ from flowfabric.json_form import (
     is_sequence,
     with_fields,
     write_json,
+    zone_class,
 )
 from flowfabric.type_shapes import Form, Shape, collection_of, shape_of
 
@@ -136,8 +136,8 @@ def parts_in(value: Any, parsed: Any, shape: Shape) -> list[Part]:
 
 def zone_label(value: Any) -> str:
     """The label of a time with a ``ZoneInfo``; empty for any other value."""
-    zone = value.tzinfo if isinstance(value, (datetime, time)) else None
-    return f"@{zone.key}" if isinstance(zone, ZoneInfo) and zone.key else ""
+    zone: Any = value.tzinfo if isinstance(value, (datetime, time)) else None
+    return f"@{zone.key}" if isinstance(zone, zone_class() or ()) and zone.key else ""
 
 
 def class_label(sent: Part, read: Any) -> str:
@@ -196,6 +196,8 @@ def _classes(shapes: tuple[Shape, ...]) -> dict[type[Any], Shape]:
 
 def _in_zone(value: datetime | time, name: str) -> datetime | time:
     """The instant never changes: if the zone is unknown, or its rules have changed, the offset stays."""
+    from zoneinfo import ZoneInfo  # noqa: PLC0415 - few programs need it
+
     with suppress(LookupError, ValueError, OSError):
         for fold in (0, 1):
             zoned = value.replace(tzinfo=ZoneInfo(name), fold=fold)

@@ -4,7 +4,7 @@ import json
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import httpx
 import numpy as np
@@ -226,6 +226,18 @@ async def test_the_run_of_an_agent_can_be_one_step(ff, sim):
 def test_an_input_that_would_not_pass_validation_unchanged_is_refused(name):
     with pytest.raises((Undecodable, Unencodable)):
         encode_value(*UNVALIDATED[name])
+
+
+def test_a_lenient_subclass_does_not_make_an_invalid_input_pass():
+    class Strict(pydantic.BaseModel):
+        reason: Literal["stop"]
+
+    class Lenient(Strict):
+        reason: str
+
+    with pytest.raises(Undecodable, match="would come back as a Lenient"):
+        encode_value(Strict.model_construct(reason="eos"), Strict)
+    assert type(decode_value(*encode_value(Lenient(reason="eos"), Strict), Strict)) is Lenient
 
 
 def test_a_sender_cannot_switch_validation_off_or_name_a_foreign_class():
