@@ -52,7 +52,12 @@ def step_bytes(name: str, value: Any, returns: Any) -> bytes:
 
 def step_value(entry: JournalEntry, returns: Any) -> Any:
     """What a recorded step has returned."""
-    data, encoding = msgspec.msgpack.decode(entry.value or b"", type=tuple[bytes, str])
+    return value_from_bytes(entry.value or b"", returns)
+
+
+def value_from_bytes(packed: bytes, returns: Any) -> Any:
+    """Read what ``step_bytes`` has written."""
+    data, encoding = msgspec.msgpack.decode(packed, type=tuple[bytes, str])
     return decode_result(data, encoding, returns)
 
 

@@ -31,6 +31,7 @@ class AgentContext:
     """What ``run_agent`` was called with. An agent that a tool delegates to inherits it.
 
     Attributes:
+        output_type: the one that this call gives the agent, if any.
         tool_call: the ids of the agent run and of the tool call whose branch this code is in.
         is_in_step: whether this code is in a step that the agent of ``run_agent`` has begun.
     """
@@ -38,6 +39,7 @@ class AgentContext:
     task: Task
     reserve_tokens: int | None
     approval: Mapping[str, Any]
+    output_type: Any = None
     tool_call: tuple[str | None, str | None] | None = None
     is_in_step: bool = False
 

@@ -1,15 +1,18 @@
 """Running an agent in a handler, and the capability through which Pydantic AI reaches the journal."""
 
+# ruff: noqa: SLF001 - the integration is a part of the engine
+
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final, Self, TypeVar
 
 from pydantic_ai import Agent, AgentRunResult, DeferredToolRequests, DeferredToolResults, RunContext
-from pydantic_ai.capabilities import WrapRunHandler, WrapToolExecuteHandler
+from pydantic_ai.capabilities import WrapOutputProcessHandler, WrapRunHandler, WrapToolExecuteHandler
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
     BaseDurabilityCapability,
@@ -19,6 +22,7 @@ from pydantic_ai.durable_exec import (
     RoleBasedOperationConfig,
     replay_scope,
 )
+from pydantic_ai.output import OutputContext
 from pydantic_ai.toolsets import AbstractToolset, WrapperToolset
 
 from flowfabric.branching.awaits import Join
@@ -34,10 +38,11 @@ from flowfabric.integrations.pydantic_ai.context import (
     using,
 )
 from flowfabric.integrations.pydantic_ai.external_events import SignalWaiter
+from flowfabric.integrations.pydantic_ai.output import needs_step, process_in_step
 from flowfabric.integrations.pydantic_ai.steps import StepBackend, marking_final_errors
 from flowfabric.interrupts import Interrupt
 from flowfabric.outcomes import Fatal
-from flowfabric.task import Task
+from flowfabric.task import SyncTask, Task
 
 T = TypeVar("T")
 
@@ -46,7 +51,7 @@ _running_calls: Final[ContextVar[list[Join]]] = ContextVar("flowfabric_tool_call
 
 
 async def run_agent(
-    task: Task,
+    task: Task | SyncTask,
     agent: Agent[Any, T],
     prompt: Any = None,
     *,
@@ -61,7 +66,7 @@ async def run_agent(
 
     Args:
         task: the handler's; ``task.with_options(retries=3)`` retries each model request and tool call,
-            unless the error would only come again.
+            unless the error would only come again. A plain handler calls ``asyncio.run(run_agent(...))``.
         agent: one with the capability ``FlowFabricDurability``.
         prompt: the user prompt.
         reserve_tokens: reserve so many ``tokens`` of the execution's budgets and limits before each
@@ -71,11 +76,24 @@ async def run_agent(
         options: for ``Agent.run``.
 
     Raises:
-        TypeError: the agent lacks the capability.
+        TypeError: the agent lacks the capability, or an async handler runs it in another event loop.
     """
     if FlowFabricDurability.from_agent(agent) is None:
         raise TypeError("this agent would not be durable; give it capabilities=[FlowFabricDurability()]")
-    context = AgentContext(task=task, reserve_tokens=reserve_tokens, approval=approval or {})
+    is_in_workers_loop = asyncio.get_running_loop() is task._run.loop
+    if isinstance(task, SyncTask):
+        running = run_agent(
+            task._task, agent, prompt, reserve_tokens=reserve_tokens, approval=approval, **options
+        )
+        return await running if is_in_workers_loop else task._wait(running)
+    if not is_in_workers_loop:
+        raise TypeError("this agent would not be durable; await run_agent in the handler's own event loop")
+    context = AgentContext(
+        task=task,
+        reserve_tokens=reserve_tokens,
+        approval=approval or {},
+        output_type=options.get("output_type"),
+    )
     with using(context), agent_branch(), replay_scope(), marking_final_errors():
         result: AgentRunResult[T] = await agent.run(prompt, **options)
         return result
@@ -139,6 +157,22 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
                         while running:
                             await asyncio.wait(running)
                 raise
+
+    async def wrap_output_process(
+        self,
+        ctx: RunContext[Any],
+        *,
+        output_context: OutputContext,
+        output: Any,
+        handler: WrapOutputProcessHandler,
+    ) -> Any:
+        """Run the output's function and validators as one step."""
+        process = partial(
+            super().wrap_output_process, ctx, output_context=output_context, output=output, handler=handler
+        )
+        if not (self.in_durable_context and needs_step(ctx, output_context)):
+            return await process()
+        return await process_in_step(f"{self.name}__output", ctx, output_context, process)
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
         """The toolset with its calls as steps."""

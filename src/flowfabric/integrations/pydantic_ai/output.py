@@ -1,0 +1,102 @@
+"""An agent's output as a step, so that its functions, validators and defaults take effect once.
+
+Pydantic AI would process the recorded response again in every run of the handler. An output that would not
+come back from the journal unchanged, such as an open file, is still processed that way.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import replace
+from inspect import isroutine
+from types import GenericAlias
+from typing import Any, Union
+
+from pydantic import ValidationError
+from pydantic_ai import ModelRetry, NativeOutput, PromptedOutput, RunContext, TextOutput, ToolOutput
+from pydantic_ai.exceptions import ToolRetryError
+from pydantic_ai.output import OutputContext
+
+from flowfabric.codec import Undecodable, Unencodable, require_result_type
+from flowfabric.integrations.pydantic_ai.context import current_context, tool_call_branch, using
+from flowfabric.integrations.pydantic_ai.steps import marking_final_errors
+from flowfabric.outcomes import mark_final
+from flowfabric.roundtrip import is_equal
+from flowfabric.task.step_values import return_type, step_bytes, value_from_bytes
+
+log = logging.getLogger("flowfabric.worker")
+
+
+def needs_step(ctx: RunContext[Any], output: OutputContext) -> bool:
+    """Whether the program's own code makes this output. Plain text is the same in every run."""
+    if ctx.partial_output or current_context().has_old_names:
+        return False
+    return bool(output.has_function or output.object_def or getattr(ctx.agent, "_output_validators", ()))
+
+
+async def process_in_step(
+    name: str, ctx: RunContext[Any], output: OutputContext, process: Callable[[], Awaitable[Any]]
+) -> Any:
+    """Return the recorded output, after processing it if there is none."""
+    returns = _recorded_type(ctx, output)
+    processed: list[Any] = []
+
+    async def step() -> Any:
+        """Return a list with the output, or an empty one if it cannot be recorded."""
+        with marking_final_errors(), using(replace(current_context(), is_in_step=True)):
+            try:
+                processed[:] = [await process()]
+            except (ModelRetry, ToolRetryError, ValidationError) as error:
+                mark_final(error)  # it is the model that tries again
+                raise
+        if _survives(name, processed, returns):
+            return processed
+        log.warning(
+            "%s is a %s, which cannot be recorded, so its functions run again with the handler. "
+            "Annotate the output function's result, with a type that has a JSON form",
+            name,
+            type(processed[0]).__name__,
+        )
+        return []
+
+    step.__annotations__["return"] = returns
+    with tool_call_branch(ctx):
+        known = await current_context().task.step(name, step) or processed
+        return known[0] if known else await process()
+
+
+def _recorded_type(ctx: RunContext[Any], output: OutputContext) -> Any:
+    """A list of what the output may be; of plain data if that has no JSON form."""
+    kind: Any = output.output_type
+    if output.has_function or kind is None:
+        declared = list(_choices([current_context().output_type, getattr(ctx.agent, "output_type", None)]))
+        named = [one for one in declared if isroutine(one) and one.__name__ == output.function_name]
+        kinds = tuple(return_type(one) if isroutine(one) else one for one in named[:1] or declared)
+        kind = Union[kinds or Any]  # noqa: UP007 - of any number of types
+    try:
+        require_result_type(returns := GenericAlias(list, kind), "the output")
+    except Unencodable:
+        return list[Any]
+    return returns
+
+
+def _choices(spec: Any) -> Iterator[Any]:
+    """The types and functions in an ``output_type``."""
+    match spec:
+        case ToolOutput(output=inner) | TextOutput(output_function=inner):
+            yield from _choices(inner)
+        case NativeOutput(outputs=inner) | PromptedOutput(outputs=inner):
+            yield from _choices(inner)
+        case Sequence():
+            for inner in spec:
+                yield from _choices(inner)
+        case _ if spec is not None:
+            yield spec
+
+
+def _survives(name: str, value: Any, returns: Any) -> bool:
+    try:
+        return is_equal(value, value_from_bytes(step_bytes(name, value, returns), returns))
+    except (Unencodable, Undecodable):
+        return False
