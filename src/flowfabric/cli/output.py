@@ -148,9 +148,17 @@ def printable(text: str) -> str:
 
 
 def shown_payload(data: bytes | None, size: int | None = None) -> str:
-    """Bytes as people read them: text if it is text, else how many there are."""
+    r"""Bytes as people read them: text if it is text, else how many there are.
+
+    >>> shown_payload(b'{"wait"\t \t:300}')
+    '{"wait":300}'
+    """
     if data is None:
         return ""
+    if b"\t" in data and data.startswith((b"{", b"[", b'"')):
+        from flowfabric.core.payload_marks import without_marks
+
+        data = without_marks(data, "json").rstrip(b" \t")
     try:
         text = printable(data.decode())
     except UnicodeDecodeError:

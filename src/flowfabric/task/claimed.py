@@ -138,7 +138,9 @@ class Claimed(TaskParameter):
         if not tries:
             raise errors.InvalidInput(
                 "task.step_key was read outside of a step. Read it inside the step's function, "
-                'as in task.step("charge", lambda: charge(key=task.step_key)).',
+                'as in task.step("charge", lambda: charge(key=task.step_key)). '
+                "A thread from run_in_executor or a pool does not know its step: pass the key to it, "
+                "or use asyncio.to_thread.",
                 field="step_key",
             )
         return str(uuid.uuid5(_STEP_KEYS, f"{self.idempotency_key}/{label_of(tries[-1].place)!a}"))

@@ -395,9 +395,10 @@ def exceeded(limit: OverLimit, *, is_own: bool) -> errors.BudgetExceeded:
     """What a handler gets to see of a hard limit."""
     used = f"{limit.current_usage} of {limit.hard_limit} {limit.dimension} are spent or reserved"
     return errors.BudgetExceeded(
-        f"The limits of {limit.name} leave no room: {used}. Replay it with higher limits."
+        f"The limits of {limit.name} leave no room for this amount: {used}. Replay it with higher limits."
         if is_own
-        else f"The budget {limit.name!r} leaves no room: {used}. Raise it or wait for its reset.",
+        else f"The budget {limit.name!r} leaves no room for this amount: {used}. "
+        "Raise it or wait for its reset.",
         name=limit.name,
         dimension=limit.dimension,
         current_usage=limit.current_usage,
