@@ -133,7 +133,7 @@ class Journal(Entries):
         if ordinal and not alike and (not is_in_order or full_name in self._used_once):
             raise errors.JournalMismatch(
                 f"{name!r} is used in several threads or callbacks, and the next run of the handler may "
-                "have another order of them. Use task.map or task.gather, or give each step its own name.",
+                "have another order of them. Give each use a name of its own, or use task.map.",
                 name=name,
             )
         if not is_in_order:
