@@ -133,7 +133,7 @@ class RunCalls(Protocol):
 
 
 def handler_calls() -> RunCalls | None:
-    """What journals the calls of this code; None unless it is a handler with a ``task``, outside of steps."""
+    """Return the current handler's recorder of run calls; None inside steps, or without a ``task``."""
     branch = active_branch.get()
     if branch is None or branch.is_in_step or current_call.get() is not None:
         return None

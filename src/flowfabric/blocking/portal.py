@@ -108,7 +108,7 @@ class Portal:
         return self._require_open().call(make)
 
     def call_journalled(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """``call`` for what a handler journals. That runs in its worker's loop, as a call of its thread."""
+        """Like ``call``, but inside a handler the coroutine runs in the worker's loop and is journalled."""
         if (calls := handler_calls()) is None:
             return self.call(make)
         if running_loop() is calls.loop:  # an async handler blocks the loop in which its journal works

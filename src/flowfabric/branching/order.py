@@ -15,7 +15,7 @@ Change = tuple[int, int, list[Event]]
 
 
 class Store(Protocol):
-    """What a gate needs of the journal."""
+    """The journal's interface to a gate."""
 
     @property
     def is_strict(self) -> bool:

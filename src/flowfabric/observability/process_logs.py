@@ -48,7 +48,7 @@ class SentRecord:
 
 @dataclass(frozen=True)
 class LogContext:
-    """What a process needs in order to log as the worker would.
+    """The settings with which a pool process logs as the worker would.
 
     Attributes:
         fields: what the lines belong to.

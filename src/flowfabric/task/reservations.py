@@ -261,7 +261,7 @@ class Reservation:
                 await self._settle(self._id, self._worst_case())
 
     async def _count(self, cost: Amounts, *, has_raised: bool, is_cut_off: bool) -> None:
-        """Count what the block has cost, as far as no earlier run has."""
+        """Count the part of the block's cost that no earlier run has counted."""
         may_reserve = not (is_cut_off or self._task._leased.is_ending())
         is_on_record, has_raised_before = self._is_on_record, self._states and self._states[-1].has_raised
         if self._has_steps:

@@ -1,4 +1,4 @@
-"""What a parent keeps about its children."""
+"""A parent's records of its children."""
 
 from __future__ import annotations
 

@@ -176,7 +176,7 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
 
 @rule(LapseReservationsArgs, subject=no_subject, reads=lambda args: (key_for(BudgetLedger, args.ledger_id),))
 def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
-    """Show as spent what was reserved under a lease or attempt that has ended. The usage stays as it is."""
+    """Mark the reservations of ended leases and attempts as spent. The usage stays as it is."""
     ledger = work.read(BudgetLedger, args.ledger_id)
     if ledger is None or not ledger.open_reservations:
         return Settled(action="gone")
