@@ -363,7 +363,10 @@ def _loss(value: Any, read: Any, data: bytes, expected: Any) -> Unencodable | No
 
 
 def _no_form(value: Any, error: Exception) -> Unencodable:
-    return Unencodable(f"a {name_of(type(value))} cannot be stored: {error}")
+    reason = (
+        "it contains itself, or its recursion is too deep" if isinstance(error, RecursionError) else error
+    )
+    return Unencodable(f"a {name_of(type(value))} cannot be stored: {reason}")
 
 
 def require_size(data: bytes, bytes_max: int, what: str) -> None:

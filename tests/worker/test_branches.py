@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import sys
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -169,7 +170,12 @@ def old_style(loop: asyncio.AbstractEventLoop, coroutine: Any) -> asyncio.Task[A
     return asyncio.Task(coroutine, loop=loop, name="of the user")
 
 
-FACTORIES = [found for found in (old_style, getattr(asyncio, "eager_task_factory", None)) if found]
+def new_style(loop: asyncio.AbstractEventLoop, coroutine: Any, **_options: Any) -> asyncio.Task[Any]:
+    return old_style(loop, coroutine)
+
+
+OWN_FACTORY = old_style if sys.version_info < (3, 14) else new_style  # which passes the name to a factory
+FACTORIES = [found for found in (OWN_FACTORY, getattr(asyncio, "eager_task_factory", None)) if found]
 
 
 @pytest.mark.parametrize("factory", FACTORIES)

@@ -1,6 +1,7 @@
 """Caches, limiters, shared semaphores and background tasks outside steps do not disturb a re-run."""
 
 import asyncio
+import inspect
 import threading
 import time
 
@@ -274,6 +275,6 @@ async def test_a_parent_that_only_waits_lends_its_slot_to_its_children(app, body
         limit = body()
         return task.gather(*(lambda number=number: one(number) for number in range(3)))
 
-    handler = app.handler(parent if asyncio.iscoroutinefunction(body) else plain_parent)
+    handler = app.handler(parent if inspect.iscoroutinefunction(body) else plain_parent)
     async with working(app, concurrency=1):
         assert await (await app.submit(handler)).result(timeout=SOON) == [0, 1, 2]
