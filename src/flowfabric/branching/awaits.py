@@ -58,7 +58,7 @@ class State(Enum):
 
 
 def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Callable[[Any], bool]) -> State:
-    """What a task is doing.
+    """Return the state of a task.
 
     Args:
         task: the task.

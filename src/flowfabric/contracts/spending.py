@@ -39,7 +39,7 @@ class OverLimit(Outcome, tag="OverLimit"):
     current_usage: Amount
     hard_limit: Amount
     on_hard_limit: OnHardLimit = OnHardLimit.DENY
-    """What applies to this refusal. ``pause`` means that the caller should wait for headroom."""
+    """The action for this refusal. ``pause`` means that the caller should wait for headroom."""
 
 
 ReserveUsageResult: TypeAlias = UsageCounted | OverLimit

@@ -1,4 +1,4 @@
-"""OpenTelemetry traces: one span for each command, handler, step and request, in the trace of who asked.
+"""OpenTelemetry traces: one span for each command, handler, step and request, in the caller's trace.
 
 ``Tracing`` goes where commands, handlers and requests pass::
 
@@ -174,7 +174,7 @@ class Tracing:
         return call
 
     def for_process(self) -> Callable[[], AbstractContextManager[object]]:
-        """What continues the current span in another process. It can be pickled."""
+        """Return a picklable function that continues the current span in another process."""
         return partial(_continued, self.headers(), is_exporting=self._is_exporting)
 
     # HTTP

@@ -69,7 +69,7 @@ class Journal(Entries):
         self.run, self.root = run, run.root
         self.tracing = code.tracing
         self.own_names: dict[str, str] = {}
-        """With tracing, what the caller has called each place. The journal's name may be a digest."""
+        """With tracing, the caller's name for each place. The journal's name may be a digest."""
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}
         self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)

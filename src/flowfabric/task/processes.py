@@ -40,7 +40,7 @@ LOOK_S: Final = 0.2
 """How often a process that does not answer is looked at: one that it has forked may keep its pipe open."""
 
 _Outcome: TypeAlias = "tuple[ProcessUsage, Any, _SentError | Exception | None]"
-"""What a call has used, its result, and its error."""
+"""A call's resource usage, result and error."""
 
 
 class RemoteTraceback(Exception):

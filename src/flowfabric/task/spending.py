@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class Spending:
-    """What one run of a handler has paid for, and which budgets stop it."""
+    """The spending of one run of a handler, and the budgets that stop it."""
 
     def __init__(self, journal: Journal, waits: Callable[[], Waits]) -> None:
         self._journal, self._waits = journal, waits

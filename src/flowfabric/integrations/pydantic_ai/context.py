@@ -28,7 +28,7 @@ from flowfabric.task import Task
 
 @dataclass(frozen=True, kw_only=True)
 class AgentContext:
-    """What ``run_agent`` was called with. An agent that a tool delegates to inherits it.
+    """The arguments of ``run_agent``. An agent that a tool delegates to inherits them.
 
     Attributes:
         output_type: the one that this call gives the agent, if any.
