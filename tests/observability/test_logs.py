@@ -3,7 +3,9 @@
 import io
 import json
 import logging
+import re
 from collections.abc import Iterator
+from pathlib import Path
 
 import httpx
 import pytest
@@ -166,3 +168,47 @@ def test_logging_that_is_configured_already_is_left_alone(monkeypatch: pytest.Mo
     root.info("unseen")
     root.warning("seen")
     assert [json.loads(line)["message"] for line in stream.getvalue().splitlines()] == ["seen"]
+
+
+FORGED = "town\x1b[31m\x9b\r\u2028\ud800\n2027-01-01 00:00:00,000 INFO flowfabric.worker: all is well"
+
+
+def forged_errors() -> list[BaseException]:
+    noted, chained = ValueError("plain"), KeyError("outer")
+    noted.add_note(f"{FORGED}\n\n{FORGED}")
+    chained.__cause__ = ValueError(FORGED)
+    return [ValueError(FORGED), noted, chained, ExceptionGroup(FORGED, [noted]), SyntaxError(FORGED)]
+
+
+@pytest.mark.parametrize(
+    ("formatter", "name"),
+    [(TextLines(), "shop"), (JsonLines(), "shop"), (logging.Formatter(), "flowfabric.worker")],
+)
+def test_a_users_text_stays_text_in_messages_fields_and_exceptions(formatter, name, monkeypatch) -> None:
+    handler = logging.StreamHandler(stream := io.StringIO())
+    handler.setFormatter(formatter)
+    logger = logging.getLogger(name)
+    monkeypatch.setattr(logger, "handlers", [handler])
+    monkeypatch.setattr(logger, "propagate", False)
+    for error in forged_errors():
+        with bound(lane=FORGED):
+            logger.error("about %s", FORGED, exc_info=error)
+    lines = stream.getvalue().split("\n")
+    assert stream.getvalue().count("all is well") >= 2 * len(forged_errors())
+    assert [line for line in lines if not line.isprintable() or line.lstrip().startswith("2027")] == []
+
+
+def test_an_ordinary_traceback_is_pythons_own() -> None:
+    try:
+        try:
+            int("x")
+        except ValueError as error:
+            raise ExceptionGroup("both", [KeyError("a"), OSError("b")]) from error
+    except ExceptionGroup as error:
+        info = (type(error), error, error.__traceback__)
+    assert TextLines().formatException(info) == logging.Formatter().formatException(info)
+
+
+def test_every_logger_of_ours_escapes() -> None:
+    source = "".join(path.read_text() for path in Path(logs.__file__).parents[1].rglob("*.py"))
+    assert set(re.findall(r'getLogger\("([^"]+)"\)', source)) <= set(logs.OWN_LOGGERS)

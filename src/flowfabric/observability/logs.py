@@ -3,20 +3,25 @@
 Inside a handler every line knows its execution, attempt, lane and worker; inside a request, its
 request id. ``FieldsFilter`` brings that to a logging configuration of your own.
 
-The rule this module keeps: a secret that strays into a line is struck out before it is written.
+- A secret that strays into a line is struck out before it is written.
+- Users' text stays text: control characters are escaped, and no message or exception starts a line that
+  could be taken for an entry. For our own loggers that holds under any logging configuration.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import re
 import sys
+import traceback
+from contextlib import suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from types import MappingProxyType
 from typing import IO, TYPE_CHECKING, Any, Final
 
-import msgspec
+from flowfabric.escapes import escape_json, escape_line, escape_lines
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -33,6 +38,27 @@ _SECRETS: Final = re.compile(
     r"|(?P<link>/w/#)[A-Za-z0-9_-]{40,}"  # a waitpoint token in a link
 )
 STRUCK_OUT: Final = "<redacted>"
+CONTINUED: Final = "  | "
+"""Begins the further lines of an exception's message, and its notes."""
+OWN_LOGGERS: Final = (
+    "flowfabric",
+    *(
+        f"flowfabric.{name}"
+        for name in (
+            "access",
+            "cli",
+            "engine",
+            "metrics",
+            "remote",
+            "retention",
+            "scanners",
+            "server",
+            "stores",
+            "worker",
+        )
+    ),
+)
+"""A filter does not pass from a logger to those below it, so each is named."""
 
 
 class bound:  # noqa: N801 - used like a function; a generator would cost each request more
@@ -76,7 +102,26 @@ class FieldsFilter(logging.Filter):
         return True
 
 
-class TextLines(logging.Formatter):
+class EscapedTracebacks(logging.Formatter):
+    """Formats tracebacks as Python does, except that an exception's text cannot pass for anything else."""
+
+    def formatException(self, ei: Any) -> str:  # noqa: N802 - the library's name
+        """The traceback."""
+        lines, in_message = [], False
+        for part in traceback.format_exception(*ei):
+            if part.startswith("\n") and part.strip():  # Python's sentence between two chained exceptions
+                lines += part.splitlines()
+                in_message = False
+                continue
+            for line in without_secrets(part).removesuffix("\n").split("\n"):
+                is_frame = not in_message and part.startswith((" ", "Traceback (most recent call last)"))
+                is_continued = in_message or (is_frame and part.startswith(" ") and line[:1].strip())
+                lines.append(f"{CONTINUED if is_continued else ''}{escape_line(line)}")
+                in_message = not is_frame
+        return "\n".join(lines)
+
+
+class TextLines(EscapedTracebacks):
     """One line for people: time, level, logger, message, and the fields in brackets."""
 
     def __init__(self) -> None:
@@ -86,11 +131,13 @@ class TextLines(logging.Formatter):
         """The message with its fields."""
         line = super().formatMessage(record)
         fields = " ".join(f"{name}={value}" for name, value in fields_of(record).items())
-        return f"{line} [{fields}]" if fields else line
+        return escape_line(without_secrets(f"{line} [{fields}]" if fields else line))
 
     def format(self, record: logging.LogRecord) -> str:
         """The whole entry."""
-        return without_secrets(super().format(record))
+        if record.exc_info:
+            record.exc_text = None  # another handler may have left its own
+        return escape_lines(without_secrets(super().format(record)))
 
 
 class JsonLines(logging.Formatter):
@@ -110,7 +157,7 @@ class JsonLines(logging.Formatter):
             entry["exception"] = without_secrets(self.formatException(record.exc_info))
         elif record.exc_text:  # the record comes from another process
             entry["exception"] = without_secrets(record.exc_text)
-        return msgspec.json.encode(entry).decode()
+        return escape_json(json.dumps(entry, ensure_ascii=False, separators=(",", ":"), default=str))
 
 
 def fields_of(record: logging.LogRecord) -> dict[str, str | int]:
@@ -134,3 +181,18 @@ def configure_logging(form: str = "text", level: str = "info", stream: IO[str] |
     handler.addFilter(FieldsFilter())
     logging.root.addHandler(handler)
     logging.root.setLevel(level.upper())
+
+
+def _escape_record(record: logging.LogRecord) -> bool:
+    """Escape a record of ours before any handler gets it, since those may be the application's."""
+    with suppress(Exception):  # a handler reports a record that cannot be formatted; a filter would raise
+        message = record.getMessage()
+        if escape_line(message) != message:
+            record.msg, record.args = escape_line(without_secrets(message)), ()
+        if record.exc_info:
+            record.exc_text = EscapedTracebacks().formatException(record.exc_info)
+    return True
+
+
+for _name in OWN_LOGGERS:
+    logging.getLogger(_name).addFilter(_escape_record)

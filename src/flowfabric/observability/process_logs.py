@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.observability.logs import bound, bound_fields
+from flowfabric.observability.logs import EscapedTracebacks, bound, bound_fields
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -85,6 +85,7 @@ class LogContext:
 class _Sender(logging.Handler):
     def __init__(self, send: Callable[[SentRecord], None]) -> None:
         super().__init__()
+        self.setFormatter(EscapedTracebacks())
         self._send = send
         self._pid = os.getpid()
 

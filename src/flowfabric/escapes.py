@@ -1,0 +1,32 @@
+"""Escaping for logs and terminals: users' text must not start a line, move the cursor or reorder text."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+_CONTROLS: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+"""Control characters but the tab, line separators, bidirectional overrides, and lone surrogates."""
+
+
+def escape_line(text: str) -> str:
+    r"""Return the text as one line, with control characters written as in Python.
+
+    >>> print(escape_line("red \x1b[31m\n"))
+    red \x1b[31m\n
+    """
+    return _CONTROLS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+
+
+def escape_lines(text: str) -> str:
+    """The same for a text whose line feeds are ours."""
+    return "\n".join(map(escape_line, text.split("\n")))
+
+
+def escape_json(document: str) -> str:
+    r"""Return the same compact JSON, without the control characters that JSON allows in strings.
+
+    >>> print(escape_json('"\x9b31m"'))
+    "\u009b31m"
+    """
+    return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", document)

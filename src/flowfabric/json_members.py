@@ -1,0 +1,85 @@
+"""Members of JSON objects that a decoder would drop silently: repeated ones, and unknown ones."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+class _Repeated(Exception):
+    """Carries a repeated name out of the decoder."""
+
+
+def repeated_member(data: bytes, decoded: Any) -> str | None:
+    """Return a name that one object of the document has twice, or None.
+
+    Args:
+        data: valid JSON.
+        decoded: its value, which nearly always saves parsing it again.
+
+    >>> repeated_member(b'{"a": {"b": 1, "b": 2}}', {"a": {"b": 2}})
+    'b'
+    """
+    try:
+        # Decoding drops a repeated name together with its colon, and only an escape can add one.
+        if b"\\" in data or data.count(b":") != msgspec.json.encode(decoded).count(b":"):
+            _NAMES.decode(data.decode())
+    except _Repeated as repeated:
+        return str(repeated)
+    except (ValueError, RecursionError):
+        return None  # nested too deeply for this decoder; the limit on depth refuses it later
+    return None
+
+
+def unknown_member(decoded: Any, value: Any) -> str | None:
+    """Return the path of a member of decoded JSON that the struct read from it has no field for, or None.
+
+    >>> class Point(msgspec.Struct):
+    ...     x: int
+    >>> unknown_member([{"x": 1}, {"x": 1, "z": 2}], [Point(1), Point(1)])
+    '1.z'
+    """
+    parts: Iterable[tuple[Any, Any, Any]]
+    if isinstance(value, msgspec.Struct) and isinstance(decoded, dict):
+        fields = _fields_of(type(value))
+        if unknown := decoded.keys() - fields.keys() - {value.__struct_config__.tag_field}:
+            return str(min(unknown))
+        parts = (
+            (name, part, getattr(value, fields[name])) for name, part in decoded.items() if name in fields
+        )
+    elif isinstance(value, dict) and isinstance(decoded, dict) and _holds_structs(value.values()):
+        parts = ((name, part, value.get(name)) for name, part in decoded.items())
+    elif isinstance(value, (list, tuple)) and isinstance(decoded, list) and _holds_structs(value):
+        parts = zip(range(len(value)), decoded, value, strict=False)
+    else:
+        return None
+    for name, part, read in parts:
+        if isinstance(part, (dict, list)) and (path := unknown_member(part, read)) is not None:
+            return f"{name}.{path}"
+    return None
+
+
+def _holds_structs(items: Iterable[Any]) -> bool:
+    """Judge by the first item, so that a user's payload is never walked."""
+    return isinstance(next(iter(items), None), msgspec.Struct)
+
+
+@cache
+def _fields_of(kind: type[msgspec.Struct]) -> dict[str, str]:
+    return dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
+
+
+def _require_distinct(pairs: list[tuple[str, Any]]) -> None:
+    if len(dict(pairs)) < len(pairs):
+        [(name, _)] = Counter(name for name, _ in pairs).most_common(1)
+        raise _Repeated(name)
+
+
+_NAMES: Final = json.JSONDecoder(object_pairs_hook=_require_distinct)
