@@ -165,7 +165,8 @@ COMMON: Final = (
         name="public_url",
         variable="FF_PUBLIC_URL",
         read=str,
-        summary="where outsiders reach the server, for links that answer waitpoints",
+        summary="where outsiders reach the server, for links that answer waitpoints; its path is the prefix "
+        "of the web page behind a proxy",
     ),
     Setting(
         name="retention",
@@ -238,7 +239,7 @@ SERVER: Final = (
         variable="FF_TOKENS_FILE",
         rejects_empty=True,
         read=str,
-        summary="a file with the tokens that are let in",
+        summary="a file with the tokens that are let in; it is reloaded when it changes, and on SIGHUP",
         has_flag=True,
     ),
     Setting(
@@ -255,6 +256,14 @@ SERVER: Final = (
         read=switch,
         summary="listen to other machines although no token is set",
         has_flag=True,
+    ),
+    Setting(
+        name="allowed_hosts",
+        variable="FF_ALLOWED_HOSTS",
+        default=(),
+        read=names,
+        summary="further host names under which a server without tokens answers, separated by commas; "
+        "`*.example.com` allows subdomains, and `*` every name",
     ),
     Setting(
         name="cors_origins",
@@ -584,6 +593,9 @@ def read_file(path: Path | None) -> dict[str, str]:
         meant = difflib.get_close_matches(unknown[0], known, n=1)
         hint = f"; did you mean {meant[0]}?" if meant else "; see docs/reference/configuration.md"
         raise InvalidInput(field=f"config {path}", value=unknown[0], rule=f"a setting that exists{hint}")
+    for name, value in file.items():
+        if any(isinstance(part, (dict, list)) for part in (value if isinstance(value, list) else [value])):
+            raise InvalidInput(field=f"config {path}", value=name, rule="a plain value, or a list of them")
     return {name: _as_text(value) for name, value in file.items()}
 
 

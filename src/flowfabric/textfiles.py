@@ -14,6 +14,13 @@ from typing import Any, Final
 
 from flowfabric.errors import InvalidInput
 
+TOML_BYTES_MAX: Final = 1_024 * 1_024
+_DEEP_KEY: Final = re.compile(
+    r"""^[ \t\[]*(?:(?:[\w-]+|"[^"\n]*"|'[^'\n]*')[ \t]*\.[ \t]*){32}""", re.MULTILINE
+)
+"""The parser's time and memory grow with the square of the parts of a dotted key."""
+_TOO_DEEP: Final = "is nested too deeply. Write plain values, and lists of them"
+
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),  # before the mark of UTF-16, with which it begins
@@ -29,11 +36,20 @@ def read_text(path: str | Path) -> str:
     Raises:
         InvalidInput: it cannot be read, or is no text that says its encoding.
     """
+    return decode_text(read_bytes(path), path)
+
+
+def read_bytes(path: str | Path, size: int = -1) -> bytes:
+    """The bytes of a file, or its first ``size`` ones.
+
+    Raises:
+        InvalidInput: it cannot be read.
+    """
     try:
-        data = Path(path).read_bytes()
+        with Path(path).open("rb") as file:
+            return file.read(size)
     except OSError as error:
         raise wrong_file(path, f"cannot be read: {error.strerror}") from error
-    return decode_text(data, path)
 
 
 def decode_text(data: bytes, source: str | Path) -> str:
@@ -60,14 +76,21 @@ def read_toml(path: str | Path) -> dict[str, Any]:
     """What a TOML file says.
 
     Raises:
-        InvalidInput: it cannot be read, is empty, or is no TOML; the line is named.
+        InvalidInput: it cannot be read, is empty or too large, or is no TOML; the line is named.
     """
-    text = read_text(path)
+    data = read_bytes(path, TOML_BYTES_MAX + 1)
+    if len(data) > TOML_BYTES_MAX:
+        raise wrong_file(path, f"is larger than {TOML_BYTES_MAX} bytes. Check that it is the right file")
+    text = decode_text(data, path)
+    if _DEEP_KEY.search(text):
+        raise wrong_file(path, _TOO_DEEP)
     if not text.strip():
         raise wrong_file(path, "is empty, as a full disk or a failed template leaves it")
     try:
         return tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
+    except RecursionError:
+        raise wrong_file(path, _TOO_DEEP) from None
+    except ValueError as error:  # also a number with thousands of digits
         raise wrong_file(path, f"is no TOML: {error}") from error
 
 

@@ -29,9 +29,9 @@ class Site(NamedTuple):
 
 
 @asynccontextmanager
-async def open_site(url):
+async def open_site(url, public_url=None):
     shop = Shop(FlowFabric(url, namespace="shop"))
-    options = ServerOptions(tokens=(entry_for(TOKEN, "ana", [Role.OPERATOR], None),))
+    options = ServerOptions(tokens=(entry_for(TOKEN, "ana", [Role.OPERATOR], None),), public_url=public_url)
     async with shop.ff, shop.ff.worker(drain_timeout_s=0.1), Engine(store_for(url)) as engine:
         server = make_server(engine, replace(read_settings({}, {}, None), options=options))
         with socket.create_server(("127.0.0.1", 0)) as listener:

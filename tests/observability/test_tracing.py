@@ -220,7 +220,7 @@ async def test_a_request_goes_on_in_the_trace_of_its_client(stage: Stage) -> Non
     assert dict(span.attributes) == {
         "http.request.method": "GET",
         "http.route": "/v1/executions/{id}",
-        "http.response.status_code": 404,
+        "http.response.status_code": 400,
         "request_id": "r-7",
         "server.address": "server",
     }

@@ -11,7 +11,7 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 from flowfabric import errors
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.scanners import Scanners
-from flowfabric.server import ServerOptions, Service, make_app
+from flowfabric.server import ServerOptions, Service, make_app, readiness
 from flowfabric.stores.base import Durability
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.stores import FaultyStore
@@ -141,3 +141,47 @@ async def test_a_root_path_is_taken_away_only_as_whole_segments(root, path):
         transport = httpx.ASGITransport(make_app(Service(engine, ServerOptions())), root_path=root)
         async with httpx.AsyncClient(transport=transport, base_url="http://server") as client:
             assert (await client.get(path)).status_code == 200
+
+
+@pytest.mark.parametrize("fault", [errors.StoreUnreachable, errors.StoreFull, "hangs"])
+async def test_a_server_is_not_ready_while_no_commit_gets_through(monkeypatch, fault) -> None:
+    class Refusing(FaultyStore):
+        commits, is_open = 0, asyncio.Event()
+
+        async def commit(self, commit):
+            self.commits += 1
+            if fault != "hangs" and not self.is_open.is_set():
+                raise fault
+            await self.is_open.wait()
+            return await self.inner.commit(commit)
+
+    monkeypatch.setattr(readiness, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(readiness, "monotonic", lambda: 1.0)
+    async with Engine(store := Refusing(MemoryStore())) as engine:
+        service = Service(engine, ServerOptions())
+        assert [(await asked(service, path)).status_code for path in ("/readyz", "/healthz")] == [503, 200]
+        store.is_open.set()
+        assert (await asked(service, "/readyz")).status_code == 200
+        commits = store.commits
+        assert ((await asked(service, "/readyz")).status_code, store.commits) == (200, commits)
+
+
+async def test_commits_of_work_prove_readiness_and_a_full_store_ends_it(client, service, monkeypatch) -> None:
+    clock, commit, written = [1.0], service.engine.store.commit, []
+
+    async def only_empty_ones_fit(change):
+        written.append(change)
+        if change.changes and len(written) > 2:
+            raise errors.StoreFull
+        return await commit(change)
+
+    monkeypatch.setattr(readiness, "monotonic", lambda: clock[0])
+    monkeypatch.setattr(service.engine.store, "commit", only_empty_ones_fit)
+    await client.get("/readyz")
+    clock[0] += 60
+    await client.post("/v1/runs", json={"kind": "mail"})
+    assert ((await client.get("/readyz")).status_code, len(written)) == (200, 2)
+    await client.post("/v1/runs", json={"kind": "mail"})
+    assert (await client.get("/readyz")).status_code == 503
+    clock[0] += readiness.FULL_S
+    assert (await client.get("/readyz")).status_code == 200

@@ -131,6 +131,15 @@ async def test_a_request_that_does_not_end_is_cut_off_when_its_time_is_over(site
     assert "requests were cut off, because they did not end in time" in site.messages()
 
 
+async def test_sighup_reloads_the_tokens_and_ends_no_server(site: Site, tmp_path) -> None:
+    (tmp_path / "tokens.toml").write_text(f'[[token]]\nname = "ana"\nsha256 = "{"0" * 64}"\n')
+    process, _ = await site.serve(FF_TOKENS_FILE=str(tmp_path / "tokens.toml"))
+    process.send_signal(signal.SIGHUP)
+    await until(lambda: any("reloaded 1 token(s)" in message for message in site.messages()))
+    process.send_signal(signal.SIGTERM)
+    assert await ended(process) == 0
+
+
 async def test_a_second_signal_ends_a_server_at_once(site: Site) -> None:
     process, address = await site.serve(FF_SHUTDOWN_TIMEOUT_MS="60000")
     writer = await half_a_request(address)
@@ -145,7 +154,7 @@ async def half_a_request(address: str) -> asyncio.StreamWriter:
     """Begin a request whose body never ends, and wait until the server reads it."""
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
-    head = b"POST /v1/flows HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
+    head = b"POST /v1/flows HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     writer.write(head + b"Expect: 100-continue\r\nContent-Length: 9\r\n\r\n")
     assert b"100" in await asyncio.wait_for(reader.readline(), PATIENCE_S)
     return writer

@@ -64,9 +64,8 @@ async def test_a_head_beyond_the_limit_is_given_up() -> None:
 
 
 async def test_a_body_that_never_ends_is_given_up() -> None:
-    head = (
-        b"POST /v1/flows HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 9\r\n\r\n{"
-    )
+    head = b"POST /v1/flows HTTP/1.1\r\nHost: localhost\r\n"
+    head += b"Content-Type: application/json\r\nContent-Length: 9\r\n\r\n{"
     async with serving(FF_BODY_TIMEOUT_MS="100") as (_, port):
         assert b"408" in await first_line(port, head)
 
@@ -75,8 +74,8 @@ async def test_a_body_that_never_ends_is_given_up() -> None:
     "request_",
     [
         b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
-        b"GET / HTTP/1.1\r\nHost: x\r\n folded: y\r\n\r\n",
-        b"GET / HTTP/1.1\r\nHost: x\r\nContent-Length: -1\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: localhost\r\n folded: y\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: localhost\r\nContent-Length: -1\r\n\r\n",
         b"\x00\x01\x02\r\n\r\n",
     ],
 )
@@ -101,7 +100,7 @@ async def test_a_server_that_ends_lets_go_of_those_who_wait() -> None:
 
 async def test_a_client_that_has_gone_is_given_no_work() -> None:
     claim = b'{"lanes": ["default"], "worker_id": "w", "worker_instance_id": "i", "lease_ttl_ms": 60000}'
-    head = b"POST /v1/claims?wait_ms=20000 HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
+    head = b"POST /v1/claims?wait_ms=20000 HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     head += b"FlowFabric-Namespace: demo\r\nContent-Length: %d\r\n\r\n" % len(claim)
     async with serving() as (server, port):
         _, writer = await asyncio.open_connection("127.0.0.1", port)

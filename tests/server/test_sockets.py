@@ -17,9 +17,9 @@ pytestmark = pytest.mark.realtime
 PATIENCE_S = 30
 GOOD = b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n"
 LAST = b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
-SMUGGLED = b"GET /v1/server HTTP/1.1\r\nHost: x\r\n\r\n"
+SMUGGLED = b"GET /v1/server HTTP/1.1\r\nHost: localhost\r\n\r\n"
 CHUNKED = b"Transfer-Encoding: chunked\r\n"
-POST = b"POST /v1/flows HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
+POST = b"POST /v1/flows HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
 
 
 async def exchange(port: int, *pieces: bytes, ends: bool = False) -> bytes:
@@ -70,12 +70,12 @@ DOUBTFUL = {
     "a head without a colon": b"GET /healthz HTTP/1.1\r\nHost: x\r\nnonsense\r\n\r\n",
     "a head without a name": b"GET /healthz HTTP/1.1\r\nHost: x\r\n: y\r\n\r\n",
     "a zero byte in a head": b"GET /healthz HTTP/1.1\r\nHost: x\r\nX-A: a\x00b\r\n\r\n",
-    "a zero byte in the line": b"GET /health\x00z HTTP/1.1\r\nHost: x\r\n\r\n",
+    "a zero byte in the line": b"GET /health\x00z HTTP/1.1\r\nHost: localhost\r\n\r\n",
     "no version": b"GET /healthz\r\n\r\n",
     "another version": b"GET /healthz HTTP/7.3\r\nHost: x\r\n\r\n",
     "another protocol": b"GET /healthz FTP/1.1\r\nHost: x\r\n\r\n",
     "no method": b" /healthz HTTP/1.1\r\nHost: x\r\n\r\n",
-    "a method of letters": b"G" * 5_000 + b" / HTTP/1.1\r\nHost: x\r\n\r\n",
+    "a method of letters": b"G" * 5_000 + b" / HTTP/1.1\r\nHost: localhost\r\n\r\n",
     "the beginning of TLS": b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + b"\x00" * 64 + b"\r\n\r\n",
     "HTTP/2 without asking": b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
 }
@@ -91,7 +91,7 @@ async def test_what_can_be_read_in_two_ways_is_refused_and_nothing_behind_it_is_
 
 
 async def test_requests_that_are_sent_at_once_are_answered_in_their_order() -> None:
-    unknown = b"GET /nothing HTTP/1.1\r\nHost: x\r\n\r\n"
+    unknown = b"GET /nothing HTTP/1.1\r\nHost: localhost\r\n\r\n"
     async with serving() as (_, port):
         assert statuses(await exchange(port, GOOD + unknown + GOOD + unknown + LAST)) == [
             200,
@@ -129,13 +129,13 @@ async def test_two_tokens_are_none(tmp_path) -> None:
     one = b"Authorization: Bearer good\r\n"
     async with serving(FF_TOKENS_FILE=str(tokens)) as (_, port):
         for heads, status in ((one, 200), (one * 2, 401), (one + b"authorization: Bearer bad\r\n", 401)):
-            request = b"GET /v1/server HTTP/1.1\r\nHost: x\r\nConnection: close\r\n" + heads + b"\r\n"
+            request = b"GET /v1/server HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n" + heads + b"\r\n"
             assert statuses(await exchange(port, request)) == [status]
 
 
 async def test_what_a_proxy_may_say_is_not_believed() -> None:
     heads = b"X-Forwarded-For: 10.0.0.1\r\nX-Forwarded-Proto: https\r\nX-HTTP-Method-Override: POST\r\n"
-    request = b"GET /v1/flows HTTP/1.1\r\nHost: evil\r\nConnection: close\r\n" + heads + b"\r\n"
+    request = b"GET /v1/flows HTTP/1.1\r\nHost: evil.localhost\r\nConnection: close\r\n" + heads + b"\r\n"
     async with serving() as (_, port):
         answer = await exchange(port, request)
     assert statuses(answer) == [405]
@@ -229,7 +229,7 @@ async def drip(port: int, head: bytes) -> bytes:
     [
         (POST + b"Content-Length: 60000\r\n\r\n", 408),
         (POST + b"Content-Length: 60000000\r\n\r\n", 413),
-        (b"POST /nothing HTTP/1.1\r\nHost: x\r\nContent-Length: 60000\r\n\r\n", 404),
+        (b"POST /nothing HTTP/1.1\r\nHost: localhost\r\nContent-Length: 60000\r\n\r\n", 404),
     ],
 )
 async def test_whoever_goes_on_sending_what_was_refused_is_let_go(head: bytes, status: int) -> None:
@@ -238,7 +238,7 @@ async def test_whoever_goes_on_sending_what_was_refused_is_let_go(head: bytes, s
 
 
 async def test_a_refused_body_that_arrives_in_time_leaves_the_connection_open() -> None:
-    head = b"POST /nothing HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n"
+    head = b"POST /nothing HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n"
     async with serving() as (_, port):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(head)
@@ -255,7 +255,7 @@ async def test_a_connection_is_idle_again_after_bytes_that_begin_no_request(leng
     async with serving(FF_IDLE_TIMEOUT_MS="1000") as (_, port), asyncio.timeout(10):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         with contextlib.closing(writer):
-            writer.write(b"POST /nothing HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % length)
+            writer.write(b"POST /nothing HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % length)
             await reader.readuntil(b"\r\n\r\n")
             writer.write(b"\r\n")
             assert await reader.read() == b""

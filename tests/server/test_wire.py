@@ -721,3 +721,8 @@ class TestDefaults:
         verb = await client.delete("/v1/executions")
         assert (verb.status_code, verb.content) == (405, b"")
         assert set(verb.headers["allow"].replace(" ", "").split(",")) >= {"GET", "POST"}
+
+
+async def test_every_store_takes_the_empty_commit_of_the_readiness_check(client: httpx.AsyncClient) -> None:
+    said(await client.get("/readyz"), 200, {"status": "ready"})
+    assert (await create(client)).status_code == 201

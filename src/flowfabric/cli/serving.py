@@ -7,6 +7,8 @@ import gc
 import json
 import logging
 import os
+import signal
+import sys
 import time
 from typing import TYPE_CHECKING, Final
 
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     from argparse import Namespace
 
     from flowfabric.observability.metrics import Metrics
+    from flowfabric.server.serving import Server
     from flowfabric.server.settings import Settings
 
 log = logging.getLogger("flowfabric.cli")
@@ -94,6 +97,7 @@ async def _serve(arguments: Namespace, settings: Settings, chosen: tuple[Duty, .
             try:
                 server = make_server(engine, settings, scanners, exposed, tracing)
                 stopped = stop_on_signals(server.stop)
+                _reload_on_hangup(server, settings)
                 _announce(engine.durability, settings, url, as_json=arguments.json)
                 replaced = asyncio.create_task(engine.replaced.wait())
                 replaced.add_done_callback(lambda _: server.stop())
@@ -106,6 +110,19 @@ async def _serve(arguments: Namespace, settings: Settings, chosen: tuple[Duty, .
             finally:
                 await _stop(scanners, settings.shutdown_timeout_ms, metrics)
     log.info("the server stopped%s", f" by {stopped[0].name}" if stopped else "")
+
+
+def _reload_on_hangup(server: Server, settings: Settings) -> None:
+    """Let SIGHUP reload the tokens. Without a file to reload, a server in a terminal still ends with it."""
+
+    def reload() -> None:
+        if server.tokens_file is None:
+            log.info("SIGHUP received, and there is no tokens file to reload")
+        else:
+            server.tokens_file.reload_soon()
+
+    if settings.tokens_file is not None or not sys.stderr.isatty():
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload)
 
 
 async def _stop(scanners: Scanners, patience_ms: int, metrics: Metrics | None) -> None:

@@ -2,7 +2,8 @@
 
 from flowfabric.server.access import Principal, Role, TokenEntry, Tokens, entry_for, new_token, read_tokens
 from flowfabric.server.app import make_app
-from flowfabric.server.service import ServerOptions, Service
+from flowfabric.server.options import ServerOptions
+from flowfabric.server.service import Service
 
 __all__ = [
     "Principal",

@@ -3,14 +3,18 @@
 - A token is kept as the SHA-256 digest of its bytes; what was handed out is never stored.
 - A token is bound to one namespace, or to none, which is for operators of the whole deployment.
 - What no role is named for, nobody may do.
+- A request that waits or streams ends when its token expires, is removed, or gets other rights.
 """
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import hmac
 import re
 import secrets
+import time
+from contextlib import suppress
 from datetime import datetime
 from enum import StrEnum
 from functools import cache
@@ -30,6 +34,8 @@ TOKEN_BYTES: Final = 32
 TOKEN_CHARS_MAX: Final = 512
 TOKENS_MAX: Final = 1_000
 BEARER: Final = b"Bearer "
+RECHECK_MS: Final = 5_000
+"""The wall clock can jump, so a waiting request compares it with its token's expiry this often."""
 SECONDS_MAX: Final = 100_000_000_000
 """Instants below this are in seconds, which it reaches in the year 5138; milliseconds did in 1973."""
 
@@ -94,18 +100,54 @@ class TokenEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     expires_at: int | None = None
     """Milliseconds since the epoch."""
 
+    @property
+    def principal(self) -> Principal:
+        """Whoever holds this token."""
+        return Principal(self.name, self.namespace, frozenset(self.roles))
+
+    def is_valid(self, now_ms: int) -> bool:
+        """Whether the token has not expired."""
+        return self.expires_at is None or now_ms < self.expires_at
+
+
+class Grant(msgspec.Struct, frozen=True):
+    """The token that a request was admitted with."""
+
+    entry: TokenEntry
+    ends_at: int | None = None
+    """The end of its session, in milliseconds of this machine's clock."""
+
 
 class Tokens:
-    """The tokens that are let in."""
+    """The tokens that are let in. They can be replaced while requests are open."""
 
     def __init__(self, entries: Iterable[TokenEntry]) -> None:
-        self._entries = [(bytes.fromhex(entry.sha256), entry) for entry in entries]
+        self._entries: dict[bytes, TokenEntry] = {}
+        self._replaced = asyncio.Event()
+        self.replace(entries)
 
     def __bool__(self) -> bool:
         return bool(self._entries)
 
-    def principal_of(self, authorization: list[bytes], now_ms: int) -> Principal | None:
-        """Who sent these ``Authorization`` headers; None if it is nobody known.
+    def replace(self, entries: Iterable[TokenEntry]) -> bool:
+        """Let these tokens in from now on, and no others. Returns whether that changes anything."""
+        by_digest: dict[bytes, TokenEntry] = {}
+        for entry in entries:
+            by_digest.setdefault(bytes.fromhex(entry.sha256), entry)
+        assert by_digest or not self._entries, "a server that had tokens never opens to everybody"
+        if by_digest == self._entries:
+            return False
+        self._entries = by_digest
+        self._replaced.set()
+        self._replaced = asyncio.Event()
+        return True
+
+    def valid(self, now_ms: int) -> list[TokenEntry]:
+        """Return the tokens that have not expired."""
+        return [entry for entry in self._entries.values() if entry.is_valid(now_ms)]
+
+    def entry_of(self, authorization: list[bytes], now_ms: int) -> TokenEntry | None:
+        """Return the valid token in these ``Authorization`` headers, or None.
 
         Every entry is compared, in constant time, whatever the token is.
         """
@@ -113,13 +155,39 @@ class Tokens:
             return None
         token = authorization[0].removeprefix(BEARER)
         digest = hashlib.sha256(token[:TOKEN_CHARS_MAX]).digest()
-        found = [entry for known, entry in self._entries if hmac.compare_digest(known, digest)]
-        if not found or len(token) > TOKEN_CHARS_MAX:
-            return None
-        entry = found[0]
-        if entry.expires_at is not None and entry.expires_at <= now_ms:
-            return None
-        return Principal(entry.name, entry.namespace, frozenset(entry.roles))
+        found = [entry for known, entry in self._entries.items() if hmac.compare_digest(known, digest)]
+        return found[0] if found and len(token) <= TOKEN_CHARS_MAX and found[0].is_valid(now_ms) else None
+
+    def principal_of(self, authorization: list[bytes], now_ms: int) -> Principal | None:
+        """Who sent these ``Authorization`` headers; None if it is nobody known."""
+        entry = self.entry_of(authorization, now_ms)
+        return None if entry is None else entry.principal
+
+    def holds(self, grant: Grant | None) -> bool:
+        """Whether a request may go on. One without a grant needed no token."""
+        return grant is None or self._remaining_ms(grant) > 0
+
+    async def until_ended(self, grant: Grant | None) -> None:
+        """Wait until a grant no longer holds."""
+        while self.holds(grant):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if grant is None else self._remaining_ms(grant) / 1_000):
+                    await self._replaced.wait()
+
+    def _remaining_ms(self, grant: Grant) -> int:
+        """How long a grant holds for certain, unless the tokens are replaced."""
+        entry = self._entries.get(bytes.fromhex(grant.entry.sha256))
+        if entry is None or entry.principal != grant.entry.principal:
+            return 0
+        now_ms = wall_clock_ms()
+        return min(
+            [RECHECK_MS, *(end - now_ms for end in (entry.expires_at, grant.ends_at) if end is not None)]
+        )
+
+
+def wall_clock_ms() -> int:
+    """This machine's time, by which bearer tokens expire."""
+    return time.time_ns() // 1_000_000
 
 
 def new_token() -> str:

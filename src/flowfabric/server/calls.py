@@ -1,7 +1,7 @@
 """One request on its way: who asks, what the body says, and the answer in the right form.
 
-The order of checks is always the same: the token, the role, the size of the body, its syntax, its
-types; only then the engine sees a command.
+The order of checks is always the same: host and origin, the token, the role, the namespace, the parameters,
+the size of the body, its syntax, its types; only then the engine sees a command.
 """
 
 from __future__ import annotations
@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections import Counter
 from collections.abc import Awaitable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
+from urllib.parse import quote
 
 import msgspec
 from starlette.responses import Response
@@ -28,19 +29,21 @@ from flowfabric.contracts.schema import Form
 from flowfabric.contracts.streams import ReadFramesArgs, ReadSummaryArgs, TailFramesArgs
 from flowfabric.contracts.wire import from_wire, to_wire
 from flowfabric.core.registry import result_type_of
+from flowfabric.json_members import repeated_member, unknown_member
 from flowfabric.server.access import Role
 from flowfabric.server.masking import may_hold_tokens, without_tokens
+from flowfabric.server.parameters import check_headers, check_query
 from flowfabric.server.permissions import as_principal
-from flowfabric.server.problems import Problem, Refused, refused
+from flowfabric.server.problems import Problem, Refused, access_ended, refused, report
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Callable, Coroutine
 
     from starlette.requests import Request
 
     from flowfabric.contracts.base import Command
     from flowfabric.engine.engine import Engine
-    from flowfabric.server.access import Principal
+    from flowfabric.server.access import Grant, Principal
     from flowfabric.server.routing import Route
     from flowfabric.server.service import Service
     from flowfabric.server.slots import Slot
@@ -64,9 +67,13 @@ HANDED_OVER: Final = (
 """What tells a submitter what a handler has for them: that may be the link which they shall pass on."""
 SLOT: Final = "flowfabric.slot"
 """Where the access middleware leaves the slot of a request, in its scope."""
+GRANT: Final = "flowfabric.grant"
+"""Where it leaves the token that the request was admitted with."""
 BODY_ARRIVED: Final = "flowfabric.body_arrived"
 """In the scope once the whole body is in memory, so that reading it needs no timer."""
 NO_STORE: Final = {"Cache-Control": "no-store"}
+TOLERATED_MEMBERS: Final = ("now", "attempt_index")
+"""Clients add their clock and their lease's attempt to every command, also to those that need neither."""
 _REQUEST_ID: Final = re.compile(r"[!-~]{0,256}")
 
 
@@ -87,13 +94,13 @@ class Call:
         self.service = service
         self.principal = principal
         self._document: dict[str, Any] | None = None
-        self._headers: dict[bytes, bytes] = dict(reversed(list(request.scope["headers"])))
-        self.request_id = self._headers.get(REQUEST_ID, b"").decode("latin-1") or None
+        self.headers: dict[bytes, bytes] = dict(reversed(list(request.scope["headers"])))
+        self.request_id = self.headers.get(REQUEST_ID, b"").decode("latin-1") or None
         """The id under which the request may be sent again."""
         self.content_type = (
-            self._headers.get(b"content-type", b"").partition(b";")[0].strip().lower().decode("latin-1")
+            self.headers.get(b"content-type", b"").partition(b";")[0].strip().lower().decode("latin-1")
         )
-        named = self._headers.get(NAMESPACE)
+        named = self.headers.get(NAMESPACE)
         self._namespace_named = None if named is None else named.decode("latin-1")
 
     @property
@@ -124,18 +131,34 @@ class Call:
         slot: Slot = self.request.scope[SLOT]
         return slot
 
+    @property
+    def grant(self) -> Grant | None:
+        """The token that the request was admitted with; None if it needed none."""
+        grant: Grant | None = self.request.scope.get(GRANT)
+        return grant
+
+    @property
+    def prefix(self) -> str:
+        """What a proxy or a mount puts before the server's own paths, as it stands in a URL."""
+        return quote(self.request.scope.get("root_path", "").rstrip("/"))
+
+    def report(self, error: Exception, what: str, *, log_known: bool = True) -> Problem:
+        """Return the answer to an error, which the log and the readiness check learn of."""
+        self.service.commits.note_failure(error)
+        return report(error, what, log_known=log_known)
+
     async def wait_for(self, work: Coroutine[Any, Any, R]) -> R:
-        """What the work answers, which may wait for something to happen; unless the server ends before.
+        """What the work answers, which may wait for something to happen; unless server or token end before.
 
         Raises:
-            Refused: the caller's tenant has too many that wait, or the server is shutting down.
+            Refused: too many of the tenant's requests wait, the server is stopping, or the token has ended.
         """
         try:
             self.slot.wait()
         except Refused:
             work.close()
             raise
-        return await self.service.until_closing(work)
+        return await self.service.until_closing(work, self.grant)
 
     async def execute(self, command: Command[R]) -> R:
         """Carry out a command for whoever asks, within the bounds of their token."""
@@ -197,16 +220,32 @@ class Call:
 
         Raises:
             InvalidInput: the request id cannot be kept.
-            Refused: a parameter is there twice, so a proxy may have read the other; or the body is too long.
+            Unauthorized: it names another namespace than the token's.
+            Refused: a parameter is unknown or repeated, or the body is too long.
         """
+        scope = self.request.scope
         if self.request_id and not _REQUEST_ID.fullmatch(self.request_id):
             raise errors.InvalidInput(field="Idempotency-Key", rule="up to 256 visible ASCII characters")
-        parameters = self.request.query_params if self.request.scope["query_string"] else None
-        if parameters and len(parameters.multi_items()) > len(parameters):
-            raise refused(400, "invalid query: each parameter at most once")
-        length, limit = self._headers.get(b"content-length", b"0"), self.route.body_bytes_max
+        if len(self.headers) < len(scope["headers"]):
+            check_headers(scope["headers"])
+        _ = self.namespace  # also on routes that never ask for it
+        if scope["query_string"]:
+            check_query(self.route, scope["query_string"])
+        length, limit = self.headers.get(b"content-length", b"0"), self.route.body_bytes_max
         if limit and (not length.isdigit() or len(length) > _DIGITS_MAX or int(length) > limit):
             raise self._too_large()
+
+    async def require_no_body(self) -> None:
+        """Refuse a body on a route that takes none; an empty object counts as none.
+
+        Raises:
+            Refused: there is one.
+        """
+        if self.headers.get(b"content-length", b"0") == b"0" and b"transfer-encoding" not in self.headers:
+            return
+        if not self.route.body_bytes_max or (await self.raw_body()).strip() not in (b"", b"{}", b"null"):
+            takes = ", ".join(sorted(self.route.query)) or "nothing"
+            raise refused(400, f"this route takes no body; in its query it takes {takes}")
 
     async def body(self) -> bytes:
         """The body, which is never read beyond the route's limit.
@@ -214,19 +253,27 @@ class Call:
         Raises:
             Refused: it is too long, too slow, or JSON that others may read differently.
         """
-        data = await self._read_body()
+        data = await self.raw_body()
         if self.content_type == JSON:
-            _require_unambiguous(data)
+            _require_unambiguous(data, _decoded(data))
         return data
 
-    async def _read_body(self) -> bytes:
+    async def raw_body(self) -> bytes:
+        """The body, whatever it holds.
+
+        Raises:
+            Refused: it is too long or too slow, or the token has ended while it arrived.
+        """
         if BODY_ARRIVED in self.request.scope:
             return await self._receive_body()
         try:
             async with asyncio.timeout(self.service.options.body_timeout_ms / 1_000):
-                return await self._receive_body()
+                data = await self._receive_body()
         except TimeoutError:
             raise refused(408, "request body timed out") from None
+        if not self.service.tokens.holds(self.grant):
+            raise access_ended()
+        return data
 
     async def _receive_body(self) -> bytes:
         parts, size = [], 0
@@ -256,7 +303,7 @@ class Call:
             return self._document
         if self.content_type != JSON:
             raise refused(415, "invalid JSON: Unsupported Media Type", detail=f"send Content-Type: {JSON}")
-        data = await self._read_body()
+        data = await self.raw_body()
         data, payload = _split_payload(data) if has_payload else (data, {})
         try:
             found = msgspec.json.decode(data)
@@ -276,8 +323,36 @@ class Call:
         """
         if self.content_type != JSON:
             raise refused(415, f"send Content-Type: {JSON}")
-        found: T = unpack(await self.body(), kind, JSON)
+        return self.unpacked(await self.raw_body(), kind, JSON)
+
+    def unpacked(
+        self, data: bytes | msgspec.Raw, kind: type[T], form: str, permit: Callable[[T], T] | None = None
+    ) -> T:
+        """The value that a body, or a part of one, describes in plain JSON or in msgpack.
+
+        Only msgpack may have unknown members: our client sends every field of its own release in it.
+        ``permit`` refuses or adjusts the value before its members are judged.
+
+        Raises:
+            Refused, InvalidInput: it describes something else, or has a repeated or an unknown member.
+        """
+        decoded = None
+        if form == JSON:
+            decoded = _decoded(data := bytes(data))
+            _require_unambiguous(data, decoded)
+        found: T = unpack(data, kind, form)
+        if permit is not None:
+            found = permit(found)
+        if decoded is not None:
+            self._require_known(decoded, found)
         return found
+
+    def _require_known(self, decoded: Any, value: Any) -> None:
+        if self.route.form is Form.PUBLIC or self.route.ignores_members or not isinstance(decoded, dict):
+            return
+        given = {name: part for name, part in decoded.items() if name not in TOLERATED_MEMBERS}
+        if (path := unknown_member(given, value)) is not None:
+            raise errors.InvalidInput(field=path[:128], rule="a known field; see /openapi.json")
 
     async def command(self, kind: type[T], **fields: Any) -> T:
         """The command that the body describes; ``fields`` come from the path or from us.
@@ -293,7 +368,9 @@ class Call:
                 given.lower() != value.lower() if isinstance(value, str) else given != value
             ):
                 raise refused(400, f"path {name} does not match body {name}")
-        return read_as(kind, body | fields)
+        command = read_as(kind, body | fields)
+        self._require_known(body, command)
+        return command
 
     # What the answer says
 
@@ -338,22 +415,20 @@ def _split_payload(data: bytes) -> tuple[bytes, dict[str, bytes]]:
     return data[:start] + b"[]" + data[end:], {name: payload}
 
 
-def _require_unambiguous(data: bytes, decoded: Any = None) -> None:
-    """Refuse JSON that others may read differently than we do. Its decoded value saves parsing it again."""
-    has_long_digits = b"0" * (_INTEGER_DIGITS_MAX + 1) in data.translate(_DIGITS_AS_ZEROS)
+def _decoded(data: bytes) -> Any:
+    """The value of JSON; None if it is no JSON, which whoever reads it as a type reports."""
     try:
-        if has_long_digits:
-            _NAMES_AND_NUMBERS.decode(data.decode())
-        # Decoding drops a repeated name together with its colon, and only an escape can add one.
-        elif b"\\" in data or data.count(b":") != msgspec.json.encode(decoded).count(b":"):
-            _NAMES.decode(data.decode())
-    except (ValueError, RecursionError):
-        return  # whoever decodes it says what is wrong
+        return msgspec.json.decode(data)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None
 
 
-def _require_distinct(pairs: list[tuple[str, Any]]) -> None:
-    if len(dict(pairs)) < len(pairs):
-        [(name, _)] = Counter(name for name, _ in pairs).most_common(1)
+def _require_unambiguous(data: bytes, decoded: Any) -> None:
+    """Refuse JSON that others may read differently than we do."""
+    if b"0" * (_INTEGER_DIGITS_MAX + 1) in data.translate(_DIGITS_AS_ZEROS):
+        with suppress(ValueError, RecursionError):  # whoever decodes it says what is wrong
+            _NUMBERS.decode(data.decode())
+    if (name := repeated_member(data, decoded)) is not None:
         raise refused(400, "invalid JSON: Bad Request", detail=f"the name {name[:64]!r} is there twice")
 
 
@@ -363,9 +438,7 @@ def _bounded_integer(digits: str) -> None:
         raise refused(400, "invalid JSON: Bad Request", detail=detail)
 
 
-_NAMES: Final = json.JSONDecoder(object_pairs_hook=_require_distinct)
-_NAMES_AND_NUMBERS: Final = json.JSONDecoder(object_pairs_hook=_require_distinct, parse_int=_bounded_integer)
-"""Much slower."""
+_NUMBERS: Final = json.JSONDecoder(parse_int=_bounded_integer)
 
 
 def whole(text: str, most: int) -> int | None:

@@ -8,8 +8,15 @@ from msgspec.structs import replace
 
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.budgets import CreateBudgetArgs
+from flowfabric.contracts.keyring import (
+    ListWaitpointHmacKidsArgs,
+    RotateWaitpointHmacSecretAllArgs,
+    RotateWaitpointHmacSecretArgs,
+    SeedWaitpointHmacSecretArgs,
+)
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs
 from flowfabric.contracts.quotas import CreateQuotaPolicyArgs
+from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.contracts.schedules import CreateScheduleArgs
 from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.errors import Unauthorized
@@ -25,6 +32,17 @@ _OPERATES: Final = frozenset({Role.OPERATOR})
 
 _DECLARATIONS: Final = (CreateBudgetArgs, CreateQuotaPolicyArgs, CreateScheduleArgs)
 """What an app's ``on_start`` sends, also in a process that only submits."""
+
+STORE_WIDE: Final = frozenset(
+    {
+        ListWaitpointHmacKidsArgs,
+        RotateWaitpointHmacSecretAllArgs,
+        RotateWaitpointHmacSecretArgs,
+        SeedWaitpointHmacSecretArgs,
+        TrimRetentionArgs,
+    }
+)
+"""Commands about what all namespaces share. No role gives them to a token that is bound to one."""
 
 _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
     _READS: (
@@ -222,8 +240,14 @@ def as_principal(principal: Principal, command: C) -> C:
     """The command as this principal may have it carried out: only operators speak for other people.
 
     Raises:
-        Unauthorized: it answers for somebody else, or asks for their inbox without the role ``read``.
+        Unauthorized: it answers for somebody else, or asks for their inbox without the role ``read``;
+            or it concerns all namespaces, and the principal is bound to one.
     """
+    if principal.namespace is not None and type(command) in STORE_WIDE:
+        raise Unauthorized(
+            f"This concerns all namespaces, and the token is for {principal.namespace!r} only. "
+            "Use one from `flowfabric new-token --everywhere`."
+        )
     if isinstance(command, AnswerQuestionArgs) and not principal.may(_OPERATES):
         return replace(command, by=_own_name(principal, command.by))
     if isinstance(command, ListQuestionsArgs) and not principal.may(_READS):

@@ -166,3 +166,8 @@ class Refused(Exception):
 def refused(status: int, error: str, **more: Any) -> Refused:
     """A refusal that stands for no error of the engine."""
     return Refused(Problem(status, {"error": error, **more}))
+
+
+def access_ended() -> Refused:
+    """The refusal of a request whose token ended while it was open."""
+    return refused(401, "the token has expired, or was removed or changed; send the request with a valid one")

@@ -68,6 +68,19 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     operations: Callable[[], dict[str, Any]] | None = None
     """The commands of a route that names an operation in its path."""
     body_bytes_max: int = 0
+    fields: dict[str, tuple[str, ...]] = {}
+    """The fields of a page's form, each with its choices if it has any. ``limit.*`` stands for a family."""
+    is_probe: bool = False
+    """Whether it answers under any host name and to any origin, as health checks need. It tells no data."""
+    ignores_query: bool = False
+    """Whether any query is let through: it selects nothing, and mail programs and probes append their own."""
+    ignores_members: bool = False
+    """Whether a plain JSON body may have unknown members. In the public form it always may."""
+
+    @cached_property
+    def is_page(self) -> bool:
+        """Whether it belongs to the web page, which has sessions and forms instead of tokens and JSON."""
+        return self.path.startswith("/ui/")
 
     @cached_property
     def template(self) -> str:

@@ -7,11 +7,12 @@ import secrets
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
-import msgspec
-
 from flowfabric.engine.topics import EVENTS
-from flowfabric.server.access import TokenEntry
-from flowfabric.server.problems import refused
+from flowfabric.server.access import Grant, Tokens
+from flowfabric.server.options import ServerOptions
+from flowfabric.server.problems import access_ended, refused
+from flowfabric.server.readiness import CommitCheck
+from flowfabric.server.sites import Site
 from flowfabric.server.slots import ConcurrencyLimit, Slot, Tenant
 
 if TYPE_CHECKING:
@@ -26,39 +27,6 @@ if TYPE_CHECKING:
     from flowfabric.server.access import Principal
 
 T = TypeVar("T")
-
-
-class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """How a server behaves. Every option is on the page about configuration."""
-
-    tokens: tuple[TokenEntry, ...] = ()
-    """Who is let in; without any, everybody is."""
-    insecure: bool = False
-    """Whether the server may be reached from other machines without tokens; every answer says so."""
-    cors_origins: tuple[str, ...] = ()
-    """Web pages of these origins may call the server; none by default."""
-    streams_max: int = 64
-    """How many stream reads and tails are served at once."""
-    body_timeout_ms: int = 30_000
-    """How long a request's body may take to arrive."""
-    live_max: int = 256
-    """How many clients may follow what happens at once."""
-    requests_per_namespace_max: int = 256
-    """How many requests of one namespace are carried out at once."""
-    waits_per_namespace_max: int = 512
-    """How many requests of one namespace wait at once; those that follow what happens are among them."""
-    waits_max: int = 750
-    """How many requests wait at once, whoever sends them, so that others find a connection."""
-    heartbeat_ms: int = 15_000
-    """How long such a client hears nothing at most. Proxies cut connections that are silent."""
-    send_timeout_ms: int = 30_000
-    """How long such a client may take to receive a message before it is cut off."""
-    hmac_grace_ms: int = 86_400_000
-    """How long a key that was rotated out still verifies tokens."""
-    access_log: bool = False
-    """Whether a line is logged for each request."""
-    metrics: bool = False
-    """Whether ``/metrics`` answers, to everybody."""
 
 
 class Changes:
@@ -114,6 +82,9 @@ class Service:
     ) -> None:
         self.engine = engine
         self.options = options
+        self.tokens = Tokens(options.tokens)
+        self.site = Site(options)
+        self.commits = CommitCheck(engine)
         self.scanners = scanners
         self.watched = watched
         self.tracing = tracing
@@ -147,6 +118,7 @@ class Service:
         """End every request that only waits."""
         self._closing.set()
         self.changes.close()
+        self.commits.close()
 
     @property
     def live(self) -> int:
@@ -173,9 +145,17 @@ class Service:
         with self._streams.taking(tenant):
             yield
 
-    async def until_close(self) -> None:
-        """Wait until the server takes no more requests."""
-        await self._closing.wait()
+    @contextmanager
+    def interruptions(self, grant: Grant | None) -> Iterator[list[asyncio.Future[Any]]]:
+        """Futures for what ends a waiting request: the server's shutdown, and the end of its token."""
+        ends: list[asyncio.Future[Any]] = [asyncio.ensure_future(self._closing.wait())]
+        if grant is not None:
+            ends.append(asyncio.ensure_future(self.tokens.until_ended(grant)))
+        try:
+            yield ends
+        finally:
+            for end in ends:
+                end.cancel()
 
     @contextmanager
     def exclusive(self, what: str, **told: str) -> Iterator[None]:
@@ -197,25 +177,25 @@ class Service:
         finally:
             self._exclusive.remove(what)
 
-    async def until_closing(self, work: Coroutine[Any, Any, T]) -> T:
-        """What the work answers, unless the server ends before.
+    async def until_closing(self, work: Coroutine[Any, Any, T], grant: Grant | None = None) -> T:
+        """What the work answers, unless the server or the request's token ends before.
 
         Raises:
-            Refused: the server is shutting down.
+            Refused: the server is shutting down, or the token has ended.
         """
         working = asyncio.ensure_future(work)
-        closing = asyncio.ensure_future(self._closing.wait())
         self.waiting += 1
         try:
-            await asyncio.wait([working, closing], return_when=asyncio.FIRST_COMPLETED)
-            if not working.done():
-                self.require_open()
-            return await working
+            with self.interruptions(grant) as ends:
+                await asyncio.wait([working, *ends], return_when=asyncio.FIRST_COMPLETED)
+            if working.done() and self.tokens.holds(grant):
+                return working.result()
+            self.require_open()
+            raise access_ended()
         finally:
             self.waiting -= 1
-            closing.cancel()
             working.cancel()
-            await asyncio.gather(closing, working, return_exceptions=True)
+            await asyncio.gather(working, return_exceptions=True)
 
     def require_open(self) -> None:
         """Refuse a request, with 503, once the server is shutting down."""

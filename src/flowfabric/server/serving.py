@@ -20,6 +20,7 @@ from flowfabric.server.app import make_app
 from flowfabric.server.calls import BODY_ARRIVED
 from flowfabric.server.live import ABORT
 from flowfabric.server.service import Service
+from flowfabric.server.tokens_file import TokensFile
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Generator
@@ -183,6 +184,7 @@ def _ended_by_closing(cycle: RequestResponseCycle) -> Callable[[Any], Coroutine[
             has_length = any(name.lower() == b"content-length" for name, _ in message.get("headers", ()))
             if not has_length:
                 cycle.chunked_encoding = False
+                message["headers"] = [*message.get("headers", ()), (b"connection", b"close")]
         elif not has_length:
             cycle.expected_content_length = len(message.get("body", b""))
         await send(message)
@@ -196,9 +198,23 @@ class Server(uvicorn.Server):
     It listens to no signals: whoever runs it does, since there is more to end than the server.
     """
 
-    def __init__(self, config: uvicorn.Config, service: Service) -> None:
+    def __init__(
+        self, config: uvicorn.Config, service: Service, tokens_file: TokensFile | None = None
+    ) -> None:
         super().__init__(config)
         self.service = service
+        self.tokens_file = tokens_file
+
+    async def main_loop(self) -> None:
+        """Serve until told to stop, and follow the tokens file meanwhile."""
+        if self.tokens_file is None:
+            await super().main_loop()
+            return
+        watch = asyncio.create_task(self.tokens_file.watch(), name="flowfabric tokens")
+        try:
+            await super().main_loop()
+        finally:
+            watch.cancel()
 
     @contextmanager
     def capture_signals(self) -> Generator[None, None, None]:
@@ -256,4 +272,6 @@ def make_server(
     )
     # Its type says whole seconds, but it is only ever waited for.
     config.timeout_graceful_shutdown = settings.shutdown_timeout_ms / 1_000  # type: ignore[assignment]
-    return Server(config, service)
+    path = settings.tokens_file
+    file = None if path is None else TokensFile(path, service.tokens, settings.fixed_tokens)
+    return Server(config, service, file)

@@ -6,19 +6,22 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 import msgspec
 
 from flowfabric.addresses import is_loopback
 from flowfabric.errors import InvalidInput
-from flowfabric.server.access import Role, entry_for, read_tokens
-from flowfabric.server.service import ServerOptions
+from flowfabric.server.access import Role, TokenEntry, entry_for, read_tokens
+from flowfabric.server.options import ServerOptions
+from flowfabric.server.sites import host_name
 from flowfabric.settings import COMMON, DUTIES, SERVER, intervals_of, read_file, read_values
 
 SETTINGS: Final = (*COMMON, *SERVER, *DUTIES)
 """Everything that a server can be told."""
 
 _ORIGIN: Final = re.compile(r"\*|https?://[^/?#@ ]+")
+_HOST: Final = re.compile(r"\*|(\*\.)?[\w.:-]+", re.ASCII)
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,6 +30,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     host: str
     port: int
     options: ServerOptions
+    tokens_file: Path | None = None
+    """Reloaded while the server runs."""
+    fixed_tokens: tuple[TokenEntry, ...] = ()
+    """Those of ``options.tokens`` that are not from that file."""
     metrics_listen: str | None
     connections_max: int
     head_timeout_ms: int
@@ -46,9 +53,19 @@ def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file
         InvalidInput: a value breaks a rule; where it came from is named.
     """
     found = read_values(SETTINGS, flags, environment, read_file(file))
-    tokens = [] if found["tokens"] is None else read_tokens(Path(found["tokens"]))
-    if found["api_token"]:
-        tokens.append(entry_for(found["api_token"], "api-token", (Role.ADMIN,), None))
+    path = None if found["tokens"] is None else Path(found["tokens"])
+    fixed = (entry_for(found["api_token"], "api-token", (Role.ADMIN,), None),) if found["api_token"] else ()
+    tokens = [*([] if path is None else read_tokens(path)), *fixed]
+    # A pipe can be read only once.
+    found.update(tokens_file=path if path is not None and path.is_file() else None, fixed_tokens=fixed)
+    for name in found["allowed_hosts"]:
+        if not _HOST.fullmatch(host_name(name) or ""):
+            rule = "host names such as flows.example or *.example, without a scheme"
+            raise InvalidInput(field="FF_ALLOWED_HOSTS", value=name, rule=rule)
+    try:
+        urlsplit(found["public_url"] or "")
+    except ValueError:
+        raise InvalidInput(field="FF_PUBLIC_URL", rule="a URL such as https://flows.example") from None
     for origin in found["cors_origins"]:
         if not _ORIGIN.fullmatch(origin):
             raise InvalidInput(
@@ -56,6 +73,8 @@ def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file
             )
     host, _, port = found["listen"].rpartition(":")
     host = host.strip("[]")
+    if not is_loopback(host):
+        found["allowed_hosts"] += (host,)
     insecure = not tokens and not is_loopback(host)
     if insecure and not found["insecure"]:
         raise InvalidInput(

@@ -16,6 +16,7 @@ from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.server.access import Role
 from flowfabric.server.calls import JSON
 from flowfabric.server.problems import refused
+from flowfabric.server.readiness import PATIENCE_S
 from flowfabric.server.routing import PlainText, plain_route, route
 from flowfabric.version import installed_version
 
@@ -25,27 +26,30 @@ if TYPE_CHECKING:
 ROTATION_S: Final = 120
 
 
-@route("GET", "/healthz", statuses={200: dict[str, str]})
+@route("GET", "/healthz", is_probe=True, ignores_query=True, statuses={200: dict[str, str]})
 async def read_health(call: Call) -> Response:
     """Say whether the server reaches its store."""
     await call.engine.execute(ServerTimeArgs())
     return call.answer({"status": "ok"})
 
 
-@route("GET", "/readyz", statuses={200: dict[str, str]})
+@route("GET", "/readyz", is_probe=True, ignores_query=True, statuses={200: dict[str, str]})
 async def read_readiness(call: Call) -> Response:
     """Say whether requests should come here: not while it ends, or while it cannot do all it should."""
     call.service.require_open()
     try:
-        await call.engine.execute(ServerTimeArgs())
-    except errors.StoreError as error:
+        async with asyncio.timeout(PATIENCE_S):
+            await call.engine.execute(ServerTimeArgs())
+    except (errors.StoreError, TimeoutError) as error:
         raise refused(503, "the store does not answer", kind="unavailable", retryable=True) from error
     if missing := call.service.missing():
         raise refused(503, missing, kind="unavailable", retryable=True)
+    if not await call.service.commits.passes():
+        raise refused(503, "the store takes no commit", kind="unavailable", retryable=True)
     return call.answer({"status": "ready"})
 
 
-@route("GET", "/openapi.json", statuses={200: dict[str, object]})
+@route("GET", "/openapi.json", ignores_query=True, statuses={200: dict[str, object]})
 async def read_openapi(call: Call) -> Response:
     """Describe every route."""
     return Response(_document(), media_type=JSON)
@@ -110,7 +114,7 @@ async def rotate_waitpoint_secret(call: Call) -> Response:
     return call.answer({"rotated": done, "failed": failed, "new_kid": command.new_kid})
 
 
-@route("GET", "/metrics", statuses={200: PlainText})
+@route("GET", "/metrics", ignores_query=True, statuses={200: PlainText})
 async def read_metrics(call: Call) -> Response:
     """Tell what this process has counted, and what its store holds, if the server has metrics on."""
     watched = call.service.watched

@@ -71,7 +71,12 @@ async def list_approvals(call: Call) -> Response:
 
 
 @plain_route(
-    "POST", "/v1/approvals/{execution_id}/{name}", Role.SIGNAL, body=AnswerDocument, answers=Received
+    "POST",
+    "/v1/approvals/{execution_id}/{name}",
+    Role.SIGNAL,
+    body=AnswerDocument,
+    answers=Received,
+    ignores_members=True,
 )
 async def answer_approval(call: Call) -> Response:
     """Approve or refuse, in the name of the token."""

@@ -57,7 +57,7 @@ async def start_bulk(call: Call) -> Response:
         preview = PreviewBulkArgs(act=request.act, filter=request.filter)
         return answered(call, await call.engine.execute(preview, namespace=namespace))
     response = answered(call, await call.execute(request))
-    response.status_code, response.headers["Location"] = 202, f"/v1/bulk/{bulk_id}"
+    response.status_code, response.headers["Location"] = 202, f"{call.prefix}/v1/bulk/{bulk_id}"
     return response
 
 

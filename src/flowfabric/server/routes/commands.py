@@ -21,7 +21,7 @@ from flowfabric.contracts.events import TailEventsArgs
 from flowfabric.contracts.flows import CancelFlowArgs
 from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.leases import ClaimBatchArgs, ClaimBatchResult
-from flowfabric.contracts.packed import JSON, MSGPACK, pack, unpack
+from flowfabric.contracts.packed import JSON, MSGPACK, pack
 from flowfabric.contracts.streams import TailFramesArgs
 from flowfabric.engine.layers import operation_name
 from flowfabric.engine.topics import EVENTS
@@ -29,7 +29,7 @@ from flowfabric.server.access import Role
 from flowfabric.server.changes import ChangeSource
 from flowfabric.server.live import EVENT_STREAM
 from flowfabric.server.permissions import as_principal, roles_for
-from flowfabric.server.problems import Refused, refused, report
+from flowfabric.server.problems import Refused, refused
 from flowfabric.server.routes.live import followed
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, route, text, whole_number
 
@@ -96,7 +96,7 @@ def operations() -> dict[str, type[Command[Any]]]:
 async def execute_command(call: Call) -> Response:
     """Carry out one operation: the body is its command, the answer its outcome."""
     kind, form = _permitted(call, call.path("operation")), _form_of(call)
-    command = _command_of(call, kind, await call.body(), form)
+    command = _command_of(call, kind, await call.raw_body(), form)
     outcome = await _answer_of(call, call.execute(command), [command])
     return Response(pack(outcome, form), media_type=form)
 
@@ -105,7 +105,7 @@ async def execute_command(call: Call) -> Response:
 async def execute_commands(call: Call) -> Response:
     """Carry out many operations; each has its own outcome or problem, in the same order."""
     form = _form_of(call)
-    asked: ManyAsked = unpack(await call.body(), ManyAsked, form)
+    asked = call.unpacked(await call.raw_body(), ManyAsked, form)
     if len(asked.commands) > COMMANDS_MAX:
         raise errors.InvalidInput(field="commands", rule=f"at most {COMMANDS_MAX} commands")
     commands: dict[int, Command[Any]] = {}
@@ -133,7 +133,7 @@ async def execute_commands(call: Call) -> Response:
     answers = []
     for position, outcome in sorted(outcomes.items()):
         if isinstance(outcome, Exception):  # never raised: the commands beside it may have been carried out
-            problem = report(outcome, "a command", log_known=False)
+            problem = call.report(outcome, "a command", log_known=False)
             answers.append(Told(status=problem.status, problem=problem.body))
         else:
             answers.append(Told(await call.masked(commands[position], outcome)))
@@ -152,7 +152,7 @@ async def claim_work(call: Call) -> Response:
     """Claim up to ``limit`` executions, and wait for some if there are none."""
     form = _form_of(call)
     wait_ms = call.query_number("wait_ms", 0, WAIT_MS_MAX)
-    args: ClaimBatchArgs = unpack(await call.body(), ClaimBatchArgs, form)
+    args = call.unpacked(await call.raw_body(), ClaimBatchArgs, form)
     result = await call.wait_for(_claim(call, args, wait_ms))
     return Response(pack(result, form), media_type=form)
 
@@ -206,11 +206,14 @@ def _form_of(call: Call) -> str:
 
 def _command_of(call: Call, kind: type[Command[Any]], data: bytes | msgspec.Raw, form: str) -> Command[Any]:
     """The command of a body, as whoever asks may have it carried out."""
-    command: Command[Any] = unpack(data, kind, form)
-    # A worker acts on the leases that it holds; only an operator acts on those of others.
-    if getattr(command, "fence", ...) is None and getattr(command, "source", "") == OPERATOR_OVERRIDE:
-        call.principal.require(frozenset({Role.OPERATOR}))
-    return as_principal(call.principal, command)
+
+    def permit(command: Command[Any]) -> Command[Any]:
+        # A worker acts on the leases that it holds; only an operator acts on those of others.
+        if getattr(command, "fence", ...) is None and getattr(command, "source", "") == OPERATOR_OVERRIDE:
+            call.principal.require(frozenset({Role.OPERATOR}))
+        return as_principal(call.principal, command)
+
+    return call.unpacked(data, kind, form, permit)
 
 
 def _permitted(call: Call, operation: str) -> type[Command[Any]]:

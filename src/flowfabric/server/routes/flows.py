@@ -54,8 +54,10 @@ async def add_member(call: Call) -> Response:
 )
 async def cancel_flow(call: Call) -> Response:
     """Cancel a flow, and its members as the policy says."""
-    wait = (call.query("wait") or "").lower() in ("true", "1")
-    return await call.relay(wait=wait)
+    wait = (call.query("wait") or "false").lower()
+    if wait not in ("true", "1", "false", "0"):
+        raise refused(400, "invalid query: wait must be true, false, 1 or 0")
+    return await call.relay(wait=wait in ("true", "1"))
 
 
 @route("POST", f"{FLOW}/edges", Role.SUBMIT, body=StageDependencyEdgeArgs, statuses={201: EdgeStaged})

@@ -96,25 +96,26 @@ class Received(msgspec.Struct):
     effect: str | None
 
 
-@route("GET", "/w/", statuses={200: PageText})
+@route("GET", "/w/", ignores_query=True, statuses={200: PageText})
 async def read_answer_page(call: Call) -> Response:
     """Show the page that answers a waitpoint; it is the same for all of them."""
     return _file("html")
 
 
-@route("GET", "/w/answer.js", statuses={200: PageText})
+@route("GET", "/w/answer.js", ignores_query=True, statuses={200: PageText})
 async def read_answer_script(call: Call) -> Response:
     """Fetch the script of that page."""
     return _file("js")
 
 
-@route("GET", "/w/answer.css", statuses={200: PageText})
+@route("GET", "/w/answer.css", ignores_query=True, statuses={200: PageText})
 async def read_answer_style(call: Call) -> Response:
     """Fetch the style of that page."""
     return _file("css")
 
 
-@plain_route("POST", "/w/question", body=HeldLink, answers=Question)
+# Clients send it all that the link holds, and it changes nothing.
+@plain_route("POST", "/w/question", body=HeldLink, answers=Question, ignores_members=True)
 async def read_question(call: Call) -> Response:
     """Say what an open waitpoint waits for, to whoever holds its token."""
     held: HeldLink = await _held(call, HeldLink)

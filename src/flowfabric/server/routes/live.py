@@ -143,4 +143,4 @@ async def followed(call: Call, source_from: Callable[[str | None], Source]) -> R
     call.service.require_open()
     call.service.live_streams.require(call.slot.tenant)
     call.slot.wait()
-    return LiveResponse(source, first, call.service, call.slot.tenant)
+    return LiveResponse(source, first, call)

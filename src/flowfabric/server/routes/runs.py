@@ -28,7 +28,7 @@ from flowfabric.engine.topics import ended_topic
 from flowfabric.flow_documents import FlowDocument, build_flow
 from flowfabric.run import ENDED, SAFETY_POLL_MS
 from flowfabric.server.access import Role
-from flowfabric.server.problems import report
+from flowfabric.server.problems import Refused
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, whole_number
 from flowfabric.submissions import Submissions, SubmitOptions
 
@@ -158,7 +158,7 @@ async def submit_runs(call: Call) -> Response:
     answers = []
     for outcome in outcomes:
         if isinstance(outcome, Exception):  # never raised: the runs beside it may have been submitted
-            problem = report(outcome, "a submission", log_known=False)
+            problem = call.report(outcome, "a submission", log_known=False)
             answers.append(Submitted(problem.status, problem=problem.body))
         else:
             duplicate = isinstance(outcome, ExecutionDuplicate)
@@ -244,7 +244,7 @@ async def submission_of(
 async def _awaited(call: Call, execution_id: str) -> RunView:
     """The run as it stands when it has ended, when the time is over, or when the server ends.
 
-    A server that ends answers all the same: what was submitted must not be submitted again.
+    A submission is answered all the same, also if its token ends: it must not be submitted again.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + _ready_to_wait(call) / 1_000
@@ -254,7 +254,12 @@ async def _awaited(call: Call, execution_id: str) -> RunView:
             left_ms = (deadline - loop.time()) * 1_000
             if view.public_state in ENDED or left_ms <= 0 or call.service.closing:
                 return view
-            await changes.wait(min(left_ms, SAFETY_POLL_MS))
+            try:
+                await call.wait_for(changes.wait(min(left_ms, SAFETY_POLL_MS)))
+            except Refused:
+                if call.service.closing or call.route.method == "POST":
+                    return view
+                raise
 
 
 def _ready_to_wait(call: Call) -> int:

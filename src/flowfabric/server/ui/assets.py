@@ -24,9 +24,9 @@ ASSETS: Final = {
 
 
 @cache
-def asset_url(name: str) -> str:
-    """The address of this version of a file."""
-    return f"/ui/static/{name}?v={hashlib.sha256(_content(name)).hexdigest()[:8]}"
+def asset_path(name: str) -> str:
+    """The address of this version of a file, below ``/ui/``."""
+    return f"static/{name}?v={hashlib.sha256(_content(name)).hexdigest()[:8]}"
 
 
 async def serve_asset(request: Request) -> Response:
@@ -35,7 +35,7 @@ async def serve_asset(request: Request) -> Response:
     if name not in ASSETS:
         return Response(status_code=404)
     response = compressed(request, _content(name), ASSETS[name])
-    is_current = asset_url(name).endswith(f"?v={request.query_params.get('v')}")
+    is_current = asset_path(name).endswith(f"?v={request.query_params.get('v')}")
     response.headers["Cache-Control"] = "max-age=31536000, immutable" if is_current else "no-store"
     return response
 

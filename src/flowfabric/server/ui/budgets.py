@@ -19,7 +19,7 @@ async def _listed(visit: Visit) -> BudgetsPage:
     return await visit.read(ListBudgetsArgs(after=visit.query("cursor"), limit=BUDGETS_SHOWN))
 
 
-@page("budgets", "budgets", "list_budgets", probe=_listed)
+@page("budgets", "budgets", "list_budgets", probe=_listed, query=("cursor", "top"))
 async def budgets(visit: Visit) -> Context:
     """Read a page of budgets, and the top spenders of the one that ``top=`` names."""
     top = visit.query("top")
@@ -30,7 +30,7 @@ async def budgets(visit: Visit) -> Context:
     }
 
 
-@action("budgets/{budget_id}/limits", "change_budget_limits")
+@action("budgets/{budget_id}/limits", "change_budget_limits", fields={"limit.*": ()})
 async def change_limits(visit: Visit) -> Dialog:
     """Change the hard limits of a budget. Its soft limits stay."""
     budget = await visit.read(GetBudgetStatusArgs(budget_id=visit.path_id("budget_id")))

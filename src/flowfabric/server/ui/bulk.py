@@ -17,19 +17,19 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.minting import new_uuid4
 from flowfabric.server.calls import whole
 from flowfabric.server.problems import refused
-from flowfabric.server.ui.executions import filter_of
+from flowfabric.server.ui.executions import FILTERS, filter_of
 from flowfabric.server.ui.formats import number
-from flowfabric.server.ui.routing import Context, Dialog, action, page
+from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
 from flowfabric.server.ui.visit import Said, Visit
 
 
-@action("replay", "start_bulk")
+@action("replay", "start_bulk", query=(*FILTERS, "as_of"), fields={**JOURNAL, "at_once": ()})
 async def replay_all(visit: Visit) -> Dialog:
     """Replay what the filter in the address means."""
     return await _bulk_dialog(visit, BulkAct.REPLAY, "")
 
 
-@action("cancel", "start_bulk")
+@action("cancel", "start_bulk", query=(*FILTERS, "as_of"))
 async def cancel_all(visit: Visit) -> Dialog:
     """Cancel what the filter in the address means."""
     return await _bulk_dialog(
@@ -47,6 +47,10 @@ async def _bulk_dialog(visit: Visit, what: BulkAct, text: str) -> Dialog:
     async def act(reason: str) -> Said:
         if len(namespaces) != 1:
             raise refused(400, "Choose a namespace first.")
+        typed = visit.form.get("at_once", "all")
+        at_once = whole(typed, PAGE_ROWS_MAX)
+        if at_once is None and typed != "all":
+            raise refused(400, f"The number at the same time is at most {PAGE_ROWS_MAX:,}, or all.")
         started = await visit.execute(
             StartBulkArgs(
                 bulk_id=visit.request_id or new_uuid4(),
@@ -54,7 +58,7 @@ async def _bulk_dialog(visit: Visit, what: BulkAct, text: str) -> Dialog:
                 act=what,
                 filter=wanted,
                 keep_journal=visit.form.get("journal") == "keep",
-                at_once=whole(visit.form.get("at_once", ""), PAGE_ROWS_MAX),
+                at_once=at_once,
                 reason=reason,
                 as_of=as_of,
             )

@@ -29,7 +29,7 @@ from flowfabric.server.ui.formats import look
 from flowfabric.server.ui.inbox import fields_of
 from flowfabric.server.ui.lanes import NEEDS_SOMEBODY
 from flowfabric.server.ui.live import FRAMES_AT_ONCE, is_renewal, output_text, read_frames
-from flowfabric.server.ui.routing import Context, Dialog, action, page
+from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
 from flowfabric.server.ui.timeline import Bar, timeline
 from flowfabric.server.ui.visit import Said, Visit
 
@@ -55,7 +55,13 @@ async def _progress(visit: Visit) -> object:
     return run, children, len(journal.entries), await visit.read(ReadNotesArgs(execution_id=execution_id))
 
 
-@page("executions/{execution_id}", "execution", "describe_execution", probe=_progress)
+@page(
+    "executions/{execution_id}",
+    "execution",
+    "describe_execution",
+    probe=_progress,
+    query=("attempt", "cursor", "events", "frame", "steps"),
+)
 async def execution(visit: Visit) -> Context:
     """Read all about one execution."""
     execution_id = visit.execution_id
@@ -157,7 +163,7 @@ def _event_words(event: AnyEvent) -> tuple[str, str]:
             return event.name.replace("_", " "), ": ".join(str(words) for words in said if words)
 
 
-@action("executions/{execution_id}/replay", "replay_execution")
+@action("executions/{execution_id}/replay", "replay_execution", fields=JOURNAL)
 async def replay(visit: Visit) -> Dialog:
     """Run an execution again."""
     run = await visit.read(ReadRunArgs(execution_id=visit.execution_id))

@@ -57,7 +57,7 @@ def filter_of(visit: Visit) -> ExecutionFilter:
     return made(ExecutionFilter, fields, strict=False)
 
 
-@page("executions", "executions", "list_execution_summaries")
+@page("executions", "executions", "list_execution_summaries", query=(*FILTERS, "cursor"))
 async def executions(visit: Visit) -> Context:
     """Read one page of the list, and how many each state has under the same filter."""
     wanted, state, cursor = filter_of(visit).at(visit.now), visit.query("state") or "", visit.query("cursor")
@@ -83,7 +83,7 @@ async def executions(visit: Visit) -> Context:
     }
 
 
-@route("GET", "search", "list_execution_summaries")
+@route("GET", "search", "list_execution_summaries", query=(*FILTERS, "q"))
 async def search(visit: Visit) -> Response:
     """Turn what was typed into an address: an id, a tag such as ``order.id=7``, or words of a reason."""
     typed, filters = (visit.query("q") or "").strip(), filter_query(visit)

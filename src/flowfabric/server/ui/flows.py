@@ -18,7 +18,7 @@ from flowfabric.contracts.flows import (
 )
 from flowfabric.run import ENDED
 from flowfabric.server.ui.formats import STATES, look, number
-from flowfabric.server.ui.routing import Context, Dialog, action, page
+from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
 from flowfabric.server.ui.visit import Said, Visit
 
 BOXES_MAX: Final = 60
@@ -35,13 +35,13 @@ class Box(NamedTuple):
     """The positions of the boxes that it depends on."""
 
 
-@page("flows", "flows", "list_recent_flows")
+@page("flows", "flows", "list_recent_flows", query=("cursor",))
 async def flows(visit: Visit) -> Context:
     """Read one page of flows, the newest first."""
     return {"listed": await visit.read(ListRecentFlowsArgs(cursor=visit.query("cursor")))}
 
 
-@page("flows/{flow_id}", "flow", "read_flow_graph")
+@page("flows/{flow_id}", "flow", "read_flow_graph", query=("box",))
 async def flow(visit: Visit) -> Context:
     """Read a flow with all its members and edges. ``box=`` lists the members of one box."""
     found = await visit.read(DescribeFlowArgs(flow_id=visit.path_id("flow_id")))
@@ -92,7 +92,7 @@ def boxes_of(graph: FlowGraph) -> list[Box]:
     return boxes
 
 
-@action("flows/{flow_id}/replay", "replay_flow")
+@action("flows/{flow_id}/replay", "replay_flow", fields=JOURNAL)
 async def replay(visit: Visit) -> Dialog:
     """Replay the members that failed."""
     found = await visit.read(DescribeFlowArgs(flow_id=visit.path_id("flow_id")))

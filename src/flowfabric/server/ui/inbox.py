@@ -16,7 +16,7 @@ FIELD: Final = "answer."
 """What the names of an answer's inputs begin with, so that they cannot be taken for ours."""
 
 
-@page("inbox", "inbox", "list_questions")
+@page("inbox", "inbox", "list_questions", query=("cursor",))
 async def inbox(visit: Visit) -> Context:
     """Read the questions whose time ends first."""
     listed = await visit.read(ListQuestionsArgs(cursor=visit.query("cursor")))
@@ -28,7 +28,12 @@ def fields_of(asked: QuestionInfo) -> list[FormField]:
     return [] if asked.choices else form_fields(asked.payload_schema, is_approval=asked.quorum > 0)
 
 
-@route("POST", "inbox/{execution_id}/{waitpoint_id}", "answer_question")
+@route(
+    "POST",
+    "inbox/{execution_id}/{waitpoint_id}",
+    "answer_question",
+    fields={"pressed": (), "by": (), f"{FIELD}*": ()},
+)
 async def answer(visit: Visit) -> Response:
     """Answer the question that the card showed, and never a later one of the same name."""
     wanted = ListQuestionsArgs(execution_id=visit.execution_id, waitpoint_id=visit.path_id("waitpoint_id"))

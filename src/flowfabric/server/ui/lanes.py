@@ -71,7 +71,7 @@ async def standstills(visit: Visit) -> list[Standstill]:
     return found
 
 
-@page("lanes", "lanes", "list_lanes", probe=live_workers)
+@page("lanes", "lanes", "list_lanes", probe=live_workers, query=("cursor", "versions"))
 async def lanes(visit: Visit) -> Context:
     """Read where work waits, and who does it. Versions are counted on request, since that loads open work."""
     listed = await visit.read(ListLanesArgs(limit=LANES_MAX))
@@ -107,7 +107,7 @@ async def lanes(visit: Visit) -> Context:
     }
 
 
-@action("lanes/set", "set_lane_state")
+@action("lanes/set", "set_lane_state", query=("lane", "state"))
 async def set_lane_state(visit: Visit) -> Dialog:
     """Pause or open a lane. Undo restores the state that it had."""
     lane = await visit.read(DescribeLaneArgs(namespace=visit.required("ns"), lane_id=visit.required("lane")))

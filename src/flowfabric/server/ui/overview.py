@@ -19,7 +19,7 @@ BARS_MAX: Final = 100
 BAR_MINUTES: Final = (1, 5, 15, 60, 120, 720)
 
 
-@page("", "overview", "list_failure_reasons", probe=live_workers)
+@page("", "overview", "list_failure_reasons", probe=live_workers, query=("since",))
 async def overview(visit: Visit) -> Context:
     """Read what somebody on call needs first."""
     since = visit.query("since") or RECENT

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -12,9 +12,9 @@ from flowfabric import errors
 from flowfabric.contracts.counts import CappedCount, ListFailureReasonsArgs
 from flowfabric.contracts.questions import ListQuestionsArgs
 from flowfabric.server.permissions import roles_for
-from flowfabric.server.problems import Refused, report
+from flowfabric.server.problems import Refused
 from flowfabric.server.routes.live import followed
-from flowfabric.server.routing import BODY_BYTES, Route
+from flowfabric.server.routing import BODY_BYTES, Route, text
 from flowfabric.server.ui.formats import total
 from flowfabric.server.ui.live import PageSource, Probe, position_of
 from flowfabric.server.ui.visit import Said, Visit
@@ -23,8 +23,11 @@ Context: TypeAlias = dict[str, Any]
 View: TypeAlias = Callable[[Visit], Awaitable[Response]]
 Page: TypeAlias = Callable[[Visit], Awaitable[Context]]
 Action: TypeAlias = Callable[[Visit], Awaitable["Dialog"]]
+Fields: TypeAlias = Mapping[str, tuple[str, ...]]
 
 ROUTES: Final[list[Route]] = []
+JOURNAL: Final = {"journal": ("keep", "clear")}
+"""The field of the dialogs that replay."""
 RECENT: Final = "1h"
 """How far the overview, and the number beside its name, look back at first."""
 
@@ -41,20 +44,42 @@ class Dialog(msgspec.Struct, frozen=True, kw_only=True):
     context: Context = {}
 
 
-def route(method: str, path: str, operation: str | None) -> Callable[[View], View]:
-    """Register a route below ``/ui/`` for those who may carry out an operation; None opens it to all."""
+def route(
+    method: str,
+    path: str,
+    operation: str | None,
+    *,
+    query: Iterable[str] = (),
+    fields: Fields | None = None,
+    ignores_query: bool = False,
+) -> Callable[[View], View]:
+    """Register a route below ``/ui/`` for those who may carry out an operation; None opens it to all.
+
+    It takes only the parameters ``ns``, ``back`` and those in ``query``, and only these form ``fields``.
+    """
 
     def register(view: View) -> View:
         roles = frozenset() if operation is None else roles_for(operation)
         ROUTES.append(
-            Route(method=method, path=f"/ui/{path}", roles=roles, answer=view, body_bytes_max=BODY_BYTES)
+            Route(
+                method=method,
+                path=f"/ui/{path}",
+                roles=roles,
+                answer=view,
+                body_bytes_max=BODY_BYTES,
+                query={name: text(name) for name in ("ns", "back", *query)},
+                fields=dict(fields or {}),
+                ignores_query=ignores_query,
+            )
         )
         return view
 
     return register
 
 
-def page(path: str, template: str, operation: str, *, probe: Probe | None = None) -> Callable[[Page], Page]:
+def page(
+    path: str, template: str, operation: str, *, probe: Probe | None = None, query: tuple[str, ...] = ()
+) -> Callable[[Page], Page]:
     """Register a page, and below ``/ui/live/`` the stream that says when it is out of date.
 
     Args:
@@ -62,10 +87,11 @@ def page(path: str, template: str, operation: str, *, probe: Probe | None = None
         template: what renders the context that the decorated function returns.
         operation: its main read, which decides who may see it.
         probe: reads what the page shows that can change without an event.
+        query: the parameters that it reads.
     """
 
     def register(read: Page) -> Page:
-        @route("GET", path, operation)
+        @route("GET", path, operation, query=query)
         async def show(visit: Visit) -> Response:
             # Taken first, so that what changes while the page is read is not missed.
             position = await position_of(visit, probe) if visit.may("tail_events") else None
@@ -77,7 +103,7 @@ def page(path: str, template: str, operation: str, *, probe: Probe | None = None
                 )
             return visit.render(template, **await _navigation(visit), **context)
 
-        @route("GET", f"live/{path}", "tail_events")
+        @route("GET", f"live/{path}", "tail_events", query=(*query, "after", "tallies"))
         async def follow(visit: Visit) -> Response:
             return await followed(visit, lambda position: PageSource(visit, probe, position or ""))
 
@@ -86,16 +112,21 @@ def page(path: str, template: str, operation: str, *, probe: Probe | None = None
     return register
 
 
-def action(path: str, operation: str) -> Callable[[Action], Action]:
-    """Register an action: GET shows its dialog, which asks for a reason, and POST carries it out."""
+def action(
+    path: str, operation: str, *, query: tuple[str, ...] = (), fields: Fields | None = None
+) -> Callable[[Action], Action]:
+    """Register an action: GET shows its dialog, which asks for a reason, and POST carries it out.
+
+    ``query`` names the parameters that it reads, and ``fields`` what its form has besides the reason.
+    """
 
     def register(describe: Action) -> Action:
-        @route("GET", path, operation)
+        @route("GET", path, operation, query=query)
         async def ask(visit: Visit) -> Response:
             dialog = await describe(visit)
             return visit.render(dialog.template, dialog=dialog, **dialog.context)
 
-        @route("POST", path, operation)
+        @route("POST", path, operation, query=query, fields={"request": (), "reason": (), **(fields or {})})
         async def act(visit: Visit) -> Response:
             dialog = await describe(visit)
             status, problem = 400, "Give a reason. It goes into the operators' log."
@@ -113,7 +144,7 @@ def action(path: str, operation: str) -> Callable[[Action], Action]:
 
 def describe_error(visit: Visit, error: Exception) -> tuple[int, str]:
     """The status and the sentence for an error. What a store says about itself goes only to the log."""
-    problem = report(error, f"{visit.route.method} {visit.route.path}")
+    problem = visit.report(error, f"{visit.route.method} {visit.route.path}")
     otherwise = str(error) if isinstance(error, Refused) else "The server's log says why."
     return problem.status, problem.body.get("message", otherwise)
 

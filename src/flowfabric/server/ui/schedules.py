@@ -14,7 +14,7 @@ from flowfabric.server.ui.routing import Context, Dialog, action, page
 from flowfabric.server.ui.visit import Said, Visit
 
 
-@page("schedule", "schedule", "describe_schedule")
+@page("schedule", "schedule", "describe_schedule", query=("name",))
 async def schedule(visit: Visit) -> Context:
     """Read a schedule, and what became of its runs."""
     found = await _named(visit)
@@ -25,7 +25,7 @@ async def schedule(visit: Visit) -> Context:
     return {"schedule": found, "runs": runs}
 
 
-@action("schedule/trigger", "trigger_schedule")
+@action("schedule/trigger", "trigger_schedule", query=("name",))
 async def trigger(visit: Visit) -> Dialog:
     """Run a schedule once, now."""
     found = await _named(visit)
@@ -36,7 +36,7 @@ async def trigger(visit: Visit) -> Dialog:
     return Dialog(title=f"Run {found.name} now?", text=text, button="Run now", act=act)
 
 
-@action("schedule/pause", "pause_schedule")
+@action("schedule/pause", "pause_schedule", query=("name",))
 async def pause(visit: Visit) -> Dialog:
     """Pause a schedule."""
     found = await _named(visit)
@@ -48,7 +48,7 @@ async def pause(visit: Visit) -> Dialog:
     return Dialog(title=f"Pause {found.name}?", text=text, button="Pause", act=act)
 
 
-@action("schedule/resume", "resume_schedule")
+@action("schedule/resume", "resume_schedule", query=("name",))
 async def resume(visit: Visit) -> Dialog:
     """End the pause of a schedule."""
     found = await _named(visit)

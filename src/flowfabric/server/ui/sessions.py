@@ -1,7 +1,7 @@
 """Sessions: a signed cookie that stands for an API token for twelve hours.
 
 The cookie does not contain the token. It is signed with the store's key and covers the token's digest,
-so every server of a store accepts it, and removing the token ends it.
+so every server of a store accepts it, and removing the token ends it, with its open streams.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.records import KEYRING_ID, Keyring, SigningKey, key_for
 from flowfabric.core.tokens import current_key, verifies
-from flowfabric.server.access import ANYONE, Principal, TokenEntry
+from flowfabric.server.access import Grant, TokenEntry, wall_clock_ms
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -29,17 +29,15 @@ async def open_session(service: Service, token: str) -> str | None:
     """The cookie for whoever has this token; None if the token is unknown or has expired."""
     ring, now = await _load_keys(service)
     digest = hashlib.sha256(token.encode()).hexdigest()
-    for entry in _valid_tokens(service, now):
+    for entry in service.tokens.valid(now):
         if hmac.compare_digest(entry.sha256.lower(), digest):
             ends_at = now + SESSION_S * 1_000
             return f"{ends_at}.{_signature(current_key(ring), entry, ends_at)}"
     return None
 
 
-async def principal_of(service: Service, request: Request) -> Principal | None:
-    """Who is signed in; anybody, where the server has no tokens."""
-    if not service.options.tokens:
-        return ANYONE
+async def grant_of(service: Service, request: Request) -> Grant | None:
+    """The token behind the request's session; None if nobody is signed in."""
     session = _SESSION.fullmatch(request.cookies.get(SESSION_COOKIE, ""))
     if session is None:
         return None
@@ -48,28 +46,16 @@ async def principal_of(service: Service, request: Request) -> Principal | None:
     if ring is None or ends_at <= now:
         return None
     keys = [key for key in ring.keys if verifies(key, now)]
-    for entry in _valid_tokens(service, now):
+    for entry in service.tokens.valid(now):
         if any(hmac.compare_digest(_signature(key, entry, ends_at), signature) for key in keys):
-            return Principal(entry.name, entry.namespace, frozenset(entry.roles))
+            return Grant(entry, wall_clock_ms() + ends_at - now)
     return None
-
-
-def is_same_origin(request: Request) -> bool:
-    """Whether one of our own pages sent the request. Over plain HTTP, browsers send only ``Origin``."""
-    if "sec-fetch-site" in request.headers:
-        return request.headers["sec-fetch-site"] == "same-origin"
-    host = request.headers.get("host")
-    return request.headers.get("origin") in (f"http://{host}", f"https://{host}")
 
 
 async def _load_keys(service: Service) -> tuple[Keyring | None, int]:
     loaded = await service.engine.store.load([key_for(Keyring, KEYRING_ID)])
     [(_, _, ring)] = loaded.rows
     return (ring if isinstance(ring, Keyring) else None), loaded.now
-
-
-def _valid_tokens(service: Service, now: int) -> list[TokenEntry]:
-    return [entry for entry in service.options.tokens if entry.expires_at is None or now < entry.expires_at]
 
 
 def _signature(key: SigningKey, entry: TokenEntry, ends_at: int) -> str:

@@ -8,7 +8,7 @@ import re
 from collections.abc import Awaitable, Callable
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar
-from urllib.parse import parse_qsl, quote, urlencode
+from urllib.parse import quote, unquote, urlencode
 
 import jinja2
 import msgspec
@@ -20,10 +20,11 @@ from flowfabric.core.instants import shown_time
 from flowfabric.engine.layers import operation_name
 from flowfabric.minting import new_uuid4
 from flowfabric.server.calls import Call
+from flowfabric.server.parameters import read_form
 from flowfabric.server.permissions import roles_for
 from flowfabric.server.problems import refused
 from flowfabric.server.ui import formats
-from flowfabric.server.ui.assets import asset_url, compressed
+from flowfabric.server.ui.assets import asset_path, compressed
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
@@ -34,7 +35,7 @@ SAID_COOKIE: Final = "flowfabric_said"
 SAID_S: Final = 10
 SAID_CHARS_MAX: Final = 300
 LANES_MAX: Final = 100
-_OWN_ADDRESS: Final = re.compile(r"/ui/[\w/:-]*(\?[!-~]*)?", re.ASCII)
+_OWN_ADDRESS: Final = re.compile(r"(?!/)[\w/:-]*(\?[!-~]*)?", re.ASCII)
 
 
 class Said(msgspec.Struct, frozen=True):
@@ -74,7 +75,7 @@ class Visit(Call):
 
     async def read_form(self) -> None:
         """Read the URL-encoded body into ``form``."""
-        self.form = dict(parse_qsl((await self.body()).decode(errors="replace"), keep_blank_values=True))
+        self.form = read_form(self.route.fields, await self.raw_body())
         if "request" in self.form:
             self.request_id = self.form["request"] = parse_uuid(self.form["request"], "request")
 
@@ -125,6 +126,15 @@ class Visit(Call):
 
     # Addresses
 
+    @property
+    def root(self) -> str:
+        """The address of the overview as the browser knows it, which all our addresses begin with."""
+        return f"{self.prefix}/ui/"
+
+    def asset(self, name: str) -> str:
+        """The address of a style, a script or a picture."""
+        return self.root + asset_path(name)
+
     def url(self, path: str = "", /, **query: object) -> str:
         """An address below ``/ui/`` that keeps the namespace. Empty parameters are left out."""
         given = {
@@ -132,11 +142,11 @@ class Visit(Call):
             for name, value in {"ns": self.query("ns"), **query}.items()
             if value not in (None, "")
         }
-        return f"/ui/{quote(path, safe='/:')}{'?' if given else ''}{urlencode(given)}"
+        return f"{self.root}{quote(path, safe='/:')}{'?' if given else ''}{urlencode(given)}"
 
     def here(self, **changes: object) -> str:
         """The address of this page, with some parameters changed."""
-        path = self.request.scope["path"].removeprefix("/ui/")
+        path = self.request.scope["path"].removeprefix(unquote(self.root))
         return self.url(path, **{**self.request.query_params, **changes})
 
     def execution_url(self, execution_id: str) -> str:
@@ -147,15 +157,22 @@ class Visit(Call):
     def back(self) -> str:
         """Where the visitor came from. It is always one of our pages."""
         back = self.query("back") or ""
-        return back if _OWN_ADDRESS.fullmatch(back) else self.url()
+        return back if self._is_own(back) else self.url()
+
+    def _is_own(self, address: str) -> bool:
+        return address.startswith(self.root) and bool(_OWN_ADDRESS.fullmatch(address.removeprefix(self.root)))
 
     # Answers
 
     def render(self, template: str, status: int = 200, /, **context: Any) -> Response:
         """A page. It shows what the action before it has said, unless it is a refresh of another tab."""
         is_refresh = "flowfabric-refresh" in self.request.headers
-        said = None if is_refresh else _read_said(self.request.cookies.get(SAID_COOKIE, ""))
-        html = _templates().get_template(f"{template}.html").render(visit=self, said=said, **context)
+        said = None if is_refresh else self._read_said()
+        html = (
+            _templates()
+            .get_template(f"{template}.html")
+            .render(visit=self, asset=self.asset, said=said, **context)
+        )
         response = compressed(self.request, html.encode(errors="replace"), "text/html", status)
         if said is not None:
             self.set_cookie(response, SAID_COOKIE, "", 0)
@@ -173,19 +190,17 @@ class Visit(Call):
     def set_cookie(self, response: Response, name: str, value: str, seconds: int) -> None:
         """Set a cookie that no script reads and no other site sends. Behind a proxy, ``Origin`` shows TLS."""
         is_tls = self.request.headers.get("origin", self.request.scope["scheme"]).startswith("https")
-        response.set_cookie(name, value, seconds, path="/ui", secure=is_tls, httponly=True, samesite="strict")
+        response.set_cookie(
+            name, value, seconds, path=self.root.rstrip("/"), secure=is_tls, httponly=True, samesite="strict"
+        )
 
-
-def _read_said(cookie: str) -> Said | None:
-    try:
-        said = msgspec.json.decode(base64.urlsafe_b64decode(cookie), type=Said)
-    except (ValueError, msgspec.DecodeError):
-        return None
-    return (
-        said
-        if all(_OWN_ADDRESS.fullmatch(address) for address in (said.undo, said.link) if address)
-        else None
-    )
+    def _read_said(self) -> Said | None:
+        try:
+            cookie = base64.urlsafe_b64decode(self.request.cookies.get(SAID_COOKIE, ""))
+            said = msgspec.json.decode(cookie, type=Said)
+        except (ValueError, msgspec.DecodeError):
+            return None
+        return said if all(self._is_own(address) for address in (said.undo, said.link) if address) else None
 
 
 @cache
@@ -200,5 +215,5 @@ def _templates() -> jinja2.Environment:
     )
     functions = inspect.getmembers(formats, inspect.isfunction)
     templates.filters.update(functions, utc=shown_time, short=short_execution_id)
-    templates.globals.update(asset=asset_url, new_id=new_uuid4, SPANS=formats.SPANS)
+    templates.globals.update(new_id=new_uuid4, SPANS=formats.SPANS)
     return templates

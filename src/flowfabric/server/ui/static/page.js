@@ -19,7 +19,7 @@ async function show(address, { body, form, refresh } = {}) {
     const response = await fetch(address, body ? { method: "POST", body, keepalive: true } : { signal, headers });
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     const main = one("#main", page), url = new URL(response.url);
-    if (url.pathname === "/ui/sign-in" || (refresh && response.status === 404)) return location.reload();
+    if (url.pathname.endsWith("/ui/sign-in") || (refresh && response.status === 404)) return location.reload();
     if (!main || (refresh && !response.ok)) throw new Error(response.statusText);
     if (one("#dialog-title", main)) return openDialog(main);
     edited.delete(form);

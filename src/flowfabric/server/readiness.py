@@ -1,0 +1,73 @@
+"""The readiness check for writes: a store can answer reads and still take no commit."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from time import monotonic
+from typing import TYPE_CHECKING, Final
+
+from flowfabric import errors
+from flowfabric.stores.base import Commit
+
+if TYPE_CHECKING:
+    from flowfabric.engine.engine import Engine
+
+log = logging.getLogger("flowfabric.server")
+
+FRESH_S: Final = 2.0
+"""How long a commit counts as proof."""
+PATIENCE_S: Final = 1.5
+"""How long a probe waits for the test commit, which goes on for the next probe."""
+FULL_S: Final = 10.0
+"""How long a full store counts as full without another refusal. An empty commit may still fit into it."""
+
+
+class CommitCheck:
+    """Knows whether commits get through. Only an idle server writes to find out, and then an empty commit."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._proven_until = self._full_until = 0.0
+        self._test: asyncio.Task[None] | None = None
+        self._is_failing = False
+
+    async def passes(self) -> bool:
+        """Whether a commit got through a moment ago, or does now."""
+        if self._committed not in self._engine.commit_listeners:
+            self._engine.commit_listeners.append(self._committed)
+        if monotonic() < self._full_until:
+            return False
+        if monotonic() >= self._proven_until:
+            if self._test is None or self._test.done():
+                self._test = asyncio.create_task(self._commit_nothing(), name="flowfabric readiness")
+            await asyncio.wait([self._test], timeout=PATIENCE_S)
+        return monotonic() < self._proven_until
+
+    def note_failure(self, error: Exception) -> None:
+        """Discard the proof if a request has failed because of the store."""
+        if isinstance(error, errors.StoreError):
+            self._proven_until = 0.0
+        if isinstance(error, errors.StoreFull):
+            self._full_until = monotonic() + FULL_S
+
+    def close(self) -> None:
+        """Stop listening to commits."""
+        if self._committed in self._engine.commit_listeners:
+            self._engine.commit_listeners.remove(self._committed)
+        if self._test is not None:
+            self._test.cancel()
+
+    def _committed(self, commit: Commit) -> None:
+        self._proven_until, self._full_until = monotonic() + FRESH_S, 0.0
+
+    async def _commit_nothing(self) -> None:
+        store = self._engine.store
+        try:
+            await store.commit(Commit(await store.now(), [], [], [], [], [], [], []))
+        except errors.FlowFabricError as error:
+            if not self._is_failing:
+                log.warning("not ready, because the store takes no commit: %s", error)
+            self._is_failing = True
+        else:
+            self._proven_until, self._is_failing = monotonic() + FRESH_S, False
