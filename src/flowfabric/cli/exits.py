@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from io import TextIOWrapper
 from typing import TYPE_CHECKING, Any, Final
 
+from flowfabric.escapes import escape_line
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -85,7 +87,7 @@ def print_failure(error: Exception, *, subject: str = "") -> None:
     code, text = _codes_of(error)[0], str(error)
     if code == "internal_error":
         text = f"unexpected {type(error).__name__}: {text}. Set FF_DEBUG=1 to see where it comes from."
-    print(f"error: {named}{' '.join(text.split())} [{code}]", file=sys.stderr)
+    print(escape_line(f"error: {named}{' '.join(text.split())} [{code}]"), file=sys.stderr)
 
 
 def _codes_of(error: Exception) -> tuple[str, int]:

@@ -31,6 +31,7 @@ from flowfabric.contracts.flows import (
     PartiallyCancelled,
     QuorumOfEdges,
 )
+from flowfabric.contracts.limits import SUBMIT_BYTES_MAX
 from flowfabric.core.instants import shown_time
 from flowfabric.errors import FlowNotFound
 from flowfabric.flow_documents import read_flow
@@ -61,8 +62,10 @@ def manage_flows(arguments: Namespace) -> int:
 
 async def _submit(arguments: Namespace) -> int:
     path = arguments.subject
+    # A document has indentation and escapes besides what is submitted.
+    data = json_payload(path if path == "-" else f"@{path}", "the flow", 4 * SUBMIT_BYTES_MAX)
     try:
-        flow = read_flow(json_payload(path if path == "-" else f"@{path}", "the flow"), creator="cli")
+        flow = read_flow(data, creator="cli")
     except ValueError as error:
         raise UsageError(f"{path} has no flow: {error}. Nothing was submitted.") from error
     async with open_engine(arguments, create=True) as engine:

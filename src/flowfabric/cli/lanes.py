@@ -33,6 +33,8 @@ STATE_OF_ACTION: Final = {
 def manage_lanes(arguments: Namespace) -> int:
     """Carry out ``lane``."""
     if arguments.action == "list":
+        if arguments.lanes:
+            raise UsageError("'lane list' takes no name")
         return run(_list(arguments))
     if arguments.action == "collisions":
         return run(_show_collisions(arguments))

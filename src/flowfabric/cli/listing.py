@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flowfabric.cli.exits import UsageError
 from flowfabric.cli.output import iso_times, print_page, shown_age, table
 from flowfabric.cli.session import open_engine
 from flowfabric.contracts.filters import ExecutionFilter
@@ -51,13 +50,7 @@ async def list_executions(arguments: Namespace) -> int:
 
 
 def filter_of(arguments: Namespace) -> ExecutionFilter:
-    """The filter that the command line says.
-
-    Raises:
-        UsageError: a tag is given with two values.
-    """
-    if len(dict(arguments.tag)) < len(set(arguments.tag)):
-        raise UsageError("A tag has one value, and all conditions must hold. Give each key of --tag once.")
+    """The filter that the command line says."""
     return ExecutionFilter(
         kind=arguments.kind,
         state=None if arguments.state is None else PublicState(arguments.state),

@@ -18,6 +18,7 @@ from flowfabric.cli.exits import OK, REFUSED, failure_to_wire, print_failure
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.errors import StoreError
+from flowfabric.escapes import escape_json, escape_lines
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -39,7 +40,7 @@ def print_each(arguments: Namespace, outcomes: Iterable[Any], *lines: str, note:
             print_json(outcome)
         return OK
     if lines:
-        print(*lines, sep="\n", flush=True)
+        print(*map(escape_lines, lines), sep="\n", flush=True)
     if note:
         print_note(note)
     return OK
@@ -70,7 +71,7 @@ def print_json(value: Any) -> None:
     text = msgspec.json.encode(to_wire(value)).decode()
     if not text.isascii() and codecs.lookup(sys.stdout.encoding or "ascii").name != "utf-8":
         text = json.dumps(json.loads(text), separators=(",", ":"))  # it escapes what is not ASCII
-    sys.stdout.write(text + "\n")
+    sys.stdout.write(escape_json(text) + "\n")
     sys.stdout.flush()
 
 
@@ -109,7 +110,7 @@ def field_lines(fields: Iterable[tuple[str, object]]) -> list[str]:
 
 def print_note(text: str) -> None:
     """Say something beside the result, on standard error."""
-    print(text, file=sys.stderr, flush=True)
+    print(escape_lines(text), file=sys.stderr, flush=True)
 
 
 def print_progress(text: str) -> None:

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from flowfabric.cli import values
 from flowfabric.cli.exits import EXIT_CODES, USAGE
+from flowfabric.cli.options import CheckedOption, misplaced_option
+from flowfabric.escapes import escape_line
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -67,18 +69,22 @@ class Parser(argparse.ArgumentParser):
         """
         flag, _, value = usage.rpartition(" ")
         if value.startswith("--"):
-            return self.add_argument(value, help=meaning, **{"action": "store_true", **options})
+            if "action" not in options:
+                options = {"action": CheckedOption, "nargs": 0, "const": True, "default": False, **options}
+            return self.add_argument(value, help=meaning, **options)
+        if flag:
+            options.setdefault("action", CheckedOption)
         if value.startswith("["):
             options["nargs"] = "*" if "..." in value else "?"
         elif "..." in value:
-            options.update(action="append", default=[])
+            options.update(default=[])
         value = value.strip("[].")
         name = flag or options.pop("dest", value.lower())
         return self.add_argument(name, metavar=value, type=read, help=meaning, **options)
 
     def error(self, message: str) -> NoReturn:
         """Say what is wrong and where to read more, and leave."""
-        print(f"error: {message}. See '{self.prog} --help'. [usage]", file=sys.stderr)
+        print(f"error: {escape_line(message)}. See '{self.prog} --help'. [usage]", file=sys.stderr)
         raise SystemExit(USAGE)
 
 
@@ -90,6 +96,8 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     """
     parser = build_parser()
     found = parser.parse_args(argv)
+    if complaint := misplaced_option(found):
+        parser.error(complaint)
     from flowfabric.errors import InvalidInput
     from flowfabric.settings import variable
 

@@ -58,12 +58,12 @@ def choice(text: str) -> tuple[str, Any]:
     import msgspec
 
     label, equals, value = text.partition("=")
-    try:
-        return label, msgspec.json.decode(value)
-    except msgspec.DecodeError as error:
-        if not equals:
-            raise ArgumentTypeError(f"{text!r} is no choice; write Yes=true") from error
-        raise ArgumentTypeError(f"what {label!r} sends is no JSON: {error}") from error
+    if not equals:
+        raise ArgumentTypeError(f"{text!r} is no choice; write Yes=true")
+    data = value.encode("utf-8", "surrogateescape")
+    if (fault := _fault_of(data)) is not None:
+        raise ArgumentTypeError(f"what {label!r} sends {fault[1]}")
+    return label, msgspec.json.decode(data)
 
 
 def names(text: str) -> tuple[str, ...]:
@@ -138,23 +138,36 @@ def uuid(text: str) -> str:
         raise ArgumentTypeError(f"{text!r} is not a uuid") from error
 
 
-def json_payload(text: str, what: str) -> bytes:
+def json_payload(text: str, what: str, bytes_max: int | None = None) -> bytes:
     """Read JSON that stands in the text itself, in ``@file``, or on standard input (``-``).
 
+    Args:
+        text: the argument.
+        what: its name in messages.
+        bytes_max: its limit; that of a payload when absent. Nothing larger is parsed, or read to its end.
+
     Raises:
-        UsageError: the file cannot be read, or this is not JSON.
+        InvalidInput: it is too large.
+        UsageError: the file cannot be read, this is not JSON, or an object has a name twice.
     """
+    from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
+    from flowfabric.errors import InvalidInput
+
+    limit = bytes_max or PAYLOAD_BYTES_MAX
     if text == "-" or text.startswith("@"):
         path = text.removeprefix("@")
-        data, where = _file_bytes(path), f" ({_source_of(path)}, line {{line}})"
+        data, source = _file_bytes(path, limit), _source_of(path)
     else:
-        data, where = text.encode("utf-8", "surrogateescape"), ""
+        data, source = text.encode("utf-8", "surrogateescape"), ""
+    if len(data) > limit:
+        rule = f"at most {limit} bytes"
+        message = f"{what} is too large: {rule}. Store the data elsewhere, and send a reference to it."
+        raise InvalidInput(message, field=what, rule=rule)
     if (fault := _fault_of(data)) is not None:
         line, why = fault
-        raise UsageError(
-            f"{what}{where.format(line=line)} is not JSON: {why}. "
-            "Write text in double quotes, as in '\"text\"'."
-        )
+        where = source and (f" ({source}, line {line})" if line else f" ({source})")
+        advice = "Write text in double quotes, as in '\"text\"'." if line else "Rename or remove one."
+        raise UsageError(f"{what}{where} {why}. {advice}")
     return data
 
 
@@ -164,25 +177,28 @@ def json_lines(path: str) -> list[bytes]:
     Raises:
         UsageError: the file cannot be read, or a line is not JSON.
     """
-    lines = _file_bytes(path).splitlines()
+    from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
+
+    lines = [line.strip() for line in _file_bytes(path).splitlines()]
     for number, line in enumerate(lines, 1):
-        if line.strip() and (fault := _fault_of(line)) is not None:
-            raise UsageError(
-                f"{_source_of(path)}, line {number} is not JSON: {fault[1]}. Nothing was submitted."
-            )
-    return [line.strip() for line in lines if line.strip()]
+        # A line that is too large is refused alone, when it is submitted.
+        if 0 < len(line) <= PAYLOAD_BYTES_MAX and (fault := _fault_of(line)) is not None:
+            raise UsageError(f"{_source_of(path)}, line {number} {fault[1]}. Nothing was submitted.")
+    return [line for line in lines if line]
 
 
 def _fault_of(data: bytes) -> tuple[int, str] | None:
-    """Why this is not JSON, and in which line; None if it is."""
+    """Return the line, or 0 if it is unknown, and the description of a fault in JSON; None without one."""
     import msgspec
 
+    from flowfabric.json_members import repeated_member
+
     try:
-        msgspec.json.decode(data)
+        name = repeated_member(data, msgspec.json.decode(data))
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         place = _BYTE.search(str(error))
-        return data.count(b"\n", 0, int(place[1]) if place else len(data)) + 1, str(error)
-    return None
+        return data.count(b"\n", 0, int(place[1]) if place else len(data)) + 1, f"is not JSON: {error}"
+    return None if name is None else (0, f"has the name {name[:64]!r} twice in one object")
 
 
 _BYTE: Final = re.compile(r"\(byte (\d+)\)")
@@ -192,19 +208,21 @@ def _source_of(path: str) -> str:
     return "standard input" if path == "-" else path
 
 
-def _file_bytes(path: str) -> bytes:
+def _file_bytes(path: str, bytes_max: int | None = None) -> bytes:
     """What a file or standard input says, in UTF-8 and without a byte-order mark.
+
+    Of one that is certainly above ``bytes_max``, only a beginning that is above it too is returned.
 
     Raises:
         UsageError: it cannot be read, or is no text that says its encoding.
     """
     from flowfabric.errors import InvalidInput
-    from flowfabric.textfiles import decode_text, read_text
+    from flowfabric.textfiles import decode_text, read_bytes
 
+    size = -1 if bytes_max is None else 4 * (bytes_max + 2)  # UTF-32 has four bytes for one, and a mark
     try:
-        if path == "-":
-            return decode_text(sys.stdin.buffer.read(), _source_of(path)).encode()
-        return read_text(path).encode()
+        data = sys.stdin.buffer.read(size) if path == "-" else read_bytes(path, size)
+        return data if len(data) == size else decode_text(data, _source_of(path)).encode()
     except InvalidInput as refusal:
         raise UsageError(str(refusal)) from refusal
 
