@@ -1,6 +1,7 @@
 """Django's Tasks API on our backend, with the store in Django's database and apart from it."""
 
 import math
+import sys
 import threading
 from contextlib import suppress
 from datetime import timedelta
@@ -28,6 +29,10 @@ ff = sync.FlowFabric("memory://")
 
 def divide(a, *, by):
     return a / by
+
+
+def leave():
+    sys.exit(3)
 
 
 async def second_try(context):
@@ -165,6 +170,15 @@ def test_what_a_task_enqueues_is_not_journalled():
     result = tasks.task(enqueue_in_each_try, takes_context=True).enqueue()
     finish(result)
     assert (result.status, result.attempts) == ("SUCCESSFUL", 2)
+
+
+@pytest.mark.realtime
+@pytest.mark.slow
+def test_a_task_that_exits_is_logged_as_failed(caplog):
+    finish(result := tasks.task(leave).enqueue())
+    assert (result.status, result.errors[0].exception_class) == ("FAILED", SystemExit)
+    logged = [one for one in caplog.records if one.name.startswith("django") and one.exc_info]
+    assert {one.exc_info[0] for one in logged} == {SystemExit}
 
 
 def test_queue_priority_and_run_after_reach_the_execution():

@@ -1,8 +1,10 @@
 """Work that is submitted through a session shares the fate of its transaction."""
 
+import asyncio
+
 import pytest
 from sqlalchemy import NullPool, create_engine
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from flowfabric import FlowFabric
@@ -49,4 +51,15 @@ async def test_a_session_is_flushed_and_its_savepoints_count(ff):
         savepoint = session.begin_nested()
         within(ff, session).submit("undone")
         savepoint.rollback()
+    assert [run.execution_id async for run in ff.runs()] == [kept.execution_id]
+
+
+async def test_a_scoped_session_stands_for_the_current_one(ff):
+    engine = create_async_engine(url_for("asyncpg"), poolclass=NullPool)
+    session = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+    await (await within(ff, session)).submit("undone")
+    await session.rollback()
+    kept = await (await within(ff, session)).submit("kept")
+    await session.commit()
+    await session.remove()
     assert [run.execution_id async for run in ff.runs()] == [kept.execution_id]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, overload
 
-from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
+from sqlalchemy.orm import scoped_session
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -18,16 +19,19 @@ __all__ = ["within"]
 
 
 @overload
-def within(ff: FlowFabric, session: AsyncSession) -> Coroutine[Any, Any, Transaction]: ...
+def within(
+    ff: FlowFabric, session: AsyncSession | async_scoped_session[Any]
+) -> Coroutine[Any, Any, Transaction]: ...
 
 
 @overload
-def within(ff: FlowFabric | sync.FlowFabric, session: Session) -> SyncTransaction: ...
+def within(ff: FlowFabric | sync.FlowFabric, session: Session | scoped_session[Any]) -> SyncTransaction: ...
 
 
-def within(ff: FlowFabric | sync.FlowFabric, session: Session | AsyncSession) -> Any:
+def within(ff: FlowFabric | sync.FlowFabric, session: Any) -> Any:
     """``ff.within`` for the current transaction of a session; await it for an ``AsyncSession``.
 
+    A scoped session stands for that of the current scope.
     The session is flushed first, so new rows have their ids and hold their locks before anything is
     submitted. Do not keep the result beyond the transaction: its connection returns to the pool.
 
@@ -43,4 +47,6 @@ def within(ff: FlowFabric | sync.FlowFabric, session: Session | AsyncSession) ->
         driver_connection: Any = connection.connection.driver_connection
         return ff.within(driver_connection)
 
+    if isinstance(session, (scoped_session, async_scoped_session)):
+        session = session()
     return session.run_sync(join) if isinstance(session, AsyncSession) else join(session)

@@ -203,7 +203,7 @@ class FlowFabricBackend(BaseTaskBackend):
         try:
             signals.task_started.send(type(self), task_result=result)
             value = normalize_json(result.task.call(*context, *call["args"], **call["kwargs"]))
-        except Exception as error:
+        except (Exception, SystemExit) as error:  # management commands call `sys.exit`
             result.errors.append(_error(traceback.format_exception_only(error)[0], traceback.format_exc()))
             finished("FAILED")
             raise
