@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.project import lower_bounds
 from tests.project.tree import ROOT
 
 TEXT = (ROOT / "pyproject.toml").read_text()
@@ -75,3 +76,11 @@ def test_the_wheel_carries_types_licence_and_command(tmp_path: Path) -> None:
         names = {re.sub(r"^flowfabric-[^/]*\.dist-info/", "", name) for name in archive.namelist()}
     assert {"flowfabric/py.typed", "licenses/LICENSE", "entry_points.txt"} <= names
     assert not {name for name in names if name.startswith(("tests/", "src/", "bench/"))}
+
+
+def test_the_check_of_lower_bounds_pins_every_dependency_of_users() -> None:
+    extras = [extra for pinned, _ in lower_bounds.ENVIRONMENTS.values() for extra in pinned]
+    assert {*extras, "dev"} == set(PROJECT["project"]["optional-dependencies"])
+    assert all(re.match(r"[\w-]+==\d", pin) for pin in lower_bounds.constraints(extras))
+    for _, tests in lower_bounds.ENVIRONMENTS.values():
+        assert all((ROOT / path.removeprefix("--ignore=")).exists() for path in tests)
