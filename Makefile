@@ -22,7 +22,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-browser check format bench docs failovers fuzz faults handlers model pairs peers races lock clean
+.PHONY: help demo test test-browser check format bench docs failovers fuzz faults handlers lower-bounds model pairs peers races lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-13s %s\n' "$$name" "$$text"; done
@@ -77,6 +77,9 @@ failovers: $(READY) ## kill, replace and overtake the primaries of a cluster und
 
 fuzz: $(READY) ## send a server 20,000 requests that it should mostly refuse
 	@$(PY) -m tests.fuzz $(ARGS)
+
+lower-bounds: $(READY) ## install the lowest versions that pyproject.toml allows, and test with them
+	@$(PY) -m tests.project.lower_bounds $(ARGS)
 
 docs: $(READY) ## regenerate the reference pages
 	@$(PY) -m docs.build $(ARGS)
