@@ -12,8 +12,6 @@ from contextlib import contextmanager
 from io import TextIOWrapper
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.escapes import escape_line
-
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -83,6 +81,8 @@ def run_guarded(carry_out: Callable[[], int]) -> int:
 
 def print_failure(error: Exception, *, subject: str = "") -> None:
     """Say on standard error what went wrong, in one line, and with what where there are several."""
+    from flowfabric.escapes import escape_line
+
     named = f"{subject}: " if subject else ""
     code, text = _codes_of(error)[0], str(error)
     if code == "internal_error":

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from flowfabric.cli import values
 from flowfabric.cli.exits import EXIT_CODES, USAGE
 from flowfabric.cli.options import CheckedOption, misplaced_option
-from flowfabric.escapes import escape_line
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -84,6 +83,8 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Say what is wrong and where to read more, and leave."""
+        from flowfabric.escapes import escape_line
+
         print(f"error: {escape_line(message)}. See '{self.prog} --help'. [usage]", file=sys.stderr)
         raise SystemExit(USAGE)
 

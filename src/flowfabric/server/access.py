@@ -131,13 +131,13 @@ class Tokens:
 
     def replace(self, entries: Iterable[TokenEntry]) -> bool:
         """Let these tokens in from now on, and no others. Returns whether that changes anything."""
-        by_digest: dict[bytes, TokenEntry] = {}
+        replacement: dict[bytes, TokenEntry] = {}
         for entry in entries:
-            by_digest.setdefault(bytes.fromhex(entry.sha256), entry)
-        assert by_digest or not self._entries, "a server that had tokens never opens to everybody"
-        if by_digest == self._entries:
+            replacement.setdefault(bytes.fromhex(entry.sha256), entry)
+        assert replacement or not self._entries, "a server that had tokens never opens to everybody"
+        if replacement == self._entries:
             return False
-        self._entries = by_digest
+        self._entries = replacement
         self._replaced.set()
         self._replaced = asyncio.Event()
         return True
