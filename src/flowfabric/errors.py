@@ -44,6 +44,8 @@ class FlowFabricError(Exception):
 
     message: str
     details: dict[str, str]
+    from_transport: bool = False
+    """True if no engine has judged the command: a proxy has answered, or a server that refuses the token."""
 
     def __init_subclass__(cls, *, code: str = "", retryable: bool | None = None) -> None:
         super().__init_subclass__()

@@ -1,6 +1,7 @@
 """One lease of a worker, and the engine as its holder uses it.
 
-The rules it keeps: a store that is full or cannot be reached is not the handler's failure (see ``outages``).
+The rules it keeps: an outage never reaches the handler (see ``engine.outages``). Its calls wait; if one alone
+keeps failing while the lease is renewed, the execution is held back, which uses no retry.
 What the store refuses because somebody else has the work ends the handler. The clock ends nothing: whoever
 comes back after a pause in which the lease has run out asks first, before anything new begins.
 """
@@ -15,11 +16,11 @@ from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 from flowfabric import errors
 from flowfabric.contracts.leases import RenewLeaseArgs
 from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.engine.outages import is_outage, may_pass
 from flowfabric.interrupts import HeldBackInterrupt, LeaseLostInterrupt
-from flowfabric.outages import execute_patiently
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.leases import ClaimedWork
@@ -40,6 +41,9 @@ LEASE_LOST: Final = (
     errors.StoreReplaced,
 )
 """Refusals that tell a worker that its lease is gone, the last one together with the store that gave it."""
+
+PATIENCE_S: Final = 60.0
+"""How long one call may keep failing while the store renews its lease, unless the error promises to pass."""
 
 
 class Lease:
@@ -77,6 +81,11 @@ class Lease:
             or time.monotonic() - self.asked_at >= self._ttl_s
             or time.time() - self._asked_at_by_the_wall >= self._ttl_s
         )
+
+    def fails_alone(self, error: Exception, since: float) -> bool:
+        """Whether a call has failed for long, since this monotonic time, although renewals succeed."""
+        passes = isinstance(error, errors.StoreFull) or getattr(error, "retryable", False)
+        return not passes and self.asked_at - since >= PATIENCE_S
 
     @property
     def is_stopped(self) -> bool:
@@ -129,16 +138,59 @@ class LeasedEngine:
         """
         self.require()
         try:
-            return await execute_patiently(
-                self._engine, command, self.namespace, lambda: self.gone, self._outage
-            )
+            return await self._outage.outlast(self._sender_of(command), self._should_repeat_fenced)
         except LEASE_LOST as error:
             self.gone = self.lease.must_stop = True
             raise LeaseLostInterrupt(str(error)) from error
 
     async def execute_unfenced(self, command: Command[R]) -> R:
         """Carry out a command that needs no lease. Once the handler is ending it is not repeated."""
-        return await execute_patiently(self._engine, command, self.namespace, self.is_ending, self._outage)
+        return await self.persist(self._sender_of(command))
+
+    async def report(self, command: Command[R], is_lost: Callable[[], bool]) -> R:
+        """Send the outcome of a handler that has ended, until it is answered or the lease is lost."""
+
+        def should_repeat(error: Exception, since: float) -> bool:
+            return _is_fenced_outage(error) and not is_lost() and not self.lease.fails_alone(error, since)
+
+        return await self._outage.outlast(self._sender_of(command), should_repeat)
+
+    def covers(self, engine: object) -> bool:
+        """See ``OutageGuard``."""
+        return engine is self._engine and not self.is_ending()
+
+    def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
+        """See ``OutageGuard``. Once the handler is ending, the error of the outage is raised."""
+        return self._outage.outlast(
+            send, lambda error, since: is_outage(error) and self._should_repeat(error, since)
+        )
+
+    def persist(self, send: Callable[[str], Awaitable[R]], request_id: str | None = None) -> Awaitable[R]:
+        """Like ``repeat``, and also after an answer that says to try again."""
+        return self._outage.outlast(send, self._should_repeat, request_id)
+
+    def _sender_of(self, command: Command[R]) -> Callable[[str], Awaitable[R]]:
+        return lambda request_id: self._engine.execute(
+            command, request_id=request_id, namespace=self.namespace
+        )
+
+    def _should_repeat(self, error: Exception, since: float) -> bool:
+        if not may_pass(error) or self.is_ending():
+            return False
+        self._hold_back_if_alone(error, since)
+        return True
+
+    def _should_repeat_fenced(self, error: Exception, since: float) -> bool:
+        if not _is_fenced_outage(error):
+            return False
+        self.require()
+        self._hold_back_if_alone(error, since)
+        return True
+
+    def _hold_back_if_alone(self, error: Exception, since: float) -> None:
+        if self.lease.fails_alone(error, since):
+            cause = error if isinstance(error, errors.FlowFabricError) else type(error).__name__
+            self.hold_back(f"one of its calls keeps failing although the store answers others: {cause}")
 
     def is_ending(self) -> bool:
         """Whether the lease is gone, or the handler was stopped."""
@@ -179,6 +231,13 @@ class LeasedEngine:
         if not self.gone:
             self.gone, self.held_back = True, reason
         raise HeldBackInterrupt(reason)
+
+
+def _is_fenced_outage(error: Exception) -> bool:
+    """No rule refuses a lease holder as ``Unauthorized``: then the worker's token has lost its role."""
+    return not isinstance(error, errors.StoreReplaced) and (
+        may_pass(error) or isinstance(error, errors.Unauthorized)
+    )
 
 
 class Window:

@@ -11,7 +11,7 @@ from flowfabric.contracts.executions import ChangePriorityArgs, CompleteExecutio
 from flowfabric.contracts.flows import SubmitFlowArgs
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 from flowfabric.core.registry import RULES
-from flowfabric.engine.batch import Request
+from flowfabric.engine.decisions import Request
 from flowfabric.engine.sizes import BATCH_BYTES_MAX, BATCH_MAX, payload_bytes
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, RecordingStore

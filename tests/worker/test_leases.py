@@ -232,7 +232,7 @@ async def test_a_worker_survives_faults_while_it_claims(caplog: pytest.LogCaptur
         async with working(app):
             await until(lambda: not store.faults)
             assert await (await app.submit(quick)).result(timeout=60) == "done"
-    assert "cannot claim" in caplog.text
+    assert "work waits until it is back" in caplog.text
     assert "RuntimeError: a bug" in caplog.text
 
 
@@ -295,7 +295,7 @@ async def test_the_heartbeat_survives_an_engine_that_breaks(
 
     async with working(app, lease_ttl_ms=KEPT_MS):
         assert await (await app.submit(long)).result(timeout=60) == 1
-    assert "leases could not be renewed" in caplog.text
+    assert "AssertionError: a bug" in caplog.text
 
 
 # Time limits

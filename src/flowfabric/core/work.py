@@ -75,7 +75,7 @@ class Cache(Protocol):
 class WorkingSet:
     """The records of one batch: what was loaded, and what its commands have made of it."""
 
-    __slots__ = ("_assumes", "_cache", "current", "loaded", "now", "unverified", "versions")
+    __slots__ = ("_assumes", "_cache", "_snapshot", "current", "loaded", "now", "unverified", "versions")
 
     def __init__(self, cache: Cache | None = None) -> None:
         self._cache = cache
@@ -86,17 +86,25 @@ class WorkingSet:
         self.loaded: dict[Key, Record | None] = {}
         self.versions: dict[Key, int] = {}
         self.current: dict[Key, Record | None] = {}
+        self._snapshot: dict[Key, int] = {}
+        """The versions that the latest load has returned, together with ``now``."""
 
     def put_loaded(self, now: int, rows: Sequence[tuple[Key, int, Record | None]]) -> None:
         """Take in what a store returned. Version 0 stands for «no such record»."""
         self.now = max(self.now, now)
+        snapshot = self._snapshot = {}
         for key, version, record in rows:
             self.loaded[key] = record
-            self.versions[key] = version
+            snapshot[key] = version
+        self.versions.update(snapshot)
         if self.unverified:
-            self.unverified.difference_update([key for key, _, _ in rows])
+            self.unverified.difference_update(snapshot)
         if self._cache is not None:
             self._cache.learn(rows)
+
+    def is_one_snapshot(self, keys: Iterable[Key]) -> bool:
+        """Whether the latest load has returned all of these records. Unknown keys do not count."""
+        return all(key in self._snapshot or key not in self.loaded for key in keys)
 
     def has(self, key: Key) -> bool:
         """Whether the record was loaded, or is in the cache."""
@@ -127,6 +135,7 @@ class WorkingSet:
         self.versions.clear()
         self.current.clear()
         self.unverified.clear()
+        self._snapshot = {}
 
     def absorb(self, work: Work) -> None:
         """Make the changes of a rule that returned visible to the rules after it."""
@@ -145,6 +154,7 @@ class Work:
         "presented_lease_id",
         "reads",
         "trims",
+        "unchecked",
         "writes",
     )
 
@@ -160,6 +170,13 @@ class Work:
         # Few commands write frames, so most need no lists for them.
         self.appends: Sequence[Frame] = ()
         self.trims: Sequence[Trim] = ()
+        self.unchecked: Sequence[Key] = ()
+        """The records that were read and whose versions the commit does not compare."""
+
+    @property
+    def seen(self) -> set[Key]:
+        """The keys of all records that the rule has looked at."""
+        return self.reads.union(self.unchecked) if self.unchecked else self.reads
 
     def peek(self, key: Key) -> Record | None:
         """The record with this key as this rule sees it, or None."""
@@ -192,7 +209,17 @@ class Work:
             raise Missing(key)
         if not rests_on_it:
             self.reads.discard(key)
+            self.unchecked = (*self.unchecked, key)
         return record
+
+    def read_constant(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
+        """Any committed version of a record that is never removed. The commit rests only on its absence.
+
+        For facts that no later version changes, such as that a budget exists and which namespace it has.
+        """
+        key = key_for(record_type, identity)
+        record = self._set.loaded[key] if self._set.has(key) else None
+        return record if isinstance(record, record_type) else self.read(record_type, identity)
 
     def read_new(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
         """The record that is about to be made, if it is there after all, which it hardly ever is."""

@@ -40,6 +40,8 @@ NO_HEADROOM: Final = (
     errors.QuotaPolicyNotFound,
 )
 """Refusals after which work is held back until there is headroom."""
+ADMISSIONS_MAX: Final = 3
+"""How often one claim asks for admission. Room may return, or an admission lapse, before the claim."""
 
 
 async def claim_admitted(
@@ -107,7 +109,7 @@ async def block_for_headroom(
         if unblocking:
             await engine.execute_many(unblocking, namespace=envelope.namespace)
     except errors.FlowFabricError as error:  # what was claimed beside it must not be lost with it
-        log.warning("work that was held back could not be looked at again: %s", error)
+        engine.fault_log.warn(log, "work that was held back could not be looked at again", error)
     return set(subjects)
 
 
@@ -130,10 +132,11 @@ def _question(refusal: object) -> CheckAdmissionArgs:
 
 async def decide_admitted(engine: Context, command: Command[R], envelope: Envelope) -> R:
     """Carry out one command that claims, or reserves, an execution by its name. May raise ``NO_HEADROOM``."""
-    try:
-        return await decide_one(engine, command, envelope)
-    except errors.AdmissionMissing as refusal:
-        await engine.execute(_question(refusal), namespace=envelope.namespace)
+    for _ in range(ADMISSIONS_MAX):
+        try:
+            return await decide_one(engine, command, envelope)
+        except errors.AdmissionMissing as refusal:
+            await engine.execute(_question(refusal), namespace=envelope.namespace)
     return await decide_one(engine, command, envelope)
 
 

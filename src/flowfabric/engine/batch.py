@@ -7,6 +7,7 @@ The rules this module keeps:
 - An answer is given after the commit that made it true, never before.
 - Commands about one record keep their order.
 - A refused command never fails its batch, and a conflict repeats only the commands that it touches.
+- A command that needs many loads is set aside, so that the others do not wait for them.
 - A fault of the store that one command's data may have caused fails no other: each is then sent alone. Any
   other fault fails the batch, and callers learn what became of it by asking again with the same request id.
 """
@@ -20,19 +21,18 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
-from flowfabric.contracts.check import check
 from flowfabric.core.commands import ClaimCandidateArgs
 from flowfabric.core.records import Execution, key_for
-from flowfabric.core.registry import RULES
-from flowfabric.core.work import Missing, Work, WorkingSet
+from flowfabric.core.work import WorkingSet
 from flowfabric.engine import outbox
-from flowfabric.engine.commits import affected_by, apply_rule, build_commit
+from flowfabric.engine.commits import affected_by, build_commit
+from flowfabric.engine.decisions import Request, decide, load, run_rule, try_to_decide
 from flowfabric.engine.sizes import BATCH_MAX, batch_size
 from flowfabric.engine.topics import due_topic
 from flowfabric.stores.base import Conflict
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Callable, Sequence
 
     from flowfabric.contracts.base import Command
     from flowfabric.core.indexes import IndexRow
@@ -42,52 +42,18 @@ if TYPE_CHECKING:
     from flowfabric.engine.claims import ClaimPlanner
     from flowfabric.engine.notifier import Notifier
     from flowfabric.engine.observing import Observer
-    from flowfabric.stores.base import Commit, RecordStore, Store
+    from flowfabric.stores.base import Commit, Store
 
 CONFLICTS_MAX: Final = 64
 """After so many conflicts a command is answered with ``Contention``."""
 BACK_OFF_MS_MAX: Final = 32
 """Pauses that kept growing would leave a hot record to whoever has won it last."""
-LOADS_MAX: Final = 1_100
-"""How often the rules of a batch may ask for more records. One that creates many may ask once for each."""
-MESSAGE_LOADS_MAX: Final = 16
-"""The same for the messages that a batch sends. One that asks more often gets a commit of its own."""
+BATCH_LOADS_MAX: Final = 16
+"""How many loads a batch waits for. A command or message that needs more gets a commit of its own."""
 LOOKED_AT_MAX: Final = 4 * BATCH_MAX
 """How many of the commands that wait are looked at to find those of the next batch."""
 DATA_FAULTS: Final = (errors.StoreCorrupt, errors.StoreFull, errors.StoreRejected)
 """Faults after which nothing is written, and something smaller, or without one record, may be."""
-
-
-class Request:
-    """One command on its way through a batch.
-
-    Attributes:
-        answer: its outcome, or the exception that refused it.
-        waiter: is resolved when the answer is final; None once it is, and if nobody waits for it.
-
-    Raises:
-        InvalidInput: the command is not well-formed.
-    """
-
-    __slots__ = ("answer", "command", "conflicts", "envelope", "reads", "rule", "subject", "waiter", "work")
-    work: Work
-
-    def __init__(self, command: Command[Any], envelope: Envelope) -> None:
-        self.command = command
-        check(command)
-        self.envelope = envelope
-        self.rule = rule = RULES[type(command)]
-        self.subject = rule.subject(command)
-        self.reads = rule.reads(command) if self.subject is None else (self.subject, *rule.reads(command))
-        self.conflicts = 0
-        self.answer: Any = None
-        self.waiter: asyncio.Future[Any] | None = None
-
-    def finish(self, answer: Any) -> None:
-        """Answer the caller, unless that was done before."""
-        if self.waiter is not None and not self.waiter.done():
-            self.waiter.set_result(answer)
-        self.waiter = None
 
 
 class Batcher:
@@ -214,15 +180,20 @@ class Batcher:
     async def _run_in_shard(
         self, shard: int, batch: list[Request], backlog: list[outbox.Entry] | None
     ) -> None:
-        working_set = WorkingSet(self._cache)
+        store, cache, working_set = self._store, self._cache, WorkingSet(self._cache)
         try:
             while batch:
                 async with self._deciding[shard]:
-                    await decide(self._store, batch, working_set, self._cache)
-                    decided = batch + await self._decide_messages(batch, working_set)
-                    if offered := self._planner.arrivals.wanted_of(working_set):
-                        claims = await self._decide_claims(offered, working_set)
-                        batch, decided = batch + claims, decided + claims
+                    slow = await try_to_decide(store, batch, working_set, cache, BATCH_LOADS_MAX)
+                    if not slow:
+                        decided = batch + await self._decide_messages(batch, working_set)
+                        if offered := self._planner.arrivals.wanted_of(working_set):
+                            claims = await self._decide_claims(offered, working_set)
+                            batch, decided = batch + claims, decided + claims
+                if slow:
+                    batch = await self._set_aside(shard, batch, slow, backlog)
+                    working_set.clear(())
+                    continue
                 with self._cache.writing([key for request in decided for key in request.work.writes]):
                     commit, done, again = await self._commit(decided, working_set)
                 if commit is not None:
@@ -244,6 +215,32 @@ class Batcher:
         finally:
             _abandon(batch)
 
+    async def _set_aside(
+        self, shard: int, batch: list[Request], slow: list[Request], backlog: list[outbox.Entry] | None
+    ) -> list[Request]:
+        """Commit a batch without its slow requests, then find their records while other batches decide.
+
+        Returns:
+            The requests that are left, in their order. One load now brings all that they read.
+        """
+        aside: list[Request] = []
+        busy: set[Key] = set()
+        for request in batch:
+            if request in slow or not busy.isdisjoint(request.reads):
+                aside.append(request)
+                busy.update(request.reads[:1])
+        await self._run_in_shard(shard, [request for request in batch if request not in aside], backlog)
+        rehearsal = WorkingSet(self._cache)
+        await decide(self._store, aside, rehearsal, self._cache)
+        for request in aside:
+            request.conflicts += 1  # records that change all the time can send it here again
+            request.prefetch = rehearsal.loaded.keys()
+            if not request.work.seen and not request.work.changed:  # as after its rule was given up
+                request.finish(request.answer)
+            elif request.conflicts >= CONFLICTS_MAX:
+                request.finish(errors.Contention(operation=request.rule.name, tries=CONFLICTS_MAX))
+        return [request for request in aside if request.waiter is not None]
+
     async def _decide_messages(self, batch: list[Request], working_set: WorkingSet) -> list[Request]:
         """Deliver messages within the shard in the commit that sends them, so that they are never stored.
 
@@ -255,15 +252,15 @@ class Batcher:
             return []
         waiting = [Request(command, self._envelope(outbox.ACTOR)) for command in commands[:BATCH_MAX]]
         changing: list[Request] = []
-        for _ in range(MESSAGE_LOADS_MAX):
-            missing = {request: set(_run_rule(request, working_set)) for request in waiting}
+        for _ in range(BATCH_LOADS_MAX):
+            missing = {request: set(run_rule(request, working_set)) for request in waiting}
             changing += [request for request in waiting if not missing[request] and request.work.changed]
             # What came from the cache is not loaded anew: the batch has been decided by it.
             waiting = [request for request in waiting if missing[request] - working_set.loaded.keys()]
             if not waiting:
                 break
             wanted = {key for request in waiting for key in missing[request]}
-            await _load(self._store, wanted - working_set.loaded.keys(), working_set, self._cache)
+            await load(self._store, wanted - working_set.loaded.keys(), working_set, self._cache)
         return changing
 
     async def _decide_claims(self, offered: list[IndexRow], working_set: WorkingSet) -> list[Request]:
@@ -282,7 +279,7 @@ class Batcher:
             if request.subject in keys:
                 keys.remove(request.subject)  # it overtakes no other command about its execution
                 is_claim = type(request.command) is ClaimCandidateArgs
-                if is_claim and not _run_rule(request, working_set) and request.work.changed:
+                if is_claim and not run_rule(request, working_set) and request.work.changed:
                     claims.append(request)
                     self._queue.remove(request)
         return claims
@@ -319,6 +316,7 @@ class Batcher:
                 elif request.conflicts >= CONFLICTS_MAX:
                     request.finish(errors.Contention(record=min(changed), tries=CONFLICTS_MAX))
                 elif request.waiter is not None:  # a delivery comes up again with its message
+                    request.prefetch = request.work.seen.union(request.prefetch)
                     again.append(request)
         working_set.clear(outdated)
         return commit, batch, again
@@ -348,51 +346,6 @@ class Batcher:
         for start in range(0, len(requests), BATCH_MAX):
             await self._run(requests[start : start + BATCH_MAX], backlog)
         return [waiter.result() for waiter in waiters]
-
-
-async def decide(
-    store: RecordStore, batch: Sequence[Request], working_set: WorkingSet, cache: RecordCache | None = None
-) -> None:
-    """Run the rules of a batch in order, and again from the first one for as long as any lacks a record."""
-    for request in batch:
-        for key in request.rule.creates(request.command):
-            working_set.assume_absent(key)
-    wanted = {key for request in batch for key in request.reads if not working_set.has(key)}
-    if wanted:  # whoever loads anyway does not risk a conflict over a cached subject
-        wanted |= {one.subject for one in batch if one.subject and not wanted.isdisjoint(one.reads)}
-    for _ in range(LOADS_MAX):
-        await _load(store, wanted, working_set, cache)
-        working_set.current.clear()
-        wanted = {key for request in batch for key in _run_rule(request, working_set)}
-        if not wanted:
-            return
-    raise AssertionError(f"rules still ask for records after {LOADS_MAX} loads: {sorted(wanted)[:3]}")
-
-
-async def _load(
-    store: RecordStore, wanted: set[Key], working_set: WorkingSet, cache: RecordCache | None
-) -> None:
-    """Load records and the time. A record that another batch is writing is taken from that batch's commit."""
-    if cache is not None and await cache.wait_for_writes(wanted):
-        wanted = {key for key in wanted if key in working_set.unverified or not working_set.has(key)}
-    if wanted or not working_set.now:
-        loaded = await store.load(wanted)
-        working_set.put_loaded(loaded.now, loaded.rows)
-
-
-def _run_rule(request: Request, working_set: WorkingSet) -> Collection[Key]:
-    """Decide one command. Returns the keys that have to be loaded before its answer counts."""
-    work = request.work = Work(working_set, request.envelope)
-    try:
-        request.answer = apply_rule(request.rule, request.command, request.subject, work)
-    except Missing as missing:
-        return missing.keys
-    except Exception as refusal:  # noqa: BLE001 - a broken rule must not fail the commands beside it
-        work.discard()
-        request.answer = refusal
-    working_set.absorb(work)
-    # A commit compares what it rests on. Nothing compares a refusal, so that never rests on the cache.
-    return () if work.changed else work.reads & working_set.unverified
 
 
 def _enqueue(

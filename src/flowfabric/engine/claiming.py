@@ -127,7 +127,7 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
     if faults and not claims:
         raise faults[0]
     if faults:
-        log.warning("the search for work met a fault, with %d claimed: %s", len(claims), faults[0])
+        engine.fault_log.warn(log, f"the search for work met a fault, with {len(claims)} claimed", faults[0])
     return ClaimBatchResult(claims=tuple(claims))
 
 

@@ -99,11 +99,11 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
 
 def affected_by(keys: frozenset[Key], works: Sequence[Work]) -> list[bool]:
     """Which works touched one of these keys, directly or through what an affected one wrote."""
-    tainted = set(keys)
+    undone: set[Key] = set()
     affected = []
     for work in works:
-        touched = not tainted.isdisjoint(work.reads)
+        touched = not keys.isdisjoint(work.reads) or not undone.isdisjoint(work.seen)
         if touched:
-            tainted |= work.writes.keys()
+            undone |= work.writes.keys()
         affected.append(touched)
     return affected

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from flowfabric.engine.notifier import Notifier
+    from flowfabric.engine.outages import FaultLog
     from flowfabric.stores.base import Store
 
 FEW: Final = 8
@@ -39,7 +40,8 @@ class CompletionWaiters:
         notifier: where they wait.
     """
 
-    def __init__(self, store: Store, notifier: Notifier) -> None:
+    def __init__(self, store: Store, notifier: Notifier, fault_log: FaultLog) -> None:
+        self._fault_log = fault_log
         self._store = store
         self._notifier = notifier
         self._changed = asyncio.Event()
@@ -69,7 +71,9 @@ class CompletionWaiters:
             try:
                 await self._wake([topic.removeprefix(ENDED) for topic in topics])
             except errors.FlowFabricError as error:
-                log.warning("cannot see what has ended, all who wait for that look for themselves: %s", error)
+                self._fault_log.warn(
+                    log, "cannot see what has ended, all who wait for that look for themselves", error
+                )
                 self._notifier.publish(topics)
             await asyncio.sleep(REST_S)
 

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.claims import ClaimPlanner
     from flowfabric.engine.notifier import Notifier
     from flowfabric.engine.observing import Observer
+    from flowfabric.engine.outages import FaultLog
     from flowfabric.engine.tallies import Tallies
     from flowfabric.stores.base import Durability, Store
 
@@ -36,6 +37,7 @@ class Context(OutboxContext, EntryPoint, Protocol):
     cache: RecordCache
     planner: ClaimPlanner
     notifier: Notifier
+    fault_log: FaultLog
     tallies: Tallies
     observer: Observer | None
     durability: Durability | None

@@ -109,8 +109,10 @@ class Engine(Subscribing, BaseEngine):
         self.observer = observer
         super().__init__(CoreHandler(self), layers)
         self.notifier = Notifier()
-        self.tallies = Tallies(lambda saving: self._batcher.submit(saving, self._unrestricted_envelope("")))
-        self.completions = CompletionWaiters(store, self.notifier)
+        self.tallies = Tallies(
+            lambda saving: self._batcher.submit(saving, self._unrestricted_envelope("")), self.fault_log
+        )
+        self.completions = CompletionWaiters(store, self.notifier, self.fault_log)
         self.cache = RecordCache()
         self.planner = ClaimPlanner(store, self.cache)
         self.durability: Durability | None = None
@@ -150,12 +152,9 @@ class Engine(Subscribing, BaseEngine):
         self.notifier.open()
         self.completions.open()
         self._watches = [
-            asyncio.create_task(
-                watch_store(self.store, self.notifier, self.completions, self.planner, self.replaced),
-                name="flowfabric watch",
-            ),
+            asyncio.create_task(watch_store(self), name="flowfabric watch"),
             asyncio.create_task(self.completions.watch(), name="flowfabric completions"),
-            asyncio.create_task(watch_durability(self.attest), name="flowfabric durability"),
+            asyncio.create_task(watch_durability(self), name="flowfabric durability"),
             asyncio.create_task(self.tallies.save_regularly(), name="flowfabric tallies"),
         ]
         return self.durability
@@ -199,8 +198,13 @@ class Engine(Subscribing, BaseEngine):
 
     async def now(self) -> int:
         """The store's clock, in milliseconds."""
+        if (guard := self._guard()) is not None:
+            return await guard.repeat(lambda _: self._now())
+        return await self._now()
+
+    async def _now(self) -> int:
         if (elsewhere := self._owner_elsewhere()) is not None:
-            return await elsewhere.carry(self.now)
+            return await elsewhere.carry(self.store.now)
         return await self.store.now()
 
     async def carry_out(self, command: Command[R], envelope: Envelope) -> R:

@@ -15,9 +15,9 @@ from flowfabric import errors
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.core.work import Envelope, WorkingSet
-from flowfabric.engine.batch import Request, decide
 from flowfabric.engine.commits import build_commit
 from flowfabric.engine.creating import create_once, has_key
+from flowfabric.engine.decisions import Request, decide
 from flowfabric.engine.operations import unwrap
 from flowfabric.engine.sizes import batch_size
 from flowfabric.stores.base import Conflict

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.events import AnyEvent, Family
     from flowfabric.engine.feeds import Feed, FeedOptions
     from flowfabric.engine.notifier import Notifier
+    from flowfabric.engine.outages import FaultLog
     from flowfabric.stores.base import Durability
 
 
@@ -25,6 +26,7 @@ class AnyEngine(EntryPoint, Clock, Protocol):
 
     namespace: str | None
     notifier: Notifier
+    fault_log: FaultLog
     durability: Durability | None
 
     def subscribe(

@@ -15,6 +15,7 @@ import time
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
+from flowfabric.engine.outages import FaultLog, OutageGuard, current_guard, is_outage
 from flowfabric.errors import Unavailable
 
 if TYPE_CHECKING:
@@ -148,6 +149,7 @@ class BaseEngine(ABC):
         self._entry_point = core
         for layer in layers:
             self._entry_point = layer(self._entry_point)
+        self.fault_log = FaultLog()
 
     @abstractmethod
     async def start(self) -> object:
@@ -191,6 +193,10 @@ class BaseEngine(ABC):
             Contention: other writers kept changing the same records; try again.
             StoreError: the store failed. Ask again with the same ``request_id``.
         """
+        if request_id is None and (guard := self._guard()) is not None:
+            return await guard.repeat(
+                lambda same_id: self.execute(command, request_id=same_id, namespace=namespace, actor=actor)
+            )
         if (elsewhere := self._owner_elsewhere()) is not None:
             return await elsewhere.carry(
                 lambda: self.execute(command, request_id=request_id, namespace=namespace, actor=actor)
@@ -212,6 +218,8 @@ class BaseEngine(ABC):
         Raises:
             InvalidInput: a request id or the actor breaks a rule; nothing was sent.
         """
+        if request_ids is None and (guard := self._guard()) is not None:
+            return await self._execute_many_guarded(guard, commands, namespace, actor)
         if (elsewhere := self._owner_elsewhere()) is not None:
             return await elsewhere.carry(
                 lambda: self.execute_many(commands, request_ids=request_ids, namespace=namespace, actor=actor)
@@ -219,3 +227,34 @@ class BaseEngine(ABC):
         return await self._entry_point.execute_many(
             commands, request_ids=request_ids, namespace=namespace, actor=actor
         )
+
+    def _guard(self) -> OutageGuard | None:
+        """The guard of the handler whose code is calling, if its worker uses this engine."""
+        guard = current_guard.get()
+        return guard if guard is not None and guard.covers(self) else None
+
+    async def _execute_many_guarded(
+        self, guard: OutageGuard, commands: Sequence[Command[T]], namespace: str | None, actor: str
+    ) -> list[T | Exception]:
+        """Send again those commands that meet an outage, each with its first request id."""
+        answers: dict[int, T | Exception] = {}
+
+        async def send(prefix: str) -> list[T | Exception]:
+            left = [place for place in range(len(commands)) if place not in answers]
+            outcomes = await self.execute_many(
+                [commands[place] for place in left],
+                request_ids=[f"{prefix}-{place}" for place in left],
+                namespace=namespace,
+                actor=actor,
+            )
+            outage: Exception | None = None
+            for place, outcome in zip(left, outcomes, strict=True):
+                if isinstance(outcome, Exception) and is_outage(outcome):
+                    outage = outcome
+                else:
+                    answers[place] = outcome
+            if outage is not None:
+                raise outage
+            return [answers[place] for place in range(len(commands))]
+
+        return await guard.repeat(send)

@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from flowfabric.core.work import Missing, Work, WorkingSet
-from flowfabric.engine.batch import LOADS_MAX, Request
+from flowfabric.engine.decisions import FUTILE_LOADS_MAX, LOADS_MAX, Request, endless_loads
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
@@ -34,28 +34,32 @@ class Queries:
         return waiter
 
     async def _answer(self) -> None:
-        requests, self._queue = self._queue, []
-        working_set = WorkingSet()
-        wanted = {key for request in requests for key in request.reads}
-        fault: Exception = AssertionError(f"queries still ask for records after {LOADS_MAX} loads")
-        for _ in range(LOADS_MAX):
+        """Load until every query is answered. Each load repeats the earlier keys: it is one snapshot."""
+        wanted = {request: set(request.reads) for request in self._queue}
+        self._queue = []
+        furthest = dict.fromkeys(wanted, (0, 0))
+        for loads in range(1, LOADS_MAX + 1):
             try:
-                loaded = await self._store.load(wanted)
-            except Exception as error:  # noqa: BLE001 - it is everybody's answer
-                fault = error
-                break
+                loaded = await self._store.load(set().union(*wanted.values()))
+            except Exception as error:  # noqa: BLE001 - it is the answer to all of them
+                for request in wanted:
+                    request.finish(error)
+                return
+            working_set = WorkingSet()
             working_set.put_loaded(loaded.now, loaded.rows)
             self._cache.learn(loaded.rows)
-            wanted = set()
-            for request in requests:
+            for request, keys in wanted.items():
+                work = Work(working_set, request.envelope)
                 try:
-                    request.finish(request.rule.decide(Work(working_set, request.envelope), request.command))
+                    request.finish(request.rule.decide(work, request.command))
                 except Missing as missing:
-                    wanted.update(missing.keys)
+                    keys.update(work.seen, missing.keys)
+                    if len(work.seen) > furthest[request][0]:
+                        furthest[request] = len(work.seen), loads
+                    if loads == LOADS_MAX or loads - furthest[request][1] >= FUTILE_LOADS_MAX:
+                        request.finish(endless_loads(request, loads))
                 except Exception as refusal:  # noqa: BLE001 - a broken query must not fail those beside it
                     request.finish(refusal)
-            requests = [request for request in requests if request.waiter is not None]
-            if not requests:
+            wanted = {request: keys for request, keys in wanted.items() if request.waiter is not None}
+            if not wanted:
                 return
-        for request in requests:
-            request.finish(fault)

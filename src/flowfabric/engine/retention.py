@@ -300,7 +300,7 @@ async def trim_retention(engine: Context, args: TrimRetentionArgs, envelope: Env
                 )
             for member, answer in zip(due, answers, strict=True):
                 if isinstance(answer, Exception):
-                    log.warning("retention: %s: %s", member, answer)
+                    engine.fault_log.warn(log, f"retention: {member}", answer)
                 else:
                     executions, flows = executions + answer.executions, flows + answer.flows
     events = await trim_log(engine, args.retention_ms)

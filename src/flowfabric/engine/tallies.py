@@ -22,6 +22,7 @@ from flowfabric.minting import new_uuid4
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from flowfabric.engine.outages import FaultLog
     from flowfabric.stores.base import Commit
 
 log = logging.getLogger("flowfabric.engine")
@@ -49,7 +50,8 @@ class _Hour:
 class Tallies:
     """The counts of one engine."""
 
-    def __init__(self, submit: Callable[[SaveTallyArgs], Awaitable[object]]) -> None:
+    def __init__(self, submit: Callable[[SaveTallyArgs], Awaitable[object]], fault_log: FaultLog) -> None:
+        self._fault_log = fault_log
         self._submit = submit
         self.hours: dict[tuple[str, int], _Hour] = {}
 
@@ -90,7 +92,7 @@ class Tallies:
                 )
                 answer = await self._submit(saving)
                 if isinstance(answer, Exception):
-                    log.warning("the tallies were not saved, trying again later: %s", answer)
+                    self._fault_log.warn(log, "the tallies were not saved, trying again later", answer)
                     return
                 hour.saved = total
             elif hour_at < latest:

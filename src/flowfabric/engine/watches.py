@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from flowfabric import errors
 from flowfabric.engine.topics import CLAIMABLE
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
     from flowfabric.engine.claims import ClaimPlanner
     from flowfabric.engine.completions import CompletionWaiters
     from flowfabric.engine.notifier import Notifier
+    from flowfabric.engine.outages import FaultLog
     from flowfabric.stores.base import Store
 
 ATTEST_S: Final = 60
@@ -25,44 +24,53 @@ WATCH_MS: Final = 1_000
 log = logging.getLogger("flowfabric.engine")
 
 
-async def watch_store(
-    store: Store,
-    notifier: Notifier,
-    completions: CompletionWaiters,
-    planner: ClaimPlanner,
-    replaced: asyncio.Event,
-) -> None:
+class Watched(Protocol):
+    """The parts of an engine that the watches use."""
+
+    store: Store
+    notifier: Notifier
+    completions: CompletionWaiters
+    planner: ClaimPlanner
+    replaced: asyncio.Event
+    fault_log: FaultLog
+
+    async def attest(self) -> object:
+        """Read the store's durability again."""
+
+
+async def watch_store(engine: Watched) -> None:
     """Wake those who wait in this process whenever another process has changed the store.
 
-    ``replaced`` is set once another store has its place; whoever waits is woken then to hear of it.
+    ``engine.replaced`` is set once another store has its place; whoever waits is woken then to hear of it.
     """
+    store, notifier, completions = engine.store, engine.notifier, engine.completions
     pop_new_work = getattr(store, "pop_new_work", lambda: None)
     while True:
         try:
             if await store.wait_for_change(WATCH_MS):
-                rows = await planner.note_foreign(pop_new_work())
+                rows = await engine.planner.note_foreign(pop_new_work())
                 notifier.publish_work(rows or ())
                 workers = () if rows is None else notifier.waited_for(CLAIMABLE)
                 notifier.publish_foreign_change(sparing=[*workers, *completions.handle_foreign_change()])
         except errors.StoreReplaced:
-            replaced.set()
+            engine.replaced.set()
             notifier.publish_foreign_change()
             await asyncio.sleep(WATCH_MS / 1_000)
         except errors.StoreError as error:
-            log.warning("cannot look for changes by other processes, trying again: %s", error)
+            engine.fault_log.warn(log, "cannot look for changes by other processes, trying again", error)
             await asyncio.sleep(WATCH_MS / 1_000)
         except Exception:  # a watch that ended unseen would leave everyone here asleep
             log.exception("looking for changes by other processes failed unexpectedly")
             await asyncio.sleep(WATCH_MS / 1_000)
 
 
-async def watch_durability(attest: Callable[[], Awaitable[object]]) -> None:
+async def watch_durability(engine: Watched) -> None:
     """Keep ``durability`` true: the owner of a server may change what commits survive."""
     while True:
         await asyncio.sleep(ATTEST_S)
         try:
-            await attest()
+            await engine.attest()
         except errors.StoreError as error:
-            log.warning("cannot learn what a commit survives, trying again: %s", error)
+            engine.fault_log.warn(log, "cannot learn what a commit survives, trying again", error)
         except Exception:  # a watch that ended unseen would leave the old answer standing
             log.exception("learning what a commit survives failed unexpectedly")

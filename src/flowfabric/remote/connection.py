@@ -13,7 +13,8 @@ import logging
 import random
 import re
 import ssl
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
@@ -24,7 +25,7 @@ from flowfabric.addresses import is_loopback
 from flowfabric.remote.problems import RETRYABLE, error_of, error_of_fault, may_succeed_later
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 TIMEOUT_S: Final = 60.0
 RETRY_PAUSES_S: Final = (0.1, 0.4, 1.6)
@@ -36,6 +37,7 @@ FOR_WAITING: Final = httpx.Limits(max_connections=None, max_keepalive_connection
 """The server bounds them. A bound here would only have them wait for each other."""
 
 _VISIBLE: Final = re.compile(r"[!-~]+")
+_is_own_request: Final = ContextVar("flowfabric_own_request", default=False)
 
 log = logging.getLogger("flowfabric.remote")
 
@@ -57,6 +59,7 @@ class Connection:
 
     def open(self) -> None:
         """Make ready. Nothing is sent yet."""
+        logging.getLogger("httpx").addFilter(_lower_own_requests)
         address = urlsplit(self.url)
         is_local = is_loopback(address.hostname or "")
         if address.scheme == "http" and not is_local:
@@ -129,7 +132,8 @@ class Connection:
         pauses = list(RETRY_PAUSES_S)
         while client := self._waiting_client if waits else self._client:  # it may be closed during a pause
             try:
-                answer = await client.request(method, path, **options)
+                with _own_request():
+                    answer = await client.request(method, path, **options)
             except httpx.HTTPError as fault:
                 error, retry_after_s = error_of_fault(fault), 0.0
                 may_help = not isinstance(error, errors.StoreTimeout)  # that request has had its time
@@ -148,10 +152,27 @@ class Connection:
                 may_help = answer.status_code in RETRYABLE and may_succeed_later(answer.status_code, body)
             if not (may_help and pauses and may_repeat()):
                 break
-            log.info("%s failed, sending it again: %s", path, error)
+            log.debug("%s failed, sending it again: %s", path, error)
             spread = 1 + random.random()  # noqa: S311 - spreads retries
             await asyncio.sleep(max(pauses.pop(0) * spread, retry_after_s))
         raise error
+
+
+@contextmanager
+def _own_request() -> Iterator[None]:
+    token = _is_own_request.set(True)
+    try:
+        yield
+    finally:
+        _is_own_request.reset(token)
+
+
+def _lower_own_requests(record: logging.LogRecord) -> bool:
+    """Turn the INFO line that httpx logs for each of our requests into a DEBUG line. Others keep theirs."""
+    if record.levelno != logging.INFO or not _is_own_request.get():
+        return True
+    record.levelno, record.levelname = logging.DEBUG, "DEBUG"
+    return logging.getLogger(record.name).isEnabledFor(logging.DEBUG)
 
 
 def _checked_url(text: str) -> str:

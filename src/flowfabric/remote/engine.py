@@ -180,7 +180,7 @@ class HttpEngine(Subscribing, BaseEngine):
                     "/v1/changes", "mark", waits=True, after=mark, wait_ms=WATCH_MS
                 )
             except errors.FlowFabricError as error:
-                log.warning("cannot look for changes, trying again in %d s: %s", pause_s, error)
+                self.fault_log.warn(log, f"cannot look for changes, trying again in {pause_s:.0f} s", error)
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, PAUSE_S_MAX)
                 self.notifier.publish_foreign_change()

@@ -16,6 +16,7 @@ from flowfabric.contracts.base import Outcome
 from flowfabric.contracts.packed import MSGPACK, pack, unpack
 from flowfabric.contracts.words import unknown_words_kept
 from flowfabric.errors import InvalidInput, Unavailable
+from flowfabric.remote.problems import from_transport
 
 log = logging.getLogger("flowfabric.remote")
 
@@ -49,16 +50,21 @@ def read_answer(data: bytes, kind: Any) -> Any:
         try:
             return unpack(data, kind, MSGPACK)
         except InvalidInput as error:
-            found, refusal = unpack(data, Any, MSGPACK), error
+            refusal = error
+        try:
+            found = unpack(data, Any, MSGPACK)
+        except InvalidInput:
+            found = None
         while True:
             if refusal.field == _TAG and isinstance(found, dict) and _TAG in found:
                 content = {name: value for name, value in found.items() if name != _TAG}
                 return UnknownOutcome(name=str(found[_TAG]), content=content)
             if not _leave_out(found, refusal.field):
-                raise Unavailable(
+                unreadable = Unavailable(
                     f"The server's answer cannot be understood ({refusal.field}: {refusal.rule}). Install "
-                    "its version of flowfabric here, too."
-                ) from refusal
+                    "its version of flowfabric here, too, or check the proxy in front of it."
+                )
+                raise from_transport(unreadable) from refusal
             _warn_once(re.sub(r"\d+", "", refusal.field), refusal.rule)
             try:
                 return unpack(pack(found, MSGPACK), kind, MSGPACK)

@@ -51,13 +51,24 @@ def error_of(status: int, body: Any) -> errors.FlowFabricError:
     details = problem.get("details")
     named = {str(k): str(v) for k, v in details.items()} if isinstance(details, dict) else {}
     kind = errors.error_for_code(str(problem.get("fault", ""))) or errors.error_for_code(code)
+    # Gateways have codes too, but not the rest of a server's envelope.
+    is_from_engine = kind is not None or (bool(code) and isinstance(details, dict) and "error" in problem)
     if kind is None:
         kind = _family_of(status, problem) if code else _BY_STATUS.get(status, errors.StoreError)
         named |= {"code": code} if code else {}
     if status == HTTPStatus.UNAUTHORIZED:
-        return errors.Unauthorized("The server does not know this token. Set FF_TOKEN to one that it knows.")
+        return from_transport(
+            errors.Unauthorized("The server does not know this token. Set FF_TOKEN to one that it knows.")
+        )
     text = problem.get("message") or problem.get("error") or f"The server answered {status}."
-    return errors.rebuilt(kind, str(text), named)
+    error = errors.rebuilt(kind, str(text), named)
+    return error if is_from_engine and kind is not errors.Unavailable else from_transport(error)
+
+
+def from_transport(error: errors.FlowFabricError) -> errors.FlowFabricError:
+    """Mark an error as one that no engine has given as its judgement of a command."""
+    error.from_transport = True
+    return error
 
 
 def _family_of(status: int, problem: dict[str, Any]) -> type[errors.FlowFabricError]:

@@ -29,9 +29,9 @@ from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.words import unknown_words_kept
+from flowfabric.engine.outages import may_pass
 from flowfabric.engine.ownership import running_loop
-from flowfabric.interrupts import freeze_thread
-from flowfabric.outages import Outage, execute_patiently, may_pass
+from flowfabric.interrupts import LeaseLostInterrupt, freeze_thread
 from flowfabric.run_calls import Awaited, CallName, Ended, Open, Sender
 from flowfabric.task.deadlines import Deadline
 from flowfabric.task.entries import Place, beside
@@ -306,26 +306,34 @@ class RepeatableSender(Sender):
 
     def execute(self, command: Command[T], *, namespace: str | None = None) -> Awaitable[T]:
         """The n-th command of the call has the same request id in every run."""
-        leased, engine = self._leased, self.engine()
         self._count += 1
-        return execute_patiently(
-            engine,
-            command,
-            namespace or self.namespace,
-            leased.is_ending,
-            leased._outage if engine is leased._engine else Outage(),
-            request_id=f"{self.uuid()}-{self._count}",
-        )
+        return self._send(command, namespace or self.namespace, f"{self.uuid()}-{self._count}")
+
+    async def _send(self, command: Command[T], namespace: str, request_id: str) -> T:
+        engine, was_ending = self.engine(), self._leased.is_ending()
+        try:
+            return await self._leased.persist(
+                lambda same_id: engine.execute(command, request_id=same_id, namespace=namespace), request_id
+            )
+        except Exception as error:
+            if may_pass(error) and not was_ending:  # the handler was stopped while it waited
+                raise LeaseLostInterrupt("the lease was given up or lost during this call") from error
+            raise
 
     async def execute_many(self, commands: Sequence[Command[T]]) -> list[T | Exception]:
-        """Those that meet a fault of the store are repeated one by one."""
+        """Those that meet an outage are repeated one by one."""
         try:
-            outcomes = await super().execute_many(commands)
-        except errors.FlowFabricError as error:
+            outcomes = await self.engine().execute_many(
+                commands, request_ids=[None] * len(commands), namespace=self.namespace
+            )
+        except Exception as error:  # noqa: BLE001 - it is the outcome of each
             outcomes = [error] * len(commands)
         for index, outcome in enumerate(outcomes):
-            if isinstance(outcome, errors.FlowFabricError) and may_pass(outcome):
-                outcomes[index] = await self.execute(commands[index])
+            if isinstance(outcome, Exception) and may_pass(outcome):
+                try:
+                    outcomes[index] = await self.execute(commands[index])
+                except errors.FlowFabricError as refusal:
+                    outcomes[index] = refusal
         return outcomes
 
     async def now(self) -> int:

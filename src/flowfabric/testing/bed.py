@@ -101,9 +101,13 @@ class EngineHarness:
         self.clock.attach(store)
         self.store = store
         self._requests = itertools.count(1)
-        self.engine = SteadyEngine(store, namespace=namespace, requests=self._requests)
+        self.engine = self.make_engine(namespace)
         self._ids = itertools.count(1)
         self._settled_at: int | None = None
+
+    def make_engine(self, namespace: str | None) -> SteadyEngine:
+        """The engine over ``store``. A subclass may put something between the two."""
+        return SteadyEngine(self.store, namespace=namespace, requests=self._requests)
 
     async def __aenter__(self) -> Self:
         await self.engine.start()
@@ -117,7 +121,7 @@ class EngineHarness:
         await self.engine.stop()
         self.clock.attach(store)
         self.store = store
-        self.engine = SteadyEngine(store, namespace=self.engine.namespace, requests=self._requests)
+        self.engine = self.make_engine(self.engine.namespace)
         await self.engine.start()
 
     @contextmanager
@@ -258,7 +262,7 @@ class EngineHarness:
         target = self.clock.now_ms + milliseconds
         await self.settle()
         for _ in range(STEPS_MAX):
-            if self.clock.now_ms == target:
+            if self.clock.now_ms >= target:
                 return
             self.clock.now_ms = await self._next_instant(target)
             await self.settle()

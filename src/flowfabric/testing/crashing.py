@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 
 current_worker: Final[ContextVar[SimulatedWorker | None]] = ContextVar("flowfabric_worker", default=None)
 """The worker whose death stops this code. None in the test, and in the engine, which outlives workers."""
+
+UNWINDING_S: Final = 0.5
+"""How long the clock waits for the thread of a handler that has left. One that takes longer is blocked."""
 
 
 class SimulatedWorker:
@@ -40,6 +44,7 @@ class SimulatedWorker:
         self.worker = worker
         self.is_dead = False
         self.was_resumed = False
+        self._lingering, self._unwound_at = 0, 0.0
         self.registered = asyncio.Event()
         self.tasks: dict[asyncio.Task[Any], Context] = {}
         context.run(current_worker.set, self)
@@ -49,7 +54,15 @@ class SimulatedWorker:
     def is_at_work(self) -> bool:
         """Whether a handler has a slot, or one that has lent it has moved since the last look."""
         was_resumed, self.was_resumed = self.was_resumed, False
-        return self.worker.is_busy or (was_resumed and bool(self.worker.leases))
+        return self.worker.is_busy or (was_resumed and bool(self.worker.leases)) or self._is_unwinding()
+
+    def _is_unwinding(self) -> bool:
+        """Whether the thread of a handler that has just left still keeps a slot."""
+        lingering = self.worker.lingering_threads
+        if lingering > self._lingering:
+            self._unwound_at = time.monotonic() + UNWINDING_S
+        self._lingering = lingering
+        return lingering > 0 and time.monotonic() < self._unwound_at
 
     def kill(self) -> None:
         """Freeze all its code. A command that has reached the engine is still carried out."""

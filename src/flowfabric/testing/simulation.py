@@ -151,7 +151,7 @@ class Simulation:
         app, self._context = self._app, copy_context()
         async with self._exits as exits:
             self.url = await exits.enter_async_context(scratch_url(self.url))
-            store = cast("ClockedStore", store_for(self.url))
+            store = self._make_store()
             self._clock.attach(store)
             engine = await open_engine(
                 self.url,
@@ -251,6 +251,10 @@ class Simulation:
                     await self._start_worker()
 
     # Apps and workers
+
+    def _make_store(self) -> ClockedStore:
+        """The unopened store. A subclass may wrap it."""
+        return cast("ClockedStore", store_for(self.url))
 
     async def _connect(self) -> tuple[AnyEngine, AnyEngine]:
         """The engine as apps reach it, and as workers do. A subclass may put a server in between."""

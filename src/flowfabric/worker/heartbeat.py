@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric import errors
 from flowfabric.contracts.executions import ExpireReason
 from flowfabric.contracts.leases import LeaseRenewed, ReportStopArgs
+from flowfabric.engine.outages import is_outage
 from flowfabric.leased import Lease
 
 if TYPE_CHECKING:
@@ -163,20 +164,22 @@ class Heartbeat:
                     await self._renew(due)
             except TimeoutError:
                 self._outage.begin(self, errors.StoreTimeout("leases could not be renewed in time"))
-            except Exception:  # a fault here must not cost all leases
-                log.exception("leases could not be renewed, trying again")
+            except Exception as error:  # noqa: BLE001 - a fault here must not cost all leases
+                self._outage.begin(self, error)
 
     async def _renew(self, leases: Sequence[HeldLease]) -> None:
         answers = await renew(self._engine, self._namespace, leases)
-        faults = [answer for answer in answers if isinstance(answer, errors.StoreError)]
+        faults = [answer for answer in answers if isinstance(answer, Exception) and is_outage(answer)]
         if faults:
             self._outage.begin(self, faults[0])
         else:
             self._outage.end(self)
         for lease, answer in zip(leases, answers, strict=True):
+            if not isinstance(answer, Exception) or answer in faults:
+                continue
             if isinstance(answer, (errors.StateRefusal, errors.NotFound)):
                 lease.stop(Stop.LOST)
-            elif isinstance(answer, Exception) and answer not in faults:
+            else:
                 log.warning("the lease of %s could not be renewed: %s", lease.claim.execution_id, answer)
 
 

@@ -34,10 +34,10 @@ from flowfabric.contracts.journal import JOURNAL_FORMAT, JournalEntry, ReadJourn
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.rules.transitions import SUSPECT_LOSSES
+from flowfabric.engine.outages import current_guard
 from flowfabric.interrupts import Interrupt
 from flowfabric.leased import LEASE_LOST, LeasedEngine
 from flowfabric.observability.logs import bind
-from flowfabric.outages import execute_patiently
 from flowfabric.submissions import Submissions
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.backoff import timed_retry, wait_ms_of
@@ -169,6 +169,7 @@ class Runner:
         )
         lease.run = asyncio.current_task(self.loop)
         leased = LeasedEngine(self._engine, self._namespace, lease, self._outage)
+        current_guard.set(leased)
         try:
             report = await self._call(lease, leased, slot) if lease.stopped is None else None
         except BaseException as error:  # noqa: BLE001 - whatever a handler raises must not end the worker
@@ -184,13 +185,11 @@ class Runner:
 
         if report is not None:
             try:
-                answer = await execute_patiently(
-                    self._engine, report, self._namespace, lambda: lease.stopped is Stop.LOST, self._outage
-                )
+                answer = await leased.report(report, lambda: lease.stopped is Stop.LOST)
             except LEASE_LOST as error:
                 lease.must_stop = True
                 log.warning("the end of %s came too late: %s", claim.execution_id, error)
-            except errors.FlowFabricError:
+            except Exception:
                 log.exception("the end of %s is not recorded; it will run again", claim.execution_id)
             else:
                 if lease.error is not None:
@@ -307,7 +306,7 @@ class Runner:
             _warn_of_swallowed_interrupt(claim, leased, error)
             return None
         if (reason := leased.held_back or held_back_reason(error)) is not None:
-            log.warning("%s is held back for a worker with other code: %s", claim.execution_id, reason)
+            log.warning("%s is held back, and is tried again later: %s", claim.execution_id, reason)
             return HoldBackExecutionArgs(
                 execution_id=claim.execution_id,
                 fence=claim.fence,

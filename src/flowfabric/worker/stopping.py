@@ -33,7 +33,7 @@ async def report_when_stopped(engine: AnyEngine, namespace: str, lease: HeldLeas
         try:
             await engine.execute(lease.stop_report(has_stopped=has_stopped), namespace=namespace)
         except errors.FlowFabricError as error:  # without reports the place is freed after one lease time
-            log.warning("the quota of %s could not be told: %s", lease.claim.execution_id, error)
+            engine.fault_log.warn(log, f"the quota of {lease.claim.execution_id} could not be told", error)
 
     if lease.threads:
         log.warning("a thread of %s runs on, and keeps its place in the quota", lease.claim.execution_id)

@@ -147,6 +147,8 @@ class Worker:
         self._stopping = asyncio.Event()
         self._at_once = False
         self._found_no_more = False
+        self._has_claimed = False
+        """Whether a claim was answered, with or without work."""
         self._loop: asyncio.AbstractEventLoop | None = None
         """Where it works."""
 
@@ -187,6 +189,11 @@ class Worker:
     def is_busy(self) -> bool:
         """Whether a handler is at work, and not only waits for other executions."""
         return self._slots.taken > self._slots.lingering
+
+    @property
+    def lingering_threads(self) -> int:
+        """How many slots are kept only by threads whose handlers have left."""
+        return self._slots.lingering
 
     def abandon(self) -> None:
         """End what would end with the process, and tell nobody. For a simulation, which freezes the rest."""
@@ -282,14 +289,12 @@ class Worker:
                 command = msgspec.structs.replace(self._claim_args, limit=limit)
                 try:
                     result = await self._engine.execute(command, namespace=self._namespace)
-                except (errors.InvalidInput, errors.Unavailable, errors.StoreReplaced):
-                    raise
-                except errors.StoreError as error:
-                    self._outage.begin(self, error)
                 except Exception as error:
-                    unexpected = not isinstance(error, errors.FlowFabricError)
-                    log.warning("cannot claim, trying again: %r", error, exc_info=unexpected)
+                    if self._is_fatal(error):
+                        raise
+                    self._outage.begin(self, error)
                 else:
+                    self._has_claimed = True
                     return [self._heartbeat.hold(claim, asked_at) for claim in result.claims]
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause_ms / 1_000):
@@ -298,6 +303,14 @@ class Worker:
             return []
         finally:
             self._outage.end(self)
+
+    def _is_fatal(self, error: Exception) -> bool:
+        """Whether an error of a claim ends the worker. A token that has worked before may work again."""
+        if isinstance(error, errors.Unauthorized):
+            return not self._has_claimed
+        if isinstance(error, (errors.InvalidInput, errors.Unavailable)):
+            return not error.from_transport
+        return isinstance(error, errors.StoreReplaced)
 
     def _start(self, leases: list[HeldLease]) -> None:
         """Start the handlers; what is claimed while the worker stops goes back without being started."""

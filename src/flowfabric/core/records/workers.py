@@ -48,10 +48,13 @@ class WorkerDeath(Record):
     reason: str
     silent_ms: int | None = None
     """Set when the worker was only silent: a lease that was renewed within this time shows that it lives."""
+    last_heartbeat_at: int | None = None
+    """Part of the identity, which must not follow from the clock; None in records of format 2 and earlier."""
 
     @property
     def identity(self) -> str:
-        return f"{worker_identity(self.namespace, self.worker_instance_id)}/{self.died_at}"
+        instant = self.died_at if self.last_heartbeat_at is None else self.last_heartbeat_at
+        return f"{worker_identity(self.namespace, self.worker_instance_id)}/{instant}"
 
 
 def worker_identity(namespace: str, worker_instance_id: str) -> str:

@@ -78,17 +78,21 @@ BUDGET_BREACHED: Final = "budget_exceeded"
 
 
 def require_known(work: Work, policy: ExecutionPolicy | None, namespace: str) -> None:
-    """Refuse a policy that names a budget or quota that its namespace lacks, so that typos show at once."""
+    """Refuse a policy that names a budget or quota that its namespace lacks, so that typos show at once.
+
+    Neither is ever removed, so the commit does not rest on their records, which every claim may change.
+    """
     if policy is None:
         return
     ids = {name: budget_id_of(namespace, name) for name in policy.budget_ids or ()}
-    budgets = work.read_all(Budget, map(budget_identity, ids.values()))
-    for (name, budget_id), budget in zip(ids.items(), budgets, strict=True):
+    work.load(*(key_for(Budget, budget_identity(budget_id)) for budget_id in ids.values()))
+    for name, budget_id in ids.items():
+        budget = work.read_constant(Budget, budget_identity(budget_id))
         if budget is None or budget.namespace != namespace:
             raise errors.BudgetNotFound(name=name, budget_id=budget_id)
     if policy.quota_policy_id is not None:
         quota_policy_id = quota_policy_id_of(namespace, policy.quota_policy_id)
-        quota = work.read(QuotaPolicy, quota_identity(quota_policy_id))
+        quota = work.read_constant(QuotaPolicy, quota_identity(quota_policy_id))
         if quota is None or quota.namespace != namespace:
             raise errors.QuotaPolicyNotFound(name=policy.quota_policy_id, quota_policy_id=quota_policy_id)
 

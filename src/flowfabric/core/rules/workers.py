@@ -165,8 +165,10 @@ def _record_death(work: Work, worker: WorkerRegistration, reason: str, silent_ms
         died_at=work.now,
         reason=reason,
         silent_ms=silent_ms,
+        last_heartbeat_at=worker.last_heartbeat_at,
     )
-    if work.read(WorkerDeath, death.identity) is None:
+    earlier = work.read(WorkerDeath, death.identity)
+    if earlier is None or earlier.died_at < death.died_at:
         work.add(death)
     log_act(
         work,

@@ -73,7 +73,7 @@ class Scanners:
                     await self._sweep_and_wait(duty, changes)
                     continue
                 except errors.FlowFabricError as error:
-                    log.warning("%s: the sweep failed, trying again: %s", duty.name, error)
+                    self._engine.fault_log.warn(log, f"{duty.name}: the sweep failed, trying again", error)
                 except Exception:  # a duty that ended unseen would leave its work undone for good
                     log.exception("%s: the sweep failed unexpectedly", duty.name)
                 if self._engine.observer is not None:
@@ -151,7 +151,7 @@ async def _carry_out(
             )
             for member, answer in zip(members.copy(), answers, strict=True):
                 if isinstance(answer, Exception):
-                    log.warning("%s: %s: %s", part.name, member, answer)
+                    engine.fault_log.warn(log, f"{part.name}: {member}", answer)
                     members.remove(member)
     return seen
 

@@ -1,0 +1,89 @@
+"""A store like one on another host: during a command, time passes and other processes commit."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.core.indexes import index_rows
+from flowfabric.stores.base import Change, Commit, Conflict
+from flowfabric.testing.stores import StoreAround
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from flowfabric.core.records import Key
+    from flowfabric.stores.base import Loaded, Take, Taken
+    from flowfabric.testing.clock import ClockedStore
+
+BATCHES_AT_ONCE: Final = 4
+
+
+class DistantStore(StoreAround):
+    """Lets time pass and other tasks run at every call, and has a rival commit after loads.
+
+    The rival writes the loaded records again with the same content, so a test keeps its expected results
+    while the versions change under each decision. It leaves its own writes alone, or no commit would succeed.
+
+    Args:
+        inner: the store that keeps the records.
+        tick: moves the store's clock; called once for each call.
+
+    Attributes:
+        rewrites: how many commits the rival has made.
+    """
+
+    def __init__(self, inner: ClockedStore, tick: Callable[[], object]) -> None:
+        super().__init__(inner)
+        self.tick = tick
+        self.rewrites = 0
+        self._rewritten: set[Key] = set()
+        self._innermost = inner
+        """The rival is another process, which the wrappers of a test do not see."""
+        while isinstance(self._innermost, StoreAround):
+            self._innermost = self._innermost.inner
+
+    @property
+    def batches_at_once(self) -> int:
+        return BATCHES_AT_ONCE
+
+    async def _travel(self) -> None:
+        self.tick()
+        await asyncio.sleep(0)
+
+    async def now(self) -> int:
+        await self._travel()
+        return await self.inner.now()
+
+    async def load(self, keys: Iterable[Key]) -> Loaded:
+        await self._travel()
+        loaded = await self.inner.load(keys)
+        for key, version, record in loaded.rows:
+            if record is not None and key not in self._rewritten:
+                change = Change(key, version, record, index_rows(record))
+                self._rewritten.add(key)
+                try:
+                    await self._innermost.commit(Commit(loaded.now, [change], [], [], [], [], [], []))
+                except Conflict:
+                    continue
+                self.rewrites += 1
+        return loaded
+
+    async def commit(self, commit: Commit) -> int | None:
+        await self._travel()
+        version = await self.inner.commit(commit)
+        self._rewritten.difference_update(change.key for change in commit.changes)
+        await asyncio.sleep(0)
+        return version
+
+    async def take(self, takes: list[Take]) -> list[Taken]:
+        await self._travel()
+        return await super().take(takes)
+
+    async def read_index(self, index: str, scope: str, **options: Any) -> list[tuple[int, str]]:
+        await self._travel()
+        return await self.inner.read_index(index, scope, **options)
+
+    async def list_keys(self, prefix: Key, **options: Any) -> list[Key]:
+        await self._travel()
+        return await self.inner.list_keys(prefix, **options)
