@@ -22,7 +22,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-browser check format bench docs failovers fuzz faults handlers model pairs peers races lock clean
+.PHONY: help demo test test-browser check format bench docs failovers fuzz faults handlers model overtaking pairs peers races lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-13s %s\n' "$$name" "$$text"; done
@@ -68,6 +68,9 @@ handlers: $(READY) ## run 1,000 generated handlers again, and compare what each 
 
 pairs: $(READY) ## cross every handler feature with retry, crash, cancel and the rest, on every store
 	@$(PY) -m tests.pairs $(ARGS)
+
+overtaking: $(READY) ## let another process commit between the store calls of random commands
+	@$(PY) -m tests.distance $(ARGS)
 
 races: $(READY) ## let processes contend in 10,000 rounds on each store
 	@$(PY) -m tests.races $(ARGS)

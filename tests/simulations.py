@@ -13,6 +13,7 @@ import pytest
 from flowfabric import FlowFabric
 from flowfabric.remote import HttpEngine
 from flowfabric.testing import Simulation
+from flowfabric.testing.distance import DistantStore
 
 START = datetime(2027, 1, 4, 12, tzinfo=UTC)
 
@@ -22,6 +23,8 @@ def on(*backends):
 
 
 everywhere = on("memory", "sqlite", "postgres", "valkey", "cluster", "http")
+exact_instants = on("memory")
+"""For a test that compares instants to the millisecond, in a folder whose default store is distant."""
 
 
 class Client(HttpEngine):
@@ -59,6 +62,13 @@ class HttpSimulation(Simulation):
         return clients
 
 
+class DistantSimulation(Simulation):
+    """The clock advances at every call of the store, and a rival commits between loads."""
+
+    def _make_store(self):
+        return DistantStore(super()._make_store(), lambda: self._clock.advance(1))
+
+
 @pytest.fixture
 def sim_backend():
     return "memory"
@@ -69,7 +79,7 @@ def store_url(backend, folder):
     from tests import postgres, valkey
 
     match backend:
-        case "memory" | "http":
+        case "memory" | "distant" | "http":
             return "memory://"
         case "sqlite":
             return f"sqlite:///{folder()}/work.db?synchronous=NORMAL"
@@ -85,7 +95,11 @@ def sim_url(sim_backend, request):
 
 @pytest.fixture
 def simulating(sim_backend, sim_url):
-    return partial(HttpSimulation if sim_backend == "http" else Simulation, url=sim_url, now=START)
+    return partial(
+        {"http": HttpSimulation, "distant": DistantSimulation}.get(sim_backend, Simulation),
+        url=sim_url,
+        now=START,
+    )
 
 
 @pytest.fixture

@@ -161,9 +161,16 @@ class LeasedEngine:
 
     def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
         """See ``OutageGuard``. Once the handler is ending, the error of the outage is raised."""
-        return self._outage.outlast(
-            send, lambda error, since: is_outage(error) and self._should_repeat(error, since)
-        )
+
+        def should_repeat(error: Exception, since: float) -> bool:
+            if not is_outage(error) or not self._should_repeat(error, since):
+                return False
+            # The caller may hold the lock itself, in a transaction that only an interrupt will end.
+            if isinstance(error, errors.StoreTimeout) and time.monotonic() - since >= PATIENCE_S:
+                self.hold_back(f"one of its calls keeps failing, maybe on a lock that it holds: {error}")
+            return True
+
+        return self._outage.outlast(send, should_repeat)
 
     def persist(self, send: Callable[[str], Awaitable[R]], request_id: str | None = None) -> Awaitable[R]:
         """Like ``repeat``, and also after an answer that says to try again."""

@@ -9,7 +9,7 @@ from flowfabric.contracts import ListStepsArgs, ReadNotesArgs, SummaryMode
 from flowfabric.server import ServerOptions, Service
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.server.live import Follower
-from tests.simulations import everywhere
+from tests.simulations import everywhere, exact_instants
 
 
 async def named(name, updates):
@@ -128,6 +128,7 @@ async def test_the_live_route_tells_of_a_step_while_its_handler_goes_on(ff, sim)
         assert [told.content["name"] for told in await follower.rest() if told.name == "step"] == ["check"]
 
 
+@exact_instants
 async def test_steps_are_listed_from_an_instant_on_and_notes_inside_them_take_no_place(ff, sim):
     @ff.handler
     async def report(task: Task):

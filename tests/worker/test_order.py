@@ -11,7 +11,7 @@ from flowfabric import Retry, SyncTask, Task
 from flowfabric.branching.calls import REPEATS_MAX
 from flowfabric.contracts.journal import ListStepsArgs
 from flowfabric.task import gate_log
-from tests.simulations import everywhere
+from tests.simulations import everywhere, exact_instants
 from tests.worker.reruns import HOUR, app_of, begin, entries_of, splices_of, why
 
 
@@ -101,6 +101,7 @@ async def test_so_they_do_in_the_threads_of_a_plain_handler(ff, sim, did):
     assert did == [["second", "first"]] * 2
 
 
+@exact_instants
 async def test_the_clock_of_the_store_reads_the_same_in_every_run_except_in_steps(ff, sim):
     @ff.handler
     async def order(task: Task):

@@ -2,7 +2,9 @@
 
 import logging
 from collections import Counter
+from contextlib import closing
 
+import apsw
 import httpx
 import pytest
 
@@ -15,6 +17,7 @@ from flowfabric.engine.outages import current_guard
 from flowfabric.remote import HttpEngine
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.stores.memory import MemoryStore
+from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.testing.stores import StoreAround
 from tests.worker.stage import until, working
 
@@ -162,7 +165,7 @@ async def test_a_proxys_page_fails_no_work_and_ends_no_worker(page, monkeypatch,
         engine = HttpEngine("http://localhost", token="t", namespace=direct.namespace, transport=proxy)
         monkeypatch.setattr("flowfabric.opening.open_engine", lambda *_, **__: started(engine))
         async with FlowFabric("http://localhost") as ff:
-            order, seen = shop(ff)
+            _, seen = shop(ff)
             async with working(ff) as worker:
                 await until(lambda: worker._has_claimed)
                 proxy.page = page
@@ -233,3 +236,29 @@ async def test_an_outage_takes_a_few_lines_of_the_log(caplog, monkeypatch):
             store.refusals = None
             assert await run.result(timeout=30) == [4, 6]
     assert 1 <= len(caplog.records) <= 4, caplog.text
+
+
+async def test_a_step_that_waits_for_its_own_lock_is_held_back_instead_of_blocking_the_store(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(leased, "PATIENCE_S", 0.0)
+    store = SqliteStore(str(tmp_path / "work.db"), synchronous="NORMAL", busy_timeout_ms=50)
+    async with FlowFabric(store=store) as ff:
+
+        async def submit_inside_own_transaction():
+            with closing(apsw.Connection(str(tmp_path / "work.db"))) as connection:
+                connection.execute("BEGIN IMMEDIATE")
+                await ff.submit("other")
+
+        @ff.handler(retries=0)
+        async def careless(task: Task) -> None:
+            await task.step("write", submit_inside_own_transaction)
+
+        async with working(ff):
+            run = await ff.submit(careless)
+
+            async def is_held_back():
+                explanation = await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
+                return "keeps failing" in explanation.sentence
+
+            await until(is_held_back)

@@ -9,6 +9,7 @@ from flowfabric.contracts.policy import ExecutionPolicy, RetryPolicy
 from flowfabric.core.records import Execution
 from flowfabric.engine.listing import load_one
 from flowfabric.submissions import SubmitOptions
+from tests.simulations import exact_instants
 
 HOUR = timedelta(hours=1)
 
@@ -46,6 +47,7 @@ async def test_a_fork_keeps_every_option_that_does_not_name_or_delay_one_submiss
 @pytest.mark.parametrize("again", ["replay", "replay with the journal", "fork"])
 @pytest.mark.parametrize("first_end", ["expired", "rolled back", "cancelled early"])
 @pytest.mark.parametrize("given", ["duration", "instant"])
+@exact_instants
 async def test_a_replay_and_a_fork_count_the_deadline_again(ff, sim, given, first_end, again):
     @ff.handler(deadline=4 * HOUR if given == "duration" else None)
     async def handler(task: Task) -> None:

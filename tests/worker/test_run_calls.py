@@ -31,7 +31,7 @@ from flowfabric.core.records import executions
 from flowfabric.task.run_calls import JournalledCalls
 from flowfabric.testing import crash_at_each_step, simulate
 from flowfabric.worker import runner
-from tests.simulations import HttpSimulation, everywhere, on
+from tests.simulations import HttpSimulation, everywhere, exact_instants, on
 from tests.worker.stage import settled, working
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
@@ -351,6 +351,7 @@ async def test_a_handler_comes_back_once_for_a_run_that_takes_a_month(ff, sim):
     assert (await (await start(ff, body)).result(), done["parent"]) == (720, 2)
 
 
+@exact_instants
 async def test_a_flow_that_is_cancelled_without_its_members_ends_the_wait(ff, sim):
     flow = ff.flow("one")
     flow.add("job", 720)

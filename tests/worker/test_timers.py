@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from flowfabric import FixedBackoff, Retry, RunFailed, SignalTimeout, Task
-from tests.simulations import everywhere
+from tests.simulations import everywhere, exact_instants
 from tests.worker.reruns import HOUR, app_of, begin
 
 
@@ -73,6 +73,7 @@ CASES = [*((limit, "signal") for limit in LIMITS), *((by_timeout, wait) for wait
 
 
 @pytest.mark.parametrize(("limit", "wait"), CASES)
+@exact_instants
 async def test_a_timeout_around_a_durable_wait_fires_on_time_and_once(ff, sim, did, limit, wait):
     @ff.handler
     async def child(task: Task):

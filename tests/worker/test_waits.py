@@ -17,6 +17,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.suspensions import FreshWaitpoint, ListPendingWaitpointsArgs
 from flowfabric.minting import new_waitpoint_id
 from flowfabric.task import SyncTask, Task, waits
+from tests.simulations import exact_instants
 from tests.worker.stage import ended, run_once, settled, until, until_state, working
 
 AT_ONCE = FixedBackoff(delay_ms=0)
@@ -131,6 +132,7 @@ async def recorded(app: FlowFabric, run: Any, name: str) -> bool:
     return name in [entry.name for entry in page.entries]
 
 
+@exact_instants
 async def test_a_wait_beside_others_keeps_its_first_deadline(ff, sim) -> None:
     begun = sim.now
 
