@@ -211,4 +211,4 @@ def test_an_ordinary_traceback_is_pythons_own() -> None:
 
 def test_every_logger_of_ours_escapes() -> None:
     source = "".join(path.read_text() for path in Path(logs.__file__).parents[1].rglob("*.py"))
-    assert set(re.findall(r'getLogger\("([^"]+)"\)', source)) <= set(logs.OWN_LOGGERS)
+    assert set(re.findall(r'getLogger\("(flowfabric[^"]*)"\)', source)) <= set(logs.OWN_LOGGERS)

@@ -245,7 +245,7 @@ def as_principal(principal: Principal, command: C) -> C:
     """
     if principal.namespace is not None and type(command) in STORE_WIDE:
         raise Unauthorized(
-            f"This concerns all namespaces, and the token is for {principal.namespace!r} only. "
+            "This concerns all namespaces, and the token is bound to one. "
             "Use one from `flowfabric new-token --everywhere`."
         )
     if isinstance(command, AnswerQuestionArgs) and not principal.may(_OPERATES):
