@@ -70,4 +70,6 @@ def _reset_script():
     found = _connection().execute(
         "SELECT relname, relkind FROM pg_class WHERE relnamespace = 'pristine'::regnamespace"
     )
-    return ";".join(statements[kind].replace("NAME", name) for name, kind in found if kind in statements)
+    copying = [statements[kind].replace("NAME", name) for name, kind in found if kind in statements]
+    # Otherwise the copy would be taken for a restored backup, and its counters would leap.
+    return ";".join([*copying, "UPDATE {schema}.state SET table_oid = tableoid"])

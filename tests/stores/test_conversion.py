@@ -193,7 +193,10 @@ async def format_2(kind, folder, records):
             connection.execute(undo + "ALTER TABLE state RENAME COLUMN clock_peak_ms TO clock_mark_ms")
     elif kind == "postgres":
         connection = await connect(store)
-        await connection.execute(undo + "ALTER FUNCTION commit_changes RENAME TO write_commit")
+        await connection.execute(
+            undo + "ALTER FUNCTION commit_changes RENAME TO write_commit; DROP FUNCTION skip_lost_numbers; "
+            "ALTER TABLE state DROP server_started_at, DROP table_oid, DROP skipped_events"
+        )
         await connection.close()
     else:
         with closing(Client(store.settings)) as client:

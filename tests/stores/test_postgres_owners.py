@@ -13,7 +13,6 @@ import pytest
 from flowfabric import errors
 from flowfabric.stores.postgres import PostgresStore
 from flowfabric.stores.postgres import changes as hearing
-from flowfabric.stores.postgres.records import LEAP
 from tests.postgres import Server, schema_of, server
 from tests.stores.builders import commit, counter, creation, increment, record_of, version_of
 
@@ -144,11 +143,9 @@ class TestFailover:
         admin = await asyncpg.connect(made.url())
         assert await admin.fetchval("SELECT pg_promote()")
         await admin.close()
-        with pytest.raises(errors.StoreUnreachable, match="may lack the latest commits"):
-            await store.now()
-        assert await store.last_event() >= LEAP
+        assert await store.last_event() == await store.skipped_events() > 2**32
         await store.commit(creation(counter(2)))
-        assert await version_of(store, counter(2).key) > LEAP
+        assert await version_of(store, counter(2).key) > 2**32
         await store.close()
         made.remove()
 

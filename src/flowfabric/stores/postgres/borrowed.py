@@ -56,8 +56,8 @@ SAVEPOINT: Final = "flowfabric"
 
 IDLE_MS_MAX: Final = 60_000
 
-_LOADED: Final = ("key", "version", "data", "mark_ms", "offset_ms", "clock_ms")
-_STATE: Final = ("last_commit", "last_event", "mark_ms", "offset_ms", "clock_ms")
+_LOADED: Final = ("key", "version", "data", "mark_ms", "offset_ms", "clock_ms", "is_current")
+_STATE: Final = ("last_commit", "last_event", "mark_ms", "offset_ms", "clock_ms", "is_current")
 _COMMITTED: Final = ("conflicts", "mark_ms", "offset_ms", "clock_ms", "number")
 
 _FAILED: Final = ("25P01", "25P02")

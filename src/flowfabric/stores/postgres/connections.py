@@ -124,14 +124,10 @@ class Connections:
 
     Args:
         settings: how to connect.
-        after_failover: statements to run once it turns out that another server has taken over.
     """
 
-    def __init__(self, settings: Settings, *, after_failover: str = "") -> None:
+    def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self._after_failover = after_failover
-        self._timeline: str | None = None
-        """Which line of writes the server continues; it begins another one with each promotion."""
         self._idle: list[tuple[float, Any]] = []
         self._made = 0
         """How many connections there are, with those that are being made."""
@@ -146,7 +142,6 @@ class Connections:
             StoreError: the server cannot be reached or refuses us.
         """
         self._room = asyncio.Semaphore(self.settings.connections_max)
-        self._timeline = None
         self._returned = asyncio.Event()
         async with self.use():
             pass
@@ -230,42 +225,13 @@ class Connections:
         """A new connection; None if the server has no room for one, but others here have theirs."""
         self._made += 1
         try:
-            connection = await _connect(self.settings, self.settings.url)
-            try:
-                await self._require_same_timeline(connection)
-            except BaseException:
-                connection.terminate()
-                raise
-            return connection
+            return await _connect(self.settings, self.settings.url)
         except BaseException as fault:
             self._made -= 1
             if self._made and isinstance(fault, asyncpg.TooManyConnectionsError):
                 return None
             self._returned.set()
             raise
-
-    async def _require_same_timeline(self, connection: Any) -> None:
-        """After a failover, say once that commits may be lost that were acknowledged before.
-
-        Raises:
-            StoreUnreachable: whoever asked must look again before it relies on what it remembers.
-        """
-        if not self._after_failover:
-            return
-        try:
-            found = await connection.fetchval(
-                "SELECT left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8)"
-            )
-        except asyncpg.PostgresError:  # some services do not tell
-            return
-        before, self._timeline = self._timeline, found
-        if before in (None, found):
-            return
-        await connection.execute(self._after_failover)
-        raise errors.StoreUnreachable(
-            f"{self.settings.place}: another server has taken over, which may lack the latest commits. Ask "
-            "again with the same request id."
-        )
 
     def _take_idle(self) -> Any:
         while self._idle:

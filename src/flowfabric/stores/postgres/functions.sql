@@ -1,5 +1,38 @@
 -- This file is part of a migration, and so of its checksum: a change to it is a new migration.
 
+-- A promoted standby or a restored backup may lack commits whose numbers are known elsewhere, as cached versions
+-- and as cursors. So `state` records which server process and which copy of the table the counters belong to, and
+-- they leap when either is another one. Timelines would not do: two standbys can choose the same one.
+--
+-- They leap to the clock in microseconds, which is ahead of every number that was given out, also of an earlier
+-- leap that was lost. Only if the clock is behind the counters do they leap by a fixed distance.
+CREATE FUNCTION {schema}.skip_lost_numbers() RETURNS void
+LANGUAGE plpgsql VOLATILE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
+AS $body$
+DECLARE
+    is_current boolean;
+    latest {schema}.tick;
+    target bigint;
+BEGIN
+    SELECT (server_started_at, table_oid) = (pg_postmaster_start_time(), tableoid) INTO STRICT is_current
+    FROM {schema}.state WHERE id = 1 FOR UPDATE;
+    IF is_current THEN
+        RETURN;
+    END IF;
+    SELECT * INTO STRICT latest FROM {schema}.tick ORDER BY number DESC LIMIT 1 FOR UPDATE;
+    target := floor(extract(epoch FROM clock_timestamp()) * 1000000);
+    IF target <= greatest(latest.number, latest.last_event) THEN
+        target := greatest(latest.number, latest.last_event) + 4294967296;
+    END IF;
+    UPDATE {schema}.tick SET number = target, last_event = target WHERE number = latest.number;
+    UPDATE {schema}.state SET server_started_at = pg_postmaster_start_time(), table_oid = tableoid,
+        skipped_events = (skipped_events + int8multirange(int8range(latest.last_event, target, '(]')))
+            * int8multirange(int8range(trimmed_event, NULL, '()'))
+    WHERE id = 1;
+END
+$body$;
+
 -- A commit is one statement, so one round trip and one transaction: no client that was stopped half-way can
 -- hold the lock. Every statement inside sees what was committed before the lock was taken, because the function
 -- is volatile and the isolation level is READ COMMITTED, which opening makes sure of.
@@ -9,7 +42,7 @@
 --
 -- A table that was small when the planner last looked may be large now. So scans are turned off, and no table is
 -- joined, which would let it walk a whole index instead: every row is reached by its key.
-CREATE FUNCTION {schema}.write_commit(
+CREATE FUNCTION {schema}.commit_changes(
     change jsonb, bytes bytea,
     OUT conflicts text[], OUT seen_mark_ms bigint, OUT offset_ms bigint, OUT clock_ms bigint,
     OUT commit_number bigint
@@ -20,13 +53,18 @@ AS $body$
 DECLARE
     -- Whoever waits in vain learns that nothing was written, before the client gives up not knowing.
     patience text := set_config('lock_timeout', change ->> 'lock_timeout_ms', true);
+    is_current boolean;
     newest_event bigint;
     counted bigint;
     part jsonb;
     newest bigint;
     excess bigint;
 BEGIN
-    SELECT clock_shift_ms INTO STRICT offset_ms FROM {schema}.state WHERE id = 1 FOR UPDATE;
+    SELECT clock_shift_ms, (server_started_at, table_oid) = (pg_postmaster_start_time(), tableoid)
+    INTO STRICT offset_ms, is_current FROM {schema}.state WHERE id = 1 FOR UPDATE;
+    IF NOT is_current THEN
+        PERFORM {schema}.skip_lost_numbers();
+    END IF;
     SELECT number + 1, last_event, mark_ms INTO STRICT commit_number, newest_event, seen_mark_ms
     FROM {schema}.tick ORDER BY number DESC LIMIT 1
     FOR UPDATE;  -- with another isolation level it may be an old one, and the server says so here

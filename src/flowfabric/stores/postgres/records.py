@@ -42,10 +42,8 @@ if TYPE_CHECKING:
 
     from flowfabric.stores.clock import StoreClock
 
-LEAP: Final = 2**32
-"""How far the numbers of commits and events leap when commits may be lost: what stood for a lost one, as a
-version that somebody remembers or a subscriber's cursor, must not come to stand for another one."""
-
+_IS_CURRENT: Final = "((server_started_at, table_oid) = (pg_postmaster_start_time(), state.tableoid))"
+"""False after a failover, a restart or a restore, until ``skip_lost_numbers`` has run."""
 _CLOCK_MS: Final = "floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
 
 
@@ -57,6 +55,7 @@ class State(msgspec.Struct, frozen=True):
     mark_ms: int
     clock_offset_ms: int
     clock_ms: int
+    is_current: bool
 
     def now(self, clock: StoreClock) -> int:
         """The store's time."""
@@ -85,22 +84,24 @@ class Statements:
         # The newest row of all: there may be dead ones below it, but none above.
         tick = f"(SELECT number, last_event, mark_ms FROM {schema}.tick ORDER BY number DESC LIMIT 1)"
         now = f"FROM {tick} AS tick, {schema}.state"
-        self.read_state: Final = f"SELECT number, last_event, mark_ms, clock_shift_ms, {_CLOCK_MS} {now}"
+        times = f"mark_ms, clock_shift_ms, {_CLOCK_MS}"
+        # The last column of the last row of `read_state` and `load` says whether the counters are current.
+        self.read_state: Final = f"SELECT number, last_event, {times}, {_IS_CURRENT} {now}"
         self.set_clock_offset: Final = (
             f"WITH moved AS (UPDATE {schema}.state SET clock_shift_ms = $1) "
             f"UPDATE {schema}.tick SET mark_ms = 0"
         )
-        # Two statements, so that the second one sees what was committed before the lock was taken.
-        self.leap: Final = (
-            f"SELECT FROM {schema}.state WHERE id = 1 FOR UPDATE; "
-            f"UPDATE {schema}.tick SET number = number + {LEAP}, last_event = last_event + {LEAP}"
+        self.skip_lost_numbers: Final = f"SELECT {schema}.skip_lost_numbers()"
+        self.skipped_events: Final = (
+            f"SELECT coalesce(sum(upper(gap) - lower(gap)), 0) FROM {schema}.state, "
+            "unnest(skipped_events * int8multirange(int8range(trimmed_event, NULL, '()'))) AS gap"
         )
         self.write_commit: Final = f"SELECT * FROM {schema}.commit_changes($1::text::jsonb, $2)"
         # The clock's row comes last, so that the clock is read after the records were reached;
         # one statement, so that all come from one snapshot.
-        clock = f"SELECT NULL, NULL, NULL, mark_ms, clock_shift_ms, {_CLOCK_MS} {now}"
+        clock = f"SELECT NULL, NULL, NULL, {times}, {_IS_CURRENT} {now}"
         parts = [
-            f"SELECT key, version, data, NULL::bigint, NULL::bigint, NULL::bigint "
+            f"SELECT key, version, data, NULL::bigint, NULL::bigint, NULL::bigint, NULL::boolean "
             f"FROM {schema}.{table} WHERE key = ANY(${place})"
             for place, table in enumerate(TABLES, 1)
         ]
@@ -239,7 +240,7 @@ def _merged(parts: list[str], order: str) -> str:
 
 def loaded(keys: Iterable[Key], rows: Sequence[Any], clock: StoreClock) -> Loaded:
     """The answer to ``Statements.load``."""
-    *found, (_, _, _, mark_ms, offset_ms, clock_ms) = rows
+    *found, (_, _, _, mark_ms, offset_ms, clock_ms, _) = rows
     stored = {row[0]: row[1:3] for row in found}
     return Loaded(
         now=clock.read(mark_ms, offset_ms, server_ms=clock_ms),

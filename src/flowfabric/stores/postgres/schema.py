@@ -16,11 +16,11 @@ What is in it:
 - ``reservation`` has the rows of queues that processes are about to claim, and ``take`` reads behind them.
 - ``frame`` numbers the frames of each stream, so that trimming counts nothing.
 - ``state`` is one row that is never written by a commit: whoever commits holds its lock. It says up to
-  where the log was trimmed.
+  where the log was trimmed, which server the counters belong to, and which event numbers were skipped.
 - ``tick`` is the latest commit, the latest event and the store's clock. A commit adds a row and
   removes the one before, instead of changing it: while a transaction elsewhere, such as a dump, keeps
   old rows alive, the newest is still the first that is found from the upper end of the index.
-- ``commit_changes`` is a whole commit in one statement; ``functions.sql`` creates it as ``write_commit``.
+- ``commit_changes`` is a whole commit in one statement; see ``functions.sql``.
 
 Every text is compared by its bytes (``COLLATE "C"``), as in every other store. Keys are stored with
 the partition tag at their end (see ``stores/keys.py``).
@@ -161,8 +161,21 @@ CREATE INDEX ON {schema}.ff_execution (retention, retention_from, id) WHERE rete
 
 _FUNCTIONS: Final = files(__package__).joinpath("functions.sql").read_text(encoding="utf-8")
 
-# No data changes. An older program that still runs finds no function to commit with.
-_FORMAT_3: Final = "ALTER FUNCTION {schema}.write_commit RENAME TO commit_changes"
+# An older program that still runs finds no function to commit with. On a server that was promoted once, an
+# earlier form of this schema may have given out numbers that were lost, so the counters leap at first use.
+_COUNTER_OWNER: Final = """
+ALTER TABLE {schema}.state
+    ADD server_started_at timestamptz NOT NULL DEFAULT 'epoch', ADD table_oid oid NOT NULL DEFAULT 0,
+    ADD skipped_events int8multirange NOT NULL DEFAULT '{}';
+UPDATE {schema}.state SET server_started_at = pg_postmaster_start_time(), table_oid = tableoid;
+DO $$ BEGIN
+    IF left(pg_walfile_name(pg_current_wal_lsn()), 8) <> '00000001' THEN
+        UPDATE {schema}.state SET server_started_at = 'epoch';
+    END IF;
+EXCEPTION WHEN OTHERS THEN  -- some services hide their write-ahead log
+END $$;
+DROP FUNCTION IF EXISTS {schema}.write_commit, {schema}.commit_changes, {schema}.take;
+"""
 
 MIGRATIONS: Final = (
     Migration(1, "records, indexes, events and frames", _FIRST_TABLES),
@@ -178,9 +191,20 @@ MIGRATIONS: Final = (
         _LOG_ENTRIES,
         replaced="fca0eb18f345e9a42cdd2fcc07ad51292ba44e6bd89387829abc8c7ecdcc0ed9",
     ),
-    Migration(4, "one row for an execution", _EXECUTIONS + _FUNCTIONS),
+    Migration(
+        4,
+        "one row for an execution",
+        _EXECUTIONS,
+        replaced="cbc0f5c81663510f7241bf2bb1cbc5e50b805c6b16c1a214abc172bf424ec21e",
+    ),
     Migration(5, "small flows in one record, which older programs cannot read", "SELECT"),
-    Migration(6, "format 3: journals and rollbacks that older programs would get wrong", _FORMAT_3),
+    Migration(
+        6,
+        "format 3: journals and rollbacks that older programs would get wrong",
+        "SELECT",
+        replaced="3097299b3242fdea4c90b838a63d01752898ae2eefa236b16a224b0f02ce530a",
+    ),
+    Migration(7, "counters that leap after a failover or a restore", _COUNTER_OWNER + _FUNCTIONS),
 )
 
 _MIGRATION_TABLE: Final = """

@@ -8,6 +8,7 @@ The rules this module keeps:
   in the order in which they become visible.
 - Since a commit is one statement, no process holds that lock while it thinks, waits or is stopped.
 - A load is one statement too: the records and the clock from one snapshot.
+- The database itself notices a failover and lets its counters leap, whichever process comes first.
 - No state is kept in a session, except by the listener.
 """
 
@@ -104,7 +105,7 @@ class PostgresStore(PackedLog):
         self._required_level = required_level
         self._allow_clock_offset = allow_clock_offset
         self._statements = Statements(quoted(schema))
-        self._connections = Connections(self.settings, after_failover=self._statements.leap)
+        self._connections = Connections(self.settings)
         self._changes: Changes | None = None
         self._room = asyncio.Semaphore(COMMITS_AT_ONCE)
         self._opening = False
@@ -168,8 +169,8 @@ class PostgresStore(PackedLog):
         told = None if wanted else self._server_time.now(self.clock)
         if told is not None:
             return Loaded(now=told, rows=[])
-        rows = await self._fetch(self._statements.load, by_table(wanted))
-        self._server_time.update(*rows[-1][3:])
+        rows = await self._fetch_current(self._statements.load, by_table(wanted))
+        self._server_time.update(*rows[-1][3:6])
         return records.loaded(wanted, rows, self.clock)
 
     async def read_index(
@@ -248,17 +249,33 @@ class PostgresStore(PackedLog):
         return (await self._state()).last_event
 
     async def trimmed_events(self) -> int:
-        ((trimmed,),) = await self._connections.fetch(self._statements.trimmed_events)
+        ((trimmed,),) = await self._fetch(self._statements.trimmed_events, [])
         return int(trimmed)
+
+    async def skipped_events(self) -> int:
+        ((skipped,),) = await self._fetch(self._statements.skipped_events, [])
+        return int(skipped)
 
     async def _last_commit(self) -> int:
         return (await self._state()).last_commit
 
     async def _state(self) -> State:
-        (row,) = await self._connections.fetch(self._statements.read_state)
+        (row,) = await self._fetch_current(self._statements.read_state, [])
         state = State(*row)
         self._server_time.update(state.mark_ms, state.clock_offset_ms, state.clock_ms)
         return state
+
+    async def _fetch_current(self, sql: str, values: list[Any]) -> list[Any]:
+        """Read with a statement that ends with ``is_current``, after letting the counters leap if need be.
+
+        So a cursor of the former primary is never ahead of the log. A standby to which a pooler has begun
+        to lead refuses the leap, instead of answering from the past.
+        """
+        rows = await self._fetch(sql, values)
+        if rows[-1][-1]:
+            return rows
+        await self._connections.fetch(self._statements.skip_lost_numbers)
+        return await self._fetch(sql, values)
 
     async def _fetch(self, sql: str, values: list[Any]) -> list[Any]:
         return await self._connections.fetch(sql, *values)

@@ -308,15 +308,22 @@ class ValkeyStore(PackedLog):
 
     async def last_event(self) -> int:
         await self._open_outboxes().settle()
-        return await self._read_counter("events")
+        home = self._shards.home
+        [last] = await self._read(home, ("FCALL_RO", library().function("last_event"), 1, home.state))
+        if last is None:  # after a failover; a cursor of the former primary must not be ahead of the log
+            [last] = await self._client.invoke(home.slot, "leap", [home.state], [])
+        return int(last)
 
     async def trimmed_events(self) -> int:
-        return await self._read_counter("trimmed")
-
-    async def _read_counter(self, name: str) -> int:
         home = self._shards.home
-        [count] = await self._read(home, ("HGET", home.state, name))
-        return int(count or 0)
+        [trimmed] = await self._read(home, ("HGET", home.state, "trimmed"))
+        return int(trimmed or 0)
+
+    async def skipped_events(self) -> int:
+        home = self._shards.home
+        [[gaps, trimmed]] = await self._read(home, ("HMGET", home.state, "skipped", "trimmed"))
+        bounds = [gap.split(b":") for gap in (gaps or b"").split()]
+        return sum(max(0, int(upto) - max(int(after), int(trimmed or 0))) for after, upto in bounds)
 
     async def _commits(self) -> int:
         counts = await self._read_each(self._shards.all, lambda shard: ("HGET", shard.state, "commits"))

@@ -86,6 +86,19 @@ local function rewrite_entries(keys, arguments)
   return 1
 end
 
+-- Reply the number of the last event, or nothing if the counters have to leap first.
+local function last_event(keys)
+  return not may_have_lost_numbers(keys[1]) and (server.call('HGET', keys[1], 'events') or '0')
+end
+
+-- The same after the leap.
+local function leap(keys)
+  skip_lost_numbers(keys[1])
+  return server.call('HGET', keys[1], 'events') or '0'
+end
+
+register('last_event', last_event, {'no-writes'})
+register('leap', leap, {'allow-oom'})
 register('log', log, {'allow-oom'})
 register('read_entries', read_entries, {'no-writes'})
 register('rewrite_entries', rewrite_entries, {'allow-oom'})

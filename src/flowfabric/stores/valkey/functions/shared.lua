@@ -12,7 +12,7 @@ local function server_clock_ms()
   return tonumber(time[1]) * 1000 + math.floor(tonumber(time[2]) / 1000)
 end
 
--- By how much every counter leaps when writes may have been lost: more than can have been.
+-- By how much a counter leaps that is ahead of the clock: more than can have been lost.
 local LEAP = 16777216
 -- How long a server is believed to be what it was, in milliseconds. To be replaced, and to come back
 -- without what was written meanwhile, takes it longer.
@@ -33,24 +33,52 @@ local function current_history()
   return history, was_promoted
 end
 
+-- Whether the counters of a shard belong to another history than this server's, and that history.
+-- Without a history nothing was counted here yet, unless all of it was lost in a failover.
+local function may_have_lost_numbers(state)
+  local current, promoted = current_history()
+  local known = server.call('HGET', state, 'history')
+  return known ~= current and (known ~= false or promoted), current, known
+end
+
+-- Note the places of the log that a leap skips, as 'after:upto' pairs, and forget those that were trimmed.
+local function note_skipped_events(state, after, upto)
+  local stored = server.call('HMGET', state, 'skipped', 'trimmed')
+  local gaps, start = {}, text(after)
+  for first, last in string.gmatch(stored[1] or '', '(%d+):(%d+)') do
+    if last == start then
+      start = first
+    elseif tonumber(last) > tonumber(stored[2] or 0) then
+      gaps[#gaps + 1] = first .. ':' .. last
+    end
+  end
+  gaps[#gaps + 1] = start .. ':' .. text(upto)
+  server.call('HSET', state, 'skipped', table.concat(gaps, ' '))
+end
+
 -- Let the counters of a shard leap if this server may have lost writes, before they are read to be
 -- counted on. Numbers that were lost here may be known elsewhere, as versions of records, as places
 -- in the log, as what was taken from the outbox, and must not come to stand for something else.
+--
+-- They leap to the clock in microseconds, which is ahead of every number that was given out, also of
+-- an earlier leap that was lost.
 local function skip_lost_numbers(state)
-  local current, promoted = current_history()
-  local known = server.call('HGET', state, 'history')
-  if known == current then
-    return
-  end
-  -- Without a history nothing was counted here yet, unless all of it was lost. Then there is nothing
-  -- to leap from, and the clock is ahead of whatever was counted before, at less than one a microsecond.
-  local leap = known and LEAP or (promoted and server_clock_ms() * 1000)
-  if leap then
+  local may_have_lost, current, known = may_have_lost_numbers(state)
+  if may_have_lost then
     for _, counter in ipairs({'commits', 'events', 'put_out'}) do
-      server.call('HINCRBY', state, counter, text(leap))
+      local before, target = tonumber(server.call('HGET', state, counter) or 0), server_clock_ms() * 1000
+      if target <= before then
+        target = before + LEAP
+      end
+      server.call('HSET', state, counter, text(target))
+      if counter == 'events' then
+        note_skipped_events(state, before, target)
+      end
     end
   end
-  server.call('HSET', state, 'history', current)
+  if known ~= current then
+    server.call('HSET', state, 'history', current)
+  end
 end
 
 -- Hands out the values of a list one after another, or so many at once.
