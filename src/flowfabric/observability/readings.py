@@ -165,11 +165,12 @@ async def read_store(engine: Engine, duties: Iterable[Duty], lanes: Names) -> li
     samples.append(Sample("ff_workers", {"state": "silent"}, len(silent)))
     samples += await _lags(engine.store, duties, now)
     last, trimmed = await engine.store.last_event(), await engine.store.trimmed_events()
+    skipped = await engine.store.skipped_events() if hasattr(engine.store, "skipped_events") else 0
     plain = {
         "ff_cancel_backlog_depth": await counts.of(indexes.DUE_MEMBER_CANCEL, ""),
         "ff_message_backlog_depth": await counts.of(indexes.DUE_MESSAGE, ""),
         "ff_event_log_position": last,
-        "ff_event_log_length": last - trimmed,
+        "ff_event_log_length": max(0, last - trimmed - skipped),
         "ff_commands_waiting": engine.waiting,
         "ff_store_up": 1,
         "ff_store_reading_complete": int(counts.complete),
