@@ -21,6 +21,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode
 
+import psycopg
+
 from flowfabric.stores.postgres import PostgresStore
 from tests.servers import CannotStart, shared
 
@@ -111,6 +113,28 @@ class Server:
         if self._process is not None and self._process.poll() is None:
             self._process.send_signal(how)
             self._process.wait(START_TIMEOUT_S)
+
+    def run(self, sql: str) -> None:
+        """Run statements as the superuser."""
+        with psycopg.connect(self.url(), autocommit=True) as connection:
+            connection.execute(sql)
+
+    def standby(self) -> Path:
+        """The data of a standby that has all commits so far, and gets no more: one that lags."""
+        data = self.folder / f"standby-{time.time_ns()}"
+        copying = ["-d", self.url(), "-D", data, "--checkpoint=fast", "--no-sync", "--no-manifest"]
+        if problem := _run(self._programs / "pg_basebackup", *copying):
+            raise CannotStart("A standby", problem)
+        (data / "standby.signal").touch()
+        return data
+
+    def fail_over(self, standby: Path, *, promote: bool = True) -> None:
+        """End the primary at once, and start a standby at its address."""
+        self.stop(signal.SIGQUIT)
+        self.data = standby
+        self.start()
+        if promote:
+            self.run("SELECT pg_promote()")
 
     def remove(self) -> None:
         """End the server and remove its folder."""

@@ -14,6 +14,8 @@ TLS, with ``?ca_file=`` for an authority of your own and ``?cert_file=&key_file=
 who you are; ``?prefix=name`` sets a store apart from others in it, ``?durability=D2`` asks for more than the
 usual D1, ``?replicas=1`` waits for a replica after every commit. ``valkey+cluster://host:6379`` is a
 cluster, of which any server may be named; ``?seeds=other:6379`` names more.
+``valkey+sentinel://user:password@host:26379/0?primary=name`` is the primary that a Sentinel knows by that
+name; ``?seeds=`` names more Sentinels, and ``?sentinel_password=`` their own password.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ import re
 import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, cast
-from urllib.parse import parse_qsl, unquote, urlencode, urlsplit, urlunsplit
+from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urlsplit
 
 from flowfabric.errors import InvalidInput, StoreUnreachable, StoreUnusable, Unavailable, UnusableConnection
 
@@ -41,21 +43,26 @@ POSTGRES_SCHEMES: Final = ("postgresql", "postgres")
 POSTGRES_OPTIONS: Final = (
     "connections", "direct_url", "durability", "listen", "pooler", "schema", "timeout_ms",
 )  # fmt: skip
-"""Options of ours."""
-POSTGRES_DRIVER_OPTIONS: Final = (
-    "database", "dbname", "gsslib", "host", "krbsrvname", "passfile", "password", "port", "sslcert",
-    "sslcrl", "sslkey", "sslmode", "sslnegotiation", "sslrootcert", "target_session_attrs", "user",
-)  # fmt: skip
-"""Options that the driver understands. Any other it would take for a setting of the server."""
+"""Options of ours. Those of libpq are in ``stores/postgres/parameters.py``."""
+_PRISMA_OPTIONS: Final = {"connection_limit": "connections", "pgbouncer": "pooler"}
+"""Prisma's names for options of ours, which hosted services put into their URLs."""
 
-VALKEY_SCHEMES: Final = ("valkey", "valkeys", "valkey+cluster", "valkeys+cluster")
+VALKEY_SCHEMES: Final = (
+    "valkey",
+    "valkeys",
+    "valkey+cluster",
+    "valkeys+cluster",
+    "valkey+sentinel",
+    "valkeys+sentinel",
+)
 VALKEY_OPTIONS: Final = (
     "ca_file", "cert_file", "durability", "key_file", "prefix", "replicas", "seeds", "shards", "socket",
     "timeout_ms",
 )  # fmt: skip
+SENTINEL_OPTIONS: Final = ("primary", "sentinel_password", "sentinel_username")
 DURABILITY_LEVELS: Final = ("D0", "D1", "D2")
 
-_NAMES_A_STORE: Final = ("database", "dbname", "host", "port", "prefix", "schema", "socket")
+_NAMES_A_STORE: Final = ("database", "dbname", "host", "port", "prefix", "primary", "schema", "socket")
 """Options that say which store is meant."""
 
 _PREFIX: Final = re.compile(r"[a-z][a-z0-9_]{0,47}")
@@ -82,6 +89,10 @@ def store_for(url: str) -> Store:
         return _postgres_store(url)
     if scheme in VALKEY_SCHEMES:
         return _valkey_store(url)
+    if scheme in ("redis", "rediss"):
+        raise _refused(
+            url, "write valkey:// for redis://, and valkeys:// for rediss://; the server must be Valkey"
+        )
     rule = "the scheme must be sqlite, postgresql, valkey or memory"
     raise _refused(url, rule if is_server(url) else f"{rule}, or https for a server")
 
@@ -204,6 +215,11 @@ def back_up_store(url: str, file: str, progress: Callable[[int, int], None]) -> 
             f"PostgreSQL makes its own backups: pg_dump --format=custom --schema={schema} --file={target} "
             f"{database}"
         )
+    if parts.scheme.endswith("+sentinel"):
+        raise Unavailable(
+            "Valkey makes its own backups, for the primary that the Sentinels name: "
+            f"valkey-cli -h HOST -p PORT --rdb {target}"
+        )
     if parts.scheme in VALKEY_SCHEMES:
         of_each = "each primary of the cluster" if "+cluster" in parts.scheme else "the server"
         address = f"-h {parts.hostname or 'localhost'} -p {_port(url, 6379)}"
@@ -240,28 +256,38 @@ def _sqlite_store(url: str, rest: str) -> Store:
 
 
 def _postgres_store(url: str) -> Store:
-    parts = urlsplit(url)
-    given = _options(url, parts.query, POSTGRES_OPTIONS, POSTGRES_DRIVER_OPTIONS)
-    schema = given.get("schema", "flowfabric")
-    if not _SCHEMA.fullmatch(schema):
-        raise _refused(url, "schema must be 1 to 48 small letters, digits and underscores, and no pg_ name")
     try:
         from flowfabric.stores.postgres import PostgresStore
+        from flowfabric.stores.postgres.parameters import PARAMETERS
     except ModuleNotFoundError as missing:
         raise StoreUnusable(
             f"{missing.name} is not installed. Install flowfabric[postgres] to use PostgreSQL."
         ) from missing
-    driver_options = {name: value for name, value in given.items() if name in POSTGRES_DRIVER_OPTIONS}
-    return PostgresStore(
-        urlunsplit(parts._replace(scheme="postgresql", query=urlencode(driver_options))),
+    parts = _server_url(url)
+    given = _options(url, parts.query, POSTGRES_OPTIONS, [*PARAMETERS, *_PRISMA_OPTIONS])
+    if "pgbouncer" in given:
+        if given["pgbouncer"] not in ("true", "false"):
+            raise _refused(url, "pgbouncer must be true or false")
+        given["pgbouncer"] = "on" if given["pgbouncer"] == "true" else "off"
+    for theirs, ours in _PRISMA_OPTIONS.items():
+        if theirs in given and given.setdefault(ours, given[theirs]) != given[theirs]:
+            raise _refused(url, f"{theirs} and {ours} mean the same, and must not differ")
+    schema = given.get("schema", "flowfabric")
+    if not _SCHEMA.fullmatch(schema):
+        raise _refused(url, "schema must be 1 to 48 small letters, digits and underscores, and no pg_ name")
+    query = urlencode({name: value for name, value in given.items() if name in PARAMETERS}, quote_via=quote)
+    store = PostgresStore(
+        f"postgresql://{parts.netloc}{parts.path}{'?' if query else ''}{query}",
         direct_url=given.get("direct_url"),
         schema=schema,
         required_level=given.get("durability"),
         connections_max=_whole_number(url, given, "connections", 8),
         timeout_ms=_whole_number(url, given, "timeout_ms", 30_000),
-        pooler=_switch(url, given, "pooler", "off"),
+        pooler=_switch(url, given, "pooler", "off") if "pooler" in given else None,
         listen=_switch(url, given, "listen", "on"),
     )
+    store.settings.links()  # refuses what cannot be applied
+    return store
 
 
 def _valkey_store(url: str) -> Store:
@@ -271,8 +297,18 @@ def _valkey_store(url: str) -> Store:
         raise StoreUnusable(
             f"{missing.name} is not installed. Install flowfabric[valkey] to use Valkey."
         ) from missing
-    parts = urlsplit(url)
-    options, database = _options(url, parts.query, VALKEY_OPTIONS), parts.path.removeprefix("/") or "0"
+    parts = _server_url(url)
+    has_sentinels = parts.scheme.endswith("+sentinel")
+    known = sorted(VALKEY_OPTIONS + SENTINEL_OPTIONS) if has_sentinels else VALKEY_OPTIONS
+    options, database = _options(url, parts.query, known), parts.path.removeprefix("/") or "0"
+    if "," in parts.netloc.rpartition("@")[2]:
+        raise _refused(url, "name one host, and the others with ?seeds=host:port,other:port")
+    if has_sentinels and (not options.get("primary") or "socket" in options):
+        raise _refused(
+            url, "name a Sentinel's host and the primary, as in valkey+sentinel://host?primary=name"
+        )
+    if not parts.scheme.startswith("valkeys") and options.keys() & {"ca_file", "cert_file", "key_file"}:
+        raise _refused(url, "ca_file, cert_file and key_file need TLS: begin the URL with valkeys")
     if not _PREFIX.fullmatch(options.get("prefix", "ff")):
         raise _refused(url, "prefix must be 1 to 48 small letters, digits and underscores")
     if not (database.isascii() and database.isdigit()):
@@ -280,12 +316,15 @@ def _valkey_store(url: str) -> Store:
     return ValkeyStore(
         Settings(
             host=parts.hostname or "localhost",
-            port=_port(url, 6379),
+            port=_port(url, 26379 if has_sentinels else 6379),
             socket=options.get("socket"),
             database=int(database),
             username=unquote(parts.username) if parts.username else None,
             password=None if parts.password is None else unquote(parts.password),
             cluster=parts.scheme.endswith("+cluster"),
+            primary=options.get("primary"),
+            sentinel_username=options.get("sentinel_username"),
+            sentinel_password=options.get("sentinel_password"),
             seeds=tuple(_seeds(url, options.get("seeds"))),
             shards=_whole_number(url, options, "shards", 0) or None,
             tls=parts.scheme.startswith("valkeys"),
@@ -294,16 +333,35 @@ def _valkey_store(url: str) -> Store:
             key_file=options.get("key_file"),
             prefix=options.get("prefix", "ff"),
             timeout_ms=_whole_number(url, options, "timeout_ms", 30_000),
-            durability=options.get("durability", "D1"),
+            durability=options.get("durability"),
             replicas=_whole_number(url, options, "replicas", 0),
         )
     )
 
 
+def _server_url(url: str) -> SplitResult:
+    """Split the URL of a database server. An unescaped password would else be shown as host or path."""
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        parts = None
+    if parts is not None and not parts.fragment:
+        names = "".join(option.partition("=")[0] for option in parts.query.split("&"))
+        has_password_and_host = ":" in parts.netloc and "@" in parts.path + names
+        if not has_password_and_host:
+            return parts
+    rule = "the characters / ? # [ ] and @ of a user, password or option must be percent-encoded, as in %2F"
+    raise InvalidInput(field="url", value=repr(f"{url.partition('://')[0]}://…"), rule=rule)
+
+
 def _options(url: str, query: str, known: Sequence[str], of_driver: Sequence[str] = ()) -> dict[str, str]:
-    given = dict(parse_qsl(query, keep_blank_values=True))
+    pairs = parse_qsl(query, keep_blank_values=True)
+    given = dict(pairs)
     if unknown := given.keys() - {*known, *of_driver}:
         raise _refused(url, f"unknown option {min(unknown)!r}; known: {', '.join(known)}")
+    for name, value in pairs:
+        if given[name] != value:
+            raise _refused(url, f"{name} is given twice, with different values")
     if given.get("durability") not in (None, *DURABILITY_LEVELS):
         raise _refused(url, f"durability must be one of {', '.join(DURABILITY_LEVELS)}")
     return given
@@ -312,9 +370,9 @@ def _options(url: str, query: str, known: Sequence[str], of_driver: Sequence[str
 def _seeds(url: str, text: str | None) -> Iterator[tuple[str, int]]:
     for seed in text.split(",") if text else ():
         host, _, port = seed.rpartition(":")
-        if not (host and port.isascii() and port.isdigit()):
+        if not (host and port.isascii() and port.isdigit() and int(port) < 2**16):
             raise _refused(url, "seeds must look like host:6379,other:6379")
-        yield host, int(port)
+        yield host.strip("[]"), int(port)
 
 
 def _port(url: str, default: int) -> int:

@@ -178,7 +178,9 @@ class TestRefusals:
             raise asyncpg.ProtocolViolationError("unsupported startup parameter: jit")
 
         monkeypatch.setattr(asyncpg, "connect", connect)
-        await refused(PostgresStore("postgresql://host/work"), errors.StoreUnusable, r"pooler=on")
+        await refused(
+            PostgresStore("postgresql://host/work", pooler=False), errors.StoreUnusable, r"pooler=on"
+        )
 
     async def test_a_database_that_does_not_exist(self) -> None:
         await refused(PostgresStore(server().url("nowhere")), errors.StoreUnusable, "3D000.*the database")

@@ -14,6 +14,8 @@ from tests.valkey import Server, server
 FUNCTIONS = {
     "commit",
     "commit_when_full",
+    "last_event",
+    "leap",
     "log",
     "read_entries",
     "read_ranges",

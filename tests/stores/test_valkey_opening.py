@@ -3,7 +3,8 @@
 import re
 import signal
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.faults import connection_error, server_error
 from flowfabric.stores.valkey.library import library
 from flowfabric.stores.valkey.opening import attest, warn_of_risks
+from flowfabric.urls import store_for
 from tests.ports import free_port
 from tests.stores.builders import counter, creation, record_of, version_of
 from tests.valkey import Server, server
@@ -86,6 +88,40 @@ class TestDurability:
         await refused(store, errors.StoreUnusable, "has 0 replicas, but commits are to wait for 1")
 
 
+class TestHiddenConfig:
+    """Hosted services rename ``CONFIG``, or deny it."""
+
+    @pytest.fixture(params=["renamed", "denied"])
+    def hiding(self, request: pytest.FixtureRequest) -> Iterator[Callable[..., Server]]:
+        with ExitStack() as stack:
+
+            def start(**settings: str) -> Server:
+                renamed = {"rename_command": "CONFIG hidden-config"} if request.param == "renamed" else {}
+                made = Server(**settings, **renamed)
+                stack.callback(made.remove)
+                if request.param == "denied":
+                    assert made.ask("ACL", "SETUSER", "default", "-config") == b"+OK"
+                return made
+
+            yield start
+
+    async def test_it_opens_with_the_level_that_the_url_states(self, hiding: Callable[..., Server]) -> None:
+        made = hiding()
+        await refused(store_for(made.url()), errors.StoreUnusable, r"CONFIG GET, or state .*durability=D1")
+        for level in ("D0", "D1", "D2"):
+            store = store_for(made.url(durability=level, prefix=level.lower()))
+            durability = await store.open()
+            await store.commit(creation(counter()))
+            assert (durability.level, durability.settings["appendfsync"]) == (level, "hidden")
+            assert await store.attest() == durability
+            await store.close()
+
+    async def test_what_info_shows_still_counts(self, hiding: Callable[..., Server]) -> None:
+        evicting, forgetful = hiding(maxmemory_policy="volatile-lru"), hiding(appendonly="no")
+        await refused(store_for(evicting.url(durability="D0")), errors.StoreUnusable, "evicts keys")
+        await refused(store_for(forgetful.url(durability="D1")), errors.StoreUnusable, "gives .* level D0")
+
+
 class FakeClient(Client):
     """Answers INFO with what the test says."""
 
@@ -107,6 +143,9 @@ class TestRefusals:
         [
             ({"valkey_version": ""}, errors.StoreUnusable, "is not a Valkey server"),
             ({"valkey_version": "7.2.5"}, errors.StoreUnusable, r"Valkey 7\.2\.5; 8 or newer"),
+            ({"valkey_version": "", "redis_version": "7.2.4"}, errors.StoreUnusable, r"runs Redis 7\.2\.4"),
+            ({"valkey_version": "unstable"}, errors.StoreUnusable, "'unstable', which is not a number"),
+            ({"valkey_version": "²"}, errors.StoreUnusable, "which is not a number"),
             ({"server_mode": "cluster"}, errors.StoreUnusable, "part of a cluster"),
             ({"role": "slave"}, errors.StoreUnreachable, "Connect to the primary"),
         ],
@@ -160,11 +199,6 @@ class TestRefusals:
         spare.ask("REPLICAOF", "NO", "ONE")
         assert await other.now() > 0
         await other.close()
-
-    async def test_a_user_without_the_right_to_read_the_settings(self, spare: Server, tmp_path: Path) -> None:
-        spare.ask("ACL", "SETUSER", "ann", "on", ">pass", "~*", "&*", "+@all", "-config")
-        store = spare.store(tmp_path, username="ann", password="pass")
-        await refused(store, errors.StoreUnusable, "Allow the user CONFIG GET")
 
     async def test_a_layout_of_a_newer_program(self, store: ValkeyStore, tmp_path: Path) -> None:
         await store._client.write(0, ("HSET", store._shards.home.state, "layout", 99))

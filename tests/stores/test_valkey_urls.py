@@ -37,6 +37,20 @@ def settings_of(url: str) -> Settings:
             ),
         ),
         ("valkeys+cluster://host", Settings(host="host", cluster=True, tls=True)),
+        (
+            "valkey+sentinel://:data@one/2?primary=main&seeds=[::1]:7&sentinel_username=u&sentinel_password=p",
+            Settings(
+                host="one",
+                port=26379,
+                database=2,
+                password="data",
+                primary="main",
+                seeds=(("::1", 7),),
+                sentinel_username="u",
+                sentinel_password="p",
+            ),
+        ),
+        ("valkeys+sentinel://one:7?primary=main", Settings(host="one", port=7, primary="main", tls=True)),
         ("valkey:///1?socket=/run/vk.sock", Settings(socket="/run/vk.sock", database=1)),
         (
             "valkey://host?prefix=tasks&durability=D2&replicas=1&timeout_ms=500",
@@ -61,6 +75,12 @@ def test_a_url_chooses_server_database_and_options(url: str, settings: Settings)
         ("valkey://host:port", "the port must be a number"),
         ("valkey+cluster://host?seeds=other", "seeds must look like host:6379"),
         ("valkey+cluster://host?shards=0", "shards must be a whole number above 0"),
+        ("valkey+sentinel://host?sentinel_password=s3cret", r"valkey\+sentinel://host\?primary=name"),
+        ("valkey+sentinel://one:1,two:2?primary=main", r"the others with \?seeds="),
+        ("valkey://host?primary=main", "unknown option 'primary'"),
+        ("valkey://host?ca_file=/etc/ca.pem", "need TLS"),
+        ("valkey://host?prefix=a&prefix=b", "prefix is given twice"),
+        ("rediss://host", "valkeys:// for rediss://"),
         ("valkey://host:99999", "the port must be a number"),
     ],
 )

@@ -187,7 +187,8 @@ class Store(RecordStore, Protocol):
 
     A store that processes share should also have ``async take(takes: list[Take]) -> list[Taken]``,
     and one on a server ``async list_owned_many(identities, *, limit) -> list[list[Key]]``.
-    One that sends concurrent reads in one round trip may say so with a true ``pipelines_reads``.
+    One that sends concurrent reads in one round trip may say so with a true ``pipelines_reads``;
+    if that would slow single reads down, ``for_scan() -> Store`` returns a view that does.
     One whose counters leap after a failover has ``async skipped_events() -> int``: how many places of the log
     behind the trimmed ones hold no event.
     One whose notices name work has ``pop_new_work() -> NewWork``, which is asked after ``wait_for_change``.

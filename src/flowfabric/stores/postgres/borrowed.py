@@ -22,7 +22,6 @@ from __future__ import annotations
 
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import parse_qs, unquote, urlsplit
 
 from flowfabric import errors
 from flowfabric.stores.base import Conflict
@@ -50,7 +49,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Commit, Loaded
     from flowfabric.stores.clock import StoreClock
     from flowfabric.stores.postgres.clients import Client
-    from flowfabric.stores.postgres.connections import Settings
+    from flowfabric.stores.postgres.settings import Settings
 
 SAVEPOINT: Final = "flowfabric"
 
@@ -192,10 +191,7 @@ def _database_of(settings: Settings) -> str | None:
     """The database that the URL names; None if it names none, or a pooler's name for one."""
     if settings.pooler:
         return None
-    parts = urlsplit(settings.url)
-    options = parse_qs(parts.query)
-    named = options.get("database") or options.get("dbname") or [unquote(parts.path.removeprefix("/"))]
-    return named[0] or None
+    return settings.link(settings.url).driver_parameters.get("dbname")
 
 
 def _error_of(fault: BaseException, settings: Settings) -> errors.FlowFabricError:

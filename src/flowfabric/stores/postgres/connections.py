@@ -8,110 +8,28 @@ name and no setting is sent at connecting.
 from __future__ import annotations
 
 import asyncio
-import os
+import logging
 import time
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final, Self
-from urllib.parse import parse_qsl, unquote, urlsplit
 
 import asyncpg
 import msgspec
 
 from flowfabric import errors
+from flowfabric.stores.postgres.dialer import PoolerFound, connect
 from flowfabric.stores.postgres.faults import FAULTS, store_error
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping
+    from collections.abc import AsyncIterator, Callable
 
-CONNECTIONS_MAX: Final = 8
-TIMEOUT_MS: Final = 30_000
+    from flowfabric.stores.postgres.settings import Settings
+
 CLOSE_TIMEOUT_S: Final = 5
-STATEMENTS_MAX: Final = 100
-"""How many statements a connection keeps prepared."""
 IDLE_S_MAX: Final = 300
 """A connection that was idle for longer is not trusted: something between may have forgotten it."""
 
-_SSLMODE: Final = "prefer"
-"""What the driver does unless it is told otherwise: TLS if the server has it, and no look at who it is."""
-_PLANNER: Final = {
-    "application_name": "flowfabric",
-    # Statements stay prepared while the tables grow from empty to millions of rows; a plan that
-    # was right for the small table must not survive. Everything here is reached by key.
-    "enable_seqscan": "off",
-    "enable_bitmapscan": "off",
-    "plan_cache_mode": "force_generic_plan",
-    "jit": "off",
-}
-
-
-class Link(msgspec.Struct, frozen=True):
-    """How the driver reaches a server."""
-
-    hosts: tuple[str, ...]
-    """Names, addresses, or the folders of sockets; none for a server on this machine."""
-    sslmode: str
-
-
-class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """How the database is reached."""
-
-    url: str
-    direct_url: str | None = None
-    """Reaches the server itself where ``url`` reaches a pooler; for LISTEN."""
-    schema: str = "flowfabric"
-    connections_max: int = CONNECTIONS_MAX
-    timeout_ms: int = TIMEOUT_MS
-    pooler: bool = False
-    listen: bool = True
-
-    @property
-    def place(self) -> str:
-        """The database and schema as errors name them: without user, password and options."""
-        parts = urlsplit(self.url)
-        return f"postgresql://{parts.netloc.rpartition('@')[2]}{parts.path} (schema {self.schema})"
-
-    @property
-    def lock_timeout_ms(self) -> int:
-        """How long a commit waits for others; the rest of the time is left for the disk."""
-        return max(1, self.timeout_ms // 2)
-
-    @property
-    def listen_url(self) -> str | None:
-        """Where to listen for changes; None to look for them instead."""
-        if not self.listen:
-            return None
-        return self.direct_url or (None if self.pooler else self.url)
-
-    def links(self) -> list[Link]:
-        """The ways to the server: that of ``url``, and that of ``direct_url`` if it is another."""
-        urls = [self.url, *([self.direct_url] if self.direct_url else [])]
-        return [link_of(url, os.environ) for url in dict.fromkeys(urls)]
-
-    def __repr__(self) -> str:
-        return f"Settings({self.place})"
-
-
-def link_of(url: str, environment: Mapping[str, str]) -> Link:
-    """What the driver makes of a URL: hosts from it, else its ``host`` option, else the variables.
-
-    >>> link_of("postgresql://me@db.example:6000,[::1]/work?sslmode=require", {})
-    Link(hosts=('db.example', '::1'), sslmode='require')
-    >>> link_of("postgresql:///work", {"PGHOST": "/run/postgresql"})
-    Link(hosts=('/run/postgresql',), sslmode='prefer')
-    """
-    parts = urlsplit(url)
-    options = dict(parse_qsl(parts.query))
-    named = unquote(parts.netloc.rpartition("@")[2]) or options.get("host") or environment.get("PGHOST", "")
-    hosts = tuple(_host_of(place) for place in named.split(",") if place)
-    sslmode = options.get("sslmode") or environment.get("PGSSLMODE") or _SSLMODE
-    return Link(hosts=hosts, sslmode=sslmode)
-
-
-def _host_of(place: str) -> str:
-    """A host without its port."""
-    if place.startswith("["):
-        return place[1:].partition("]")[0]
-    return place.partition(":")[0] if place.count(":") == 1 else place
+_logger = logging.getLogger("flowfabric.stores")
 
 
 class Connections:
@@ -128,6 +46,7 @@ class Connections:
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
+        """After the first connection, they say whether there is a pooler."""
         self._idle: list[tuple[float, Any]] = []
         self._made = 0
         """How many connections there are, with those that are being made."""
@@ -225,13 +144,24 @@ class Connections:
         """A new connection; None if the server has no room for one, but others here have theirs."""
         self._made += 1
         try:
-            return await _connect(self.settings, self.settings.url)
+            return await self._connect()
         except BaseException as fault:
             self._made -= 1
             if self._made and isinstance(fault, asyncpg.TooManyConnectionsError):
                 return None
             self._returned.set()
             raise
+
+    async def _connect(self) -> Any:
+        try:
+            connection = await connect(self.settings, self.settings.url)
+        except PoolerFound:
+            _logger.info("%s is reached through a pooler or proxy: using pooler=on", self.settings.place)
+            self.settings = msgspec.structs.replace(self.settings, pooler=True)
+            return await connect(self.settings, self.settings.url)
+        if self.settings.pooler is None:
+            self.settings = msgspec.structs.replace(self.settings, pooler=False)
+        return connection
 
     def _take_idle(self) -> Any:
         while self._idle:
@@ -261,41 +191,6 @@ class Connections:
         task.add_done_callback(self._dropping.discard)
 
 
-async def _connect(settings: Settings, url: str) -> Any:
-    """Connect to a server that accepts writes.
-
-    After a failover the address may still lead to the old primary, now a standby: it would answer reads
-    from the past. A server says in its greeting what it is. A pooler repeats the greeting of the first
-    server that it ever met, so there the database is asked.
-    """
-    try:
-        connection = await asyncpg.connect(
-            url,
-            timeout=settings.timeout_ms / 1_000,
-            command_timeout=settings.timeout_ms / 1_000,
-            statement_cache_size=0 if settings.pooler else STATEMENTS_MAX,
-            server_settings={} if settings.pooler else _PLANNER,
-            target_session_attrs="any" if settings.pooler else "primary",
-        )
-    except asyncpg.ProtocolViolationError as fault:
-        if "startup parameter" not in str(fault):
-            raise
-        raise errors.StoreUnusable(
-            f"{settings.place} is reached through a pooler, which takes no settings for a session. Add "
-            "?pooler=on to the URL, and &direct_url=… to hear of changes past the pooler."
-        ) from fault
-    if settings.pooler:
-        try:
-            is_standby = await connection.fetchval("SELECT pg_catalog.pg_is_in_recovery()")
-        except BaseException:
-            connection.terminate()
-            raise
-        if is_standby:
-            connection.terminate()
-            raise asyncpg.TargetServerAttributeNotMatched
-    return connection
-
-
 async def _close(connection: Any) -> None:
     try:
         await connection.close(timeout=CLOSE_TIMEOUT_S)
@@ -312,7 +207,7 @@ async def connect_listener(
         StoreError: the server cannot be reached or refuses us.
     """
     try:
-        connection = await _connect(settings, url)
+        connection = await connect(settings, url)
         try:
             await connection.add_listener(channel, hear)
         except BaseException:

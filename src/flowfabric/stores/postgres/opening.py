@@ -10,7 +10,8 @@ from flowfabric.addresses import is_loopback
 from flowfabric.stores.base import Durability
 
 if TYPE_CHECKING:
-    from flowfabric.stores.postgres.connections import Connections, Settings
+    from flowfabric.stores.postgres.connections import Connections
+    from flowfabric.stores.postgres.settings import Settings
 
 LEVELS: Final = ("D0", "D1", "D2", "D3")
 LEVEL_AS_IT_COMES: Final = "D2"
@@ -79,7 +80,7 @@ async def attest(connections: Connections, required_level: str | None) -> Durabi
 def warn_of_risks(settings: Settings) -> None:
     """Report a way to another machine on which others can read, or answer in the server's place."""
     for link in settings.links():
-        strangers = [host for host in link.hosts if not host.startswith("/") and not is_loopback(host)]
+        strangers = [host for host, _ in link.addresses if not host.startswith("/") and not is_loopback(host)]
         if strangers and link.sslmode not in VERIFIED:
             _logger.warning(
                 "what is sent to PostgreSQL at %s, passwords included, can be read on the way "

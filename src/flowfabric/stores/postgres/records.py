@@ -177,7 +177,7 @@ class Statements:
         if end is not None:
             where += f" AND key < {values.bind(end)}"
         if suffix:
-            where += f" AND right(key, {values.bind(len(suffix))}) = {values.bind(suffix)}"
+            where += f" AND right(key, {values.bind(len(suffix))}::integer) = {values.bind(suffix)}"
         bound = values.bind(limit)
         parts = [
             f"SELECT key FROM {self.schema}.{table} WHERE {where} ORDER BY key LIMIT {bound}"

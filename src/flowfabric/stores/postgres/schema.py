@@ -39,7 +39,7 @@ from flowfabric.stores.postgres.connections import Connections, quoted
 from flowfabric.stores.tables import MOVE_EXECUTIONS
 
 if TYPE_CHECKING:
-    from flowfabric.stores.postgres.connections import Settings
+    from flowfabric.stores.postgres.settings import Settings
 
 MIGRATION_S: Final = 3_600
 """How long a step may take, and the wait for another process that migrates: it may read the whole log."""

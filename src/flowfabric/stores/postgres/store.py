@@ -15,6 +15,7 @@ The rules this module keeps:
 from __future__ import annotations
 
 import asyncio
+import copy
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -30,11 +31,13 @@ from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.borrowed import BorrowedDatabase
 from flowfabric.stores.postgres.changes import Changes
 from flowfabric.stores.postgres.clients import client_of
-from flowfabric.stores.postgres.connections import CONNECTIONS_MAX, TIMEOUT_MS, Connections, Settings, quoted
+from flowfabric.stores.postgres.connections import Connections, quoted
 from flowfabric.stores.postgres.faults import is_unfinished
+from flowfabric.stores.postgres.merged_reads import MergedReads
 from flowfabric.stores.postgres.opening import LEVELS, attest, warn_of_risks
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import migrate_schema
+from flowfabric.stores.postgres.settings import CONNECTIONS_MAX, TIMEOUT_MS, Settings
 from flowfabric.stores.tables import by_table
 
 if TYPE_CHECKING:
@@ -70,7 +73,8 @@ class PostgresStore(PackedLog):
             unless set.
         connections_max: how many connections to hold at most, beside the one that listens.
         timeout_ms: how long to wait for a connection or an answer.
-        pooler: ``url`` reaches a pooler that may change the session between transactions.
+        pooler: ``url`` reaches a pooler that may change the session between transactions. Unless
+            this is set, the first connection finds out.
         listen: hear of other processes' commits at once instead of looking for them.
         allow_clock_offset: accept a schema whose clock a test has moved.
         clock: the clock to live by instead of the server's.
@@ -85,7 +89,7 @@ class PostgresStore(PackedLog):
         required_level: str | None = None,
         connections_max: int = CONNECTIONS_MAX,
         timeout_ms: int = TIMEOUT_MS,
-        pooler: bool = False,
+        pooler: bool | None = None,
         listen: bool = True,
         allow_clock_offset: bool = False,
         clock: StoreClock | None = None,
@@ -106,6 +110,7 @@ class PostgresStore(PackedLog):
         self._allow_clock_offset = allow_clock_offset
         self._statements = Statements(quoted(schema))
         self._connections = Connections(self.settings)
+        self._merged_reads: MergedReads | None = None
         self._changes: Changes | None = None
         self._room = asyncio.Semaphore(COMMITS_AT_ONCE)
         self._opening = False
@@ -278,7 +283,17 @@ class PostgresStore(PackedLog):
         return await self._fetch(sql, values)
 
     async def _fetch(self, sql: str, values: list[Any]) -> list[Any]:
-        return await self._connections.fetch(sql, *values)
+        return await (self._merged_reads or self._connections).fetch(sql, *values)
+
+    @property
+    def pipelines_reads(self) -> bool:
+        return self._merged_reads is not None
+
+    def for_scan(self) -> PostgresStore:
+        """A view of this open store, only for reading, that merges concurrent reads into one statement."""
+        view = copy.copy(self)
+        view._merged_reads = MergedReads(self._connections)  # noqa: SLF001 - of this class
+        return view
 
     async def wait_for_change(self, timeout_ms: int) -> bool:
         return await self._open_changes().wait(timeout_ms)
@@ -336,7 +351,7 @@ class PostgresStore(PackedLog):
     def borrow(self, connection: object) -> BorrowedDatabase | None:
         """This store inside a transaction of the connection; None if its kind cannot be borrowed."""
         client = client_of(connection)
-        return None if client is None else BorrowedDatabase(client, self.settings, self.clock)
+        return None if client is None else BorrowedDatabase(client, self._connections.settings, self.clock)
 
     async def set_clock_offset(self, offset_ms: int) -> None:
         """Shift the store's clock, in the database itself. Only tests do that."""

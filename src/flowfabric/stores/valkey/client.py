@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final
 from hiredis import ReplyError
 
 from flowfabric import errors
-from flowfabric.stores.valkey.dialling import connect
 from flowfabric.stores.valkey.faults import (
     FUNCTION_MISSING,
     LIBRARY_EXISTS,
@@ -24,7 +23,8 @@ from flowfabric.stores.valkey.faults import (
     server_error,
 )
 from flowfabric.stores.valkey.library import library
-from flowfabric.stores.valkey.servers import Server, Servers, Use
+from flowfabric.stores.valkey.server import Server, Use
+from flowfabric.stores.valkey.servers import Servers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -201,16 +201,10 @@ class Client:
         """
         server = await self._servers.owner(slot)
         try:
-            connection = await connect(server.settings, hear, on_lost)
+            return await server.listen(channel, hear, on_lost)
         except OSError:
             self._servers.outdated = self.settings.cluster
             raise
-        try:
-            checked(await connection.send([("SUBSCRIBE", channel)]), server.settings.place)
-        except BaseException:
-            connection.close()
-            raise
-        return connection
 
     async def _ask_with_library(self, slot: int, commands: Sequence[Command], use: Use) -> list[Any]:
         """Send commands of which only the first may write, and send them again if a function was missing."""

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import socket
 import ssl
 from typing import TYPE_CHECKING, Final
 
+from hiredis import ReplyError
+
 from flowfabric import errors
+from flowfabric.stores.keepalive import Keepalive
 from flowfabric.stores.valkey.connection import Connection
 from flowfabric.stores.valkey.faults import checked
+from flowfabric.stores.valkey.identity import info_fields, require_kind
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -19,10 +21,6 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
 
 CLIENT_NAME: Final = "flowfabric"
-
-KEEPALIVE: Final = (("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
-"""A network that has swallowed the connection is found out within 25 seconds, also by a connection that
-only listens. Systems that lack one of these use their own."""
 
 
 async def connect(
@@ -45,7 +43,7 @@ async def connect(
             f"speaks TLS: the URL says it does{'' if settings.tls else ' not'}."
         ) from fault
     try:
-        checked(await connection.send(_introduction(settings)), settings.place)
+        await _introduce(connection, settings)
     except BaseException:
         connection.close()
         raise
@@ -58,7 +56,7 @@ async def _dial(settings: Settings, protocol: Callable[[], Connection]) -> Conne
         return (await loop.create_unix_connection(protocol, settings.socket))[1]
     tls = _tls(settings) if settings.tls else None
     transport, connection = await loop.create_connection(protocol, settings.host, settings.port, ssl=tls)
-    _keep_alive(transport.get_extra_info("socket"))
+    Keepalive().apply(transport.get_extra_info("socket"))
     return connection
 
 
@@ -86,22 +84,26 @@ def _tls(settings: Settings) -> ssl.SSLContext:
     return context
 
 
-def _keep_alive(raw: socket.socket) -> None:
-    with contextlib.suppress(OSError):
-        raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in KEEPALIVE:
-            if hasattr(socket, name):
-                raw.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-
-
-def _introduction(settings: Settings) -> list[Command]:
+async def _introduce(connection: Connection, settings: Settings) -> None:
+    """Log in, and refuse a server of the wrong kind before its other errors hide the cause."""
     commands: list[Command] = []
     if settings.password is not None:
         user = () if settings.username is None else (settings.username,)
         commands.append(("AUTH", *user, settings.password))
-    commands.append(("CLIENT", "SETNAME", CLIENT_NAME))
-    # A server that is made a replica would answer reads from the past; so it says where the primary is.
-    commands.append(("CLIENT", "CAPA", "redirect"))
+    if settings.primary is None:
+        commands.append(("CLIENT", "SETNAME", CLIENT_NAME))
+        # A server that is made a replica would answer reads from the past; so it says where the primary is.
+        commands.append(("CLIENT", "CAPA", "redirect"))
     if settings.database:
         commands.append(("SELECT", settings.database))
-    return commands
+    *replies, info = await connection.send([*commands, ("INFO", "server")])
+    if isinstance(info, bytes) and b"_version:" in info:  # a user who only loads functions may not ask
+        require_kind(settings.place, info_fields([info]), settings)
+    if settings.primary is not None and (
+        str(info).startswith("NOAUTH") or any(isinstance(reply, ReplyError) for reply in replies)
+    ):
+        raise errors.StoreUnusable(
+            f"{settings.place} refuses the login. Give the Sentinels' own login, if they have one, as "
+            "?sentinel_password= and ?sentinel_username=; the one before the @ is for the data servers."
+        )
+    checked(replies, settings.place)

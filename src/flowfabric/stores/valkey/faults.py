@@ -58,7 +58,7 @@ _PHRASES: Final[tuple[tuple[str, type[errors.StoreError], str], ...]] = (
     (
         "unknown command",
         errors.StoreUnusable,
-        "Something is switched off that is needed: FUNCTION, or CONFIG.",
+        "Something is switched off that is needed: FUNCTION, FCALL or INFO.",
     ),
 )
 """What the answers mean that all have the same code."""

@@ -6,10 +6,13 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from flowfabric import errors
 from flowfabric.addresses import is_loopback
 from flowfabric.stores.base import Durability
 from flowfabric.stores.valkey.client import Client
+from flowfabric.stores.valkey.identity import info_fields, require_kind
 from flowfabric.stores.valkey.keys import Keys, Shards
 from flowfabric.stores.valkey.library import library
 from flowfabric.stores.valkey.settings import CLUSTER_SHARDS
@@ -25,7 +28,9 @@ from flowfabric.stores.valkey.upgrade import (
 if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
 
-VERSION_MIN: Final = 8
+LEVEL_UNLESS_STATED: Final = "D1"
+HIDDEN: Final = "hidden"
+"""Stands for a setting that the server does not show."""
 PATCHED: Final = ((8, 0, 8), (8, 1, 7), (9, 0, 4), (9, 1, 2))
 """The first version of each line without a known security hole."""
 
@@ -46,21 +51,23 @@ async def attest(client: Client, required_level: str) -> Durability:
 
     Raises:
         StoreUnusable: a server is no Valkey, too old, evicts keys, has fewer replicas than asked for, or
-            gives less than the required level; or it is part of a cluster and the URL says it is not.
+            gives less than the required level; it is part of a cluster and the URL says it is not; or it
+            hides its settings and the URL states no level.
         StoreUnreachable: a server is a replica.
     """
+    stated = client.settings.durability
     servers = await _read_settings(client)
     for place, shown in servers:
         _require_fit(place, shown, client.settings)
-    place, lowest = min(servers, key=lambda server: _level_of(server[1]))
-    level = _level_of(lowest)
+    place, lowest = min(servers, key=lambda server: _level_of(server[1], stated))
+    level = _level_of(lowest, stated)
     if level < required_level:
         raise errors.StoreUnusable(
             f"{place} gives durability level {level}, but {required_level} is required "
             f"(appendonly={lowest['appendonly']}, appendfsync={lowest['appendfsync']}, "
             f"no-appendfsync-on-rewrite={lowest['no-appendfsync-on-rewrite']}). "
             "D1 takes `appendonly yes`, D2 also `appendfsync always` and `no-appendfsync-on-rewrite no`. "
-            "Set them, or require less with ?durability=."
+            f"Set them, or require less with ?durability={level}."
         )
     settings = {name: lowest[name] for name in (*_TOLD, *_CONFIGURED)}
     settings |= {"primaries": str(len(servers)), "replicas_awaited": str(client.settings.replicas)}
@@ -79,7 +86,7 @@ def warn_of_risks(settings: Settings, version: str) -> None:
             "what is sent to %s, passwords included, can be read on the way. Use valkeys:// and TLS.",
             settings.place,
         )
-    numbers = tuple(int(part) for part in version.split(".") if part.isdigit())
+    numbers = tuple(int(part) for part in version.split(".") if part.isascii() and part.isdigit())
     patched = next((least for least in PATCHED if least[:2] == numbers[:2]), numbers)
     if numbers < patched:
         _logger.warning(
@@ -91,69 +98,70 @@ def warn_of_risks(settings: Settings, version: str) -> None:
 
 
 async def _read_settings(client: Client) -> list[tuple[str, dict[str, str]]]:
-    """For every primary its name in errors, what it tells of itself, and how it is configured."""
-    told = await client.read_everywhere(("INFO", "server"), ("INFO", "replication"))
+    """For every primary its name in errors, what it tells of itself, and how it is configured.
+
+    Hosted services rename or deny ``CONFIG``. Then ``INFO`` still shows some of the settings.
+    """
+    sections = ("server", "replication", "memory", "persistence")
+    told = await client.read_everywhere(*(("INFO", section) for section in sections))
     try:
-        configured = await client.read_everywhere(("CONFIG", "GET", *_CONFIGURED))
-    except errors.StoreUnusable as error:
-        raise errors.StoreUnusable(
-            f"{client.settings.place} does not let its settings be read, so nothing can be said about "
-            "durability. Allow the user CONFIG GET."
-        ) from error
-    return [
-        (place, _told(info) | _configured(reply))
-        for (place, info), (_, [reply]) in zip(told, configured, strict=True)
-    ]
-
-
-def _told(replies: list[bytes]) -> dict[str, str]:
-    lines = (line for reply in replies for line in reply.decode().splitlines())
-    told = dict.fromkeys(_TOLD, "") | dict(line.split(":", 1) for line in lines if ":" in line)
-    # With `extended-redis-compatibility yes` it has another name.
-    told["server_mode"] = told["server_mode"] or told.get("redis_mode", "")
-    return told
-
-
-def _configured(reply: list[bytes]) -> dict[str, str]:
-    values = [value.decode() for value in reply]
-    return dict(zip(values[::2], values[1::2], strict=True))
+        configured = dict(await client.read_everywhere(("CONFIG", "GET", *_CONFIGURED)))
+    except errors.StoreError as error:
+        if error.retryable:
+            raise
+        configured = {}
+    servers = []
+    for place, info in told:
+        fields = dict.fromkeys(_TOLD, "") | dict.fromkeys(_CONFIGURED, HIDDEN) | info_fields(info)
+        fields["appendonly"] = {"0": "no", "1": "yes"}.get(fields.get("aof_enabled", ""), HIDDEN)
+        fields["maxmemory-policy"] = fields.get("maxmemory_policy", HIDDEN)
+        values = [value.decode() for reply in configured.get(place, ()) for value in reply]
+        servers.append((place, fields | dict(zip(values[::2], values[1::2], strict=True))))
+    return servers
 
 
 def _require_fit(place: str, shown: dict[str, str], settings: Settings) -> None:
-    version = shown["valkey_version"]
-    if not version:
-        raise errors.StoreUnusable(
-            f"{place} is not a Valkey server. Valkey {VERSION_MIN} or newer is needed."
-        )
-    if int(version.partition(".")[0]) < VERSION_MIN:
-        raise errors.StoreUnusable(
-            f"{place} runs Valkey {version}; {VERSION_MIN} or newer is needed. Upgrade the server."
-        )
+    require_kind(place, shown, msgspec.structs.replace(settings, primary=None))
     if shown["server_mode"] == "cluster" and not settings.cluster:
         raise errors.StoreUnusable(
             f"{place} is part of a cluster. Use a URL that begins with valkey+cluster:// or valkeys+cluster://."
         )
     if shown["role"] != "master":
         raise errors.StoreUnreachable(f"{place} accepts no writes: it is a replica. Connect to the primary.")
-    if int(shown["connected_slaves"]) < settings.replicas:
+    if int(shown["connected_slaves"] or 0) < settings.replicas:
         raise errors.StoreUnusable(
             f"{place} has {shown['connected_slaves']} replicas, but commits are to wait for "
             f"{settings.replicas}. Connect more replicas, or wait for fewer."
         )
-    if shown["maxmemory-policy"] != "noeviction":
+    if shown["maxmemory-policy"] not in ("noeviction", HIDDEN):
         raise errors.StoreUnusable(
             f"{place} evicts keys when its memory is full "
             f"(maxmemory-policy={shown['maxmemory-policy']}). Set maxmemory-policy to noeviction."
         )
+    if settings.durability is None and _hides_durability(shown):
+        raise errors.StoreUnusable(
+            f"{place} does not let its settings be read, so its durability is unknown. Allow the user "
+            "CONFIG GET, or state the level that the server gives in the URL, as in ?durability=D1."
+        )
 
 
-def _level_of(shown: dict[str, str]) -> str:
-    """What a commit survives. Replicas are shown, but promise nothing more: they may lag behind."""
-    if shown["appendonly"] != "yes":
-        return "D0"
+def _level_of(shown: dict[str, str], stated: str | None) -> str:
+    """What a commit survives: the stated level where settings are hidden, unless the others rule it out.
+
+    Replicas are shown, but promise nothing more: they may lag behind.
+    """
     # While the file is rewritten, which may take long, the server can be told to wait for no disk.
-    waits = shown["appendfsync"] == "always" and shown["no-appendfsync-on-rewrite"] == "no"
-    return "D2" if waits else "D1"
+    if shown["appendonly"] == "no":
+        highest = "D0"
+    elif shown["appendfsync"] in ("always", HIDDEN) and shown["no-appendfsync-on-rewrite"] != "yes":
+        highest = "D2"
+    else:
+        highest = "D1"
+    return min(highest, stated or "D0") if _hides_durability(shown) else highest
+
+
+def _hides_durability(shown: dict[str, str]) -> bool:
+    return HIDDEN in (shown["appendonly"], shown["appendfsync"], shown["no-appendfsync-on-rewrite"])
 
 
 async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:

@@ -1,87 +1,33 @@
 """The servers, and which of them has which slot.
 
-A server that is no part of a cluster has them all. In a cluster the slots of keys decide, and any server
-can tell where they are; that may be out of date, which whoever asks the wrong server is told.
+A server that is no part of a cluster has them all; Sentinels may say which one that is. In a cluster the
+slots of keys decide, and any server can tell where they are; that may be out of date, which whoever asks the
+wrong server is told.
 """
 
 from __future__ import annotations
 
 import asyncio
-from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from hiredis import ReplyError
 
 from flowfabric import errors
-from flowfabric.stores.valkey.dialling import connect
-from flowfabric.stores.valkey.faults import connection_error, denies_writes, server_error
+from flowfabric.stores.valkey.faults import connection_error, server_error
+from flowfabric.stores.valkey.sentinels import Sentinels
+from flowfabric.stores.valkey.server import Address, Server, shared
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable
 
-    from flowfabric.stores.valkey.connection import Command, Connection
     from flowfabric.stores.valkey.settings import Settings
 
 OPINION_S: Final = 0.5
 """How long another account of the slots is waited for where the only one is suspected."""
 
-Address = tuple[str, int]
-R = TypeVar("R")
 Account = tuple[list[list[Any]], str]
 """Where the slots are by what a server says, and the host under which it was asked."""
-
-
-class Use(Enum):
-    """What a connection is used for.
-
-    A server carries out the commands of one connection in their order, and those of several in turn. So a
-    large answer does not stand before a commit, nor a commit that waits for replicas before an answer.
-    """
-
-    READING = auto()
-    WRITING = auto()
-
-
-class Server:
-    """One server, with a connection for each ``Use``. A lost one is made anew by the next command."""
-
-    def __init__(self, settings: Settings) -> None:
-        self.settings = settings
-        self._lines = {use: _Line(settings) for use in Use}
-
-    @property
-    def address(self) -> Address:
-        """Where it is."""
-        return self.settings.host, self.settings.port
-
-    async def send(self, commands: Sequence[Command], use: Use = Use.READING) -> list[Any]:
-        """Send some commands together and return their answers; errors of the server among them.
-
-        Raises:
-            StoreUnreachable: the connection broke. Whether the server acted is not known.
-            StoreTimeout: no answer came in time.
-        """
-        try:
-            connection = await self._lines[use].connection()
-            replies = await connection.send(commands)
-        except OSError as fault:
-            raise connection_error(fault, self.settings.place) from fault
-        if any(map(denies_writes, replies)):
-            # It follows another server now, and would answer from the past. The address may lead to the
-            # new primary by now; a connection that is there leads to the old one for ever.
-            self.close()
-        return replies
-
-    def close(self) -> None:
-        """Give the connections up."""
-        for line in self._lines.values():
-            line.close()
-
-    def retire(self) -> bool:
-        """Give the connections up as soon as what is in flight has its answer. True if none is left."""
-        idle = [line.retire() for line in self._lines.values()]  # each of them, also if one is busy
-        return all(idle)
 
 
 class Servers:
@@ -94,13 +40,14 @@ class Servers:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._first = Server(settings)
+        self._sentinels = None if settings.primary is None else Sentinels(settings)
         self._known: dict[Address, Server] = {}
         self._ranges: list[tuple[int, int, Server]] = []
         self._owners: dict[int, Server] = {}
         self._suspected: set[Address] = set()
         self._leaving: list[Server] = []
         self._learning: asyncio.Task[None] | None = None
-        for seed in settings.seeds:
+        for seed in settings.seeds if settings.cluster else ():
             self.at(seed)
         self.outdated = settings.cluster
         """Where the slots are has to be asked before the next command."""
@@ -111,6 +58,8 @@ class Servers:
         Raises:
             StoreUnreachable: no server tells, or no server has it.
         """
+        if self._sentinels is not None:
+            return await self._sentinels.primary()
         if not self._settings.cluster:
             return self._first
         if self.outdated:
@@ -129,7 +78,7 @@ class Servers:
     async def primaries(self) -> list[Server]:
         """Every server that has slots."""
         if not self._settings.cluster:
-            return [self._first]
+            return [await self.owner(0)]
         await self._learn_once()
         return list({id(server): server for _, _, server in self._ranges}.values())
 
@@ -224,6 +173,8 @@ class Servers:
 
     def close(self) -> None:
         """Give all connections up."""
+        if self._sentinels is not None:
+            self._sentinels.close()
         if self._learning is not None:
             self._learning.cancel()
         for server in (*self.known(), *self._leaving):
@@ -236,67 +187,6 @@ def _not_a_cluster(reply: ReplyError, settings: Settings) -> errors.StoreError:
             f"{settings.place} is not part of a cluster. Use a URL that begins with valkey:// or valkeys://."
         )
     return server_error(reply, settings.place)
-
-
-class _Line:
-    """A connection that is made when it is needed."""
-
-    def __init__(self, settings: Settings) -> None:
-        self._settings = settings
-        self._connecting: asyncio.Task[Connection] | None = None
-        self._connection: Connection | None = None
-
-    async def connection(self) -> Connection:
-        """The connection; a new one if there is none that lives.
-
-        Raises:
-            OSError: it cannot be made.
-            StoreError: the server refuses us.
-        """
-        connection = self._connection
-        if connection is not None and not connection.closed:
-            return connection
-        if self._connecting is None:
-            self._connecting = asyncio.create_task(connect(self._settings), name="flowfabric connect")
-            self._connecting.add_done_callback(self._connected)
-        return await shared(self._connecting)
-
-    def _connected(self, task: asyncio.Task[Connection]) -> None:
-        made = None if task.cancelled() or task.exception() is not None else task.result()
-        if task is self._connecting:
-            self._connecting, self._connection = None, made
-        elif made is not None:  # given up while it was on its way
-            made.close()
-
-    def close(self) -> None:
-        """Give the connection up."""
-        if self._connecting is not None:
-            self._connecting.cancel()
-            self._connecting = None
-        if self._connection is not None:
-            self._connection.close()
-            self._connection = None
-
-    def retire(self) -> bool:
-        """Give the connection up as soon as what is in flight has its answer. True if there is none."""
-        if self._connection is not None and not self._connection.closed:
-            self._connection.close_when_idle()
-        return self._connecting is None and (self._connection is None or self._connection.closed)
-
-
-async def shared(task: asyncio.Task[R]) -> R:
-    """The result of a task that others may wait for, too.
-
-    Raises:
-        ConnectionAbortedError: the task was cancelled. Whoever waits for it was not.
-    """
-    try:
-        return await asyncio.shield(task)
-    except asyncio.CancelledError:
-        waiter = asyncio.current_task()
-        if task.cancelled() and waiter is not None and not waiter.cancelling():
-            raise ConnectionAbortedError from None
-        raise
 
 
 def _address_of(node: list[Any], asked_host: str) -> Address:

@@ -21,8 +21,13 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """A Unix socket, which takes the place of host and port."""
     cluster: bool = False
     """The server is one of a cluster, which says where the others are."""
+    primary: str | None = None
+    """The server is a Sentinel, which knows the primary by this name."""
+    sentinel_username: str | None = None
+    sentinel_password: str | None = None
+    """The login of the Sentinels; ``username`` and ``password`` are that of the data servers."""
     seeds: tuple[tuple[str, int], ...] = ()
-    """Others that may be asked where they are, for when that one is gone."""
+    """Other nodes of the cluster, or other Sentinels, for when that one is gone."""
     shards: int | None = None
     """Into how many shards the store is split; as many as it has, or the default for a new one, if None."""
     database: int = 0
@@ -37,15 +42,17 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The key of that certificate, unless it is in the same file."""
     prefix: str = "ff"
     timeout_ms: int = TIMEOUT_MS
-    durability: str = "D1"
-    """Refuse to open below this level."""
+    durability: str | None = None
+    """Refuse to open below this level, or below D1 if it is None. A server that hides its settings is
+    believed to give it."""
     replicas: int = 0
     """How many replicas must have a commit before it is acknowledged."""
 
     @property
     def place(self) -> str:
         """The server, database and prefix as errors name them: without user and password."""
-        scheme = f"valkey{'s' if self.tls else ''}{'+cluster' if self.cluster else ''}"
+        kind = "+cluster" if self.cluster else "" if self.primary is None else "+sentinel"
+        scheme = f"valkey{'s' if self.tls else ''}{kind}"
         host = f"[{self.host}]" if ":" in self.host else self.host
         where = self.socket or f"{host}:{self.port}"
         return f"{scheme}://{where}/{self.database} (prefix {self.prefix})"

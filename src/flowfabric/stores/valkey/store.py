@@ -33,7 +33,7 @@ from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.confirming import require_confirmed, waiting
 from flowfabric.stores.valkey.keys import Shards, row_of, row_range, scope_range, scopes_range, text_range
 from flowfabric.stores.valkey.library import library, list_scopes
-from flowfabric.stores.valkey.opening import attest, prepare, warn_of_risks
+from flowfabric.stores.valkey.opening import LEVEL_UNLESS_STATED, attest, prepare, warn_of_risks
 from flowfabric.stores.valkey.outboxes import Outboxes
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class ValkeyStore(PackedLog):
 
     async def _open(self) -> Durability:
         self._client.open()
-        durability = await attest(self._client, self.settings.durability)
+        durability = await attest(self._client, self.settings.durability or LEVEL_UNLESS_STATED)
         warn_of_risks(self.settings, durability.settings["valkey_version"])
         self._shards = await prepare(self._client, allow_clock_offset=self._allow_clock_offset)
         self._server_time.forget()

@@ -1,0 +1,64 @@
+"""Versions and log positions are never reused after a failover or a restore. More is in ``tests/hosted``."""
+
+import pytest
+
+from flowfabric.stores.base import Change, Conflict
+from tests.postgres import Server, server
+from tests.stores.builders import commit, counter, creation, event, increment, version_of
+
+
+@pytest.mark.slow
+async def test_processes_that_never_knew_the_old_primary_reuse_no_number(tmp_path):
+    made, record = Server(), counter()
+    store = made.store(tmp_path)
+    try:
+        await store.open()
+        await store.commit(creation(record))
+        standby = made.standby()
+        await increment(store, record.key)
+        await store.commit(commit(events=[event(1), event(2)]))
+        lost_version, cursor = await version_of(store, record.key), await store.last_event()
+        await store.close()
+
+        made.fail_over(standby)
+        store = made.store(tmp_path)
+        await store.open()
+        assert await store.last_event() > cursor
+        await increment(store, record.key)
+        with pytest.raises(Conflict):
+            await store.commit(commit(changes=[Change(record.key, lost_version, record)]))
+        await store.commit(commit(events=[event(3)]))
+        assert [found.event for found in await store.read_events(cursor)] == [event(3)]
+        assert await store.last_event() - await store.skipped_events() == 1
+    finally:
+        await store.close()
+        made.remove()
+
+
+async def test_a_commit_notices_tables_that_were_restored_from_a_dump(tmp_path):
+    store = server().store(tmp_path)
+    await store.open()
+    await store.commit(commit(events=[event(1)]))
+    schema = store.settings.schema
+    server().run(
+        f"ALTER TABLE {schema}.state RENAME TO dumped; "
+        f"CREATE TABLE {schema}.state (LIKE {schema}.dumped INCLUDING ALL); "
+        f"INSERT INTO {schema}.state TABLE {schema}.dumped; DROP TABLE {schema}.dumped"
+    )
+    assert await store.commit(commit(events=[event(2)])) > 2**32
+    first, second = await store.read_events(0)
+    assert await store.skipped_events() == second.sequence - first.sequence - 1 > 2**32
+    await store.trim_events(second.sequence)
+    assert await store.skipped_events() == 0
+    await store.close()
+
+
+async def test_counters_that_are_ahead_of_the_clock_still_leap(tmp_path):
+    store = server().store(tmp_path)
+    await store.open()
+    server().run(
+        f"SET search_path = {store.settings.schema}; "  # noqa: S608 - the test's own schema
+        f"UPDATE tick SET last_event = {2**52}; UPDATE state SET table_oid = 0"
+    )
+    assert await store.last_event() == 2**52 + 2**32
+    await store.close()
