@@ -2,7 +2,8 @@
 
 It recomputes from the records what else must be there, and compares: the index rows both ways, the
 attempts, the waitpoints, the signals, the frames and the events. Everything is read in pages of
-bounded size. A store in use changes while it is read, so whatever looks wrong is looked at again,
+bounded size, and the records of a page are checked concurrently, so that a server gets their reads in
+batches. A store in use changes while it is read, so whatever looks wrong is looked at again,
 and counts only when the record at fault has not changed in between and looks wrong in the same way.
 """
 
@@ -56,7 +57,7 @@ from flowfabric.core.records import (
 from flowfabric.stores import scan
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable
+    from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.stores.base import Store
@@ -64,8 +65,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 PAGE: Final = 200
-LARGE_PAGE: Final = 10
-"""Records with payloads come in smaller pages, so that one page fits into memory."""
+LARGE_PAGE: Final = 50
+"""How many payloads are read, and how many records are checked, at once: they must fit into memory."""
 ROWS_KEPT_MAX: Final = 50_000
 """So many index rows are remembered from the scan, which saves asking the store for each."""
 LOOKS_MAX: Final = 3
@@ -82,12 +83,15 @@ class AuditReport(msgspec.Struct, frozen=True, kw_only=True):
     complete: bool = True
 
 
-async def audit(engine: AnyEngine, *, namespace: str | None = None) -> AuditReport:
+async def audit(
+    engine: AnyEngine, *, namespace: str | None = None, progress: Callable[[int, int], None] | None = None
+) -> AuditReport:
     """Check every invariant of a store.
 
     Args:
         engine: a running engine over the store.
         namespace: look only at what belongs to this namespace.
+        progress: is called after each page with how many index rows and how many records were checked so far.
 
     Raises:
         StoreError: the store failed; nothing is said about its content then.
@@ -96,8 +100,11 @@ async def audit(engine: AnyEngine, *, namespace: str | None = None) -> AuditRepo
     store: Store | None = getattr(engine, "store", None)
     if store is None:
         raise errors.Unavailable("An audit reads the store itself. Name the store, not a server.")
-    auditor = _Auditor(store, namespace)
-    await auditor.run()
+    auditor = _Auditor(scan.scan_view(store), namespace)
+    async for _ in auditor.pages():
+        if progress is not None:
+            rows = auditor.checked["row"]
+            progress(rows, auditor.checked.total() - rows)
     return AuditReport(
         violations=tuple(auditor.found[:VIOLATIONS_MAX]),
         checked=dict(auditor.checked),
@@ -117,11 +124,13 @@ class _Auditor:
     def full(self) -> bool:
         return len(self.found) >= VIOLATIONS_MAX
 
-    async def run(self) -> None:
+    async def pages(self) -> AsyncIterator[None]:
+        """Check the index rows and then the records, and yield after each page."""
         async for rows in _pages(scan.all_rows(self.store), PAGE):
             await self._look_at_rows(rows)
             if len(self._rows_seen) < ROWS_KEPT_MAX:
                 self._rows_seen.update(rows)
+            yield
             if self.full:
                 return
         async for keys in scan.key_pages(self.store):
@@ -130,6 +139,7 @@ class _Auditor:
             await self._look_at_records(sorted(set(known).difference(large)))
             for start in range(0, len(large), LARGE_PAGE):
                 await self._look_at_records(large[start : start + LARGE_PAGE])
+            yield
             if self.full:
                 return
 
@@ -141,26 +151,33 @@ class _Auditor:
         records |= await self._load(
             {key_for(Execution, one) for one in owner_ids.values() if one} - records.keys()
         )
-        for key in keys:
+
+        async def look(key: Key) -> list[Violation]:
             if key in owner_ids:
                 record = records[key]
                 owner = records.get(key_for(Execution, owner_ids[key] or "")) or await self._owner(record)
                 if not self._concerns(record, owner):
-                    continue
+                    return []
                 if not await self._check_record(record, owner):
                     self.checked[kind_of(key)] += 1
-                    continue
-            await self._look(key)
+                    return []
+            return await self._look(key)
+
+        await self._look_at_each(keys, look)
 
     async def _look_at_rows(self, rows: list[IndexRow]) -> None:
         keys = [key for key in map(checks.owner_key, rows) if not RECORD_TYPES[kind_of(key)].LARGE]
         owners = (await self._load(keys)).values()
         derived = {row for owner in owners if self._concerns(owner, None) for row in _rows_or_none(owner)}
-        for row in rows:
-            if row in derived:
-                self.checked["row"] += 1
-            else:
-                await self._look_at_row(row)
+        self.checked.update("row" for row in rows if row in derived)
+        await self._look_at_each([row for row in rows if row not in derived], self._look_at_row)
+
+    async def _look_at_each(
+        self, items: list[T], look: Callable[[T], Coroutine[Any, Any, list[Violation]]]
+    ) -> None:
+        for start in range(0, len(items), LARGE_PAGE):
+            for violations in await scan.read_all(self.store, map(look, items[start : start + LARGE_PAGE])):
+                self.found += violations
 
     async def _load(self, keys: Iterable[Key]) -> dict[Key, Any]:
         """The records that exist and can be read. A damaged one is reported where it is looked at itself."""
@@ -189,7 +206,7 @@ class _Auditor:
 
     # Looking at one record, again if it changes meanwhile
 
-    async def _look(self, key: Key) -> None:
+    async def _look(self, key: Key) -> list[Violation]:
         seen = None
         for _ in range(LOOKS_MAX):  # of a record that never stands still nothing can be said
             try:
@@ -199,13 +216,15 @@ class _Auditor:
                 version, violations = -1, [Violation(invariant="readable", subject=key, detail=detail)]
             else:
                 if record is None or not self._concerns(record, owner := await self._owner(record)):
-                    return
+                    return []
                 violations = await self._check_record(record, owner)
             if not violations or (version, violations) == seen:
-                self.found += violations
                 break
             seen = version, violations
+        else:
+            violations = []
         self.checked[kind_of(key)] += 1
+        return violations
 
     async def _check_record(self, record: Record, owner: Execution | None) -> list[Violation]:
         found: list[Finding] = []
@@ -330,24 +349,23 @@ class _Auditor:
             after = page[-1]
         return False
 
-    async def _look_at_row(self, row: IndexRow) -> None:
+    async def _look_at_row(self, row: IndexRow) -> list[Violation]:
         key = checks.owner_key(row)
         for _ in range(LOOKS_MAX):
             owner = (await self._load([key])).get(key)
             if row[0] in checks.SUSPENSION_INDEXES and owner is not None:
                 owner = await self._find(Suspension, f"{owner.execution_id}/{owner.suspension_id}")
             if owner is not None and not self._concerns(owner, await self._owner(owner)):
-                return
+                return []
             if owner is None and self.namespace is not None and not checks.in_namespace(row, self.namespace):
-                return
+                return []
             if owner is not None and row in _rows_or_none(owner):
-                break
+                self.checked["row"] += 1
+                return []
             if not await self._has_row(row):
-                return
-        else:
-            detail = f"no record has this row: {key}"
-            self.found.append(Violation(invariant="no_orphans", subject=repr(row), detail=detail))
+                return []
         self.checked["row"] += 1
+        return [Violation(invariant="no_orphans", subject=repr(row), detail=f"no record has this row: {key}")]
 
 
 async def _pages(items: AsyncIterator[T], size: int) -> AsyncIterator[list[T]]:

@@ -20,6 +20,12 @@ T = TypeVar("T")
 PAGE: Final = 200
 
 
+def scan_view(store: Store) -> Store:
+    """The store, or its view that sends concurrent reads together."""
+    view: Store = store.for_scan() if hasattr(store, "for_scan") else store
+    return view
+
+
 async def read_all(store: Store, reads: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """The results of independent reads: concurrently if the store has ``pipelines_reads``, else in turn.
 
