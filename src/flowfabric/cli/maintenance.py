@@ -37,7 +37,16 @@ async def run_audit(arguments: Namespace) -> int:
             assert isinstance(engine, HttpEngine)
             report = msgspec.json.decode(await engine.ask(AUDIT), type=AuditReport)
         else:
-            report = await audit(engine, namespace=None if arguments.everywhere else arguments.namespace)
+            try:
+                report = await audit(
+                    engine,
+                    namespace=None if arguments.everywhere else arguments.namespace,
+                    progress=lambda rows, records: print_progress(
+                        f"checked {rows:,} index rows and {records:,} records"
+                    ),
+                )
+            finally:
+                end_progress()
     lines = field_lines((f"checked {name}", count) for name, count in sorted(report.checked.items()))
     rows = [[violation.invariant, violation.subject, violation.detail] for violation in report.violations]
     lines += table(["INVARIANT", "SUBJECT", "DETAIL"], rows) if rows else ["no invariant is violated"]
