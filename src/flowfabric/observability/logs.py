@@ -27,6 +27,7 @@ _FIELDS: Final[ContextVar[Mapping[str, str | int]]] = ContextVar("flowfabric_log
 
 _SECRETS: Final = re.compile(
     r"(?P<before>://[^\s/:@]*:)[^\s/@]+(?=@)"  # the password of a URL
+    r"|(?P<option>[?&]\w*password=)[^\s&'\"]+"  # a password among its options
     r"|(?P<bearer>\b[Bb]earer\s+)[\w.~+/=-]+"
     r"|(?P<kid>\b[\w.-]{1,64}:)[0-9a-f]{64}\b"  # a waitpoint token
     r"|\bff_[A-Za-z0-9_-]{40,}"  # a token of a server
@@ -63,8 +64,10 @@ def without_secrets(text: str) -> str:
 
     >>> without_secrets("cannot reach postgresql://ana:hunter2@db/work")
     'cannot reach postgresql://ana:<redacted>@db/work'
+    >>> without_secrets("valkey+sentinel://one?sentinel_password=hunter2&primary=main")
+    'valkey+sentinel://one?sentinel_password=<redacted>&primary=main'
     """
-    return _SECRETS.sub(rf"\g<before>\g<bearer>\g<kid>\g<link>{STRUCK_OUT}", text)
+    return _SECRETS.sub(rf"\g<before>\g<option>\g<bearer>\g<kid>\g<link>{STRUCK_OUT}", text)
 
 
 class FieldsFilter(logging.Filter):
