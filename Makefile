@@ -22,10 +22,10 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-browser check format bench docs failovers fuzz faults handlers model pairs peers races lock clean
+.PHONY: help demo test test-browser test-failover test-pgbouncer check format bench docs failovers fuzz faults handlers model pairs peers races lock clean
 
 help: ## show this list
-	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-13s %s\n' "$$name" "$$text"; done
+	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
 	@echo
 	@echo '  PYTHON=python3.12 chooses the interpreter of a new .venv; ARGS="-k lease" reaches pytest, bench and demo.'
 
@@ -37,6 +37,12 @@ test: $(READY) ## run the whole suite, in parallel and in random order
 
 test-browser: $(READY) ## test the web page in Chromium (on the path, or CHROMIUM=...); pictures go to build/pictures
 	@$(PY) -m pytest tests/browser $(ARGS)
+
+test-failover: $(READY) ## test workers while standbys are promoted, Sentinels fail over and servers refuse them
+	@$(PY) -m pytest tests/hosted --ignore tests/hosted/test_pgbouncer.py $(ARGS)
+
+test-pgbouncer: $(READY) ## test PostgreSQL behind PgBouncer (on the path or in /usr/sbin)
+	@$(PY) -m pytest tests/hosted/test_pgbouncer.py $(ARGS)
 
 check: $(READY) ## format and lint of all code, types and imports of the source, and its lines by folder
 	@$(PY) -m ruff format --check $(CODE)
