@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
 
 POLL_S: Final = 0.25
+RETRY_S: Final = 1.0
+"""The pause after a failure: each new connection costs a TLS handshake."""
 ANSWER_MS_MAX: Final = 5_000
 """After this time a Sentinel counts as unreachable, and its report is forgotten."""
 OPINION_S: Final = 0.5
@@ -94,7 +96,8 @@ class Sentinels:
 
     async def _poll(self, sentinel: Server) -> None:
         """Each Sentinel has a task of its own, so that one that hangs delays no other."""
-        loop, first_asked_at = asyncio.get_running_loop(), asyncio.get_running_loop().time()
+        loop = asyncio.get_running_loop()
+        first_asked_at = loop.time()
         while True:
             try:
                 self._reports[sentinel.address] = await _report_of(sentinel)
@@ -105,7 +108,7 @@ class Sentinels:
                 self._follow_reports()
             if have_all_answered or self._primary is not None:
                 self._started.set()
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_S if isinstance(self._reports[sentinel.address], Report) else RETRY_S)
 
     def _follow_reports(self) -> None:
         current = self._primary
