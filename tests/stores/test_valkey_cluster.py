@@ -499,7 +499,7 @@ class TestChange:
         replicated.until("cluster_state:ok")
         found = await until_reachable(lambda: store.load([record.key for record in records]))
         assert [record for _, _, record in found.rows if record is None] == []
-        assert await store.last_event() == len(records)
+        assert await store.last_event() - await store.skipped_events() == len(records)
         after = await open_store(replicated)
         for record in records:
             await increment(after, record.key)

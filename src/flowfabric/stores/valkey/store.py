@@ -315,15 +315,18 @@ class ValkeyStore(PackedLog):
         return int(last)
 
     async def trimmed_events(self) -> int:
-        home = self._shards.home
-        [trimmed] = await self._read(home, ("HGET", home.state, "trimmed"))
-        return int(trimmed or 0)
+        return await self._read_counter("trimmed")
 
     async def skipped_events(self) -> int:
         home = self._shards.home
         [[gaps, trimmed]] = await self._read(home, ("HMGET", home.state, "skipped", "trimmed"))
         bounds = [gap.split(b":") for gap in (gaps or b"").split()]
         return sum(max(0, int(upto) - max(int(after), int(trimmed or 0))) for after, upto in bounds)
+
+    async def _read_counter(self, name: str) -> int:
+        home = self._shards.home
+        [count] = await self._read(home, ("HGET", home.state, name))
+        return int(count or 0)
 
     async def _commits(self) -> int:
         counts = await self._read_each(self._shards.all, lambda shard: ("HGET", shard.state, "commits"))
