@@ -10,9 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from flowfabric import sync
 from tests.docs.pages import blocks
 from tests.ports import free_port
 from tests.project.tree import ROOT
+from tests.server.threaded import served_from_a_thread
 
 PATIENCE_S = 60
 DONE = "--- exit code "
@@ -87,6 +89,17 @@ def test_typing_what_the_readme_says_gives_a_durable_result(tmp_path, shell):
 def test_the_tutorial_charges_once_although_its_worker_is_killed(tmp_path, shell):
     shell.follow(blocks(ROOT / "docs" / "tutorial.md", "console", "python"))
     assert (tmp_path / "shop.log").read_text().count("charged for the lamp") == 1
+
+
+def test_the_commands_of_the_page_on_signals_send_one_signal(shell):
+    [block] = blocks(ROOT / "docs" / "signals.md", "console")
+    with served_from_a_thread(FF_API_TOKEN="token-of-the-tests") as url:
+        with sync.FlowFabric(url, token="token-of-the-tests") as ff:
+            ff.submit("order", 7, idempotency_key="order 7")
+        shell.type(f"export FF_URL={url} FF_TOKEN=token-of-the-tests")
+        (first, _), (again, shown) = block.commands
+        assert shell.type(first)[1] == 0
+        assert shown.strip() in shell.type(again)[0]
 
 
 @pytest.mark.parametrize("page", ["index.md", "server.md"])

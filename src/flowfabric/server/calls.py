@@ -67,7 +67,7 @@ SLOT: Final = "flowfabric.slot"
 BODY_ARRIVED: Final = "flowfabric.body_arrived"
 """In the scope once the whole body is in memory, so that reading it needs no timer."""
 NO_STORE: Final = {"Cache-Control": "no-store"}
-_REQUEST_ID: Final = re.compile(r"[!-~]{0,256}")
+_REQUEST_ID: Final = re.compile(r"[ -~]{0,256}")
 
 
 def unreadable(what: str, route: Route) -> Refused:
@@ -200,7 +200,7 @@ class Call:
             Refused: a parameter is there twice, so a proxy may have read the other; or the body is too long.
         """
         if self.request_id and not _REQUEST_ID.fullmatch(self.request_id):
-            raise errors.InvalidInput(field="Idempotency-Key", rule="up to 256 visible ASCII characters")
+            raise errors.InvalidInput(field="Idempotency-Key", rule="up to 256 printable ASCII characters")
         parameters = self.request.query_params if self.request.scope["query_string"] else None
         if parameters and len(parameters.multi_items()) > len(parameters):
             raise refused(400, "invalid query: each parameter at most once")
