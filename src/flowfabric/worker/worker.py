@@ -121,8 +121,9 @@ class Worker:
         self._namespace = namespace
         self._observer = observer
         self._handlers = handlers
+        self._kinds = frozenset(handlers) or NO_KINDS
         self._claim_args = self._make_claim_args()
-        self._release = self.options.release or release_of(self._claim_args.kinds)
+        self._release = self.options.release or release_of(self._kinds)
         self._outage = Outage()
         self._heartbeat = Heartbeat(engine, namespace, self.options.lease_ttl_ms, self._outage)
         self._watchdog = Watchdog(self._heartbeat, namespace, open_engine)
@@ -151,6 +152,7 @@ class Worker:
         """Where it works."""
 
     async def __aenter__(self) -> Self:
+        await self._registration.publish()  # what the block submits by name gets the handlers' options
         self._background = asyncio.create_task(self._run_in_background(), name="flowfabric worker")
         return self
 
@@ -213,6 +215,7 @@ class Worker:
         # Of any kind, since handlers may be added while it waits.
         serves = QueueMatcher(self._namespace, self.options.lanes, self.options.capabilities).may_serve
         try:
+            await self._registration.publish()
             await self._runner.start()
             with self._engine.notifier.subscribe(*topics, worker=self.instance_id, serves=serves) as changes:
                 self._wake = changes.event
@@ -277,7 +280,7 @@ class Worker:
                 if self._heartbeat.is_late():
                     await self._heartbeat.renew_due()
                 asked_at = time.monotonic()
-                if self._handlers and self._handlers.keys() != self._claim_args.kinds:
+                if self._handlers and self._handlers.keys() != self._kinds:
                     self._learn_handlers()
                 command = msgspec.structs.replace(self._claim_args, limit=limit)
                 try:
@@ -348,7 +351,13 @@ class Worker:
             await asyncio.wait(self._reporting, timeout=GIVE_BACK_S)
 
     def _make_claim_args(self) -> ClaimBatchArgs:
-        options, handlers = self.options, self._handlers
+        options = self.options
+        # Work that was submitted before its kind had a declaration does not name the handler's capabilities.
+        handlers = {
+            kind: handler
+            for kind, handler in self._handlers.items()
+            if handler.policy is None or options.capabilities.issuperset(handler.policy.required_capabilities)
+        }
         policies = {kind: handler.policy for kind, handler in handlers.items() if handler.policy is not None}
         command = ClaimBatchArgs(
             lanes=options.lanes,
@@ -367,6 +376,7 @@ class Worker:
 
     def _learn_handlers(self) -> None:
         """Claim for handlers, too, that were registered after this worker was made."""
+        self._kinds = frozenset(self._handlers)
         self._claim_args = self._make_claim_args()
         self._registration.change(self._make_registration())
 
@@ -378,8 +388,8 @@ class Worker:
             namespace=self._namespace,
             lanes=options.lanes,
             capabilities=options.capabilities,
-            kinds=self._claim_args.kinds,
-            versions=self._claim_args.versions,
+            kinds=self._kinds,
+            versions={kind: handler.version for kind, handler in self._handlers.items() if handler.version},
             release=self._release,
             # Not shorter than a lease: silence takes work away no earlier than its lease would.
             ttl_ms=max(options.lease_ttl_ms, WORKER_TTL_MS),
