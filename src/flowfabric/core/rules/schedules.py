@@ -38,6 +38,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.acting import log_act, not_declared
+from flowfabric.core.rules.declarations import with_declaration
 from flowfabric.core.rules.headroom import require_known
 from flowfabric.core.rules.ticks import (
     HISTORY,
@@ -94,7 +95,7 @@ def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
         return UNCHANGED
     if args.existing_only:
         raise not_declared("schedule", args.name)
-    require_known(work, args.submission.policy, args.namespace)
+    require_known(work, with_declaration(work, args.submission).policy, args.namespace)
     schedule = work.edit(existing or Schedule(namespace=args.namespace, name=args.name, ended=True))
     schedule.version = 0
     _define(work, schedule, args.timing, template)
@@ -274,7 +275,7 @@ def _the_schedule(work: Work, args: NamesSchedule) -> Schedule:
 
 def _template(args: NamesSchedule, submission: CreateExecutionArgs, delay_ms: int = 0) -> ScheduleTemplate:
     """The template, without what differs between two requests for the same schedule."""
-    # The signals that a handler declares change with its code; each run gets them at its first claim.
+    # The signals that a handler declares change with its code; each run gets those of its time.
     policy = replace(submission.policy or ExecutionPolicy(), signal_schemas=None)
     submission = replace(
         submission,
@@ -294,9 +295,10 @@ def _template(args: NamesSchedule, submission: CreateExecutionArgs, delay_ms: in
 def _is_defined_as(
     work: Work, schedule: Schedule, timing: ScheduleTiming, template: ScheduleTemplate
 ) -> bool:
-    asked = template.submission  # as an earlier release would have stored it, too
+    # As an earlier release would have stored it, too: without marks, and with other declared parts.
+    asked = replace(template.submission, declared_parts=template_of(work, schedule).submission.declared_parts)
     unmarked = replace(asked, input_payload=without_marks(asked.input_payload, asked.payload_encoding))
-    templates = (template, replace(template, submission=unmarked))
+    templates = (replace(template, submission=asked), replace(template, submission=unmarked))
     return schedule.timing == timing and template_of(work, schedule) in templates
 
 

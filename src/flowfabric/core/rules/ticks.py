@@ -29,6 +29,7 @@ from flowfabric.core.events import Event, Family
 from flowfabric.core.records import Execution, RunQueue, Schedule, ScheduleTemplate, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.creation import create_execution
+from flowfabric.core.rules.declarations import as_scheduled
 from flowfabric.core.rules.ending import cancel
 from flowfabric.core.state import is_terminal
 from flowfabric.core.timetable import has_run, local_time, time_after, times_between, with_run
@@ -158,7 +159,7 @@ def submit_run(work: Work, schedule: Schedule, at: int, salt: str = "") -> Sched
         tags=template.submission.tags | tags,
         delay_until=min(work.now + template.delay_ms, SAFE_INTEGER_MAX),
     )
-    create_execution(work, submission)
+    create_execution(work, as_scheduled(submission))
     schedule.runs = (run, *schedule.runs)[:HISTORY]
     return run
 
