@@ -133,7 +133,7 @@ class Question:
 
         Args:
             call: the wait's.
-            waitpoint_at: the id of the open waitpoint, given the wait's first place without an entry.
+            waitpoint_at: the id of the open waitpoint, given the place where the wait has begun.
         """
         journal, last, own = self._journal, self._current, self._own
         if journal.compensations.replaying():
@@ -157,7 +157,7 @@ class Question:
                 changes=last.changes + 1 if own.attempt == last.attempt else 0,
                 is_volatile=last.is_volatile,
             )
-            await self._append(changed, withdrawn_question=waitpoint_at(unused))
+            await self._append(changed, withdrawn_question=waitpoint_at(begun))
             log.info("the question %r has changed, and is asked again", self._name)
 
     def find(self, place: Place) -> JournalEntry | None:

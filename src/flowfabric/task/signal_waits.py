@@ -99,13 +99,14 @@ async def wait_for_signal(
         wait = SignalWait(task, call, first, question)
         if question is not None:
             wait.waitpoints = (binding_at(wait.place)[0],)
-            await question.record(call, lambda unused: binding_at(unused)[0].waitpoint_id)
+            await question.record(call, lambda begun: binding_at(begun)[0].waitpoint_id)
             wait = SignalWait(task, call, first, question)
         schema = answer_schema(payload_type, question.prompt if question else None, stated_schema)
         unreadable: UnreadableSignal | None = None
+        # The waitpoint stays when an answer is put aside, so that its link takes the corrected one.
+        binding, key = binding_at(wait.place, schema)
+        condition = Single(waitpoint_key=key, matcher=ByName(name=name))
         while wait.place[1] < U32_MAX:
-            binding, key = binding_at(wait.place, schema)
-            condition = Single(waitpoint_key=key, matcher=ByName(name=name))
             entry = await wait.outcome(condition, (binding,), timeout_ms, reason, instead_of=unreadable)
             try:
                 return received(entry, name, payload_type)
