@@ -10,6 +10,7 @@ import asyncio
 import inspect
 import json
 import logging
+from collections import Counter
 from collections.abc import Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -91,7 +92,9 @@ class ApprovalWait:
         self._first = task._journal.next_place(name)
         self._name, self._terms, self._schema = name, terms, schema
         self._question = Question(task, self._first, Prompt(signal_name=name, question=question))
-        self._notified: set[tuple[str, int]] = set()
+        self._notified: set[tuple[str, int, int]] = set()
+        self._put_aside: Counter[str] = Counter()
+        """How many answers of each person were put aside. The person is asked again after each."""
         self._prepare_request()
 
     def _prepare_request(self) -> None:
@@ -144,7 +147,8 @@ class ApprovalWait:
         """A fork has links of its own, so the notifications that it has copied do not count."""
         verb = f"reminder {request.reminder} to" if request.reminder else "ask"
         fork = f" about {self._task.execution_id}" if FORKED_FROM_TAG in self._task.tags else ""
-        return f"{verb} {request.person}{fork}"
+        again = f" after answer {count}" if (count := self._put_aside[request.person]) else ""
+        return f"{verb} {request.person}{again}{fork}"
 
     @contextmanager
     def _notifying(self) -> Iterator[None]:
@@ -201,8 +205,8 @@ class ApprovalWait:
             reminder = self._reminders(requested.now_ms - requested.asked_at) - self._reminders(
                 joined_after_ms
             )
-            if (person, reminder) not in self._notified:
-                self._notified.add((person, reminder))
+            if (notification := (person, reminder, self._put_aside[person])) not in self._notified:
+                self._notified.add(notification)
                 due.append(
                     ApprovalRequest(person, requested.question, self._link(requested, person), reminder)
                 )
@@ -242,6 +246,9 @@ class ApprovalWait:
     def _read(self, call: JournalCall, entry: JournalEntry) -> Decision | None:
         """The decision; None if the type refuses answers that its schema let through."""
         request = self._request
+        ordinal = request.journal_ordinal + PLACES_OF_ONE_WAIT
+        # Earlier releases put refusals aside too, and the handler may have acted on the next decision.
+        is_last_round = (request.journal_name, ordinal) not in self._task._journal.recorded
         answers, unreadable = [], []
         for signal in entry.signals:
             try:
@@ -258,13 +265,29 @@ class ApprovalWait:
                     self._task._leased.hold_back(
                         f"an answer to {request.name!r} no longer fits its type: {error}"
                     )
+                if is_last_round and (refusal := self._as_refusal(signal.payload or b"")) is not None:
+                    log.warning(
+                        "a refusal of %r counts although its fields are wrong: %s", request.name, error
+                    )
+                    answers.append(Answer(signal.source_identity, refusal))
+                    continue
                 log.warning("an answer to %r is put aside, and the wait goes on: %s", request.name, error)
                 unreadable.append(unreadable_signal(alone, error))
+                self._put_aside[signal.source_identity] += 1
         if unreadable:
-            ordinal = request.journal_ordinal + PLACES_OF_ONE_WAIT
             self._request = replace(request, journal_ordinal=ordinal, unreadable=tuple(unreadable))
             return None
         return Decision(all(_approves(answer.payload) for answer in answers), answers)
+
+    def _as_refusal(self, payload: bytes) -> Any:
+        """The payload of an unreadable answer if it refuses, with the fields that can be read; else None."""
+        with suppress(Undecodable):
+            if not decode_value(payload, None, dict).get("approved", True):
+                for data in (payload, b'{"approved":false}'):
+                    with suppress(Undecodable):
+                        return decode_accepted(data, None, self._payload_type)
+                return Approval(approved=False)
+        return None
 
 
 def _answer_schema(payload_type: Any, name: str) -> str:
