@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.conditions import *
     from flowfabric.contracts.counts import *
     from flowfabric.contracts.cursors import *
+    from flowfabric.contracts.declarations import *
     from flowfabric.contracts.events import *
     from flowfabric.contracts.executions import *
     from flowfabric.contracts.explaining import *
@@ -67,6 +68,7 @@ else:
         "conditions",
         "counts",
         "cursors",
+        "declarations",
         "events",
         "executions",
         "explaining",

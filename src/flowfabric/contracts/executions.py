@@ -65,6 +65,19 @@ class ExecutionDuplicate(Outcome, tag="Duplicate"):
 CreateExecutionResult: TypeAlias = ExecutionCreated | ExecutionDuplicate
 
 
+class DeclaredPart(Word):
+    """What a submission leaves to the published declaration of its kind, if there is one."""
+
+    INPUT = "input"
+    """The input is checked against the declared schema."""
+    POLICY = "policy"
+    """The declared policy fills the parts that the submission's own leaves unset."""
+    LANE = "lane"
+    """The declared lane replaces ``lane_id``."""
+    PRIORITY = "priority"
+    """The declared priority replaces ``priority``."""
+
+
 class CreateExecutionArgs(Command[CreateExecutionResult]):
     """Admit a unit of work. The priority is clamped to 0..9000."""
 
@@ -85,6 +98,11 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     now: TimestampMs | None = None
     quota_key: OptionalName | None = None
     """Each key has the limits of the execution's quota policy for itself."""
+    declared_parts: Annotated[tuple[DeclaredPart, ...], Meta(max_length=len(DeclaredPart))] = (
+        DeclaredPart.INPUT,
+        DeclaredPart.POLICY,
+    )
+    """A submitter that has the handler itself names none."""
 
     def validate(self) -> None:
         """Check the required capabilities."""

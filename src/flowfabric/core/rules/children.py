@@ -59,6 +59,7 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.branches import child_group, wake
 from flowfabric.core.rules.creation import add_execution
+from flowfabric.core.rules.declarations import with_declaration
 from flowfabric.core.rules.ending import cancel
 from flowfabric.core.rules.fencing import fenced
 from flowfabric.core.rules.journal import journal_once
@@ -98,7 +99,8 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
 
     Raises:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the parent.
-        InvalidInput: the parent has too many children or ancestors, or another namespace.
+        InvalidInput: the parent has too many children or ancestors, or another namespace; or an input fits
+            no declaration of its kind.
         JournalMismatch: the journal has something else at this place.
         BudgetNotFound, QuotaPolicyNotFound: see ``add_execution``.
     """
@@ -202,7 +204,7 @@ def _create(work: Work, parent: Execution, creation: CreateExecutionArgs, *, det
     """Create a child. The budgets of its parent count besides its own."""
     if creation.namespace != parent.namespace:
         raise errors.InvalidInput(field="namespace", value=creation.namespace, rule="that of the parent")
-    child = add_execution(work, creation)
+    child = add_execution(work, with_declaration(work, creation))
     if not detach and parent.policy is not None and parent.policy.budget_ids:
         policy = child.policy or ExecutionPolicy()
         budget_ids = tuple(dict.fromkeys((*parent.policy.budget_ids, *(policy.budget_ids or ()))))

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.executions import TRACE_TAGS, CreateExecutionArgs
+from flowfabric.contracts.executions import TRACE_TAGS, CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import CompensationState
 from flowfabric.contracts.schedules import SCHEDULE_TAG
@@ -120,6 +120,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
         tags={**tags, FORKED_FROM_TAG: original.execution_id},
         policy=original.policy,
         quota_key=original.quota_key or None,
+        declared_parts=() if request.input_payload is None else (DeclaredPart.INPUT,),
     )
     create_execution(work, creation)
     fork = work.edit(work.execution(args.fork_id))

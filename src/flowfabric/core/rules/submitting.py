@@ -41,6 +41,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.creation import create_execution, request_digest
+from flowfabric.core.rules.declarations import declarations_key
 from flowfabric.core.rules.edges import add_edges
 from flowfabric.core.rules.flows import add_member, create_flow, require_partition
 from flowfabric.core.rules.graph import flow_subject, progress_of, the_flow
@@ -55,12 +56,14 @@ INLINE_SIZE_MAX: Final = 128
 
 
 def _touched(args: SubmitFlowArgs) -> tuple[Key, ...]:
-    """What it makes, and the budgets and quota policies that its members name, to be loaded together.
+    """What it makes, and the declarations, budgets and quota policies of its members, to be loaded together.
 
     Were it asked for member by member, the rule would run once more for each of them.
     """
     keys = list(_made(args))
     for execution in args.executions:
+        if execution.declared_parts:
+            keys.append(declarations_key(execution.namespace, execution.execution_kind))
         if policy := resolve_names(execution.policy, execution.namespace):
             keys += [key_for(Budget, budget_identity(budget_id)) for budget_id in policy.budget_ids or ()]
             if policy.quota_policy_id is not None:

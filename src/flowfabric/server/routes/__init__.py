@@ -6,6 +6,7 @@ from flowfabric.server.routes import (  # noqa: F401
     budgets,
     bulk,
     commands,
+    declarations,
     executions,
     flows,
     links,
