@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from flowfabric.app import FlowFabric
     from flowfabric.approvals import Answer, Approval, ApprovalRequest, Decision, OpenApproval
     from flowfabric.contracts.policy import ExponentialBackoff, FixedBackoff
+    from flowfabric.declarations import Declaration
     from flowfabric.dependencies import Depends
     from flowfabric.errors import FlowFabricError, RunCancelled, RunExpired, RunFailed, RunSkipped
     from flowfabric.flows import Flow, FlowRun, Member, all_of, any_of, quorum
@@ -31,6 +32,7 @@ __all__ = [
     "ApprovalRequest",
     "Cron",
     "Decision",
+    "Declaration",
     "Depends",
     "Every",
     "ExponentialBackoff",
@@ -74,6 +76,7 @@ if not TYPE_CHECKING:  # or every name would seem to be there
         "flows",
         "timing",
         "schedules",
+        "declarations",
         "app",
         "task",
     )

@@ -23,16 +23,18 @@ from typing import (
 from flowfabric.approvals import OpenApproval, open_approvals
 from flowfabric.arguments import milliseconds, require
 from flowfabric.budgeting import Amounts, Budget, Quota, budget_creation, quota_creation
+from flowfabric.contracts.declarations import DeclarationInfo
 from flowfabric.contracts.durations import parse_duration_ms
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE, Name
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import FAILED_RETENTION_MS, RETENTION_MS, SAFE_INTEGER_MAX
 from flowfabric.contracts.states import LaneState
+from flowfabric.declarations import Declaration, declaration_view, read_declarations
 from flowfabric.flows import Flow, FlowRun, require_flow
 from flowfabric.handlers import Handler
 from flowfabric.registering import Registering
 from flowfabric.run import Run
-from flowfabric.run_calls import Sender, handler_calls, send
+from flowfabric.run_calls import Sender, handler_calls, journalled, send
 from flowfabric.runs import Runs, execution_filter
 from flowfabric.schedules import Schedule, Schedules, schedule_creation
 from flowfabric.settings import DEFAULT_URL, says_nothing, variable
@@ -240,7 +242,8 @@ class FlowFabric(Registering):
         """Submit one execution. A handler with a ``task`` does so once, however often it runs.
 
         Args:
-            handler: a registered handler, or the name of a kind that some worker handles.
+            handler: a registered handler, or the name of a kind. A kind that this app has no handler for gets
+                the input check and the options that workers have published for it.
             input: what the handler gets; anything with a JSON form, or bytes.
             **options: see ``SubmitOptions``.
 
@@ -273,20 +276,19 @@ class FlowFabric(Registering):
     ) -> list[Run[Any]]:
         """Submit many executions of one kind in one call; see ``submit``.
 
+        After a failure, the same call on this object within 15 minutes submits only what is missing. With
+        an ``idempotency_key`` that holds from any process: the inputs get the keys ``key/0``, ``key/1``, ...
+
         Raises:
-            FlowFabricError: the first refusal, if any; the others were submitted.
-            TypeError: an option names one execution, and these are many.
+            FlowFabricError: the first refusal or fault. Its ``runs`` are those that were stored, and its
+                ``unconfirmed`` has the positions of the other inputs.
+            TypeError: ``execution_id`` is given, which names one execution.
         """
         require_options_for_many(options)
-        engine, runs = self.engine, []
+        _, engine = self.engine, self._engine_of_runs
         if (calls := handler_calls()) is not None:
-            return await self._submissions.submit_once(calls, self._engine_of_runs, handler, inputs, options)
-        commands = await self._submissions.creations(engine, handler, inputs, options)
-        for outcome in await engine.execute_many(commands):
-            if isinstance(outcome, Exception):
-                raise outcome
-            runs.append(self._submissions.run(self._engine_of_runs, handler, outcome))
-        return runs
+            return await self._submissions.submit_once(calls, engine, handler, inputs, options, is_many=True)
+        return await self._submissions.submit_many(engine, handler, inputs, options)
 
     def subscribe(self, *families: Family | str, **options: Unpack[FeedOptions]) -> Feed[AnyEvent]:
         """Events of this namespace as they happen: ``async for event in ff.subscribe("completion")``.
@@ -395,6 +397,17 @@ class FlowFabric(Registering):
         _ = self.engine
         sender = Sender(self._engine_of_runs, self.namespace)
         return open_approvals(partial(send, sender, ("approvals",)), of)
+
+    async def declarations(self, kind: str | None = None) -> list[Declaration]:
+        """What workers have published about their handlers, by kind, and the newest of each kind first.
+
+        Args:
+            kind: only the declarations of this kind; none if no worker has published it.
+        """
+        _ = self.engine
+        sender, read = Sender(self._engine_of_runs, self.namespace), partial(read_declarations, kind=kind)
+        found = await journalled(sender, ("declarations",), read, list[DeclarationInfo], (kind,))
+        return list(map(declaration_view, found))
 
     def runs(
         self,

@@ -29,7 +29,10 @@ The nine families never share a class, because callers treat them differently.
 from __future__ import annotations
 
 import re
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 _BY_CODE: dict[str, type[FlowFabricError]] = {}
 _HUMP = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
@@ -44,6 +47,10 @@ class FlowFabricError(Exception):
 
     message: str
     details: dict[str, str]
+    runs: Sequence[Any] = ()
+    """If ``submit_many`` has raised it: the runs known to be stored, in the order of their inputs."""
+    unconfirmed: Sequence[int] = ()
+    """If ``submit_many`` has raised it: the positions of the other inputs."""
 
     def __init_subclass__(cls, *, code: str = "", retryable: bool | None = None) -> None:
         super().__init_subclass__()

@@ -124,6 +124,11 @@ class Handler(Generic[P, R]):
     def __repr__(self) -> str:
         return f"<Handler {self.kind!r} on lane {self.lane!r}>"
 
+    @property
+    def refuses_input(self) -> bool:
+        """Whether it has parameters, and none of them takes an input. Without any, an input is ignored."""
+        return bool(self._options)
+
     def quota_key_of(self, payload: bytes, encoding: str) -> str | None:
         """The quota key of an encoded input. The key's function gets what the handler will get.
 

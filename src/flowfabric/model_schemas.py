@@ -12,7 +12,7 @@ from typing import Any, Final
 from pydantic.json_schema import GenerateJsonSchema
 from pydantic_core import PydanticOmit
 
-from flowfabric.core.payload_schemas import CHECKED_KEYWORDS, COERCING, UNCHECKED
+from flowfabric.core.payload_schemas import ALIASES, CHECKED_KEYWORDS, COERCING, UNCHECKED
 
 _LENIENT_TYPES: Final = (
     "any",
@@ -29,10 +29,8 @@ _LENGTHS: Final = ("minLength", "maxLength", "minItems", "maxItems")
 
 
 def model_schema(kind: Any) -> dict[str, Any]:
-    """Return the schema of a model. One with aliases has none, because it takes two names for a field."""
-    schema: dict[str, Any] = kind.model_json_schema(schema_generator=_Generator)
-    if schema != kind.model_json_schema(by_alias=False, schema_generator=_Generator):
-        return {}
+    """Return the schema of a model. It has the names of the fields, and lists their aliases beside them."""
+    schema: dict[str, Any] = kind.model_json_schema(by_alias=False, schema_generator=_Generator)
     return {**schema, COERCING: True}
 
 
@@ -58,7 +56,29 @@ class _Generator(GenerateJsonSchema):
             is_incomplete or _accepts_more(schema) or (is_measured_later and made.keys() & _LENGTHS)
         ):
             return {**made, UNCHECKED: True}
+        if aliases := _aliases(schema):
+            return {**made, ALIASES: aliases}
         return made
+
+    def decimal_schema(self, schema: Any) -> dict[str, Any]:
+        made = super().decimal_schema(schema)
+        for option in made.get("anyOf", ()):
+            if option.get("type") == "string":
+                option["format"] = "decimal"
+        return made
+
+
+def _aliases(schema: dict[str, Any]) -> dict[str, Any]:
+    """The validation aliases of the fields in a part of a core schema. Choices and paths are lists."""
+    fields = schema.get("fields")
+    if schema["type"] not in ("model-fields", "typed-dict", "dataclass-args") or not fields:
+        return {}
+    named = fields if isinstance(fields, dict) else {field["name"]: field for field in fields}
+    return {
+        name: field["validation_alias"]
+        for name, field in named.items()
+        if field.get("validation_alias") not in (None, name)
+    }
 
 
 def _accepts_more(schema: dict[str, Any]) -> bool:
@@ -72,9 +92,7 @@ def _accepts_more(schema: dict[str, Any]) -> bool:
     if schema["type"] == "enum":
         kind = schema["cls"]
         return kind._missing_.__func__ is not Enum._missing_.__func__  # type: ignore[attr-defined]
-    fields = schema.get("fields")
-    aliases = (field.get("validation_alias") for field in fields.values()) if isinstance(fields, dict) else ()
-    if any(isinstance(alias, list) for alias in aliases):
+    if any(isinstance(alias, list) for alias in _aliases(schema).values()):
         return True
     metadata = schema.get("metadata") or {}
     extra = metadata.get("pydantic_js_extra")

@@ -13,9 +13,7 @@ from flowfabric.arguments import names
 from flowfabric.codec import require_type
 from flowfabric.contracts.limits import PAYLOAD_SCHEMA_CHARS_MAX
 from flowfabric.core.payload_schemas import unchecked_keywords
-from flowfabric.json_form import is_pydantic
-from flowfabric.type_hints import name_of, union_members
-from flowfabric.type_shapes import UNTYPED
+from flowfabric.type_schemas import schema_of
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -54,30 +52,3 @@ def declared_schemas(signals: Mapping[str, Any] | Iterable[str] | None) -> dict[
     for name, payload_type in types.items():
         require_type(payload_type, f"the payload of {name!r}")
     return {name: payload_schema(payload_type) for name, payload_type in types.items()}
-
-
-def schema_of(kind: Any) -> str:
-    """What a type reads, as a JSON Schema; empty if it reads anything, or if no schema can say it."""
-    try:
-        hash(kind)
-    except TypeError:  # annotations may hold anything
-        return _make_schema(kind)
-    return _cached_schema(kind)
-
-
-def _make_schema(kind: Any) -> str:
-    if any(member in (bytes, *UNTYPED) for member in union_members(kind)):
-        return ""
-    try:
-        if is_pydantic(kind):
-            from flowfabric.model_schemas import model_schema  # noqa: PLC0415 - it imports Pydantic
-
-            schema = model_schema(kind)
-        else:
-            schema = msgspec.json.schema(kind, schema_hook=lambda inner: {"title": name_of(inner)})
-        return msgspec.json.encode(schema).decode()
-    except Exception:  # noqa: BLE001 - whatever a model's own schema raises, it is checked when it is read
-        return ""
-
-
-_cached_schema = functools.lru_cache(1_024)(_make_schema)

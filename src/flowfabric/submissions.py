@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -10,10 +11,18 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict
 from msgspec.structs import replace
 
 from flowfabric.arguments import amounts, delay_ms, instant_ms, milliseconds, names, refusal, require_known
+from flowfabric.batches import FailedBatches
 from flowfabric.codec import encode_message
-from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecutionResult, ExecutionDuplicate
+from flowfabric.contracts.executions import (
+    CreateExecutionArgs,
+    CreateExecutionResult,
+    DeclaredPart,
+    ExecutionDuplicate,
+)
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.core.policies import with_early_parts
+from flowfabric.errors import FlowFabricError
 from flowfabric.handlers import Handler, require_handler
 from flowfabric.minting import StickyIds, execution_id_of
 from flowfabric.run import Run
@@ -23,8 +32,8 @@ if TYPE_CHECKING:
     from flowfabric.engine.interface import AnyEngine, Clock
 
 
-EARLY: Final = ("routing_requirements", "signal_schemas", "timeout_policy", "budget_ids", "quota_policy_id")
-"""The parts of a handler's policy that count from the submission on."""
+_STORED: Final = "execution_ids"
+"""The detail of an error in a handler that has an id, or nothing, for each input of ``submit_many``."""
 
 _ids = StickyIds()
 
@@ -105,6 +114,7 @@ class Submissions:
     ) -> None:
         self._handlers = handlers
         self._carried = carried
+        self._failed_batches = FailedBatches()
         self.namespace = namespace
 
     async def creations(
@@ -125,8 +135,9 @@ class Submissions:
                 delay_until = await clock.now() + wait_ms
         known = self._known(handler)
         if known is not None and known.policy is not None:
-            policy = _with_early_parts(policy, known.policy)
+            policy = with_early_parts(policy, known.policy)
         priority, execution_id = options.get("priority"), options.get("execution_id")
+        declared_parts = parts_left_open(options.get("lane"), priority) if known is None else ()
         tags, carried = options.get("tags") or {}, self._carried()
         if carried and len(tags) + len(carried) <= TAGS_MAX:
             tags = {**carried, **tags}
@@ -154,9 +165,34 @@ class Submissions:
                 quota_key=quota_key or None,
                 delay_until=delay_until,
                 execution_deadline_at=deadline,
+                declared_parts=declared_parts,
             )
             commands.append(command)
         return commands
+
+    async def submit_many(
+        self,
+        engine: Callable[[], AnyEngine],
+        handler: Handler[..., Any] | str,
+        inputs: Sequence[Any],
+        options: SubmitOptions,
+    ) -> list[Run[Any]]:
+        """Submit from outside a handler; see ``FlowFabric.submit_many``."""
+        made = with_own_keys(await self.creations(engine(), handler, inputs, options))
+        commands = self._failed_batches.resume(made)
+        try:
+            outcomes = await engine().execute_many(commands)
+        except FlowFabricError as error:
+            outcomes = [error] * len(commands)
+        except BaseException:  # a cancellation or a timeout: some may be stored all the same
+            self._failed_batches.remember(commands, commands)
+            raise
+        runs = [self.run(engine, handler, one) for one in outcomes if not isinstance(one, Exception)]
+        if len(runs) == len(commands):
+            return runs
+        refusals = {index: one for index, one in enumerate(outcomes) if isinstance(one, Exception)}
+        self._failed_batches.remember(commands, [commands[index] for index in refusals])
+        raise _with_runs(refusals[min(refusals)], runs, list(refusals))
 
     async def submit_once(
         self,
@@ -165,15 +201,18 @@ class Submissions:
         handler: Handler[..., Any] | str,
         inputs: Sequence[Any],
         options: SubmitOptions,
+        *,
+        is_many: bool = False,
     ) -> list[Run[Any]]:
         """Submit from a handler, as one journalled call.
 
         Raises:
-            FlowFabricError: the first refusal, if any; the others were submitted.
+            FlowFabricError: the first refusal, if any, with the runs of the others.
         """
 
         async def create(sender: Sender) -> list[tuple[str, bool]]:
             commands = await self.creations(sender, handler, inputs, options)
+            commands = with_own_keys(commands) if is_many else commands
             own_ids = [
                 execution_id_of(sender.uuid(index), one.quota_key) for index, one in enumerate(commands)
             ]
@@ -181,8 +220,14 @@ class Submissions:
                 commands = [
                     replace(one, execution_id=own) for one, own in zip(commands, own_ids, strict=True)
                 ]
-            found = []
-            for outcome, own_id in zip(await sender.execute_many(commands), own_ids, strict=True):
+            found, outcomes = [], await sender.execute_many(commands)
+            for outcome, own_id in zip(outcomes, own_ids, strict=True):
+                if isinstance(outcome, FlowFabricError) and is_many:
+                    # The journal keeps the details of an error, so later runs learn the same ids.
+                    error = copy.copy(outcome)
+                    ids = ("" if isinstance(one, Exception) else one.execution_id for one in outcomes)
+                    error.details = {**error.details, _STORED: ",".join(ids)}
+                    raise error
                 if isinstance(outcome, Exception):
                     raise outcome
                 # What this call has submitted before a crash is no duplicate.
@@ -193,9 +238,16 @@ class Submissions:
         require_handler(handler)
         name = "submit", handler if isinstance(handler, str) else handler.kind
         arguments = inputs, options.get("idempotency_key")
-        found = await calls.call(
-            Sender(engine, self.namespace), name, create, list[tuple[str, bool]], arguments
-        )
+        try:
+            found = await calls.call(
+                Sender(engine, self.namespace), name, create, list[tuple[str, bool]], arguments
+            )
+        except FlowFabricError as error:
+            ids = error.details[_STORED].split(",") if _STORED in error.details else []
+            if ids:
+                error.runs = [self.run_of(engine, handler, one) for one in ids if one]
+                error.unconfirmed = [index for index, one in enumerate(ids) if not one]
+            raise
         return [self.run_of(engine, handler, one, duplicate=is_duplicate) for one, is_duplicate in found]
 
     def run(
@@ -244,10 +296,40 @@ class Submissions:
         return self._handlers.get(handler) if isinstance(handler, str) else handler
 
 
+def parts_left_open(lane: str | None, priority: int | None) -> tuple[DeclaredPart, ...]:
+    """What a submission by name leaves to the declaration of its kind: all but its explicit options."""
+    return (
+        DeclaredPart.INPUT,
+        DeclaredPart.POLICY,
+        *(() if lane else (DeclaredPart.LANE,)),
+        *((DeclaredPart.PRIORITY,) if priority is None else ()),
+    )
+
+
 def require_options_for_many(options: SubmitOptions) -> None:
     """Refuse options that name one execution where many are submitted."""
-    if "idempotency_key" in options or "execution_id" in options:
-        raise TypeError("an idempotency key or an execution id names one execution; submit one by one")
+    if "execution_id" in options:
+        raise TypeError("an execution id names one execution; submit one by one")
+
+
+def with_own_keys(commands: list[CreateExecutionArgs]) -> list[CreateExecutionArgs]:
+    """Give each of many submissions that share an idempotency key its own: ``key/0``, ``key/1`` and so on."""
+    if not commands or not (key := commands[0].idempotency_key):
+        return commands
+    return [replace(one, idempotency_key=f"{key}/{index}") for index, one in enumerate(commands)]
+
+
+def _with_runs(refusal: Exception, runs: list[Run[Any]], unconfirmed: list[int]) -> Exception:
+    """The error of a ``submit_many``. It is a copy, since other callers in a batch may get the same one."""
+    if not isinstance(refusal, FlowFabricError):
+        return refusal
+    error = copy.copy(refusal).with_traceback(refusal.__traceback__)
+    error.__cause__, error.runs, error.unconfirmed = refusal.__cause__, runs, unconfirmed
+    error.add_note(
+        f"submit_many has stored {len(runs)} of {len(runs) + len(unconfirmed)} runs; see error.runs. "
+        f"This error is that of input {unconfirmed[0]}."
+    )
+    return error
 
 
 def _key_window_ms(options: SubmitOptions) -> int | None:
@@ -266,11 +348,3 @@ def _policy_of(options: SubmitOptions) -> ExecutionPolicy | None:
     }
     found = {name: part for name, part in parts.items() if part is not None}
     return replace(own or ExecutionPolicy(), **found) if found else own
-
-
-def _with_early_parts(own: ExecutionPolicy | None, handlers: ExecutionPolicy) -> ExecutionPolicy | None:
-    """Add what has to be known before the first claim: routing, deadlines, budgets and the quota policy."""
-    base = own or ExecutionPolicy()
-    wanted = {name: getattr(handlers, name) for name in EARLY if getattr(base, name) is None}
-    found = {name: part for name, part in wanted.items() if part is not None}
-    return replace(base, **found) if found else own

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, Unpack, overload
 from flowfabric.engine.inline import InlineEngine
 from flowfabric.flows import Flow, FlowRun, require_flow
 from flowfabric.run import Run, send_signal
-from flowfabric.submissions import Submissions, SubmitOptions, require_options_for_many
+from flowfabric.submissions import Submissions, SubmitOptions, require_options_for_many, with_own_keys
 
 if TYPE_CHECKING:
     from flowfabric.contracts.signals import DeliverSignalResult
@@ -57,12 +57,17 @@ class TransactionCore:
         self._inline = InlineEngine(store, submissions.namespace)
 
     async def submit(
-        self, handler: Handler[..., Any] | str, inputs: Sequence[Any], options: SubmitOptions
+        self,
+        handler: Handler[..., Any] | str,
+        inputs: Sequence[Any],
+        options: SubmitOptions,
+        *,
+        is_many: bool = False,
     ) -> list[Run[Any]]:
         """Submit executions of one kind, all of them or none."""
         async with self._inline.act():
             commands = await self._submissions.creations(self._store, handler, inputs, options)
-            outcomes = await self._inline.execute_many(commands)
+            outcomes = await self._inline.execute_many(with_own_keys(commands) if is_many else commands)
         return [self._submissions.run(self._engine, handler, outcome) for outcome in outcomes]
 
     async def submit_flow(self, flow: Flow, idempotency_key: str | None) -> FlowRun:
@@ -158,10 +163,10 @@ class Transaction:
         """Submit many executions of one kind, all of them or none; see ``submit``.
 
         Raises:
-            TypeError: an option names one execution, and these are many.
+            TypeError: ``execution_id`` is given, which names one execution.
         """
         require_options_for_many(options)
-        return await self._core.submit(handler, inputs, options)
+        return await self._core.submit(handler, inputs, options, is_many=True)
 
     async def submit_flow(self, flow: Flow, *, idempotency_key: str | None = None) -> FlowRun:
         """Submit a flow, which exists once the transaction has committed.
@@ -238,7 +243,7 @@ class SyncTransaction:
     ) -> list[Run[Any]]:
         """Submit many executions of one kind, all of them or none; see ``Transaction.submit_many``."""
         require_options_for_many(options)
-        return _finish(self._core.submit(handler, inputs, options))
+        return _finish(self._core.submit(handler, inputs, options, is_many=True))
 
     def submit_flow(self, flow: Flow, *, idempotency_key: str | None = None) -> FlowRun:
         """Submit a flow; see ``Transaction.submit_flow``."""

@@ -38,9 +38,11 @@ async def test_a_link_shows_the_form_of_the_type_and_lets_its_person_correct_an_
         link, page = (await requests.get()).link, await context.new_page()
         await page.goto(link)
         await expect(page.get_by_role("heading")).to_have_text("Refund <b>7</b>?")
+        await page.reload()
+        assert "#" not in page.url
         await page.get_by_label("Method").select_option("voucher")
         await page.get_by_label("Urgent").check()
-        for amount, told in (("300", "at most 100"), ("30", "Thank you")):
+        for amount, told in (("", "must not be empty"), ("300", "at most 100"), ("30", "Thank you")):
             await page.get_by_label("Amount").fill(amount)
             await button(page, "Approve").click()
             await expect(page.get_by_role("status")).to_contain_text(told)

@@ -18,7 +18,8 @@ from hypothesis import strategies as st
 from flowfabric import Task
 from flowfabric.core.payload_schemas import STEPS_MAX, payload_misfit
 from flowfabric.json_readers import reader_of
-from flowfabric.signal_schemas import schema_of, stated_schema
+from flowfabric.signal_schemas import stated_schema
+from flowfabric.type_schemas import schema_of
 
 
 class Payment(msgspec.Struct):

@@ -4,6 +4,7 @@ import pytest
 
 from flowfabric import errors
 from flowfabric.contracts.bulk import BulkAct, StartBulkArgs
+from flowfabric.contracts.declarations import DeleteDeclarationsArgs
 from flowfabric.contracts.executions import SetExecutionTagsArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.forks import ForkExecutionArgs
@@ -15,7 +16,8 @@ from flowfabric.contracts.schedules import DescribeScheduleArgs, Overlap, Trigge
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.streams import BestEffortMode
 from flowfabric.contracts.workers import DeregisterWorkerArgs
-from flowfabric.testing.bed import INSTANCE, LANE, NAMESPACE, TTL_MS
+from flowfabric.testing.bed import INSTANCE, KIND, LANE, NAMESPACE, TTL_MS
+from flowfabric.testing.conformance.declarations import NUMBER, by_name, publishing, withdrawing
 from flowfabric.testing.conformance.schedules import NAMED, PERIOD_MS, scheduling
 from flowfabric.testing.conformance.situations import signal
 from flowfabric.testing.conformance.workers import heartbeat, marking_dead, registering
@@ -144,7 +146,15 @@ async def a_fork(caller):
     await caller.ask(ForkExecutionArgs(execution_id=claim.execution_id, step="address"))
 
 
+async def a_declaration_that_comes_and_goes(caller):
+    await caller.ask(publishing(input_schema=NUMBER, lane_id="declared"))
+    await caller.ask(by_name(caller.bed, b"1", idempotency_key="order 7"))
+    await caller.ask(withdrawing())
+    await caller.ask(DeleteDeclarationsArgs(namespace=NAMESPACE, kind=KIND))
+
+
 SCENARIOS = [
+    a_declaration_that_comes_and_goes,
     a_bulk_replay,
     a_fork,
     a_lane_that_is_paused,

@@ -18,6 +18,7 @@ from flowfabric.contracts.budgets import (
     UsageApplied,
 )
 from flowfabric.contracts.conditions import Single
+from flowfabric.contracts.declarations import HandlerDeclaration, ListDeclarationsArgs, PublishDeclarationArgs
 from flowfabric.contracts.executions import (
     CancelExecutionArgs,
     CompleteExecutionArgs,
@@ -267,6 +268,13 @@ def worker(number: int) -> dict[str, Any]:
     return {"worker_id": f"worker-{number}", "worker_instance_id": f"worker-{number}-1"}
 
 
+def publication(round_: Round, number: int) -> Asked:
+    """Each of another version of one kind."""
+    declaration = HandlerDeclaration(kind=round_["execution_id"], version=number + 1)
+    instance = worker(number)["worker_instance_id"]
+    return PublishDeclarationArgs(namespace=NAMESPACE, worker_instance_id=instance, declaration=declaration)
+
+
 def claim(round_: Round, number: int) -> ClaimCandidateArgs:
     """The execution of the round."""
     return ClaimCandidateArgs(
@@ -477,7 +485,20 @@ async def each_is_decided(engine: Engine, rounds: list[Round]) -> None:
         assert not (await engine.execute(ListQuestionsArgs(execution_id=found["execution_id"]))).questions
 
 
+async def every_version_is_served(engine: Engine, rounds: list[Round]) -> None:
+    """No publication was lost."""
+    for found in rounds:
+        page = await engine.execute(ListDeclarationsArgs(namespace=NAMESPACE, kind=found["execution_id"]))
+        assert [one.is_served for one in page.declarations] == [True] * CONTESTANTS
+
+
 KINDS: dict[str, Kind] = {
+    "publication": Kind(
+        prepare=nothing,
+        steps=(publication,),
+        wins=lambda answer: not answer.has_rivals,
+        check=every_version_is_served,
+    ),
     "claim": Kind(prepare=created, steps=(claim,)),
     "end": Kind(prepare=claimed, steps=(end,)),
     "same signal": Kind(prepare=suspended, steps=(signal,), wins=is_a(SignalAccepted)),

@@ -191,8 +191,8 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("KIND", "the execution kind: a handler's name")
     verb.add("[INPUT]", "JSON text, @file, or - for standard input (null)")
     verb.add("--many FILE", "submit one execution for each line of JSON in FILE (- for standard input)")
-    verb.add("--lane NAME", "where it waits for a worker (default)", default="default")
-    verb.add("--priority N", "0 to 9000, higher is claimed first (0)", int, default=0)
+    verb.add("--lane NAME", "where it waits for a worker (the handler's lane)")
+    verb.add("--priority N", "0 to 9000, higher is claimed first (the handler's)", int)
     verb.add("--idempotency-key KEY", "submitting again with this key finds the first submission")
     verb.add("--key-window TIME", "for so long after its end (1d)", values.duration_ms)
     verb.add("--quota-key KEY", "each key has the limits of the handler's quota for itself")
@@ -377,6 +377,12 @@ def _resource_verbs(verbs: Any) -> None:
     _page_options(verb)
     verb.add("--reason TEXT", "why it is dead, for the record", default="marked by an operator")
 
+    summary = "list or show what workers have published about their handlers, or delete that for a kind"
+    verb = _verb(verbs, "declarations", summary, "declarations:manage_declarations")
+    _actions(verb, "list", "show", "delete")
+    verb.add("[KIND]", "the execution kind: a handler's name")
+    verb.add("--reason TEXT", "delete: why, for the record", str, default="")
+
     summary = "create, show and operate schedules, or say when a cron expression runs"
     verb = _verb(verbs, "schedule", summary, "schedules:manage_schedules")
     _actions(
@@ -391,8 +397,8 @@ def _resource_verbs(verbs: Any) -> None:
     verb.add("--overlap WORD", "skip, queue, cancel or allow (skip)", default="skip")
     verb.add("--catch-up WORD", "missed times: latest, none or all (latest)", default="latest")
     verb.add("--jitter TIME", "begin up to so much later", values.duration_ms, default=0)
-    verb.add("--lane NAME", "where its runs wait for a worker (default)")
-    verb.add("--priority N", "of its runs, 0 to 9000 (0)", int)
+    verb.add("--lane NAME", "where its runs wait for a worker (the handler's lane)")
+    verb.add("--priority N", "of its runs, 0 to 9000 (the handler's)", int)
     verb.add("--quota-key KEY", "the quota key of its runs")
     verb.add("--tag KEY=VALUE...", "a label of its runs", values.tag)
     verb.add("--reason TEXT", "why, for the record", str, default="")

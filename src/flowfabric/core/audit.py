@@ -34,6 +34,7 @@ from flowfabric.core.records import (
     FlowNode,
     FlowProgress,
     JournalRecord,
+    KindDeclarations,
     Lane,
     Message,
     PastAttempt,
@@ -691,7 +692,7 @@ def owner_key(row: IndexRow) -> Key:
     execution names.
     """
     index, scope, _, member = row
-    if index == indexes.SCHEDULES:
+    if index in (indexes.SCHEDULES, indexes.DECLARATIONS):
         member = member.rpartition(" ")[2]
     if index == indexes.WAITPOINTS:
         return key_for(Waitpoint, f"{scope}/{member}")
@@ -721,6 +722,7 @@ _OWNERS: Final[dict[str, type[Record]]] = {
     indexes.DUE_QUOTA_KEY: QuotaPolicy,
     indexes.DUE_ADMISSION: Admission,
     indexes.DUE_PENDING_RELEASE: PendingRelease,
+    indexes.DECLARATIONS: KindDeclarations,
     indexes.LANES: Lane,
     indexes.FLOWS: Flow,
     indexes.FLOW_RETENTION: FlowProgress,

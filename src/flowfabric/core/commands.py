@@ -7,6 +7,7 @@ from typing import TypeAlias
 import msgspec
 
 from flowfabric.contracts.base import Command, Outcome
+from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.ids import (
     BudgetId,
@@ -48,6 +49,8 @@ class ReserveIdempotencyKeyArgs(Command[KeyReserved]):
     execution_id: ExecutionId
     digest: bytes
     window_ms: int
+    by_name: CreateExecutionArgs | None = None
+    """The submission, if it leaves anything to a declaration. An input that is refused binds no key."""
 
 
 class SettleReservationArgs(Command[Settled]):

@@ -33,6 +33,7 @@ from flowfabric.core.records import (
     FlowMember,
     FlowProgress,
     JournalRecord,
+    KindDeclarations,
     Lane,
     Message,
     PendingRelease,
@@ -154,6 +155,8 @@ OWN_SCOPE: Final = "own"
 FLOW_SCOPE: Final = "flow"
 RETENTION_SCOPES: Final = {"": RETENTION, OWN_SCOPE: RETENTION, FLOW_SCOPE: FLOW_RETENTION}
 
+DECLARATIONS: Final = "declarations"
+
 SCHEDULES: Final = "schedules"
 DUE_SCHEDULE: Final = "due_schedule"
 
@@ -212,6 +215,7 @@ NAMES: Final = PRIMARY | {
     DUE_PENDING_RELEASE,
     RETENTION,
     FLOW_RETENTION,
+    DECLARATIONS,
     SCHEDULES,
     DUE_SCHEDULE,
     DUE_WORKER,
@@ -569,6 +573,10 @@ def _progress_rows(progress: FlowProgress) -> set[IndexRow]:
     return {(FLOW_RETENTION, FLOW_SCOPE, progress.retention_from, progress.identity)}
 
 
+def _declaration_rows(record: KindDeclarations) -> set[IndexRow]:
+    return {(DECLARATIONS, record.namespace, 0, f"{record.kind} {record.identity}")}
+
+
 def _lane_rows(lane: Lane) -> set[IndexRow]:
     return {(LANES, scope_of(lane.namespace, lane.lane_id, lane.state), lane.changed_at, lane.identity)}
 
@@ -620,6 +628,7 @@ _ROWS: Final[dict[type, Callable[..., set[IndexRow]]]] = {
     Admission: _admission_rows,
     PendingRelease: _pending_release_rows,
     FlowProgress: _progress_rows,
+    KindDeclarations: _declaration_rows,
     Lane: _lane_rows,
     Schedule: _schedule_rows,
     WorkerRegistration: _worker_rows,

@@ -8,12 +8,16 @@ type itself. So a schema that somebody has made to do harm does none.
 from __future__ import annotations
 
 import json
+import math
 from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from uuid import UUID
 
 import msgspec
+
+from flowfabric.core.payload_marks import without_class_tags
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -25,6 +29,12 @@ COERCING: Final = "x-coercing"
 
 UNCHECKED: Final = "x-unchecked"
 """A keyword of a part whose reader takes more than the schema says. Only the handler checks that part."""
+
+VALIDATED: Final = "x-validated"
+"""A keyword at the top of a schema: its reader may refuse what fits the schema, as a validator does."""
+
+ALIASES: Final = "x-aliases"
+"""A keyword of an object: the other name by which each of some fields may be sent."""
 
 CHECKED_KEYWORDS: Final = frozenset({
     "$ref", "additionalProperties", "allOf", "anyOf", "const", "enum", "exclusiveMaximum", "exclusiveMinimum",
@@ -49,12 +59,14 @@ _FORMATS: Final = {
     "date": date,
     "date-time": datetime,
     "time": time,
+    "decimal": Decimal,
     "duration": timedelta,
     "uuid": UUID,
 }
 STEPS_MAX: Final = 20_000
 """How many values are compared with a schema; the engine does nothing else meanwhile."""
 
+_TOO_DEEP: Final = "$: expected fewer levels"
 _TRUTH: Final = frozenset({"0", "1", "f", "false", "n", "no", "off", "on", "t", "true", "y", "yes"})
 
 
@@ -70,9 +82,31 @@ def payload_misfit(schema: str, payload: bytes | None, encoding: str | None) -> 
         value = None if payload is None else json.loads(payload)
         return next(_misfits(comparison, comparison.root, value, "$"), None)
     except RecursionError:
-        return "$: expected fewer levels"
+        return _TOO_DEEP
     except (ValueError, TypeError, AttributeError, LookupError):
         return None  # the payload is no JSON, which the handler may know, or the schema is none
+
+
+def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | None:
+    """What is wrong with an input; None if nothing surely is.
+
+    A handler reads an input that is not labelled as JSON by its own type: as text, or as JSON after all.
+    """
+    if not schema:
+        return None
+    if encoding is None or "json" in encoding.lower():
+        misfit = payload_misfit(schema, without_class_tags(payload), "json")
+        return None if misfit == _TOO_DEEP else misfit
+    try:
+        comparison = _Comparison(_parsed(schema))
+        top = comparison.resolved(comparison.root)
+        if UNCHECKED in comparison.root or UNCHECKED in top or top.get("type") not in ("object", "array"):
+            return None
+    except (ValueError, TypeError, AttributeError, LookupError, RecursionError):
+        return None
+    if payload.lstrip()[:1] in (b"{", b"["):
+        return input_misfit(schema, payload, "json")
+    return f"$: expected {_expected(top)}, got raw bytes"
 
 
 def unchecked_keywords(schema: Any) -> list[str]:
@@ -191,6 +225,10 @@ def _misfits_of_all(
 def _misfits_of_fields(
     comparison: _Comparison, schema: Schema, value: dict[str, Any], path: str
 ) -> Iterator[str]:
+    if aliases := schema.get(ALIASES):
+        renamed = {name: value[alias] for name, alias in aliases.items() if alias in value}
+        spent = set(aliases.values()) - schema.get("properties", {}).keys()
+        value = {name: part for name, part in value.items() if name not in spent} | renamed
     for name in schema.get("required", ()):
         if name not in value:
             yield f"{path}: {name!r} is missing"
@@ -229,11 +267,8 @@ def _misfits_of_limits(schema: Schema, value: Any, path: str, *, coercing: bool)
         least, most = schema.get("minLength", 0), schema.get("maxLength")
         if len(value) < least or (most is not None and len(value) > most):
             yield f"{path}: expected {_span(least, most)} characters, got {len(value)}"
-        elif schema.get("format") in _FORMATS and not coercing:
-            try:
-                msgspec.convert(value, _FORMATS[schema["format"]])
-            except msgspec.ValidationError:
-                yield f"{path}: expected a {schema['format']}"
+        elif schema.get("format") in _FORMATS and not _has_format(value, schema["format"], coercing=coercing):
+            yield f"{path}: expected a {schema['format']}"
     else:
         for keyword, is_met, words in _LIMITS:
             limit = schema.get(keyword)
@@ -247,6 +282,24 @@ _LIMITS: Final[tuple[tuple[str, Callable[[Any, Any], bool], str], ...]] = (
     ("exclusiveMinimum", lambda value, limit: value > limit, "more than"),
     ("exclusiveMaximum", lambda value, limit: value < limit, "less than"),
 )
+
+
+def _has_format(text: str, name: str, *, coercing: bool) -> bool:
+    """A coercing reader takes more spellings than msgspec, so only what all of them share is checked."""
+    try:
+        if not coercing:
+            msgspec.convert(text, _FORMATS[name])
+        elif name == "uuid":
+            UUID(text)
+        elif name == "decimal":
+            Decimal(text)
+        elif name in ("date", "date-time") and not _says_number(text):
+            date.fromisoformat(text[:10])
+        elif name == "time" and not _says_number(text):
+            time.fromisoformat(text[:5])
+    except (ValueError, ArithmeticError):
+        return False
+    return True
 
 
 def _is_same(value: Any, allowed: Any, *, coercing: bool) -> bool:
@@ -264,12 +317,14 @@ def _is_a(value: Any, kind: str, schema: Schema, *, coercing: bool) -> bool:
         return is_number
     if not coercing or found in ("null", "array", "object") or kind in ("null", "array", "object"):
         return False
+    if kind == "integer" and found != "boolean" and _says_number(value):
+        return float(value).is_integer() or math.isinf(float(value))
     if found != "string":
         return True
     return value.strip().lower() in _TRUTH if kind == "boolean" else _says_number(value)
 
 
-def _says_number(text: str) -> bool:
+def _says_number(text: str | float) -> bool:
     try:
         float(text)
     except ValueError:

@@ -33,6 +33,9 @@ NEVER_RETRIED: Final = frozenset(
 )
 """Failure categories for which another attempt cannot help."""
 
+EARLY: Final = ("routing_requirements", "signal_schemas", "timeout_policy", "budget_ids", "quota_policy_id")
+"""The parts of a handler's policy that count from the submission on."""
+
 
 def idempotency_window_ms(policy: ExecutionPolicy | None) -> int:
     """How long an idempotency key stays bound once its work has ended."""
@@ -80,6 +83,16 @@ def merge_policies(own: ExecutionPolicy | None, handler: ExecutionPolicy | None)
         return own if handler is None else handler
     absent = {name: getattr(handler, name) for name, part in asdict(own).items() if part is None}
     return replace(own, **absent)
+
+
+def with_early_parts(own: ExecutionPolicy | None, handler: ExecutionPolicy | None) -> ExecutionPolicy | None:
+    """A submission's policy, with the parts of the handler's that count before the first claim."""
+    if handler is None:
+        return own
+    base = own or ExecutionPolicy()
+    wanted = {name: getattr(handler, name) for name in EARLY if getattr(base, name) is None}
+    found = {name: part for name, part in wanted.items() if part is not None}
+    return replace(base, **found) if found else own
 
 
 def resolve_names(policy: ExecutionPolicy | None, namespace: str) -> ExecutionPolicy | None:

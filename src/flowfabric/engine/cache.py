@@ -1,4 +1,4 @@
-"""The record cache: what an engine has just written or taken, and the lanes and sealed flows it has met.
+"""The record cache: an engine's latest records, and the lanes, declarations and sealed flows it has met.
 
 What happens to an execution comes in quick succession, mostly from one process, so most batches load nothing.
 
@@ -21,7 +21,16 @@ from typing import TYPE_CHECKING, Final, get_origin
 
 import msgspec
 
-from flowfabric.core.records import Execution, ExecutionResult, Flow, Lane, Payload, key_for, wait_keys
+from flowfabric.core.records import (
+    Execution,
+    ExecutionResult,
+    Flow,
+    KindDeclarations,
+    Lane,
+    Payload,
+    key_for,
+    wait_keys,
+)
 from flowfabric.engine.sizes import payload_bytes
 from flowfabric.stores.base import SMALL_BYTES_MAX
 
@@ -35,7 +44,8 @@ RECORDS_MAX: Final = 8_192
 SHARED_S: Final = 5.0
 """How long a record is loaded each time after somebody else has changed it."""
 
-_LANE: Final = key_for(Lane, "")
+_ALWAYS_KEPT: Final = (key_for(Lane, ""), key_for(KindDeclarations, ""))
+"""Submissions and claims rest on these records, also on their absence."""
 
 
 class RecordCache:
@@ -131,7 +141,7 @@ class RecordCache:
         records = self._records
         for key, version, record in rows:
             found = records.get(key)
-            if key.startswith(_LANE):  # every submission and claim rests on it, also if it has no record
+            if key.startswith(_ALWAYS_KEPT):
                 records[key] = version, record
                 self._evict()
             elif type(record) is Flow and record.sealed_at and self._shared.get(key, 0) <= time.monotonic():

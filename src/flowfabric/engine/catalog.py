@@ -10,6 +10,7 @@ from flowfabric.engine import (
     claiming,
     counts,
     creating,
+    declarations,
     explaining,
     feeds,
     flows,

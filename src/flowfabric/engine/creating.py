@@ -16,6 +16,7 @@ from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecution
 from flowfabric.core.commands import ReserveIdempotencyKeyArgs
 from flowfabric.core.policies import idempotency_window_ms
 from flowfabric.core.rules.creation import request_digest
+from flowfabric.core.rules.declarations import without_input_check
 from flowfabric.engine.operations import operation
 
 if TYPE_CHECKING:
@@ -61,7 +62,9 @@ async def create_once(
         execution_id=args.execution_id,
         digest=request_digest(args),
         window_ms=idempotency_window_ms(args.policy),
+        by_name=args if args.declared_parts else None,
     )
+    args = without_input_check(args)  # reserving checks it
     for _ in range(TRIES_MAX):
         reserved = await engine.execute(reserving, namespace=envelope.namespace)
         # A reservation that an earlier request left without its execution is finished here, under

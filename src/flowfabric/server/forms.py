@@ -1,6 +1,6 @@
 """Forms for answers: fields from a JSON Schema, and the payload from what was typed into them.
 
-Nothing is validated here: what cannot be converted is passed on as text, and the engine says what is wrong.
+What cannot be converted is passed on as text, and the engine says what is wrong.
 """
 
 from __future__ import annotations
@@ -8,6 +8,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
+
+from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -62,7 +64,11 @@ def form_fields(schema: str, *, is_approval: bool = False) -> list[FormField]:
 
 
 def form_payload(schema: str, typed: Mapping[str, str], *, approved: bool | None = None) -> bytes:
-    """The JSON of a filled form. Empty inputs are left out, so that the defaults of the type apply."""
+    """The JSON of a filled form. An input that was not sent, or was empty from the start, is left out.
+
+    Raises:
+        InvalidInput: an input was emptied of its default, and its type has no empty value.
+    """
     values: dict[str, Any] = {}
     for one in _inputs(schema, is_approval=approved is not None):
         name, text = one.field.name, typed.get(one.field.name, "")
@@ -72,8 +78,14 @@ def form_payload(schema: str, typed: Mapping[str, str], *, approved: bool | None
             values[name] = one.values[one.field.options.index(text)]
         elif text:
             values[name] = text if one.field.kind in ("text", "choice") else _json_or_text(text)
+        elif one.field.default and name not in typed:
+            continue
         elif one.is_null_if_empty:
             values[name] = None
+        elif one.field.default and one.field.kind == "text":
+            values[name] = ""
+        elif one.field.default:
+            raise InvalidInput(field="payload", rule=f"$.{name}: must not be empty")
     payload = values.get(WHOLE, values)
     if approved is not None and isinstance(payload, dict | None):
         payload = {**(payload or {}), "approved": approved}

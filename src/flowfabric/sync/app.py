@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 from flowfabric.app import FlowFabric as AsyncFlowFabric
 from flowfabric.blocking.portal import NOT_STARTED, Each, Portal, blocking, blocking_twin
 from flowfabric.blocking.runs import Budget, FlowRun, Quota, Run, Runs
-from flowfabric.errors import UnusableConnection
+from flowfabric.errors import FlowFabricError, UnusableConnection
 from flowfabric.registering import Registering
 from flowfabric.sync.engine import Engine, Feed
 from flowfabric.sync.schedules import Schedule
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from flowfabric.approvals import OpenApproval
     from flowfabric.contracts.events import AnyEvent, Family
+    from flowfabric.declarations import Declaration
     from flowfabric.engine.feeds import Feed as AsyncFeed
     from flowfabric.engine.feeds import FeedOptions
     from flowfabric.handlers import Handler
@@ -140,8 +141,12 @@ class FlowFabric(Registering):
     def submit_many(
         self, handler: Handler[..., Any] | str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]:
-        """Submit many executions of one kind in one call."""
-        runs = self._portal.call_journalled(lambda: self._app.submit_many(handler, inputs, **options))
+        """Submit many executions of one kind in one call; see ``flowfabric.FlowFabric.submit_many``."""
+        try:
+            runs = self._portal.call_journalled(lambda: self._app.submit_many(handler, inputs, **options))
+        except FlowFabricError as error:
+            error.runs = [Run(self._portal, run) for run in error.runs]
+            raise
         return [Run(self._portal, run) for run in runs]
 
     def subscribe(self, *families: Family | str, **options: Unpack[FeedOptions]) -> Feed[AnyEvent]:
@@ -181,6 +186,10 @@ class FlowFabric(Registering):
     def approvals(self, *, of: str | None = None) -> Each[OpenApproval]:
         """The open approvals, or those that wait for one person, the earliest deadline first."""
         return Each(self._portal, self._app.approvals(of=of), is_journalled=True)
+
+    def declarations(self, kind: str | None = None) -> list[Declaration]:
+        """What workers have published about their handlers; see ``flowfabric.FlowFabric.declarations``."""
+        return self._portal.call_journalled(lambda: self._app.declarations(kind))
 
     def runs(
         self,

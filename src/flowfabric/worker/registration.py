@@ -1,4 +1,4 @@
-"""A worker's place in the registry, and the schedules that its handlers declare.
+"""A worker's place in the registry, and the declarations and schedules of its handlers.
 
 The rule it keeps: the registry is there to be looked at. Whatever goes wrong with it, the worker
 goes on working; it says so in the log and tries again.
@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.workers import DeregisterWorkerArgs, HeartbeatWorkerArgs, WorkerNotRegistered
 from flowfabric.schedules import schedule_declaration
+from flowfabric.worker.declarations import Publisher
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -46,9 +47,17 @@ class Registration:
         self._handlers = handlers
         self._declared: set[str] = set()
         self._worker = worker
+        self._publisher = Publisher(engine, worker.namespace, worker.worker_instance_id, handlers)
+        self._has_published = False
         self._period_s = worker.ttl_ms / 1_000 / HEARTBEATS
         self._changed = asyncio.Event()
         self._known = False
+
+    async def publish(self) -> None:
+        """Publish the declarations before the first claim. If that fails, the heartbeats retry it."""
+        if not self._has_published:
+            self._has_published = True
+            await self._publisher.publish(ANSWER_S)
 
     async def run(self) -> None:
         """Stay on record until cancelled."""
@@ -58,7 +67,7 @@ class Registration:
                 async with asyncio.timeout(self._period_s):
                     await self._changed.wait()
             except TimeoutError:
-                continue
+                self._publisher.note_heartbeat()
 
     def drain(self) -> None:
         """Say that the worker claims nothing more."""
@@ -76,7 +85,7 @@ class Registration:
         command = DeregisterWorkerArgs(
             worker_instance_id=worker.worker_instance_id, namespace=worker.namespace
         )
-        await self._try(command, ANSWER_S)
+        await asyncio.gather(self._try(command, ANSWER_S), self._publisher.withdraw(ANSWER_S))
 
     async def _be_heard(self) -> None:
         worker = self._worker
@@ -91,6 +100,7 @@ class Registration:
         if not self._known:
             self._known = await self._try(worker, self._period_s) is not None
         self._known &= worker is self._worker  # or it was changed while the answer was on its way
+        await (self._publisher.withdraw if worker.draining else self._publisher.publish)(self._period_s)
 
     async def _declare_schedules(self) -> None:
         """Say once which schedule each handler has. What fails is sent again with the next heartbeat."""

@@ -11,6 +11,7 @@ a default, so that records written by another version can be read.
 from flowfabric.core.records.base import *
 from flowfabric.core.records.budgets import *
 from flowfabric.core.records.children import *
+from flowfabric.core.records.declarations import *
 from flowfabric.core.records.executions import *
 from flowfabric.core.records.flows import *
 from flowfabric.core.records.forks import *

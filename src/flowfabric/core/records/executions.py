@@ -486,6 +486,8 @@ class Reservation(Record):
     """Since when it is about to be freed: nothing may be created under it unless it is bound again."""
     outlived: bool = False
     """Whether its work has outlived the first window. Then ``expires_at`` is when to look at it again."""
+    declared_digest: bytes = b""
+    """The digest of a submission by name once its declaration was applied, if that is another one."""
 
     @property
     def identity(self) -> str:

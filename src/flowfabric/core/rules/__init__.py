@@ -18,6 +18,7 @@ from flowfabric.core.rules import (
     claiming,
     costs,
     creation,
+    declarations,
     delivering,
     edges,
     ending,

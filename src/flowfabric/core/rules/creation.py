@@ -39,8 +39,9 @@ from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.policies import idempotency_window_ms, resolve_names
 from flowfabric.core.records import Execution, Key, Payload, Reservation, handler_for, key_for
 from flowfabric.core.registry import execution_subject, no_subject, rule
+from flowfabric.core.rules.declarations import declarations_key, with_declaration, without_input_check
 from flowfabric.core.rules.headroom import require_known
-from flowfabric.core.rules.lanes import find_lane, refuse_submission_in_lane, under_lane
+from flowfabric.core.rules.lanes import find_lane, lane_subject, refuse_submission_in_lane, under_lane
 from flowfabric.core.rules.transitions import add_blocker, publish, publish_tags, time_blocker
 from flowfabric.core.state import is_terminal, public_state
 
@@ -69,7 +70,8 @@ def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionRe
     """Admit a unit of work: eligible at once, or delayed if its time is in the future.
 
     Raises:
-        InvalidInput: the namespace is not the caller's, or the id is in use in another one.
+        InvalidInput: the namespace is not the caller's, the id is in use in another one, or the input fits
+            no declaration of its kind.
         BudgetNotFound, QuotaPolicyNotFound: the policy names one that is not there.
         LaneClosed: the lane is draining or disabled.
         Contention: the idempotency key is not bound to this execution any more, or an execution
@@ -83,6 +85,9 @@ def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionRe
         raise errors.InvalidInput(field="execution_id", value=args.execution_id, rule="is in use")
     if existing is not None:
         return ExecutionDuplicate(execution_id=args.execution_id)
+    if args.declared_parts:
+        work.load(declarations_key(args.namespace, args.execution_kind), lane_subject(args))
+        args = with_declaration(work, args)
     lane = find_lane(work, args.namespace, args.lane_id)
     refuse_submission_in_lane(lane)
     _require_reserved(work, args)
@@ -232,14 +237,25 @@ def _reservation_subject(args: ReserveIdempotencyKeyArgs | FindRunArgs) -> str:
     return key_for(Reservation, reservation_identity(args.namespace, args.idempotency_key))
 
 
-@rule(ReserveIdempotencyKeyArgs, subject=no_subject, reads=lambda args: (_reservation_subject(args),))
+def _reserving_keys(args: ReserveIdempotencyKeyArgs) -> tuple[Key, ...]:
+    if args.by_name is None:
+        return (_reservation_subject(args),)
+    return _reservation_subject(args), declarations_key(args.namespace, args.by_name.execution_kind)
+
+
+@rule(ReserveIdempotencyKeyArgs, subject=no_subject, reads=_reserving_keys)
 def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyReserved:
-    """Bind the key, or answer with the execution that it is bound to already."""
+    """Bind the key, or answer with the execution that it is bound to already.
+
+    A submission by name is the same as an earlier one if they are equal as they were sent, or with their
+    declarations applied. So a key finds its run after a deployment, and from a caller with the handler.
+    """
     work.require_namespace(args.namespace)
     identity = reservation_identity(args.namespace, args.idempotency_key)
     bound = work.read(Reservation, identity)
     if bound is not None and _bound_until(work, bound) > work.now:
-        if bound.digest != args.digest:
+        known = bound.digest, bound.declared_digest
+        if args.digest not in known and _declared_digest(work, args, checks_input=False) not in known:
             raise errors.IdempotencyConflict(
                 idempotency_key=args.idempotency_key, execution_id=bound.execution_id
             )
@@ -247,6 +263,7 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             opened = work.edit(bound)
             opened.created_at, opened.closing_at = work.now, None
         return KeyReserved(execution_id=bound.execution_id)
+    declared_digest = _declared_digest(work, args, checks_input=True)
     work.add(
         Reservation(
             partition_tag=identity.partition("/")[0],
@@ -254,12 +271,21 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             idempotency_key=args.idempotency_key,
             execution_id=args.execution_id,
             digest=args.digest,
+            declared_digest=b"" if declared_digest == args.digest else declared_digest,
             created_at=work.now,
             # However short its window, a key stays bound while its execution is being created.
             expires_at=min(work.now + max(args.window_ms, RESERVATION_GRACE_MS), SAFE_INTEGER_MAX),
         )
     )
     return KeyReserved(execution_id=args.execution_id)
+
+
+def _declared_digest(work: Work, args: ReserveIdempotencyKeyArgs, *, checks_input: bool) -> bytes:
+    if args.by_name is None:
+        return args.digest
+    asked = args.by_name if checks_input else without_input_check(args.by_name)
+    declared = with_declaration(work, asked)
+    return args.digest if declared is asked else request_digest(declared)
 
 
 @rule(FindRunArgs, subject=no_subject, reads=lambda args: (_reservation_subject(args),), query=True)

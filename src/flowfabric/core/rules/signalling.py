@@ -62,6 +62,7 @@ from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.acting import log_act
 from flowfabric.core.rules.approvals import count_vote, record_decision, require_say
 from flowfabric.core.rules.branches import wake
+from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.fencing import check_lease, not_active
 from flowfabric.core.rules.journal import satisfying_signals
 from flowfabric.core.rules.mailbox import mailbox_identity, open_mailbox, waitpoint_for
@@ -192,6 +193,7 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
         InvalidInput: several waitpoints take it equally well, its name is neither declared nor waited
             for where names are declared, or its payload has another type.
         Unauthorized: the sender may send declared signals only, or has no say in this approval.
+        Contention: see ``_declared_signals``.
         SignalLimitExceeded: the execution, or its mailbox, has its maximum.
     """
     execution = work.execution(args.execution_id)
@@ -205,7 +207,7 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
         return SignalDuplicate(existing_signal_id=earlier)
     if is_terminal(execution):
         raise not_active(execution)
-    name, schemas = args.signal_name, None if execution.policy is None else execution.policy.signal_schemas
+    name, schemas = args.signal_name, _declared_signals(work, execution, args)
     if args.declared_only and name not in (schemas or ()):
         raise errors.Unauthorized(
             f"Only an operator may send {name!r} by name. Declare it with @ff.handler(signals=...)."
@@ -218,6 +220,26 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
     if schemas is not None:
         _require_declared(schemas, incoming, waitpoint, opened)
     return _accept(work, execution, waitpoint or open_mailbox(work, execution), incoming, sender)
+
+
+def _declared_signals(work: Work, execution: Execution, args: SendSignalArgs) -> dict[str, str] | None:
+    """The run's own signals or, if it has none and was never claimed, those that its kind has by now.
+
+    Raises:
+        Contention: the sender may send declared signals only, and nobody knows yet which those are.
+    """
+    policy = execution.policy
+    if execution.attempt_count == 0 and (policy is None or policy.signal_schemas is None):
+        declarations = declarations_in_force(work, execution.namespace, execution.execution_kind)
+        if declarations:
+            policy = declarations[0].policy
+        elif args.declared_only:
+            raise errors.Contention(
+                f"No worker has published the signals of {execution.execution_kind!r} yet. "
+                "Send the signal again once a worker with its handler has started.",
+                execution_id=execution.execution_id,
+            )
+    return None if policy is None else policy.signal_schemas
 
 
 def _require_declared(

@@ -4,6 +4,7 @@
 
 const CLOSED = "This question is closed, or this link is not valid any more.";
 const ANSWERED = "This was answered before; nothing was changed.";
+const UNCHECKED = "Thank you. Your answer has arrived. Its fields are checked once enough people have answered.";
 const NOT_SENT = "Your answer may not have arrived. Please send it again.";
 
 const element = (id) => document.getElementById(id);
@@ -11,8 +12,10 @@ const make = (tag, properties) => Object.assign(document.createElement(tag), pro
 const say = (text) => { element("status").textContent = text; };
 
 function readLink() {
-  const text = location.hash.slice(1).replace(/-/g, "+").replace(/_/g, "/");
-  history.replaceState(null, "", location.pathname);
+  // The secret leaves the address bar, and stays with this entry of the tab's history for a reload.
+  const secret = location.hash.slice(1) || history.state || "";
+  history.replaceState(secret, "", location.pathname);
+  const text = secret.replace(/-/g, "+").replace(/_/g, "/");
   const bytes = Uint8Array.from(atob(text), (letter) => letter.charCodeAt(0));
   const link = JSON.parse(new TextDecoder().decode(bytes));
   if (!link.e || !link.w || !link.t) throw new Error("incomplete");
@@ -45,6 +48,7 @@ async function send(link, answer) {
   }
   if (status === 429 || status >= 500) return NOT_SENT;
   element("form").hidden = true;
+  if (status === 200 && link.hasValidators && body.effect === "appended_to_waitpoint") return UNCHECKED;
   if (status === 200 && !body.duplicate) return "Thank you. Your answer has arrived.";
   if (status === 200 || body.code === "idempotency_conflict") return ANSWERED;
   return CLOSED;
@@ -105,6 +109,7 @@ async function begin() {
   if (status !== 200) return CLOSED;
   if (body.question || link.q) element("question").textContent = body.question || link.q;
   if (!link.n) link.n = body.required_signal_names[0] || "answer";
+  link.hasValidators = body.has_validators;
   return body.is_answered ? ANSWERED : offer(link, body);
 }
 

@@ -33,6 +33,7 @@ from flowfabric.server.calls import NO_STORE
 from flowfabric.server.forms import FormField, form_fields, form_payload
 from flowfabric.server.problems import refused
 from flowfabric.server.routing import PageText, plain_route, route
+from flowfabric.server.verdicts import has_validators, send_answer
 
 if TYPE_CHECKING:
     from flowfabric.server.calls import Call
@@ -87,6 +88,8 @@ class Question(msgspec.Struct, omit_defaults=True):
     fields: list[FormField] | None = None
     is_approval: bool = False
     is_answered: bool = False
+    has_validators: bool = False
+    """Whether the handler may still refuse an answer that fits the fields."""
 
 
 class Received(msgspec.Struct):
@@ -126,6 +129,7 @@ async def read_question(call: Call) -> Response:
         question.choices = {label: msgspec.Raw(payload) for label, payload in asked.choices.items()}
         question.is_approval = asked.quorum > 0
         question.fields = form_fields(asked.payload_schema, is_approval=question.is_approval)
+        question.has_validators = has_validators(asked.payload_schema)
         question.is_answered = any(answer.by == held.who for answer in asked.answers)
     return call.answer(question, headers=NO_STORE)
 
@@ -137,11 +141,13 @@ async def answer_waitpoint(call: Call) -> Response:
     if not given.who.strip():
         raise errors.InvalidInput(field="who", rule="the name of whoever answers")
     payload, encoding = encode_value(given.payload)
+    schema = ""
     if given.form is not None:
         _, asked = await _open_waitpoint(call, given)
         if asked is None:
             raise _not_valid()
-        payload = form_payload(asked.payload_schema, given.form, approved=given.approved)
+        schema = asked.payload_schema
+        payload = form_payload(schema, given.form, approved=given.approved)
     signal = DeliverSignalArgs(
         execution_id=given.execution_id,
         waitpoint_id=given.waitpoint_id,
@@ -156,7 +162,7 @@ async def answer_waitpoint(call: Call) -> Response:
         waitpoint_token=WaitpointToken(given.token),
     )
     try:
-        return received(await call.execute(signal))
+        return received(await send_answer(call, signal, schema))
     except (errors.NotFound, errors.MissingToken, errors.InvalidToken, errors.TokenExpired) as error:
         raise _not_valid() from error  # without a good token nobody learns what there is
 

@@ -17,6 +17,7 @@ from starlette.responses import Response
 from flowfabric import errors
 from flowfabric.codec import JSON, Unencodable
 from flowfabric.contracts.check import check
+from flowfabric.contracts.declarations import HandlerDeclaration, ListDeclarationsArgs
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
 from flowfabric.contracts.flows import FlowExists
 from flowfabric.contracts.ids import DurationMs, Tags
@@ -24,6 +25,7 @@ from flowfabric.contracts.policy import policy_from_builtins
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.payload_marks import without_class_tags
+from flowfabric.core.rules.declarations import require_fitting_input
 from flowfabric.engine.topics import ended_topic
 from flowfabric.flow_documents import FlowDocument, build_flow
 from flowfabric.run import ENDED, SAFETY_POLL_MS
@@ -33,6 +35,8 @@ from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, whole_number
 from flowfabric.submissions import Submissions, SubmitOptions
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from flowfabric.server.calls import Call
 
 WAIT_MS_MAX: Final = 30_000
@@ -189,11 +193,23 @@ async def submit_graph(call: Call) -> Response:
         raise errors.InvalidInput(field="body", rule=str(error)[:1_000]) from error
     if call.query_number("validate", 0, 1):
         check(command)
+        await _require_fitting_inputs(call, command.executions)
         return call.answer(GraphAnswer("", dict.fromkeys(ids, "")))
     outcome = await call.execute(command)
     duplicate = isinstance(outcome, FlowExists)
     answer = GraphAnswer(outcome.flow_id, ids, duplicate=duplicate)
     return call.answer(answer, 200 if duplicate else 201)
+
+
+async def _require_fitting_inputs(call: Call, members: Sequence[CreateExecutionArgs]) -> None:
+    """Check inputs as a submission would, without one."""
+    in_force: dict[str, list[HandlerDeclaration]] = {}
+    for member in members:
+        if (kind := member.execution_kind) not in in_force:
+            page = await call.execute_unseen(ListDeclarationsArgs(namespace=member.namespace, kind=kind))
+            in_force[kind] = [one.declaration for one in page.declarations if one.is_served or one.is_current]
+        if in_force[kind]:
+            require_fitting_input(in_force[kind], member)
 
 
 def _key_of(call: Call, key: str | None, place: int = 0) -> str | None:

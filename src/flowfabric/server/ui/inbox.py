@@ -11,6 +11,7 @@ from flowfabric.server.forms import FormField, form_fields, form_payload
 from flowfabric.server.problems import refused
 from flowfabric.server.ui.routing import Context, page, route
 from flowfabric.server.ui.visit import Said, Visit
+from flowfabric.server.verdicts import send_answer
 
 FIELD: Final = "answer."
 """What the names of an answer's inputs begin with, so that they cannot be taken for ours."""
@@ -51,7 +52,8 @@ async def answer(visit: Visit) -> Response:
     else:
         raise refused(400, "Press one of the buttons of the question.")
     by = visit.form.get("by", "")
-    await visit.execute(
-        AnswerQuestionArgs(execution_id=asked.execution_id, name=asked.waitpoint_id, by=by, payload=payload)
+    given = AnswerQuestionArgs(
+        execution_id=asked.execution_id, name=asked.waitpoint_id, by=by, payload=payload
     )
+    await send_answer(visit, given, asked.payload_schema)
     return visit.go_back(Said(f"{done}: {asked.question or asked.name}"))

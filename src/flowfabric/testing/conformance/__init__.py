@@ -17,6 +17,7 @@ pytest.register_assert_rewrite(
     "flowfabric.testing.conformance.budgets",
     "flowfabric.testing.conformance.protocol",
     "flowfabric.testing.conformance.commands",
+    "flowfabric.testing.conformance.declarations",
     "flowfabric.testing.conformance.feeds",
     "flowfabric.testing.conformance.fences",
     "flowfabric.testing.conformance.flow_news",
@@ -34,6 +35,7 @@ pytest.register_assert_rewrite(
 from flowfabric.testing.conformance.admission import AdmissionConformance  # noqa: E402 - rewritten first
 from flowfabric.testing.conformance.budgets import BudgetConformance  # noqa: E402
 from flowfabric.testing.conformance.commands import CommandConformance  # noqa: E402
+from flowfabric.testing.conformance.declarations import DeclarationConformance  # noqa: E402
 from flowfabric.testing.conformance.feeds import FeedConformance  # noqa: E402
 from flowfabric.testing.conformance.fences import FenceConformance  # noqa: E402
 from flowfabric.testing.conformance.flow_news import FlowNewsConformance  # noqa: E402
@@ -53,6 +55,7 @@ __all__ = [
     "BudgetConformance",
     "CommandConformance",
     "DeathConformance",
+    "DeclarationConformance",
     "FeedConformance",
     "FenceConformance",
     "FlowConformance",
@@ -87,6 +90,7 @@ class StoreConformance(
     WaiterConformance,
     WorkerConformance,
     DeathConformance,
+    DeclarationConformance,
     ModelConformance,
 ):
     """Everything a store has to pass."""

@@ -3,6 +3,7 @@
 from flowfabric.testing.model.generators import (
     budgets,
     children,
+    declarations,
     executions,
     feeds,
     flows,
@@ -24,6 +25,7 @@ from flowfabric.testing.model.generators import (
 __all__ = [
     "budgets",
     "children",
+    "declarations",
     "executions",
     "feeds",
     "flows",

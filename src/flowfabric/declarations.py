@@ -1,0 +1,112 @@
+"""Declarations as workers publish them, and as programs read them."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric.contracts.declarations import DeclarationInfo, HandlerDeclaration, ListDeclarationsArgs
+from flowfabric.contracts.limits import JSON_CHARS_MAX, TEXT_CHARS_MAX
+from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.core.rules.creation import clamp_priority
+from flowfabric.dependencies import written_function
+from flowfabric.type_schemas import input_schema, schema_of
+
+if TYPE_CHECKING:
+    from flowfabric.handlers import Handler
+    from flowfabric.run_calls import Sender
+
+_NO_INPUT: Final = '{"enum":[null,{}]}'
+
+
+class Declaration(msgspec.Struct, frozen=True, kw_only=True):
+    """What a worker has published about one version of a handler. An empty schema allows anything."""
+
+    kind: str
+    version: int
+    description: str
+    """The first paragraph of the handler's docstring."""
+    input_schema: dict[str, Any]
+    """A JSON Schema. Only the worker checks the parts that are marked with ``x-unchecked``."""
+    input_is_optional: bool
+    """Whether the handler also runs without an input."""
+    result_schema: dict[str, Any]
+    signal_schemas: dict[str, dict[str, Any]] | None
+    """The declared signals by name; None if the handler does not declare its signals."""
+    lane: str
+    priority: int
+    capabilities: list[str]
+    policy: ExecutionPolicy | None
+    """Retries, timeouts, budgets, quota and limits."""
+    published_at: datetime
+    is_served: bool
+    """Whether a worker has this handler. A worker that was killed counts until another one notices."""
+    is_current: bool
+    """Whether submissions by name get their lane, priority and policy from it."""
+
+
+def declaration_of(handler: Handler[..., Any]) -> HandlerDeclaration:
+    """What a worker publishes about a handler."""
+    paragraph = inspect.cleandoc(written_function(handler.function).__doc__ or "").partition("\n\n")[0]
+    result_schema = schema_of(handler.result_type)
+    return HandlerDeclaration(
+        kind=handler.kind,
+        version=handler.version or 1,
+        description="".join(filter(str.isprintable, " ".join(paragraph.split())))[:TEXT_CHARS_MAX],
+        input_schema=_NO_INPUT if handler.refuses_input else input_schema(handler.input_type),
+        input_is_optional=handler.has_default or not handler.takes_input,
+        result_schema=result_schema if len(result_schema) <= JSON_CHARS_MAX else "",
+        lane_id=handler.lane,
+        priority=clamp_priority(handler.priority),
+        policy=handler.policy,
+    )
+
+
+async def read_declarations(sender: Sender, kind: str | None) -> list[DeclarationInfo]:
+    """All declarations of the sender's namespace, or those of one kind."""
+    found: list[DeclarationInfo] = []
+    cursor = None
+    while True:
+        page = await sender.execute(
+            ListDeclarationsArgs(namespace=sender.namespace, kind=kind, cursor=cursor)
+        )
+        found += page.declarations
+        if (cursor := page.next_cursor) is None:
+            return found
+
+
+def declaration_view(info: DeclarationInfo) -> Declaration:
+    """A stored declaration, with its schemas decoded."""
+    declared = info.declaration
+    policy = declared.policy or ExecutionPolicy()
+    signals, rest = policy.signal_schemas, replace(policy, signal_schemas=None, routing_requirements=None)
+    return Declaration(
+        kind=declared.kind,
+        version=declared.version,
+        description=declared.description,
+        input_schema=_decoded(declared.input_schema),
+        input_is_optional=declared.input_is_optional,
+        result_schema=_decoded(declared.result_schema),
+        signal_schemas=None if signals is None else {name: _decoded(text) for name, text in signals.items()},
+        lane=declared.lane_id,
+        priority=declared.priority,
+        capabilities=list(policy.required_capabilities),
+        policy=None if rest == ExecutionPolicy() else rest,
+        published_at=datetime.fromtimestamp(info.published_at / 1_000, UTC),
+        is_served=info.is_served,
+        is_current=info.is_current,
+    )
+
+
+def _decoded(schema: str) -> dict[str, Any]:
+    """A schema that another client has written badly must not make the whole list unreadable."""
+    try:
+        found = json.loads(schema)
+    except (ValueError, RecursionError):
+        return {}
+    return found if isinstance(found, dict) else {}

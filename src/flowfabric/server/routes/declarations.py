@@ -1,0 +1,47 @@
+"""What workers have published about their handlers, in plain JSON."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+from starlette.responses import Response
+
+from flowfabric.contracts.declarations import ListDeclarationsArgs
+from flowfabric.contracts.limits import PAGE_ROWS_MAX
+from flowfabric.declarations import Declaration, declaration_view
+from flowfabric.server.access import Role
+from flowfabric.server.routing import CURSOR, plain_route, text, whole_number
+
+if TYPE_CHECKING:
+    from flowfabric.server.calls import Call
+
+
+class DeclarationList(msgspec.Struct):
+    """Declarations in the order of their kinds, the newest of each kind first."""
+
+    declarations: list[Declaration]
+    next_cursor: str | None
+
+
+@plain_route(
+    "GET",
+    "/v1/declarations",
+    Role.READ,
+    answers=DeclarationList,
+    query={
+        "kind": text("only the declarations of this kind"),
+        "cursor": CURSOR,
+        "limit": whole_number("how many kinds at most", 1, PAGE_ROWS_MAX),
+    },
+)
+async def list_declarations(call: Call) -> Response:
+    """List the input, result and signal schemas of handlers, with their lanes, capabilities and policies."""
+    asked = ListDeclarationsArgs(
+        namespace=call.own_namespace,
+        kind=call.query("kind"),
+        cursor=call.query("cursor"),
+        limit=call.query_number("limit", 100, PAGE_ROWS_MAX),
+    )
+    page = await call.execute(asked)
+    return call.answer(DeclarationList(list(map(declaration_view, page.declarations)), page.next_cursor))

@@ -1,0 +1,89 @@
+"""A worker's published declarations. Whatever goes wrong with them is logged, and stops no work."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric import errors
+from flowfabric.contracts.declarations import (
+    DeclarationPublished,
+    PublishDeclarationArgs,
+    WithdrawDeclarationArgs,
+)
+from flowfabric.declarations import declaration_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from flowfabric.contracts.base import Command
+    from flowfabric.engine.interface import AnyEngine
+    from flowfabric.handlers import Handler
+
+log = logging.getLogger("flowfabric.worker")
+
+HEARTBEATS_PER_ROUND: Final = 3
+"""After so many heartbeats all declarations are published again. That writes nothing, unless a worker of
+another version has died or the store has lost a declaration."""
+
+
+class Publisher:
+    """Publishes the declarations of one worker's handlers, and withdraws them when the worker stops."""
+
+    def __init__(
+        self, engine: AnyEngine, namespace: str, instance_id: str, handlers: Mapping[str, Handler[..., Any]]
+    ) -> None:
+        self._engine = engine
+        self._namespace = namespace
+        self._instance_id = instance_id
+        self._handlers = handlers
+        self._commands: dict[str, PublishDeclarationArgs] = {}
+        self._settled: set[str] = set()
+        """Kinds that need not be published again before the next round."""
+        self._heartbeats = 0
+
+    def note_heartbeat(self) -> None:
+        """Count a heartbeat, and begin a new round if it is time."""
+        self._heartbeats += 1
+        if self._heartbeats % HEARTBEATS_PER_ROUND == 0:
+            self._settled.clear()
+
+    async def publish(self, patience_s: float) -> None:
+        """Publish what is new, what has failed, and what has rivals whose workers may have died."""
+        kinds = [kind for kind in self._handlers if kind not in self._settled]
+        for kind in kinds:
+            if kind not in self._commands:
+                self._commands[kind] = PublishDeclarationArgs(
+                    namespace=self._namespace,
+                    worker_instance_id=self._instance_id,
+                    declaration=declaration_of(self._handlers[kind]),
+                )
+        answers = await self._send([self._commands[kind] for kind in kinds], patience_s)
+        for kind, answer in zip(kinds, answers, strict=True):
+            if answer == DeclarationPublished(has_rivals=False) or isinstance(answer, errors.InvalidInput):
+                self._settled.add(kind)
+        if refusal := next((one for one in answers if isinstance(one, errors.InvalidInput)), None):
+            log.warning("submissions by name do not get the options of all handlers here: %r", refusal)
+
+    async def withdraw(self, patience_s: float) -> None:
+        """Say that the worker serves its kinds no longer."""
+        commands = [
+            WithdrawDeclarationArgs(
+                namespace=self._namespace, worker_instance_id=self._instance_id, kind=kind
+            )
+            for kind in self._commands
+        ]
+        for command, answer in zip(commands, await self._send(commands, patience_s), strict=True):
+            if answer is None:
+                self._commands.pop(command.kind, None)
+
+    async def _send(self, commands: Sequence[Command[Any]], patience_s: float) -> Sequence[object]:
+        if not commands:
+            return ()
+        try:
+            async with asyncio.timeout(patience_s):
+                return await self._engine.execute_many(commands, namespace=self._namespace)
+        except Exception as error:  # noqa: BLE001 - the heartbeat beside it reports an outage
+            log.debug("declarations are not published for now: %r", error)
+            return [error] * len(commands)
