@@ -7,6 +7,7 @@ executions that were stored, also those whose reply was lost, and creates only t
 from __future__ import annotations
 
 import hashlib
+import os
 import threading
 import time
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -65,4 +66,11 @@ class FailedBatches:
 
 
 def _digest(commands: Sequence[CreateExecutionArgs]) -> bytes:
-    return hashlib.sha256(b"".join(map(request_digest, commands))).digest()
+    try:
+        return hashlib.sha256(b"".join(map(request_digest, commands))).digest()
+    except (
+        TypeError,
+        ValueError,
+        OverflowError,
+    ):  # an option that the engine refuses; it equals no other call
+        return os.urandom(32)

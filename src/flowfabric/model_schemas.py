@@ -95,5 +95,7 @@ def _accepts_more(schema: dict[str, Any]) -> bool:
     if any(isinstance(alias, list) for alias in _aliases(schema).values()):
         return True
     metadata = schema.get("metadata") or {}
+    if metadata.get("pydantic_js_annotation_functions"):  # such as WithJsonSchema, which may say anything
+        return True
     extra = metadata.get("pydantic_js_extra")
     return callable(extra) or bool(extra and extra.keys() & CHECKED_KEYWORDS)

@@ -47,7 +47,7 @@ def input_schema(kind: Any) -> str:
         return ""
     try:
         is_certain = not _reads_more(shape_of(kind), forbids_fields='"additionalProperties":false' in text)
-    except NameError:  # an annotation uses a name that is not defined yet
+    except Exception:  # noqa: BLE001 - such as a name that is not defined yet; the worker still checks
         is_certain = False
     if not is_certain:
         text = msgspec.json.encode({**msgspec.json.decode(text), UNCHECKED: True}).decode()
@@ -106,7 +106,7 @@ def _msgspec_schema(kind: Any) -> dict[str, Any]:
 
 def _correct(shape: Shape, part: Any, definitions: dict[str, Any], seen: set[str]) -> None:
     """Name the format of times without a required zone, and let a tag be absent outside of a union."""
-    if not isinstance(part, dict) or is_pydantic(shape.origin):
+    if not isinstance(part, dict) or is_pydantic(shape.origin) or "discriminator" in part:
         return
     if shape.form is Form.UNION:
         for option in part.get("anyOf", (part,)):
@@ -152,7 +152,7 @@ def _may_refuse_more(shape: Shape, schema: dict[str, Any]) -> bool:
             return True
         if is_pydantic(kind) or hasattr(kind, "__post_init__") or hasattr(kind, "__attrs_attrs__"):
             return True
-        if part.form is Form.MAPPING and part.arguments[0].bare not in (str, Any):
+        if _tag_field(part) or (part.form is Form.MAPPING and part.arguments[0].bare not in (str, Any)):
             return True
     return bool(unchecked_keywords(schema)) or shape.needs_pydantic()
 

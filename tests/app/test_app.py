@@ -250,7 +250,7 @@ async def test_what_cannot_be_stored_is_not_submitted(app: FlowFabric) -> None:
 
 async def test_an_option_for_one_execution_is_refused_for_many(app: FlowFabric) -> None:
     with pytest.raises(TypeError, match="names one execution"):
-        await app.submit_many("greet", ["a", "b"], idempotency_key="k")
+        await app.submit_many("greet", ["a", "b"], execution_id="k")
 
 
 async def test_many_are_submitted_with_the_same_options(app: FlowFabric) -> None:
@@ -358,6 +358,7 @@ def test_a_creation_has_no_fields_that_submissions_cannot_give() -> None:
 
     # What the app gives by itself, and the wire fields that mean nothing here.
     by_the_app = {"namespace", "execution_kind", "input_payload", "payload_encoding", "partition_id", "now"}
+    by_the_app |= {"declared_parts"}
     renamed = {
         "lane_id": "lane",
         "creator_identity": "creator",

@@ -12,6 +12,7 @@ import pytest
 
 from flowfabric import Every, FlowFabric, Task, errors, sync
 from flowfabric.cli import main
+from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.policy import ExecutionPolicy, RoutingRequirements
 from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.core.records import Execution
@@ -125,7 +126,7 @@ class Ways:
         return found
 
     async def child(self, value):
-        return await self.from_a_handler(lambda _, task: task.spawn("fulfil", value, detach=True))
+        return await self.from_a_handler(lambda _, task: task.submit("fulfil", value, detach=True))
 
     async def call_in_a_handler(self, value):
         return await self.from_a_handler(lambda ff, _: ff.submit("fulfil", value))
@@ -310,6 +311,7 @@ async def test_a_worker_leaves_a_kind_alone_whose_capability_it_lacks(apps):
     early = await web.submit("fulfil", GOOD, lane="heavy")
     async with ff.worker():
         await (await ff.submit(ping)).result(30)
+        assert "gpu" in str(await ff.engine.execute(ExplainExecutionArgs(execution_id=early.execution_id)))
     assert (await record(ff, early.execution_id)).attempt_count == 0
     async with ff.worker(capabilities=["gpu"]):
         assert await ff.run(early.execution_id).result(30) == 2

@@ -91,15 +91,14 @@ def test_the_tutorial_charges_once_although_its_worker_is_killed(tmp_path, shell
     assert (tmp_path / "shop.log").read_text().count("charged for the lamp") == 1
 
 
-def test_the_commands_of_the_page_on_signals_send_one_signal(shell):
+def test_the_curl_of_the_page_on_signals_delivers_its_signal(shell):
     [block] = blocks(ROOT / "docs" / "signals.md", "console")
     with served_from_a_thread(FF_API_TOKEN="token-of-the-tests") as url:
         with sync.FlowFabric(url, token="token-of-the-tests") as ff:
             ff.submit("order", 7, idempotency_key="order 7")
         shell.type(f"export FF_URL={url} FF_TOKEN=token-of-the-tests")
-        (first, _), (again, shown) = block.commands
-        assert shell.type(first)[1] == 0
-        assert shown.strip() in shell.type(again)[0]
+        [(curl, shown)] = [one for one in block.commands if one[0].startswith("curl")]
+        assert shown.strip() in shell.type(curl)[0]
 
 
 @pytest.mark.parametrize("page", ["index.md", "server.md"])

@@ -203,7 +203,7 @@ async def test_a_flow_is_submitted_by_the_commit(app: FlowFabric, party: Party) 
 async def test_one_execution_is_named_only_where_one_is_submitted(party: Party) -> None:
     await party.begin()
     with pytest.raises(TypeError, match="names one execution"):
-        await party.submit_many("double", [1, 2], idempotency_key="order-7")
+        await party.submit_many("double", [1, 2], execution_id="order-7")
 
 
 async def test_another_namespace_stays_out_of_reach(place: Place, app: FlowFabric) -> None:

@@ -34,6 +34,10 @@ class Before(pydantic.BaseModel):
     item_count: Split
 
 
+class Described(pydantic.BaseModel):
+    item_count: Annotated[int, pydantic.WithJsonSchema({"type": "array"})]
+
+
 @dataclass
 class Adapted:
     item_count: deque[Annotated[int, pydantic.Field(gt=0)]]
@@ -52,6 +56,10 @@ class Bits(enum.Flag):
 
 
 class Tagged(msgspec.Struct, tag=True):
+    item_count: int
+
+
+class Twin(msgspec.Struct, tag=True):
     item_count: int
 
 
@@ -116,7 +124,20 @@ OBJECTS = [{key: value} for key in ("item_count", "itemCount", "n") for value in
 INPUTS = [*VALUES, {}, *OBJECTS, *([one] for one in OBJECTS)]
 MODELS = [pydantic.create_model(f"Model_{kind.__name__}", item_count=(kind, ...)) for kind in SCALARS]
 PLAIN = [msgspec.defstruct(f"Plain_{kind.__name__}", [("item_count", kind | None)]) for kind in SCALARS]
-OTHERS = [Camel, Choices, Before, Adapted, Lenient, Bits, Tagged, Base, Parent, Parent | Other, list[Camel]]
+OTHERS = [
+    Described,
+    Camel,
+    Choices,
+    Before,
+    Adapted,
+    Lenient,
+    Bits,
+    Tagged,
+    Base,
+    Parent,
+    Parent | Other,
+    list[Camel],
+]
 
 
 def is_read(kind, value):
@@ -150,6 +171,7 @@ def test_a_type_without_validators_is_checked_exactly(kind):
         (Camel, {"item_count": 1.5}),
         (Camel | None, {}),
         (list[Camel], [{"itemCount": "two"}]),
+        (Tagged | Twin, {"item_count": 3}),
         (Parent, {"item_count": "two"}),
         (Parent | Other, {"n": "two"}),
         *((model, {"item_count": "49,90"}) for model in MODELS if model.__name__ != "Model_str"),

@@ -62,7 +62,11 @@ class PublishDeclarationArgs(Command[DeclarationPublished]):
             check_capabilities(self.declaration.policy.required_capabilities)
 
 
-class WithdrawDeclarationArgs(Command[None]):
+class DeclarationWithdrawn(Value):
+    """The worker is not listed for the kind."""
+
+
+class WithdrawDeclarationArgs(Command[DeclarationWithdrawn]):
     """Say that a worker no longer serves a kind. The declaration stays."""
 
     namespace: Namespace

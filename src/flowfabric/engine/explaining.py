@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.flows import EdgeSnapshot, IncomingEdges, ListEdgesArgs
 from flowfabric.contracts.quotas import QuotaPolicyLimits, ReadQuotaPolicyLimitsArgs
@@ -18,11 +20,13 @@ from flowfabric.core.records import (
     Execution,
     Flow,
     JournalRecord,
+    KindDeclarations,
     Lane,
     Suspension,
     Waitpoint,
     WorkerRegistration,
     flow_identity,
+    kind_identity,
     lane_identity,
 )
 from flowfabric.core.rules.joins import IMPOSSIBLE, PENDING
@@ -77,7 +81,7 @@ async def explain_execution(
     is_behind_children = CHILDREN_FIRST in execution.blockers
     return explain(
         Facts(
-            execution=under_lane(execution, lane),
+            execution=under_lane(await _with_declared_capabilities(engine, execution), lane),
             now=now,
             lane=lane,
             flow=flow,
@@ -96,6 +100,19 @@ async def explain_execution(
             ahead=ahead,
             ahead_is_all=ahead_is_all,
         )
+    )
+
+
+async def _with_declared_capabilities(engine: Context, execution: Execution) -> Execution:
+    """Work that is older than its kind's declaration names no capabilities, and still waits for them."""
+    if execution.capabilities or execution.attempt_count or execution.phase is not LifecyclePhase.RUNNABLE:
+        return execution
+    identity = kind_identity(execution.namespace, execution.execution_kind)
+    declared = await load_one(engine.store, KindDeclarations, identity)
+    if declared is None or (policy := declared.in_force[0].policy) is None:
+        return execution
+    return replace(
+        execution, required_capabilities=execution.required_capabilities + policy.required_capabilities
     )
 
 

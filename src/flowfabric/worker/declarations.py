@@ -75,7 +75,7 @@ class Publisher:
             for kind in self._commands
         ]
         for command, answer in zip(commands, await self._send(commands, patience_s), strict=True):
-            if answer is None:
+            if not isinstance(answer, Exception):
                 self._commands.pop(command.kind, None)
 
     async def _send(self, commands: Sequence[Command[Any]], patience_s: float) -> Sequence[object]:

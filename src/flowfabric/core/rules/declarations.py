@@ -18,6 +18,7 @@ from flowfabric import errors
 from flowfabric.contracts.declarations import (
     DeclarationPublished,
     DeclarationsDeleted,
+    DeclarationWithdrawn,
     DeleteDeclarationsArgs,
     HandlerDeclaration,
     PublishDeclarationArgs,
@@ -136,7 +137,7 @@ def _keys(namespace: str, kind: str) -> tuple[Key, Key]:
     reads=lambda args: _keys(args.namespace, args.declaration.kind),
 )
 def publish_declaration(work: Work, args: PublishDeclarationArgs) -> DeclarationPublished:
-    """Store a declaration unless it is known, list the worker for it, and strike out dead workers."""
+    """Store a declaration unless it is known, list the worker for it, and remove dead workers."""
     namespace, kind = args.namespace, args.declaration.kind
     entries, workers = _read(work, namespace, kind)
     own = next((entry for entry in entries if entry.declaration == args.declaration), None)
@@ -158,12 +159,13 @@ def publish_declaration(work: Work, args: PublishDeclarationArgs) -> Declaration
 
 
 @rule(WithdrawDeclarationArgs, subject=no_subject, reads=lambda args: _keys(args.namespace, args.kind))
-def withdraw_declaration(work: Work, args: WithdrawDeclarationArgs) -> None:
-    """Strike a worker out."""
+def withdraw_declaration(work: Work, args: WithdrawDeclarationArgs) -> DeclarationWithdrawn:
+    """Remove a worker from the list of those that serve a kind."""
     entries, workers = _read(work, args.namespace, args.kind)
     others = [one for one in workers if one.worker_instance_id != args.worker_instance_id]
     if len(others) < len(workers):
         _store(work, args.namespace, args.kind, entries, others)
+    return DeclarationWithdrawn()
 
 
 @rule(DeleteDeclarationsArgs, subject=no_subject, reads=lambda args: _keys(args.namespace, args.kind))
