@@ -215,8 +215,8 @@ class Worker:
         # Of any kind, since handlers may be added while it waits.
         serves = QueueMatcher(self._namespace, self.options.lanes, self.options.capabilities).may_serve
         try:
-            await self._registration.publish()
             await self._runner.start()
+            await self._registration.publish()
             with self._engine.notifier.subscribe(*topics, worker=self.instance_id, serves=serves) as changes:
                 self._wake = changes.event
                 while not self._stopping.is_set():
