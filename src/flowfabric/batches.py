@@ -14,8 +14,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from flowfabric.core.rules.creation import request_digest
-
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -66,6 +64,8 @@ class FailedBatches:
 
 
 def _digest(commands: Sequence[CreateExecutionArgs]) -> bytes:
+    from flowfabric.core.rules.creation import request_digest  # noqa: PLC0415 - it loads all rules
+
     try:
         return hashlib.sha256(b"".join(map(request_digest, commands))).digest()
     except (

@@ -1,27 +1,19 @@
-"""Declarations as workers publish them, and as programs read them."""
+"""Declarations as programs read them."""
 
 from __future__ import annotations
 
-import inspect
 import json
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
 
-from flowfabric.contracts.declarations import DeclarationInfo, HandlerDeclaration, ListDeclarationsArgs
-from flowfabric.contracts.limits import JSON_CHARS_MAX, TEXT_CHARS_MAX
+from flowfabric.contracts.declarations import DeclarationInfo, ListDeclarationsArgs
 from flowfabric.contracts.policy import ExecutionPolicy
-from flowfabric.core.rules.creation import clamp_priority
-from flowfabric.dependencies import written_function
-from flowfabric.type_schemas import input_schema, schema_of
 
 if TYPE_CHECKING:
-    from flowfabric.handlers import Handler
     from flowfabric.run_calls import Sender
-
-_NO_INPUT: Final = '{"enum":[null,{}]}'
 
 
 class Declaration(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,23 +40,6 @@ class Declaration(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a worker has this handler. A worker that was killed counts until another one notices."""
     is_current: bool
     """Whether submissions by name get their lane, priority and policy from it."""
-
-
-def declaration_of(handler: Handler[..., Any]) -> HandlerDeclaration:
-    """What a worker publishes about a handler."""
-    paragraph = inspect.cleandoc(written_function(handler.function).__doc__ or "").partition("\n\n")[0]
-    result_schema = schema_of(handler.result_type)
-    return HandlerDeclaration(
-        kind=handler.kind,
-        version=handler.version or 1,
-        description="".join(filter(str.isprintable, " ".join(paragraph.split())))[:TEXT_CHARS_MAX],
-        input_schema=_NO_INPUT if handler.refuses_input else input_schema(handler.input_type),
-        input_is_optional=handler.has_default or not handler.takes_input,
-        result_schema=result_schema if len(result_schema) <= JSON_CHARS_MAX else "",
-        lane_id=handler.lane,
-        priority=clamp_priority(handler.priority),
-        policy=handler.policy,
-    )
 
 
 async def read_declarations(sender: Sender, kind: str | None) -> list[DeclarationInfo]:

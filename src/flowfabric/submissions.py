@@ -21,6 +21,7 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.core.policies import EARLY as EARLY  # noqa: PLC0414 - it was defined here
 from flowfabric.core.policies import with_early_parts
 from flowfabric.errors import FlowFabricError
 from flowfabric.handlers import Handler, require_handler

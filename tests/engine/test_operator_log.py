@@ -32,6 +32,11 @@ from flowfabric.contracts.budgets import (
 )
 from flowfabric.contracts.bulk import BulkAct, StartBulkArgs, StopBulkArgs
 from flowfabric.contracts.conditions import Single
+from flowfabric.contracts.declarations import (
+    DeleteDeclarationsArgs,
+    HandlerDeclaration,
+    PublishDeclarationArgs,
+)
 from flowfabric.contracts.events import FROM_START, Family, HistoryEvent, TailEventsArgs
 from flowfabric.contracts.executions import (
     CancelExecutionArgs,
@@ -354,6 +359,14 @@ async def rotating_everywhere(engine: Engine) -> Command[Any]:
     return RotateWaitpointHmacSecretAllArgs(new_kid="k2", new_secret_hex="ab" * 32, grace_ms=1)
 
 
+async def deleting_declarations(engine: Engine) -> Command[Any]:
+    declaration = HandlerDeclaration(kind="k")
+    await engine.execute(
+        PublishDeclarationArgs(namespace=NAMESPACE, worker_instance_id="w", declaration=declaration)
+    )
+    return DeleteDeclarationsArgs(namespace=NAMESPACE, kind="k", reason="why")
+
+
 async def trimming(engine: Engine) -> Command[Any]:
     return TrimRetentionArgs(retention_ms=86_400_000)
 
@@ -397,6 +410,7 @@ ACTS: Final[dict[str, tuple[Scene, str, dict[str, object]]]] = {
         "schedule_changed",
         {"reason": "why"},
     ),
+    "delete_declarations": (deleting_declarations, "declarations_deleted", {"kind": "k", "reason": "why"}),
     "delete_schedule": (
         on_a_paused_schedule(schedules.DeleteScheduleArgs),
         "schedule_deleted",

@@ -233,7 +233,7 @@ class TestRequestsThatAreSentAgain:
             info = await client.post("/v1/commands/read_execution_info", json=body)
             assert info.json()["priority"] == 7
 
-    @pytest.mark.parametrize("key", ["x" * 257, "a b", "\x84"])
+    @pytest.mark.parametrize("key", ["x" * 257, "a\tb", "\x84"])
     @pytest.mark.parametrize("path", ["/v1/commands", "/v1/runs/batch", "/v1/runs"])
     async def test_an_id_that_cannot_be_kept_is_refused(
         self, client: httpx.AsyncClient, path: str, key: str

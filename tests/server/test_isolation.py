@@ -21,6 +21,7 @@ import pytest
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.budgets import CreateBudgetArgs, EnforcementMode, OnHardLimit, OnSoftLimit
 from flowfabric.contracts.bulk import BulkAct, StartBulkArgs
+from flowfabric.contracts.declarations import HandlerDeclaration, PublishDeclarationArgs
 from flowfabric.contracts.executions import CreateExecutionArgs, FailExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.flows import AddExecutionToFlowArgs, CreateFlowArgs, StageDependencyEdgeArgs
@@ -124,6 +125,9 @@ def everything() -> list[Command[Any]]:
             timing=ScheduleTiming(cron="0 0 1 1 *"),
             submission=creation(execution_id),
         ),
+        PublishDeclarationArgs(
+            namespace="other", worker_instance_id=OTHERS, declaration=HandlerDeclaration(kind=OTHERS)
+        ),
         SetLaneStateArgs(namespace="other", lane_id=OTHERS, state=LaneState.DRAINING),
     ]
 
@@ -204,6 +208,8 @@ def command_of(operation: str, *, full: bool) -> str:
     named = {name: value for name, value in NAMED.items() if name in raw}
     if operation.endswith("_schedule"):
         named["name"] = UUID
+    if operation.endswith("_declarations"):
+        named["kind"] = UUID
     if operation == "suspend_branches":
         named["executions"] = []  # with one uuid it would wait for itself, which is refused before any lookup
     return json.dumps({**raw, **named, **({"namespace": "demo"} if "namespace" in raw else {})})

@@ -182,8 +182,8 @@ async def test_a_version_that_cannot_read_the_input_has_not_begun_the_work(ff, s
     async def order(number: int) -> None:
         did.append(number)
 
+    run = await ff.submit("order", "seven")  # before there is a declaration that would refuse it
     await sim.deploy(app_of(order, 3))
-    run = await ff.submit("order", "seven")
     assert "input does not fit" in (await check(sim, app_of(order, 3), run)).reason
     await sim.deploy(app_of(script("a", did), 2))
     assert await run.result(timeout=60) == 2

@@ -82,6 +82,16 @@ class Parser(argparse.ArgumentParser):
         raise SystemExit(USAGE)
 
 
+class _Stated(argparse.Action):
+    """Stores a value, also in ``stated``: a default yields to the handler's declaration, and it does not."""
+
+    def __call__(
+        self, parser: Any, namespace: argparse.Namespace, values: Any, option_string: Any = None
+    ) -> None:
+        setattr(namespace, self.dest, values)
+        namespace.stated = {**namespace.stated, self.dest: values}
+
+
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     """Read a command line.
 
@@ -191,8 +201,13 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("KIND", "the execution kind: a handler's name")
     verb.add("[INPUT]", "JSON text, @file, or - for standard input (null)")
     verb.add("--many FILE", "submit one execution for each line of JSON in FILE (- for standard input)")
-    verb.add("--lane NAME", "where it waits for a worker (the handler's lane)")
-    verb.add("--priority N", "0 to 9000, higher is claimed first (the handler's)", int)
+    verb.add(
+        "--lane NAME", "where it waits for a worker (the handler's lane)", default="default", action=_Stated
+    )
+    verb.add(
+        "--priority N", "0 to 9000, higher is claimed first (the handler's)", int, default=0, action=_Stated
+    )
+    verb.set_defaults(stated={})
     verb.add("--idempotency-key KEY", "submitting again with this key finds the first submission")
     verb.add("--key-window TIME", "for so long after its end (1d)", values.duration_ms)
     verb.add("--quota-key KEY", "each key has the limits of the handler's quota for itself")

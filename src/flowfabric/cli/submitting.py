@@ -96,18 +96,18 @@ async def _creations(
     first = CreateExecutionArgs(
         execution_id=new_execution_id(),
         namespace=arguments.namespace,
-        lane_id="default" if arguments.lane is None else arguments.lane,
+        lane_id=arguments.lane,
         execution_kind=arguments.kind,
         input_payload=b"",
         payload_encoding="json",
-        priority=arguments.priority or 0,
+        priority=arguments.priority,
         creator_identity="cli",
         idempotency_key=arguments.idempotency_key,
         tags=dict(arguments.tag),
         policy=None if window_ms is None else ExecutionPolicy(dedup_window_ms=window_ms),
         quota_key=quota_key,
         delay_until=None if delay_ms is None else await engine.now() + delay_ms,
-        declared_parts=parts_left_open(arguments.lane, arguments.priority),
+        declared_parts=parts_left_open(arguments.stated.get("lane"), arguments.stated.get("priority")),
     )
     return [
         replace(first, execution_id=new_execution_id(quota_key=quota_key), input_payload=payload)

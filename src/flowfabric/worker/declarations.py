@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
 from flowfabric.contracts.declarations import (
     DeclarationPublished,
+    HandlerDeclaration,
     PublishDeclarationArgs,
     WithdrawDeclarationArgs,
 )
-from flowfabric.declarations import declaration_of
+from flowfabric.contracts.limits import JSON_CHARS_MAX, TEXT_CHARS_MAX
+from flowfabric.core.rules.creation import clamp_priority
+from flowfabric.dependencies import written_function
+from flowfabric.type_schemas import input_schema, schema_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -26,6 +31,8 @@ log = logging.getLogger("flowfabric.worker")
 HEARTBEATS_PER_ROUND: Final = 3
 """After so many heartbeats all declarations are published again. That writes nothing, unless a worker of
 another version has died or the store has lost a declaration."""
+
+_NO_INPUT: Final = '{"enum":[null,{}]}'
 
 
 class Publisher:
@@ -87,3 +94,20 @@ class Publisher:
         except Exception as error:  # noqa: BLE001 - the heartbeat beside it reports an outage
             log.debug("declarations are not published for now: %r", error)
             return [error] * len(commands)
+
+
+def declaration_of(handler: Handler[..., Any]) -> HandlerDeclaration:
+    """What a worker publishes about a handler."""
+    paragraph = inspect.cleandoc(written_function(handler.function).__doc__ or "").partition("\n\n")[0]
+    result_schema = schema_of(handler.result_type)
+    return HandlerDeclaration(
+        kind=handler.kind,
+        version=handler.version or 1,
+        description="".join(filter(str.isprintable, " ".join(paragraph.split())))[:TEXT_CHARS_MAX],
+        input_schema=_NO_INPUT if handler.refuses_input else input_schema(handler.input_type),
+        input_is_optional=handler.has_default or not handler.takes_input,
+        result_schema=result_schema if len(result_schema) <= JSON_CHARS_MAX else "",
+        lane_id=handler.lane,
+        priority=clamp_priority(handler.priority),
+        policy=handler.policy,
+    )
