@@ -51,6 +51,8 @@ class FlowFabricError(Exception):
     """If ``submit_many`` has raised it: the runs known to be stored, in the order of their inputs."""
     unconfirmed: Sequence[int] = ()
     """If ``submit_many`` has raised it: the positions of the other inputs."""
+    from_transport: bool = False
+    """True if no engine has judged the command: a proxy has answered, or a server that refuses the token."""
 
     def __init_subclass__(cls, *, code: str = "", retryable: bool | None = None) -> None:
         super().__init_subclass__()

@@ -226,6 +226,7 @@ BLIND = {
     "get_execution_result",
     "get_flow_tag",
     "issue_claim_grant",
+    "list_declarations",
     "list_edges",
     "list_execution_summaries",
     "list_expired_leases",
