@@ -95,7 +95,7 @@ def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
         return UNCHANGED
     if args.existing_only:
         raise not_declared("schedule", args.name)
-    require_known(work, with_declaration(work, args.submission).policy, args.namespace)
+    require_known(work, with_declaration(work, template.submission).policy, args.namespace)
     schedule = work.edit(existing or Schedule(namespace=args.namespace, name=args.name, ended=True))
     schedule.version = 0
     _define(work, schedule, args.timing, template)
