@@ -325,6 +325,7 @@ def _with_runs(refusal: Exception, runs: list[Run[Any]], unconfirmed: list[int])
     if not isinstance(refusal, FlowFabricError):
         return refusal
     error = copy.copy(refusal).with_traceback(refusal.__traceback__)
+    vars(error).update(vars(refusal), __notes__=[])
     error.__cause__, error.runs, error.unconfirmed = refusal.__cause__, runs, unconfirmed
     error.add_note(
         f"submit_many has stored {len(runs)} of {len(runs) + len(unconfirmed)} runs; see error.runs. "

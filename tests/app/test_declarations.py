@@ -279,6 +279,18 @@ async def test_a_submission_by_name_is_one_commit_and_no_load_also_after_a_worke
         assert web.engine.store.calls == Counter(commit=1)
 
 
+async def test_a_flow_loads_the_declared_lanes_of_all_its_members_together(apps):
+    ff, web = apps
+    flow = web.flow("f")
+    for number in range(20):
+        ff.handler(name=f"kind {number}", lane=f"lane {number}")(lambda: None)
+        flow.add(f"kind {number}")
+    await publish(ff)
+    web.engine.store.calls.clear()
+    await web.submit_flow(flow)
+    assert web.engine.store.calls == Counter(load=2, commit=1)
+
+
 async def test_explicit_options_win_also_where_they_equal_the_defaults(apps):
     ff, web = apps
     await publish(ff)

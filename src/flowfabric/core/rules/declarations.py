@@ -73,8 +73,10 @@ def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionAr
     Raises:
         InvalidInput: no declaration in force accepts the input.
     """
-    parts = args.declared_parts
-    if not parts or not (declarations := declarations_in_force(work, args.namespace, args.execution_kind)):
+    if not (parts := args.declared_parts):
+        return args
+    work.require_namespace(args.namespace)
+    if not (declarations := declarations_in_force(work, args.namespace, args.execution_kind)):
         return args
     if DeclaredPart.INPUT in parts:
         require_fitting_input(declarations, args)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from flowfabric import errors
-from flowfabric.contracts.executions import ExecutionDuplicate
+from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
 from flowfabric.contracts.flows import (
     AddEdgesArgs,
     AllOfEdges,
@@ -41,7 +41,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.creation import create_execution, request_digest
-from flowfabric.core.rules.declarations import declarations_key
+from flowfabric.core.rules.declarations import declarations_key, with_declaration
 from flowfabric.core.rules.edges import add_edges
 from flowfabric.core.rules.flows import add_member, create_flow, require_partition
 from flowfabric.core.rules.graph import flow_subject, progress_of, the_flow
@@ -64,11 +64,19 @@ def _touched(args: SubmitFlowArgs) -> tuple[Key, ...]:
     for execution in args.executions:
         if execution.declared_parts:
             keys.append(declarations_key(execution.namespace, execution.execution_kind))
-        if policy := resolve_names(execution.policy, execution.namespace):
-            keys += [key_for(Budget, budget_identity(budget_id)) for budget_id in policy.budget_ids or ()]
-            if policy.quota_policy_id is not None:
-                keys.append(key_for(QuotaPolicy, quota_identity(policy.quota_policy_id)))
+        keys += _limit_keys(execution)
     return tuple(dict.fromkeys(keys))
+
+
+def _limit_keys(execution: CreateExecutionArgs) -> list[Key]:
+    """The budgets and the quota policy that a member names."""
+    policy = resolve_names(execution.policy, execution.namespace)
+    if policy is None:
+        return []
+    keys = [key_for(Budget, budget_identity(budget_id)) for budget_id in policy.budget_ids or ()]
+    if policy.quota_policy_id is not None:
+        keys.append(key_for(QuotaPolicy, quota_identity(policy.quota_policy_id)))
+    return keys
 
 
 def _made(args: SubmitFlowArgs) -> tuple[Key, ...]:
@@ -109,8 +117,10 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     names = (*args.member_names, *[""] * len(ids))[: len(ids)]
     flow, members = work.edit(flow), []
     flow.graph = _inline_graph(args, ids, names)
-    work.read_all(Lane, {lane_identity(asked.namespace, asked.lane_id) for asked in args.executions})
-    for asked, name in zip(args.executions, names, strict=True):
+    executions = [with_declaration(work, asked) for asked in args.executions]
+    lanes = {key_for(Lane, lane_identity(asked.namespace, asked.lane_id)) for asked in executions}
+    work.load(*lanes, *{key for asked in executions for key in _limit_keys(asked)})
+    for asked, name in zip(executions, names, strict=True):
         if isinstance(create_execution(work, asked), ExecutionDuplicate):
             raise errors.InvalidInput(field="execution_id", value=asked.execution_id, rule="is in use")
         require_partition(args.flow_id, asked.execution_id)
