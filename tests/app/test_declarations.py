@@ -42,8 +42,7 @@ def shop(*url, **options):
         lane="heavy", priority=7, capabilities=["gpu"], signals={"paid": int}, deadline=600, retries=2
     )
     async def fulfil(order: Order) -> int:
-        """Pack an
-        order.
+        """Pack an order.
 
         Details.
         """
