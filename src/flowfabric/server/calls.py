@@ -74,7 +74,7 @@ BODY_ARRIVED: Final = "flowfabric.body_arrived"
 NO_STORE: Final = {"Cache-Control": "no-store"}
 TOLERATED_MEMBERS: Final = ("now", "attempt_index")
 """Clients add their clock and their lease's attempt to every command, also to those that need neither."""
-_REQUEST_ID: Final = re.compile(r"[!-~]{0,256}")
+_REQUEST_ID: Final = re.compile(r"[ -~]{0,256}")
 
 
 def unreadable(what: str, route: Route) -> Refused:
@@ -225,7 +225,7 @@ class Call:
         """
         scope = self.request.scope
         if self.request_id and not _REQUEST_ID.fullmatch(self.request_id):
-            raise errors.InvalidInput(field="Idempotency-Key", rule="up to 256 visible ASCII characters")
+            raise errors.InvalidInput(field="Idempotency-Key", rule="up to 256 printable ASCII characters")
         if len(self.headers) < len(scope["headers"]):
             check_headers(scope["headers"])
         _ = self.namespace  # also on routes that never ask for it

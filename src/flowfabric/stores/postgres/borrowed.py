@@ -22,7 +22,6 @@ from __future__ import annotations
 
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import parse_qs, unquote, urlsplit
 
 from flowfabric import errors
 from flowfabric.stores.base import Conflict
@@ -50,14 +49,14 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Commit, Loaded
     from flowfabric.stores.clock import StoreClock
     from flowfabric.stores.postgres.clients import Client
-    from flowfabric.stores.postgres.connections import Settings
+    from flowfabric.stores.postgres.settings import Settings
 
 SAVEPOINT: Final = "flowfabric"
 
 IDLE_MS_MAX: Final = 60_000
 
-_LOADED: Final = ("key", "version", "data", "mark_ms", "offset_ms", "clock_ms")
-_STATE: Final = ("last_commit", "last_event", "mark_ms", "offset_ms", "clock_ms")
+_LOADED: Final = ("key", "version", "data", "mark_ms", "offset_ms", "clock_ms", "is_current")
+_STATE: Final = ("last_commit", "last_event", "mark_ms", "offset_ms", "clock_ms", "is_current")
 _COMMITTED: Final = ("conflicts", "mark_ms", "offset_ms", "clock_ms", "number")
 
 _FAILED: Final = ("25P01", "25P02")
@@ -192,10 +191,7 @@ def _database_of(settings: Settings) -> str | None:
     """The database that the URL names; None if it names none, or a pooler's name for one."""
     if settings.pooler:
         return None
-    parts = urlsplit(settings.url)
-    options = parse_qs(parts.query)
-    named = options.get("database") or options.get("dbname") or [unquote(parts.path.removeprefix("/"))]
-    return named[0] or None
+    return settings.link(settings.url).driver_parameters.get("dbname")
 
 
 def _error_of(fault: BaseException, settings: Settings) -> errors.FlowFabricError:

@@ -8,12 +8,14 @@ The rules this module keeps:
   in the order in which they become visible.
 - Since a commit is one statement, no process holds that lock while it thinks, waits or is stopped.
 - A load is one statement too: the records and the clock from one snapshot.
+- The database itself notices a failover and lets its counters leap, whichever process comes first.
 - No state is kept in a session, except by the listener.
 """
 
 from __future__ import annotations
 
 import asyncio
+import copy
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -29,11 +31,13 @@ from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.borrowed import BorrowedDatabase
 from flowfabric.stores.postgres.changes import Changes
 from flowfabric.stores.postgres.clients import client_of
-from flowfabric.stores.postgres.connections import CONNECTIONS_MAX, TIMEOUT_MS, Connections, Settings, quoted
+from flowfabric.stores.postgres.connections import Connections, quoted
 from flowfabric.stores.postgres.faults import is_unfinished
+from flowfabric.stores.postgres.merged_reads import MergedReads
 from flowfabric.stores.postgres.opening import LEVELS, attest, warn_of_risks
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import migrate_schema
+from flowfabric.stores.postgres.settings import CONNECTIONS_MAX, TIMEOUT_MS, Settings
 from flowfabric.stores.tables import by_table
 
 if TYPE_CHECKING:
@@ -69,7 +73,8 @@ class PostgresStore(PackedLog):
             unless set.
         connections_max: how many connections to hold at most, beside the one that listens.
         timeout_ms: how long to wait for a connection or an answer.
-        pooler: ``url`` reaches a pooler that may change the session between transactions.
+        pooler: ``url`` reaches a pooler that may change the session between transactions. Unless
+            this is set, the first connection finds out.
         listen: hear of other processes' commits at once instead of looking for them.
         allow_clock_offset: accept a schema whose clock a test has moved.
         clock: the clock to live by instead of the server's.
@@ -84,7 +89,7 @@ class PostgresStore(PackedLog):
         required_level: str | None = None,
         connections_max: int = CONNECTIONS_MAX,
         timeout_ms: int = TIMEOUT_MS,
-        pooler: bool = False,
+        pooler: bool | None = None,
         listen: bool = True,
         allow_clock_offset: bool = False,
         clock: StoreClock | None = None,
@@ -104,7 +109,8 @@ class PostgresStore(PackedLog):
         self._required_level = required_level
         self._allow_clock_offset = allow_clock_offset
         self._statements = Statements(quoted(schema))
-        self._connections = Connections(self.settings, after_failover=self._statements.leap)
+        self._connections = Connections(self.settings)
+        self._merged_reads: MergedReads | None = None
         self._changes: Changes | None = None
         self._room = asyncio.Semaphore(COMMITS_AT_ONCE)
         self._opening = False
@@ -168,8 +174,8 @@ class PostgresStore(PackedLog):
         told = None if wanted else self._server_time.now(self.clock)
         if told is not None:
             return Loaded(now=told, rows=[])
-        rows = await self._fetch(self._statements.load, by_table(wanted))
-        self._server_time.update(*rows[-1][3:])
+        rows = await self._fetch_current(self._statements.load, by_table(wanted))
+        self._server_time.update(*rows[-1][3:6])
         return records.loaded(wanted, rows, self.clock)
 
     async def read_index(
@@ -248,20 +254,46 @@ class PostgresStore(PackedLog):
         return (await self._state()).last_event
 
     async def trimmed_events(self) -> int:
-        ((trimmed,),) = await self._connections.fetch(self._statements.trimmed_events)
+        ((trimmed,),) = await self._fetch(self._statements.trimmed_events, [])
         return int(trimmed)
+
+    async def skipped_events(self) -> int:
+        ((skipped,),) = await self._fetch(self._statements.skipped_events, [])
+        return int(skipped)
 
     async def _last_commit(self) -> int:
         return (await self._state()).last_commit
 
     async def _state(self) -> State:
-        (row,) = await self._connections.fetch(self._statements.read_state)
+        (row,) = await self._fetch_current(self._statements.read_state, [])
         state = State(*row)
         self._server_time.update(state.mark_ms, state.clock_offset_ms, state.clock_ms)
         return state
 
+    async def _fetch_current(self, sql: str, values: list[Any]) -> list[Any]:
+        """Read with a statement that ends with ``is_current``, after letting the counters leap if need be.
+
+        So a cursor of the former primary is never ahead of the log. A standby to which a pooler has begun
+        to lead refuses the leap, instead of answering from the past.
+        """
+        rows = await self._fetch(sql, values)
+        if rows[-1][-1]:
+            return rows
+        await self._connections.fetch(self._statements.skip_lost_numbers)
+        return await self._fetch(sql, values)
+
     async def _fetch(self, sql: str, values: list[Any]) -> list[Any]:
-        return await self._connections.fetch(sql, *values)
+        return await (self._merged_reads or self._connections).fetch(sql, *values)
+
+    @property
+    def pipelines_reads(self) -> bool:
+        return self._merged_reads is not None
+
+    def for_scan(self) -> PostgresStore:
+        """A view of this open store, only for reading, that merges concurrent reads into one statement."""
+        view = copy.copy(self)
+        view._merged_reads = MergedReads(self._connections)  # noqa: SLF001 - of this class
+        return view
 
     async def wait_for_change(self, timeout_ms: int) -> bool:
         return await self._open_changes().wait(timeout_ms)
@@ -319,7 +351,7 @@ class PostgresStore(PackedLog):
     def borrow(self, connection: object) -> BorrowedDatabase | None:
         """This store inside a transaction of the connection; None if its kind cannot be borrowed."""
         client = client_of(connection)
-        return None if client is None else BorrowedDatabase(client, self.settings, self.clock)
+        return None if client is None else BorrowedDatabase(client, self._connections.settings, self.clock)
 
     async def set_clock_offset(self, offset_ms: int) -> None:
         """Shift the store's clock, in the database itself. Only tests do that."""
