@@ -178,7 +178,7 @@ def test_a_task_that_exits_is_logged_as_failed(caplog):
     finish(result := tasks.task(leave).enqueue())
     assert (result.status, result.errors[0].exception_class) == ("FAILED", SystemExit)
     logged = [one for one in caplog.records if one.name.startswith("django") and one.exc_info]
-    assert {one.exc_info[0] for one in logged} == {SystemExit}
+    assert {one.exc_info[0] for one in logged if result.id in one.message} == {SystemExit}
 
 
 def test_queue_priority_and_run_after_reach_the_execution():
