@@ -28,6 +28,7 @@ from flowfabric.contracts.ids import DEFAULT_NAMESPACE, Name
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import FAILED_RETENTION_MS, RETENTION_MS, SAFE_INTEGER_MAX
 from flowfabric.contracts.states import LaneState
+from flowfabric.declared_settings import StartDeclarations, inside_on_start
 from flowfabric.flows import Flow, FlowRun, require_flow
 from flowfabric.handlers import Handler
 from flowfabric.registering import Registering
@@ -115,6 +116,7 @@ class FlowFabric(Registering):
         self._token = token
         self.dependency_overrides: dict[Callable[..., Any], Callable[..., Any]] = {}
         self._on_start: list[Callable[[], object]] = []
+        self._declarations = StartDeclarations()
         self._engines = Engines(
             self._started_engine, self._scanners_of, self._is_opened_once, self._run_on_start
         )
@@ -156,6 +158,8 @@ class FlowFabric(Registering):
     def on_start(self, function: Callable[[], R]) -> Callable[[], R]:
         """Register a function that runs whenever the app opens its store: declare quotas and budgets there.
 
+        There, ``create_budget``, ``create_quota`` and ``create_schedule`` apply changed values instead of
+        raising a conflict, and leave operators' overrides in force.
         Such functions run in the order of their registration, before anything is submitted or claimed;
         plain ones in a thread. What one of them raises is raised by ``start``, and the store is closed.
 
@@ -170,12 +174,12 @@ class FlowFabric(Registering):
         return function
 
     async def _run_on_start(self) -> None:
-        for function in self._on_start:
-            result = (
-                function() if inspect.iscoroutinefunction(function) else await asyncio.to_thread(function)
-            )
-            if inspect.isawaitable(result):
-                await result
+        with inside_on_start():
+            for function in self._on_start:
+                is_async = inspect.iscoroutinefunction(function)
+                result = function() if is_async else await asyncio.to_thread(function)
+                if inspect.isawaitable(result):
+                    await result
 
     def _is_opened_once(self) -> bool:
         from flowfabric.urls import is_in_memory
@@ -460,7 +464,7 @@ class FlowFabric(Registering):
                 or ``ignore``), ``scope`` (a type and an id, for those who look at it).
 
         Raises:
-            BudgetConflict: there is one with this name and another definition.
+            BudgetConflict: outside ``on_start``, there is one with this name and other declared values.
             InvalidInput: a word or a number breaks a rule.
         """
         creation = budget_creation(
@@ -472,7 +476,7 @@ class FlowFabric(Registering):
             reset_interval_ms=milliseconds(reset_every, "reset_every") or 0,
             **options,
         )
-        await self.engine.execute(creation)
+        await self._declarations.create(self.engine, creation)
         return self.budget(name)
 
     def budget(self, name: str) -> Budget:
@@ -497,7 +501,7 @@ class FlowFabric(Registering):
             max_concurrent: how many executions may run at the same time; 0 for any number.
 
         Raises:
-            QuotaPolicyConflict: there is one with this name and other limits.
+            QuotaPolicyConflict: outside ``on_start``, there is one with this name and other declared limits.
             InvalidQuotaSpec: a number breaks a rule.
         """
         creation = quota_creation(
@@ -507,7 +511,7 @@ class FlowFabric(Registering):
             max_requests=max_requests,
             max_concurrent=max_concurrent,
         )
-        await self.engine.execute(creation)
+        await self._declarations.create(self.engine, creation)
         return self.quota(name)
 
     def quota(self, name: str) -> Quota:
@@ -533,7 +537,7 @@ class FlowFabric(Registering):
             **options: those of ``submit``, except ``execution_id``, ``idempotency_key`` and ``deadline``.
 
         Raises:
-            ScheduleConflict: there is one with this name and another definition.
+            ScheduleConflict: outside ``on_start``, there is one with this name and other declared values.
             InvalidInput: a value breaks a rule.
         """
         if isinstance(handler, str):
@@ -541,7 +545,7 @@ class FlowFabric(Registering):
         creation = await schedule_creation(
             self.engine, self.namespace, name, when, handler=handler, value=input, options=options
         )
-        await self.engine.execute(creation)
+        await self._declarations.create(self.engine, creation)
         return self.schedule(name)
 
     def schedule(self, name: str) -> Schedule:
@@ -603,6 +607,7 @@ class FlowFabric(Registering):
             observer=self.metrics,
             tracing=self.tracing,
             dependency_overrides=self.dependency_overrides,
+            declarations=self._declarations,
             open_engine=self._open_anew if self._store is None and self._engines.simulated is None else None,
         )
 

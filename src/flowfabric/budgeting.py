@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 from flowfabric import errors
-from flowfabric.arguments import amounts, require
+from flowfabric.arguments import amounts, milliseconds, require
 from flowfabric.contracts.budgets import (
     BudgetStatus,
     ChangeBudgetLimitsArgs,
@@ -17,18 +18,22 @@ from flowfabric.contracts.budgets import (
     OnHardLimit,
     OnSoftLimit,
     ReleaseBudgetArgs,
+    RemoveBudgetOverridesArgs,
     ReportUsageAdminArgs,
     ReportUsageResult,
     ResetBudgetArgs,
     SpendReleased,
 )
 from flowfabric.contracts.ids import budget_id_of, quota_policy_id_of
+from flowfabric.contracts.overrides import Override
 from flowfabric.contracts.quotas import (
+    ChangeQuotaLimitsArgs,
     CreateQuotaPolicyArgs,
     ListQuotaKeysArgs,
     QuotaKeyUsage,
     QuotaPolicyLimits,
     ReadQuotaPolicyLimitsArgs,
+    RemoveQuotaOverridesArgs,
 )
 
 if TYPE_CHECKING:
@@ -57,7 +62,7 @@ class Budget:
         return f"<Budget {self.name!r} in {self._namespace!r}>"
 
     async def status(self) -> BudgetStatus:
-        """Limits, usage, breaches and the next reset.
+        """Limits, overrides, usage, breaches and the next reset.
 
         Raises:
             BudgetNotFound: there is no such budget.
@@ -100,25 +105,28 @@ class Budget:
     async def change_limits(
         self, *, hard: Amounts | None = None, soft: Amounts | None = None, reason: str = ""
     ) -> None:
-        """Set limits by dimension; 0 means none. Those that are not named stay. The reason is logged.
+        """Override limits by dimension; 0 means none. Those that are not named stay. The reason is logged.
 
         Raises:
             BudgetNotFound: there is no such budget.
         """
         hard, soft = amounts(hard, "hard"), amounts(soft, "soft")
-        current = await self.status() if hard.keys() != soft.keys() else None
-        known = ({}, {}) if current is None else (current.hard_limits, current.soft_limits)
-        dimensions = tuple(dict.fromkeys((*hard, *soft)))
-        await self._engine.execute(
-            ChangeBudgetLimitsArgs(
-                budget_id=self.budget_id,
-                dimensions=dimensions,
-                hard_limits=_limits(dimensions, {**known[0], **hard}),
-                soft_limits=_limits(dimensions, {**known[1], **soft}),
-                reason=reason,
-            ),
-            namespace=self._namespace,
-        )
+        change = limits_change(await self.status(), hard, soft, reason)
+        await self._engine.execute(change, namespace=self._namespace)
+
+    async def remove_overrides(self, *settings: str, reason: str = "") -> tuple[Override, ...]:
+        """Return to the declared limits, and return the overrides that were removed.
+
+        Args:
+            settings: such as ``hard.tokens`` or ``soft.tokens``; all overrides when none is named.
+            reason: why, for the operators' log.
+
+        Raises:
+            BudgetNotFound: there is no such budget.
+            InvalidInput: it has no such setting.
+        """
+        command = RemoveBudgetOverridesArgs(budget_id=self.budget_id, settings=settings, reason=reason)
+        return (await self._engine.execute(command, namespace=self._namespace)).removed
 
 
 def budget_creation(
@@ -157,6 +165,18 @@ def budget_creation(
     )
 
 
+def limits_change(current: BudgetStatus, hard: Amounts, soft: Amounts, reason: str) -> ChangeBudgetLimitsArgs:
+    """The command that sets these limits. It needs both limits of a dimension, so the other one is kept."""
+    dimensions = tuple(dict.fromkeys((*hard, *soft)))
+    return ChangeBudgetLimitsArgs(
+        budget_id=current.budget_id,
+        dimensions=dimensions,
+        hard_limits=_limits(dimensions, {**current.hard_limits, **hard}),
+        soft_limits=_limits(dimensions, {**current.soft_limits, **soft}),
+        reason=reason,
+    )
+
+
 def _word(known: type[W], field: str, word: str) -> W:
     if word not in tuple(known):
         raise errors.InvalidInput(field=field, value=repr(word), rule=f"one of {', '.join(known)}")
@@ -181,7 +201,7 @@ class Quota:
         return f"<Quota {self.name!r} in {self._namespace!r}>"
 
     async def limits(self) -> QuotaPolicyLimits:
-        """The limits, and how many are active.
+        """The limits in force, the overrides, and how many are active.
 
         Raises:
             QuotaPolicyNotFound: there is no such policy.
@@ -192,6 +212,52 @@ class Quota:
         if found is None:
             raise errors.QuotaPolicyNotFound(name=self.name)
         return found
+
+    async def change_limits(
+        self,
+        *,
+        per: timedelta | float | None = None,
+        max_requests: int | None = None,
+        max_concurrent: int | None = None,
+        reason: str = "",
+    ) -> None:
+        """Override the limits that are named, for all keys too. Running work is not stopped.
+
+        Args:
+            per: the length of the sliding window, in seconds or as a timedelta.
+            max_requests: how many claims there may be in one window; 0 for any number.
+            max_concurrent: how many executions may run at the same time; 0 for any number.
+            reason: why, for the operators' log.
+
+        Raises:
+            QuotaPolicyNotFound: there is no such policy.
+            InvalidQuotaSpec: a number breaks a rule.
+        """
+        window_ms = milliseconds(per, "per")
+        command = ChangeQuotaLimitsArgs(
+            quota_policy_id=self.quota_policy_id,
+            window_seconds=None if window_ms is None else _whole_seconds(window_ms),
+            max_requests_per_window=max_requests,
+            max_concurrent=max_concurrent,
+            reason=reason,
+        )
+        await self._engine.execute(command, namespace=self._namespace)
+
+    async def remove_overrides(self, *settings: str, reason: str = "") -> tuple[Override, ...]:
+        """Return to the declared limits, and return the overrides that were removed.
+
+        Args:
+            settings: of ``window_seconds``, ``max_requests`` and ``max_concurrent``; all when none is named.
+            reason: why, for the operators' log.
+
+        Raises:
+            QuotaPolicyNotFound: there is no such policy.
+            InvalidInput: it has no such setting.
+        """
+        command = RemoveQuotaOverridesArgs(
+            quota_policy_id=self.quota_policy_id, settings=settings, reason=reason
+        )
+        return (await self._engine.execute(command, namespace=self._namespace)).removed
 
     async def busiest_keys(self, limit: int = 10) -> tuple[QuotaKeyUsage, ...]:
         """Keys that are in use, with how much of their work runs and waits."""
@@ -208,14 +274,18 @@ def quota_creation(
         InvalidQuotaSpec: the window is not a whole number of seconds.
     """
     require(name, str, "name", "the name of a quota policy")
-    if window_ms % 1_000:
-        raise errors.InvalidQuotaSpec(field="window", value=f"{window_ms} ms", rule="whole seconds")
     policy_id = quota_policy_id_of(namespace, name)
     return CreateQuotaPolicyArgs(
         quota_policy_id=policy_id,
         namespace=namespace,
         name="" if name == policy_id else name,
-        window_seconds=window_ms // 1_000,
+        window_seconds=_whole_seconds(window_ms),
         max_requests_per_window=max_requests,
         max_concurrent=max_concurrent,
     )
+
+
+def _whole_seconds(window_ms: int) -> int:
+    if window_ms % 1_000:
+        raise errors.InvalidQuotaSpec(field="window", value=f"{window_ms} ms", rule="whole seconds")
+    return window_ms // 1_000

@@ -439,7 +439,7 @@ class BudgetConflict(Conflict):
 
 
 class QuotaPolicyConflict(Conflict):
-    """The quota policy exists with other limits. Use another name."""
+    """The quota policy exists with other limits. Change its limits, or use another name."""
 
 
 class ScheduleConflict(Conflict):

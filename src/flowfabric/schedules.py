@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 import msgspec
 
 from flowfabric.arguments import delay_ms, refusal, require
+from flowfabric.contracts.overrides import Override
 from flowfabric.contracts.schedules import (
     BackfillScheduleArgs,
     ChangeScheduleArgs,
@@ -17,6 +18,7 @@ from flowfabric.contracts.schedules import (
     DescribeScheduleArgs,
     ListSchedulesArgs,
     PauseScheduleArgs,
+    RemoveScheduleOverridesArgs,
     ResumeScheduleArgs,
     ScheduleInfo,
     TriggerScheduleArgs,
@@ -75,6 +77,10 @@ class ScheduleView(msgspec.Struct, Generic[R], frozen=True, kw_only=True):
     last_run: R | None
     omissions: tuple[Omission, ...]
     """The latest ten, the newest first."""
+    overrides: tuple[Override, ...] = ()
+    """The settings that an operator has changed, with their declared values."""
+    warning: str = ""
+    """What is probably a mistake in its cron expression."""
 
 
 class Schedule:
@@ -127,15 +133,24 @@ class Schedule:
         return (await self._execute(command)).count
 
     async def change(self, when: Cron | Every, reason: str = "") -> None:
-        """Run at other times from now on.
-
-        Raises:
-            InvalidInput: a handler declares this schedule; change it there.
-        """
+        """Run at other times from now on. What differs from the declaration, options too, is an override."""
         await self._execute(ChangeScheduleArgs(**self._named, timing=timing_of(when), reason=reason))
 
+    async def remove_overrides(self, *settings: str, reason: str = "") -> tuple[Override, ...]:
+        """Return to the declared timing, and return the overrides that were removed. A pause stays.
+
+        Args:
+            settings: of ``when``, ``overlap``, ``catch_up`` and ``jitter_ms``; all when none is named.
+            reason: why, for the operators' log.
+
+        Raises:
+            InvalidInput: it has no such setting.
+        """
+        command = RemoveScheduleOverridesArgs(**self._named, settings=settings, reason=reason)
+        return (await self._execute(command)).removed
+
     async def delete(self, reason: str = "") -> None:
-        """Remove the schedule if it exists. One that a handler declares returns with the next worker."""
+        """Remove the schedule if it exists. One that code declares returns at the next start."""
         await self._execute(DeleteScheduleArgs(**self._named, reason=reason))
 
     async def _execute(self, command: Command[R]) -> R:

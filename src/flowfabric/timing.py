@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from datetime import datetime, timedelta
 from itertools import islice
 from typing import Annotated, Any, Literal, TypeAlias
@@ -59,6 +60,8 @@ class Cron(When):
 
     Args:
         expression: minute, hour, day of month, month and day of week; names, ``L`` and ``#`` are allowed.
+            Or one of ``@hourly``, ``@daily``, ``@weekly``, ``@monthly`` and ``@yearly``. A step larger
+            than its field, as in ``*/90 * * * *``, gives a ``UserWarning``.
         tz: an IANA zone, such as ``Europe/Berlin``.
         overlap: while the run before has not ended, ``skip`` this one, ``queue`` it, ``cancel`` the one
             before, or ``allow`` both.
@@ -83,6 +86,8 @@ class Cron(When):
         tz = getattr(tz, "key", tz)  # of a ZoneInfo
         require(tz, Name, "tz", "the name of an IANA zone, such as 'Europe/Berlin'")
         super().__init__(overlap, catch_up, jitter, cron=" ".join(expression.split()), tz=tz)
+        if warning := self.timing.warning:
+            warnings.warn(warning, stacklevel=2)
 
 
 class Every(When):

@@ -209,10 +209,38 @@ async def test_a_pause_outlives_the_end_and_the_return_of_a_declared_schedule(ff
     assert (view.pause_reason, view.last_run) == ("audit", None)
 
 
-async def test_a_declared_schedule_is_changed_in_code_only(ff, sim):
+async def test_an_override_outlives_the_end_and_the_return_of_a_declared_schedule(ff, sim):
     await sim.deploy(release(Every(60)))
-    with pytest.raises(errors.InvalidInput, match="declared in code"):
-        await ff.schedule("nightly").change(Every(5))
+    await ff.schedule("nightly").change(Every(5))
+    await sim.deploy(release(None))
+    await sim.deploy(release(Every(120), 2))
+    view = await ff.schedule("nightly").view()
+    assert (view.when, [one.declared for one in view.overrides]) == ("every 5s", ["every 2m"])
+
+
+async def test_a_time_that_waits_for_its_jitter_runs_in_spite_of_a_change(ff, sim, begun):
+    schedule = await ff.create_schedule("s", Every(2 * HOUR, jitter=HOUR), "sweep")
+    await sim.advance(2 * HOUR)
+    await schedule.change(Every(HOUR))
+    await sim.advance(HOUR)
+    assert begun == [(2, 2), (3, 3)]
+
+
+async def test_a_time_that_waits_for_its_jitter_is_missed_by_a_pause(ff, sim, begun):
+    schedule = await ff.create_schedule("s", Every(2 * HOUR, jitter=HOUR), "sweep")
+    await sim.advance(2 * HOUR)
+    await schedule.pause()
+    assert (begun, (await schedule.view()).missed) == ([], 1)
+
+
+@pytest.mark.parametrize("overlap", ["skip", "cancel"])
+async def test_all_times_are_caught_up_that_another_process_has_ticked(ff, sim, begun, overlap):
+    await ff.create_schedule("s", Every(HOUR, catch_up="all", overlap=overlap), "sweep")
+    await sim.deploy(release(None))
+    await sim.advance(3.5 * HOUR)
+    await sim.deploy(ff)
+    await sim.advance(HOUR)
+    assert [at for at, _ in begun] == [1, 2, 3, 4]
 
 
 async def test_no_handler_ends_or_takes_over_a_created_schedule_of_its_name(ff, sim, caplog):

@@ -1,6 +1,7 @@
 """The times of cron expressions and periods, above all on the days on which clocks change."""
 
 from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
 
 import pytest
 from hypothesis import given
@@ -66,6 +67,48 @@ def test_a_mistake_is_refused_where_it_is_written(make, field):
     with pytest.raises(InvalidInput) as refusal:
         make()
     assert refusal.value.field == field
+
+
+@pytest.mark.parametrize(
+    ("zone", "day"),
+    [
+        *((zone, day) for zone in ("Australia/Lord_Howe",) for day in ("2027-04-03", "2027-10-02")),
+        *((zone, day) for zone in ("Pacific/Chatham",) for day in ("2027-04-03", "2027-09-25")),
+    ],
+)
+@pytest.mark.parametrize("hours", [range(24), (1,), (2,), (3,), (4, 9)], ids=str)
+def test_no_time_is_lost_where_clocks_change_off_the_hour(zone, day, hours):
+    when = Cron(f"*/15 {','.join(map(str, hours))} * * *", tz=zone)
+    start = datetime.fromisoformat(f"{day}T10:00Z")
+    instants = [start + timedelta(minutes=15 * step) for step in range(4 * 60)]
+    expected = [at for at in instants if at.astimezone(ZoneInfo(zone)).hour in hours]
+    for after in instants[:32]:
+        assert when.upcoming(4, after=after) == [at for at in expected if at > after][:4]
+
+
+@pytest.mark.parametrize(
+    ("expression", "same"),
+    [
+        ("@daily", "0 0 * * *"),
+        ("@Hourly", "0 * * * *"),
+        ("@weekly", "0 0 * * SUN"),
+        ("0 8 * * SAT-SUN", "0 8 * * 6,7"),
+        ("0 8 * * fri-1,WED", "0 8 * * 5,6,0,1,3"),
+        ("0 8 * * FRI-TUE/2", "0 8 * * 5,0,2"),
+    ],
+)
+def test_macros_and_ranges_past_sunday_are_accepted(expression, same):
+    after = datetime(2027, 10, 28, tzinfo=UTC)
+    assert Cron(expression, tz=BERLIN).upcoming(9, after=after) == Cron(same, tz=BERLIN).upcoming(
+        9, after=after
+    )
+
+
+def test_a_step_that_is_larger_than_its_field_is_warned_of():
+    Cron("*/60 */24 * * *")
+    with pytest.warns(UserWarning, match="60 values of the minute field") as caught:
+        Cron("*/90 * * * *")
+    assert caught[0].filename == __file__
 
 
 @given(st.lists(st.integers(0, 12), unique=True))

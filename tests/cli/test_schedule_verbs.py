@@ -28,3 +28,8 @@ def test_a_schedule_is_created_operated_and_deleted(shell):
 )
 def test_an_incomplete_line_is_a_mistake_of_usage(shell, line):
     assert shell.run("schedule", *line.split())[0] == 2
+
+
+def test_a_step_that_is_larger_than_its_field_is_warned_of(shell):
+    shell.out("schedule", "next", "*/90 * * * *")
+    assert (shell.err.startswith("warning: "), shell.err.count("\n")) == (True, 1)

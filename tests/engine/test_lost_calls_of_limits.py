@@ -13,9 +13,11 @@ from flowfabric.contracts.blocking import (
 from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.contracts.budgets import (
     ChangeBudgetLimitsArgs,
+    DeclareBudgetArgs,
     OnHardLimit,
     RecordSpendArgs,
     ReleaseBudgetArgs,
+    RemoveBudgetOverridesArgs,
     ReportUsageAdminArgs,
     ResetBudgetArgs,
     UsageApplied,
@@ -31,13 +33,20 @@ from flowfabric.contracts.leases import IssueClaimGrantArgs, IssueGrantAndClaimA
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
 from flowfabric.contracts.partitions import Partition
 from flowfabric.contracts.policy import ExecutionPolicy
-from flowfabric.contracts.quotas import CheckAdmissionArgs, ReleaseAdmissionArgs
+from flowfabric.contracts.quotas import (
+    ChangeQuotaLimitsArgs,
+    CheckAdmissionArgs,
+    DeclareQuotaPolicyArgs,
+    ReleaseAdmissionArgs,
+    RemoveQuotaOverridesArgs,
+)
 from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationClaimed, CompensationLeft
 from flowfabric.contracts.spending import RecordCostArgs, ReserveUsageArgs, SettleUsageArgs
 from flowfabric.core.rules.quotas import ADMISSION_GRACE_MS
 from flowfabric.testing.bed import LANE, TTL_MS
 from flowfabric.testing.conformance.admission import quota_creation
 from flowfabric.testing.conformance.budgets import budget_creation, reporting
+from flowfabric.testing.conformance.overrides import BUDGET_ID, QUOTA_ID, limiting
 from flowfabric.testing.conformance.waiters import waiting_for
 from tests.engine.lost_calls import (
     STORES,
@@ -353,7 +362,25 @@ async def a_place_that_outlasts_its_lease(caller):
         )
 
 
+async def overriding_a_budget(caller):
+    await caller.ask(DeclareBudgetArgs(budget=budget_creation(hard=1)))
+    await caller.ask(limiting(5))
+    await caller.ask(DeclareBudgetArgs(budget=budget_creation(hard=2)))
+    await caller.ask(RemoveBudgetOverridesArgs(budget_id=BUDGET_ID))
+
+
+async def overriding_a_quota_with_a_key(caller):
+    await caller.ask(DeclareQuotaPolicyArgs(quota=quota_creation(rate=1)))
+    execution_id = await created(caller)
+    await caller.ask(CheckAdmissionArgs(quota_policy_id=QUOTA_ID, execution_id=execution_id, quota_key="a"))
+    await caller.ask(ChangeQuotaLimitsArgs(quota_policy_id=QUOTA_ID, max_requests_per_window=3))
+    await caller.ask(RemoveQuotaOverridesArgs(quota_policy_id=QUOTA_ID))
+    await caller.pass_time(PERIOD_MS)
+
+
 SCENARIOS = [
+    overriding_a_budget,
+    overriding_a_quota_with_a_key,
     a_place_that_outlasts_its_lease,
     a_compensation_that_a_fork_shares,
     a_parent_that_waits_for_the_rollback_of_its_child,

@@ -11,7 +11,13 @@ from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.policy import ExecutionPolicy, StreamPolicy
-from flowfabric.contracts.schedules import DescribeScheduleArgs, Overlap, TriggerScheduleArgs
+from flowfabric.contracts.schedules import (
+    ChangeScheduleArgs,
+    DescribeScheduleArgs,
+    Overlap,
+    RemoveScheduleOverridesArgs,
+    TriggerScheduleArgs,
+)
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.streams import BestEffortMode
 from flowfabric.contracts.workers import DeregisterWorkerArgs
@@ -97,6 +103,8 @@ async def a_schedule_whose_times_queue(caller):
     await completed(caller, await claimed(caller, run.execution_id))
     await caller.pass_time(0)
     await caller.ask(TriggerScheduleArgs(**NAMED))
+    await caller.ask(ChangeScheduleArgs(**NAMED, timing=scheduling(caller.bed).timing))
+    await caller.ask(RemoveScheduleOverridesArgs(**NAMED))
 
 
 # Retention

@@ -25,9 +25,11 @@ from flowfabric.contracts.blocking import (
 from flowfabric.contracts.budgets import (
     ChangeBudgetLimitsArgs,
     CreateBudgetArgs,
+    DeclareBudgetArgs,
     EnforcementMode,
     OnHardLimit,
     OnSoftLimit,
+    RemoveBudgetOverridesArgs,
     ResetBudgetArgs,
 )
 from flowfabric.contracts.bulk import BulkAct, StartBulkArgs, StopBulkArgs
@@ -58,7 +60,12 @@ from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.leases import ClaimBatchArgs, ClaimedWork, RevokeLeaseArgs
 from flowfabric.contracts.limits import DAY_MS, OPERATOR_LOG_RETENTION_MS
 from flowfabric.contracts.questions import AnswerQuestionArgs, RequestApprovalArgs, RevokeAnswerArgs
-from flowfabric.contracts.quotas import CreateQuotaPolicyArgs
+from flowfabric.contracts.quotas import (
+    ChangeQuotaLimitsArgs,
+    CreateQuotaPolicyArgs,
+    DeclareQuotaPolicyArgs,
+    RemoveQuotaOverridesArgs,
+)
 from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.contracts.signals import DeliverApprovalSignalArgs
 from flowfabric.contracts.states import LaneState
@@ -346,6 +353,44 @@ def on_a_paused_schedule(kind: Any, **fields: Any) -> Scene:
     return scene
 
 
+async def declaring_a_budget(engine: Engine) -> Command[Any]:
+    return DeclareBudgetArgs(budget=replace(budget_creation(await budgeted(engine)), hard_limits=(30,)))
+
+
+async def removing_from_a_budget(engine: Engine) -> Command[Any]:
+    await engine.execute(change := await changing_limits(engine))
+    return RemoveBudgetOverridesArgs(budget_id=change.budget_id, reason="why")
+
+
+async def declaring_a_quota(engine: Engine) -> Command[Any]:
+    await engine.execute(creation := await creating_a_quota(engine))
+    return DeclareQuotaPolicyArgs(quota=replace(creation, window_seconds=5))
+
+
+async def changing_a_quota(engine: Engine) -> Command[Any]:
+    await engine.execute(creation := await creating_a_quota(engine))
+    return ChangeQuotaLimitsArgs(quota_policy_id=creation.quota_policy_id, window_seconds=5, reason="why")
+
+
+async def removing_from_a_quota(engine: Engine) -> Command[Any]:
+    await engine.execute(change := await changing_a_quota(engine))
+    return RemoveQuotaOverridesArgs(quota_policy_id=change.quota_policy_id, reason="why")
+
+
+async def declaring_a_schedule(engine: Engine) -> Command[Any]:
+    made = await creating_a_schedule(engine)
+    return schedules.DeclareScheduleArgs(
+        namespace=NAMESPACE, name="s", timing=made.timing, submission=made.submission
+    )
+
+
+async def removing_from_a_schedule(engine: Engine) -> Command[Any]:
+    await engine.execute(
+        await on_a_paused_schedule(schedules.ChangeScheduleArgs, timing=Every(5).timing)(engine)
+    )
+    return schedules.RemoveScheduleOverridesArgs(namespace=NAMESPACE, name="s", reason="why")
+
+
 async def rotating(engine: Engine) -> Command[Any]:
     return RotateWaitpointHmacSecretArgs(new_kid="k2", new_secret_hex="ab" * 32, grace_ms=1)
 
@@ -369,6 +414,21 @@ ACTS: Final[dict[str, tuple[Scene, str, dict[str, object]]]] = {
         changing_limits,
         "budget_limits_changed",
         {"old": "tokens=10", "new": "tokens=20"},
+    ),
+    "declare_budget": (declaring_a_budget, "budget_declared", {"new": "hard.tokens=30"}),
+    "declare_quota_policy": (declaring_a_quota, "quota_policy_declared", {"new": "window_seconds=5"}),
+    "declare_schedule": (declaring_a_schedule, "schedule_declared", {"new": "every 1m"}),
+    "change_quota_limits": (changing_a_quota, "quota_limits_changed", {"old": "window_seconds=60"}),
+    "remove_budget_overrides": (
+        removing_from_a_budget,
+        "budget_overrides_removed",
+        {"old": "hard.tokens=20"},
+    ),
+    "remove_quota_overrides": (removing_from_a_quota, "quota_overrides_removed", {"reason": "why"}),
+    "remove_schedule_overrides": (
+        removing_from_a_schedule,
+        "schedule_overrides_removed",
+        {"settings": "when"},
     ),
     "change_priority": (prioritising, "priority_changed", {"old": 5, "new": 9}),
     "close_waitpoint": (closing, "waitpoint_closed", {"old": "active", "reason": "why"}),

@@ -189,6 +189,13 @@ class Shop:
     async def schedule(self, name: str = "close books"):
         return await self.ff.create_schedule(name, Cron("30 2 1 * *", tz="Europe/Berlin"), "merge")
 
+    async def overrides(self) -> None:
+        """Override a setting of the budget, of a quota and of the schedule."""
+        await (await self.budget()).change_limits(hard={"cents": 3_000}, reason="busy week")
+        quota = await self.ff.create_quota("mail", max_requests=100, max_concurrent=4)
+        await quota.change_limits(max_concurrent=1, reason="the provider is slow")
+        await (await self.schedule()).change(Cron("30 2 2 * *", tz="Europe/Berlin"), "late invoices")
+
     async def everything(self) -> dict[str, str]:
         """Fill every page, and return their addresses by name."""
         failed, *_ = await self.invoices(*range(73097, 73108))
@@ -202,6 +209,7 @@ class Shop:
         await self.ff.submit_many("transcribe_call", [{"call": number} for number in range(4)], lane="audio")
         flow = await self.flow()
         await (await self.schedule()).trigger()
+        await self.overrides()
         await self.ff.submit("send_newsletter")
         await self.ff.runs(kind="send_newsletter").cancel("sent by mistake")
         [bulk] = (await self.ff.engine.execute(ListBulksArgs())).bulks
@@ -232,7 +240,9 @@ class Shop:
         flow = Flow(MARKUP)
         flow.add(MARKUP, {}, name=MARKUP)
         flow_run = await self.ff.submit_flow(flow)
-        await self.ff.create_budget(MARKUP, hard={"tokens": 1})
+        budget = await self.ff.create_budget(MARKUP, hard={"tokens": 1})
+        await budget.change_limits(hard={MARKUP: 2}, reason=MARKUP)
+        await self.ff.create_quota(MARKUP)
         await (await self.schedule(MARKUP)).pause(MARKUP)
         return [
             *LISTS.values(),

@@ -83,3 +83,26 @@ async def test_a_quota_policy_is_created_once(client: httpx.AsyncClient) -> None
     again = await client.post("/v1/quotas", json={**policy, **limits}, headers=DEMO)
     assert (first.status_code, again.status_code) == (201, 200)
     assert first.json() == {"Created": {"quota_policy_id": policy["quota_policy_id"]}}
+
+
+async def test_limits_are_overridden_and_the_overrides_removed(client: httpx.AsyncClient) -> None:
+    one_id = new_uuid4()
+    await create(client, one_id)
+    policy = {
+        "quota_policy_id": one_id,
+        "window_seconds": 60,
+        "max_requests_per_window": 5,
+        "max_concurrent": 2,
+    }
+    await client.post("/v1/quotas", json=policy, headers=DEMO)
+    for subject, view, change, setting in (
+        ("budgets", "budgets", {"hard": {"tokens": 7}}, "hard.tokens"),
+        ("quotas", "view/quotas", {"max_concurrent": 7}, "max_concurrent"),
+    ):
+        path = f"/v1/{subject}/{one_id}"
+        assert (await client.post(f"{path}/limits", json={"typo": 1}, headers=DEMO)).status_code == 400
+        await client.post(f"{path}/limits", json={**change, "reason": "fair"}, headers=DEMO)
+        [shown] = (await client.get(f"/v1/{view}/{one_id}", headers=DEMO)).json()["overrides"]
+        assert (shown["setting"], shown["value"], shown["reason"]) == (setting, 7, "fair")
+        answer = await client.post(f"{path}/remove-overrides", json={"settings": [setting]}, headers=DEMO)
+        assert answer.json()["removed"] == [shown]

@@ -59,6 +59,8 @@ CREATES = {
     "submit_flow",
     "create_budget",
     "create_quota_policy",
+    "declare_budget",
+    "declare_quota_policy",
     "start_bulk",
 }
 """An id that is taken cannot be taken again, and only that is said; ids are random, so nobody guesses one."""
@@ -202,7 +204,7 @@ def command_of(operation: str, *, full: bool) -> str:
     kind = operations()[operation]
     raw = json.loads(pack(struct(kind, full=full), JSON))
     named = {name: value for name, value in NAMED.items() if name in raw}
-    if operation.endswith("_schedule"):
+    if "_schedule" in operation and "name" in raw:
         named["name"] = UUID
     if operation == "suspend_branches":
         named["executions"] = []  # with one uuid it would wait for itself, which is refused before any lookup

@@ -314,6 +314,23 @@ async def test_every_button_needs_a_reason_and_logs_it_with_the_name(client, sho
             ], address
 
 
+async def test_overrides_are_shown_and_removed(client, shop):
+    await shop.overrides()
+    quota = shop.ff.quota("mail")
+    target, fields = await dialog(client, f"/ui/quotas/{quota.quota_policy_id}/limits")
+    limits = {"max_concurrent": "1", "max_requests_per_window": "100", "window_seconds": "30"}
+    assert (await client.post(target, data={**fields, **limits, "max_concurrent": "x"})).status_code == 400
+    assert (await client.post(target, data=fields | limits)).status_code == 303
+    for address, count in (("/ui/budgets", 3), ("/ui/schedule?ns=shop&name=close+books", 1)):
+        buttons = [one for one in addresses(await read(client, address), "href") if "remove-overrides" in one]
+        assert len(buttons) == count
+        for button in buttons:
+            target, fields = await dialog(client, button)
+            assert (await client.post(target, data=fields)).status_code == 303
+        assert "Override" not in await read(client, address)
+    assert (await quota.limits()).max_concurrent == 4
+
+
 async def test_a_form_that_is_sent_twice_acts_once(client, shop):
     [run] = await shop.invoices(1)
     target, fields = await dialog(client, f"{address_of(run)}/replay")

@@ -149,6 +149,7 @@ class Budget(Twin[AsyncBudget]):
     release = blocking(AsyncBudget.release)
     reset = blocking(AsyncBudget.reset)
     change_limits = blocking(AsyncBudget.change_limits)
+    remove_overrides = blocking(AsyncBudget.remove_overrides)
 
 
 class Quota(Twin[AsyncQuota]):
@@ -160,4 +161,6 @@ class Quota(Twin[AsyncQuota]):
         self.quota_policy_id = quota.quota_policy_id
 
     limits = blocking(AsyncQuota.limits)
+    change_limits = blocking(AsyncQuota.change_limits)
+    remove_overrides = blocking(AsyncQuota.remove_overrides)
     busiest_keys = blocking(AsyncQuota.busiest_keys)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from msgspec.structs import asdict
 
@@ -16,24 +17,36 @@ from flowfabric.cli.output import (
     shown_age,
     table,
 )
+from flowfabric.cli.overrides import overridden_settings, override_fields, print_removed
 from flowfabric.cli.session import execute, open_engine, pages, run
 from flowfabric.contracts.budgets import BudgetCreated, ResetBudgetArgs
-from flowfabric.contracts.quotas import QuotaPolicyCreated
+from flowfabric.contracts.quotas import ListQuotaPoliciesArgs, QuotaPolicyCreated, QuotaPolicyLimits
 from flowfabric.contracts.spending import BudgetSummary, ListBudgetsArgs, ListTopSpendersArgs
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_time
 
 if TYPE_CHECKING:
     from argparse import Namespace
+    from collections.abc import Callable, Coroutine
 
     from flowfabric.contracts.budgets import BudgetStatus
+
+Action: TypeAlias = "Callable[[Namespace], Coroutine[Any, Any, int]]"
 
 DIMENSION_HEADERS: Final = ("DIMENSION", "USED", "SOFT", "HARD", "RESERVED")
 
 
 def manage_budget(arguments: Namespace) -> int:
     """Carry out ``budget``."""
-    actions = {"create": _create, "show": _show, "limit": _limit, "reset": _reset, "list": _list, "top": _top}
+    actions: dict[str, Action] = {
+        "create": _create,
+        "show": _show,
+        "limit": _limit,
+        "reset": _reset,
+        "list": _list,
+        "top": _top,
+        "remove-overrides": partial(_remove_overrides, Budget),
+    }
     if arguments.name is None and arguments.action != "list":
         raise UsageError(f"name the budget: flowfabric budget {arguments.action} NAME")
     return run(actions[arguments.action](arguments))
@@ -65,6 +78,7 @@ async def _show(arguments: Namespace) -> int:
         ("headroom", f"none since {closed}" if closed else "yes"),
         ("breaches", f"{status.breach_count} hard, {status.soft_breach_count} soft"),
         ("next reset", shown_time(status.next_reset_at) or "none"),
+        *override_fields(status.overrides),
     ]
     dimensions = table(DIMENSION_HEADERS, _dimension_rows(status), flexible=0)
     return print_result(arguments, status, *field_lines(fields), *dimensions)
@@ -85,11 +99,16 @@ async def _list(arguments: Namespace) -> int:
     budgets.sort(key=lambda budget: budget.name)
     documents = [asdict(budget) | iso_times(budget, "closed_at", "next_reset_at") for budget in budgets]
     rows = [
-        [budget.name or budget.budget_id, *row, str(budget.waiting)]
+        [
+            budget.name or budget.budget_id,
+            *row,
+            str(budget.waiting),
+            overridden_settings([one for one in budget.overrides if one.setting.partition(".")[2] == row[0]]),
+        ]
         for budget in budgets
         for row in _dimension_rows(budget) or [["-"] * len(DIMENSION_HEADERS)]
     ]
-    lines = table(["BUDGET", *DIMENSION_HEADERS, "WAITING"], rows, flexible=0)
+    lines = table(["BUDGET", *DIMENSION_HEADERS, "WAITING", "OVERRIDES"], rows, flexible=0)
     return print_each(arguments, documents, *lines)
 
 
@@ -114,6 +133,14 @@ async def _limit(arguments: Namespace) -> int:
     return print_result(arguments, status, f"the limits of {arguments.name} hold from now on")
 
 
+async def _remove_overrides(kind: type[Budget | Quota], arguments: Namespace) -> int:
+    async with open_engine(arguments) as engine:
+        subject = kind(engine, arguments.namespace, arguments.name)
+        return print_removed(
+            arguments, await subject.remove_overrides(*arguments.setting, reason=arguments.reason)
+        )
+
+
 async def _reset(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         budget = Budget(engine, arguments.namespace, arguments.name)
@@ -123,7 +150,15 @@ async def _reset(arguments: Namespace) -> int:
 
 def manage_quota(arguments: Namespace) -> int:
     """Carry out ``quota``."""
-    actions = {"create": _create_quota, "show": _show_quota}
+    actions: dict[str, Action] = {
+        "create": _create_quota,
+        "list": _list_quotas,
+        "show": _show_quota,
+        "limit": _limit_quota,
+        "remove-overrides": partial(_remove_overrides, Quota),
+    }
+    if arguments.name is None and arguments.action != "list":
+        raise UsageError(f"name the quota policy: flowfabric quota {arguments.action} NAME")
     return run(actions[arguments.action](arguments))
 
 
@@ -140,17 +175,55 @@ async def _create_quota(arguments: Namespace) -> int:
     return print_result(arguments, outcome, f"quota policy {arguments.name} {done}")
 
 
+async def _limit_quota(arguments: Namespace) -> int:
+    if not (given := getattr(arguments, "given", ())):
+        raise UsageError("say which limit to change: --requests, --per or --concurrent")
+    async with open_engine(arguments) as engine:
+        quota = Quota(engine, arguments.namespace, arguments.name)
+        await quota.change_limits(
+            per=arguments.per / 1_000 if "per" in given else None,
+            max_requests=arguments.requests if "requests" in given else None,
+            max_concurrent=arguments.concurrent if "concurrent" in given else None,
+            reason=arguments.reason,
+        )
+        limits = await quota.limits()
+    return print_result(arguments, limits, f"the limits of {arguments.name} hold from now on")
+
+
+async def _list_quotas(arguments: Namespace) -> int:
+    async with open_engine(arguments) as engine:
+        quotas = [
+            one async for page in pages(engine, ListQuotaPoliciesArgs(), "cursor") for one in page.quotas
+        ]
+    rows = [
+        [
+            one.name or one.quota_policy_id,
+            _rate(one),
+            one.max_concurrent or "no limit",
+            overridden_settings(one.overrides),
+        ]
+        for one in quotas
+    ]
+    lines = table(["QUOTA", "RATE", "AT ONCE", "OVERRIDES"], rows, flexible=0) if rows else []
+    return print_each(arguments, quotas, *lines, note="" if rows else "there are no quota policies")
+
+
+def _rate(limits: QuotaPolicyLimits) -> str:
+    requests = limits.max_requests_per_window
+    return f"{requests} in {limits.window_seconds} s" if requests else "no limit"
+
+
 async def _show_quota(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         quota = Quota(engine, arguments.namespace, arguments.name)
         limits, keys = await quota.limits(), await quota.busiest_keys()
-    requests = limits.max_requests_per_window
     fields = [
         ("name", limits.name or limits.quota_policy_id),
         ("id", limits.quota_policy_id),
-        ("rate", f"{requests} in {limits.window_seconds} s" if requests else "no limit"),
+        ("rate", _rate(limits)),
         ("at once", limits.max_concurrent or "no limit"),
         ("active", limits.active),
+        *override_fields(limits.overrides),
     ]
     rows = [[one.key, one.active, one.waiting, one.begun] for one in keys]
     busiest = table(["KEY", "ACTIVE", "WAITING", "BEGUN"], rows, flexible=0) if rows else []

@@ -52,6 +52,15 @@ FAMILIES: Final = ("completion", "lease", "signal", "tag", "execution", "operato
 ROLES: Final = ("read", "submit", "worker", "signal", "operator", "admin")
 
 
+class Given(argparse.Action):
+    """Stores a value, and adds its name to ``given``: a change leaves alone what is not given."""
+
+    def __call__(self, _parser: Any, namespace: Any, values: Any, _option: str | None = None) -> None:
+        """Store one value."""
+        setattr(namespace, self.dest, values)
+        namespace.given = {*getattr(namespace, "given", ()), self.dest}
+
+
 class Parser(argparse.ArgumentParser):
     """A parser that says what is wrong in one line, and takes no empty text for a value."""
 
@@ -314,10 +323,11 @@ def _signal_verbs(verbs: Any) -> None:
 def _limit_verbs(verbs: Any) -> None:
     summary = "create, list, show, limit or reset budgets; see who spends"
     verb = _verb(verbs, "budget", summary, "budgets:manage_budget")
-    _actions(verb, "create", "list", "show", "top", "limit", "reset")
+    _actions(verb, "create", "list", "show", "top", "limit", "remove-overrides", "reset")
     # As [NAME], a name behind an option would be refused.
     verb.add("NAME", "the budget's name or id; none for list").required = False
-    verb.add("--reason TEXT", "limit: why, for the record", str, default="")
+    verb.add("--reason TEXT", "limit, remove-overrides: why, for the record", str, default="")
+    verb.add("--setting NAME...", "remove-overrides: only this one, such as hard.tokens; may be repeated")
     verb.add("--dimension NAME", "top: what to rank by (the one nearest to its hard limit)")
     verb.add("--limit N", "top: how many spenders (10)", values.positive, default=10)
     for kind, meaning in (("hard", "may not be passed"), ("soft", "is told of when passed")):
@@ -333,12 +343,28 @@ def _limit_verbs(verbs: Any) -> None:
     verb.add("--advisory", "count and tell, refuse nothing")
     verb.add("--reset-every TIME", "how long a period is (for ever)", values.duration_ms)
 
-    verb = _verb(verbs, "quota", "create or show a quota policy", "budgets:manage_quota")
-    _actions(verb, "create", "show")
-    verb.add("NAME", "the quota policy's name or id")
-    verb.add("--per TIME", "the sliding window (1m)", values.duration_ms, default=60_000)
-    verb.add("--requests N", "claims in one window (no limit)", values.whole, default=0)
-    verb.add("--concurrent N", "how many run at once (no limit)", values.whole, default=0)
+    verb = _verb(verbs, "quota", "create, list, show or limit quota policies", "budgets:manage_quota")
+    _actions(verb, "create", "list", "show", "limit", "remove-overrides")
+    verb.add("NAME", "the quota policy's name or id; none for list").required = False
+    verb.add(
+        "--per TIME", "the sliding window (create: 1m)", values.duration_ms, default=60_000, action=Given
+    )
+    verb.add(
+        "--requests N",
+        "claims in one window; 0 for no limit (create: 0)",
+        values.whole,
+        default=0,
+        action=Given,
+    )
+    verb.add(
+        "--concurrent N",
+        "how many run at once; 0 for no limit (create: 0)",
+        values.whole,
+        default=0,
+        action=Given,
+    )
+    verb.add("--setting NAME...", "remove-overrides: only window_seconds, max_requests or max_concurrent")
+    verb.add("--reason TEXT", "limit, remove-overrides: why, for the record", str, default="")
 
 
 def _resource_verbs(verbs: Any) -> None:
@@ -379,18 +405,34 @@ def _resource_verbs(verbs: Any) -> None:
 
     summary = "create, show and operate schedules, or say when a cron expression runs"
     verb = _verb(verbs, "schedule", summary, "schedules:manage_schedules")
-    _actions(
-        verb, "list", "show", "create", "change", "pause", "resume", "trigger", "backfill", "delete", "next"
-    )
+    changes = ("create", "change", "remove-overrides", "pause", "resume", "trigger", "backfill", "delete")
+    _actions(verb, "list", "show", *changes, "next")
     verb.add("[NAME]", "the schedule; next: a cron expression, which needs no store")
     verb.add("[KIND/START]", "create: what to submit; backfill: from when (ISO 8601)", dest="first")
     verb.add("[INPUT/END]", "create: JSON, @file or - (null); backfill: until (now)", dest="second")
-    verb.add("--cron EXPRESSION", "when it runs: five fields")
+    verb.add("--cron EXPRESSION", "when it runs: five fields, or a word such as @daily")
     verb.add("--tz ZONE", "the zone of the expression (UTC)")
     verb.add("--every TIME", "when it runs: a period", values.duration_ms)
-    verb.add("--overlap WORD", "skip, queue, cancel or allow (skip)", default="skip")
-    verb.add("--catch-up WORD", "missed times: latest, none or all (latest)", default="latest")
-    verb.add("--jitter TIME", "begin up to so much later", values.duration_ms, default=0)
+    verb.add(
+        "--overlap WORD",
+        "skip, queue, cancel or allow (skip; change: as it is)",
+        default="skip",
+        action=Given,
+    )
+    verb.add(
+        "--catch-up WORD",
+        "missed times: latest, none or all (latest; change: as it is)",
+        default="latest",
+        action=Given,
+    )
+    verb.add(
+        "--jitter TIME",
+        "begin up to so much later (0; change: as it is)",
+        values.duration_ms,
+        default=0,
+        action=Given,
+    )
+    verb.add("--setting NAME...", "remove-overrides: only when, overlap, catch_up or jitter_ms")
     verb.add("--lane NAME", "where its runs wait for a worker (default)")
     verb.add("--priority N", "of its runs, 0 to 9000 (0)", int)
     verb.add("--quota-key KEY", "the quota key of its runs")

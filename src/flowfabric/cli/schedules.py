@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -12,13 +13,15 @@ from flowfabric.cli.output import (
     field_lines,
     print_each,
     print_json,
+    print_note,
     print_result,
     printable,
     table,
 )
+from flowfabric.cli.overrides import overridden_settings, override_fields, print_removed
 from flowfabric.cli.session import execute, open_engine, run
 from flowfabric.cli.values import json_payload
-from flowfabric.contracts.schedules import DeleteScheduleArgs, DescribeScheduleArgs
+from flowfabric.contracts.schedules import DeleteScheduleArgs, DescribeScheduleArgs, ScheduleTiming
 from flowfabric.errors import ScheduleNotFound
 from flowfabric.schedules import Schedule, all_schedules, schedule_creation, view_of
 from flowfabric.submissions import Submissions, SubmitOptions
@@ -50,8 +53,23 @@ def manage_schedules(arguments: Namespace) -> int:
 async def _list(arguments: Namespace) -> None:
     async with open_engine(arguments) as engine:
         views = [view_of(info, str) async for info in all_schedules(engine, arguments.namespace)]
-    rows = [[one.name, one.kind, one.when, _next(one), one.missed, one.skipped] for one in views]
-    lines = table(["NAME", "KIND", "WHEN", "NEXT", "MISSED", "SKIPPED"], rows, flexible=1) if rows else []
+    rows = [
+        [
+            one.name,
+            one.kind,
+            one.when,
+            _next(one),
+            one.missed,
+            one.skipped,
+            overridden_settings(one.overrides),
+        ]
+        for one in views
+    ]
+    lines = (
+        table(["NAME", "KIND", "WHEN", "NEXT", "MISSED", "SKIPPED", "OVERRIDES"], rows, flexible=1)
+        if rows
+        else []
+    )
     print_each(arguments, msgspec.to_builtins(views), *lines, note="" if rows else "there are no schedules")
 
 
@@ -63,6 +81,8 @@ async def _show(arguments: Namespace) -> None:
         ("kind", view.kind),
         ("when", view.when),
         ("options", f"overlap {view.overlap}, catch up {view.catch_up}, jitter {view.jitter:g}s"),
+        *override_fields(view.overrides),
+        *([("warning", view.warning)] if view.warning else []),
         ("next", _next(view)),
         *(("", str(moment)) for moment in view.upcoming[1:]),
         ("last run", view.last_run or "none"),
@@ -112,9 +132,12 @@ async def _operate(arguments: Namespace) -> None:
                 await schedule.resume(reason)
                 _report(arguments, "goes on", paused=False)
             case "change":
-                when = _when(arguments, arguments.cron)
+                current = await engine.execute(DescribeScheduleArgs(namespace=namespace, name=name))
+                when = _when(arguments, arguments.cron, current.timing)
                 await schedule.change(when, reason)
                 _report(arguments, f"runs {when.timing} from now on", when=str(when.timing))
+            case "remove-overrides":
+                print_removed(arguments, await schedule.remove_overrides(*arguments.setting, reason=reason))
             case "trigger":
                 execution_id = (await schedule.trigger(reason)).execution_id
                 _report(arguments, f"has submitted {execution_id}", execution_id=execution_id)
@@ -131,18 +154,26 @@ async def _operate(arguments: Namespace) -> None:
                 _report(arguments, "was deleted", deleted=True)
 
 
-def _when(arguments: Namespace, expression: str | None) -> Cron | Every:
+def _when(
+    arguments: Namespace, expression: str | None, current: ScheduleTiming | None = None
+) -> Cron | Every:
+    """The timing that the arguments describe. Options that are not given are those of ``current``."""
+    current, given = current or ScheduleTiming(), getattr(arguments, "given", ())
     if (expression is None) == (arguments.every is None) or (arguments.every and arguments.tz):
         raise UsageError('say when it runs: either --cron "0 8 * * *", with or without --tz, or --every 6h.')
-    options = {
-        "overlap": arguments.overlap,
-        "catch_up": arguments.catch_up,
-        "jitter": arguments.jitter / 1_000,
+    options: dict[str, Any] = {
+        "overlap": arguments.overlap if "overlap" in given else str(current.overlap),
+        "catch_up": arguments.catch_up if "catch_up" in given else str(current.catch_up),
+        "jitter": (arguments.jitter if "jitter" in given else current.jitter_ms) / 1_000,
     }
     with invalid_as_usage():
         if expression is None:
             return Every(arguments.every / 1_000, **options)
-        return Cron(expression, tz=arguments.tz or "UTC", **options)
+        with warnings.catch_warnings(action="ignore"):  # Python would print it with a line of this file
+            cron = Cron(expression, tz=arguments.tz or "UTC", **options)
+    if warning := cron.timing.warning:
+        print_note(f"warning: {warning}")
+    return cron
 
 
 def _instant(text: str) -> datetime:

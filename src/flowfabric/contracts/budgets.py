@@ -27,6 +27,7 @@ from flowfabric.contracts.ids import (
     TimestampMs,
 )
 from flowfabric.contracts.limits import BUDGET_PERIOD_MS_MIN, DIMENSIONS_MAX
+from flowfabric.contracts.overrides import Declared, Declarer, Override, OverridesRemoved, SettingNames
 from flowfabric.contracts.words import Word
 from flowfabric.errors import InvalidInput
 
@@ -119,6 +120,17 @@ class CreateBudgetArgs(Command[CreateBudgetResult]):
             )
 
 
+class DeclareBudgetArgs(Command[Declared]):
+    """Create a budget, or give it newly declared values. Limits that an operator has overridden stay."""
+
+    budget: CreateBudgetArgs
+    declarer: Declarer = Declarer()
+
+    def validate(self) -> None:
+        """Check the budget."""
+        self.budget.validate()
+
+
 class BudgetLimitsChanged(Outcome, tag="Changed"):
     """These limits hold from now on."""
 
@@ -127,7 +139,7 @@ class BudgetLimitsChanged(Outcome, tag="Changed"):
 
 
 class ChangeBudgetLimitsArgs(Command[BudgetLimitsChanged]):
-    """Set the limits of the dimensions that are named; the others stay. Usage is not touched."""
+    """Override the limits of the dimensions that are named; the others stay. Usage is not touched."""
 
     budget_id: BudgetId
     dimensions: Dimensions
@@ -140,6 +152,15 @@ class ChangeBudgetLimitsArgs(Command[BudgetLimitsChanged]):
         """Check that the lists are parallel and name each dimension once."""
         require_parallel(self.dimensions, hard_limits=self.hard_limits, soft_limits=self.soft_limits)
         require_distinct(self.dimensions)
+
+
+class RemoveBudgetOverridesArgs(Command[OverridesRemoved]):
+    """Return to the declared limits of a budget."""
+
+    budget_id: BudgetId
+    settings: SettingNames = ()
+    """Such as ``hard.tokens`` or ``soft.tokens``; all overrides when empty."""
+    reason: Text = ""
 
 
 class BudgetReset(Outcome, tag="Reset"):
@@ -182,6 +203,7 @@ class BudgetStatus(Value):
     """Since when attached executions are not claimed; None while they are."""
     reserved: dict[str, Amount] = msgspec.field(default_factory=dict)
     """The part of the usage that is held for calls which are running."""
+    overrides: tuple[Override, ...] = ()
 
 
 class GetBudgetStatusArgs(Command[BudgetStatus]):

@@ -14,6 +14,7 @@ from flowfabric.contracts.ids import (
     Namespace,
     OptionalName,
     QuotaPolicyId,
+    Text,
     TimestampMs,
 )
 from flowfabric.contracts.limits import (
@@ -22,6 +23,7 @@ from flowfabric.contracts.limits import (
     QUOTA_REQUESTS_MAX,
     QUOTA_WINDOW_S_MAX,
 )
+from flowfabric.contracts.overrides import Declared, Declarer, Override, OverridesRemoved, SettingNames
 from flowfabric.errors import InvalidQuotaSpec
 
 JitterMs: TypeAlias = Annotated[int, Meta(ge=0, le=QUOTA_JITTER_MS_MAX)]
@@ -61,15 +63,45 @@ class CreateQuotaPolicyArgs(Command[CreateQuotaPolicyResult]):
 
     def validate(self) -> None:
         """Check the number of requests in a window, and the window unless they are unlimited."""
-        shortest = 1 if self.max_requests_per_window else 0
-        if not shortest <= self.window_seconds <= QUOTA_WINDOW_S_MAX:
-            rule = f"from {shortest} to {QUOTA_WINDOW_S_MAX}"
-            raise InvalidQuotaSpec(field="window_seconds", value=self.window_seconds, rule=rule)
-        if self.max_requests_per_window > QUOTA_REQUESTS_MAX:
-            rule = f"at most {QUOTA_REQUESTS_MAX}"
-            raise InvalidQuotaSpec(
-                field="max_requests_per_window", value=self.max_requests_per_window, rule=rule
-            )
+        require_valid_rate(self.window_seconds, self.max_requests_per_window)
+
+
+class DeclareQuotaPolicyArgs(Command[Declared]):
+    """Create a quota policy, or give it newly declared limits. Those that an operator has overridden stay."""
+
+    quota: CreateQuotaPolicyArgs
+    declarer: Declarer = Declarer()
+
+    def validate(self) -> None:
+        """Check the policy."""
+        self.quota.validate()
+
+
+class QuotaLimitsChanged(Outcome, tag="Changed"):
+    """These limits hold from now on."""
+
+    window_seconds: Amount
+    max_requests_per_window: Amount
+    max_concurrent: Amount
+
+
+class ChangeQuotaLimitsArgs(Command[QuotaLimitsChanged]):
+    """Override the limits that are named; the others stay. Running work is not stopped."""
+
+    quota_policy_id: QuotaPolicyId
+    window_seconds: Amount | None = None
+    max_requests_per_window: Amount | None = None
+    max_concurrent: Amount | None = None
+    reason: Text = ""
+
+
+class RemoveQuotaOverridesArgs(Command[OverridesRemoved]):
+    """Return to the declared limits of a quota policy."""
+
+    quota_policy_id: QuotaPolicyId
+    settings: SettingNames = ()
+    """Of ``window_seconds``, ``max_requests`` and ``max_concurrent``; all overrides when empty."""
+    reason: Text = ""
 
 
 class QuotaPolicyLimits(Value):
@@ -85,6 +117,8 @@ class QuotaPolicyLimits(Value):
     created_at: TimestampMs | None = None
     window_full_until: TimestampMs | None = None
     """When the window has room again; None while it has."""
+    namespace: str = ""
+    overrides: tuple[Override, ...] = ()
 
     @property
     def unlimited(self) -> bool:
@@ -96,6 +130,21 @@ class ReadQuotaPolicyLimitsArgs(Command[QuotaPolicyLimits | None]):
     """Read a quota policy; None if there is none."""
 
     quota_policy_id: QuotaPolicyId
+
+
+class QuotaPoliciesPage(Value):
+    """Quota policies in the order of their names."""
+
+    quotas: tuple[QuotaPolicyLimits, ...]
+    next_cursor: str | None = None
+
+
+class ListQuotaPoliciesArgs(Command[QuotaPoliciesPage]):
+    """List the quota policies of one namespace, or of all that the caller may see."""
+
+    namespace: Namespace | None = None
+    cursor: Text | None = None
+    limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = 100
 
 
 class QuotaKeyUsage(Value):
@@ -149,7 +198,7 @@ CheckAdmissionResult: TypeAlias = (
 class CheckAdmissionArgs(Command[CheckAdmissionResult]):
     """Admit the next claim of an execution, if the quota policy has room for it.
 
-    The policy's own limits decide. A caller that names limits has to name the same ones.
+    The policy's limits decide. A caller that names limits has to name those in force or the declared ones.
     """
 
     quota_policy_id: QuotaPolicyId
@@ -189,3 +238,14 @@ class ReconcileQuotaCountersArgs(Command[QuotaReconciled]):
     """Count the admissions, and correct the counter if it differs."""
 
     quota_policy_id: QuotaPolicyId
+
+
+def require_valid_rate(window_seconds: int, max_requests: int) -> None:
+    """Refuse too many requests, too long a window, and limited requests without a window."""
+    shortest = 1 if max_requests else 0
+    if not shortest <= window_seconds <= QUOTA_WINDOW_S_MAX:
+        rule = f"from {shortest} to {QUOTA_WINDOW_S_MAX}"
+        raise InvalidQuotaSpec(field="window_seconds", value=window_seconds, rule=rule)
+    if max_requests > QUOTA_REQUESTS_MAX:
+        rule = f"at most {QUOTA_REQUESTS_MAX}"
+        raise InvalidQuotaSpec(field="max_requests_per_window", value=max_requests, rule=rule)

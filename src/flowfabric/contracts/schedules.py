@@ -8,6 +8,7 @@ from typing import Annotated, Final, TypeAlias
 from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Outcome, Value
+from flowfabric.contracts.cron import cron_fields, cron_warning
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.ids import (
     Amount,
@@ -22,6 +23,7 @@ from flowfabric.contracts.ids import (
     Version,
 )
 from flowfabric.contracts.limits import PAGE_ROWS_MAX, TAGS_MAX
+from flowfabric.contracts.overrides import Declarer, Override, OverridesRemoved, SettingNames
 from flowfabric.contracts.words import Word
 from flowfabric.errors import InvalidInput
 
@@ -70,6 +72,11 @@ class ScheduleTiming(Value):
         return f"every {self.every_ms // units[unit]}{unit}"
 
     @property
+    def warning(self) -> str:
+        """What is probably a mistake in an expression that is valid; empty if nothing is."""
+        return cron_warning(self.cron)
+
+    @property
     def zone(self) -> tzinfo:
         """The time zone.
 
@@ -100,9 +107,10 @@ class ScheduleTiming(Value):
         from cronsim import CronSim, CronSimError  # noqa: PLC0415 - few programs need it
 
         rule = "five fields (minute, hour, day of month, month, day of week), such as '30 2 * * MON-FRI'"
-        if len(self.cron.split()) == _CRON_FIELDS:
+        rule += ", or one of @hourly, @daily, @weekly, @monthly and @yearly"
+        if len(fields := cron_fields(self.cron)) == _CRON_FIELDS:
             try:
-                if next(CronSim(self.cron, start), None) is not None:
+                if next(CronSim(" ".join(fields), start), None) is not None:
                     return
                 rule = "an expression that some day matches"
             except CronSimError as error:
@@ -148,12 +156,19 @@ class ScheduleInfo(Value):
     """How many times wait for an earlier run to end, those of a backfill included."""
     runs: tuple[ScheduledRun, ...]
     omissions: tuple[ScheduleOmission, ...]
+    overrides: tuple[Override, ...] = ()
+    warning: str = ""
+    """What is probably a mistake in its cron expression."""
 
 
-class ScheduleUpdated(Outcome, tag="Updated"):
+class ScheduleUpdated(Outcome, tag="Updated", omit_defaults=True):
     """The schedule is as was asked for. ``changed`` is false if it was so before."""
 
     changed: bool
+    is_accepted: bool = True
+    """False for a declaration if that of another release stays in force."""
+    overrides: tuple[Override, ...] = ()
+    """For a declaration: the overrides that stay in force."""
 
 
 class CreateScheduleArgs(Command[ScheduleUpdated]):
@@ -175,24 +190,30 @@ class CreateScheduleArgs(Command[ScheduleUpdated]):
 
 
 class DeclareScheduleArgs(Command[ScheduleUpdated]):
-    """Say which schedule a version of a handler has, or that it has none. The highest version wins."""
+    """Declare a schedule, or that a handler has none. The highest version wins, and overrides stay."""
 
     namespace: Namespace
     name: Name
     version: Version = 1
     timing: ScheduleTiming | None = None
     submission: CreateExecutionArgs | None = None
+    by_handler: bool = True
+    """False for a schedule that an app creates when it starts. It has no version."""
+    delay_ms: DurationMs = 0
+    declarer: Declarer = Declarer()
+    existing_only: bool = False
+    """Change nothing. The server sets it for who may not create schedules."""
 
     def validate(self) -> None:
         """Check the timing, and that the submission can be repeated."""
         if self.timing is not None and self.submission is not None:
             _check_definition(self.timing, self.submission)
-        elif self.timing is not None or self.submission is not None:
+        elif self.timing is not None or self.submission is not None or not self.by_handler:
             raise InvalidInput(field="submission", rule="given together with a timing")
 
 
 class ChangeScheduleArgs(Command[ScheduleUpdated]):
-    """Give a schedule another timing, which counts from now on."""
+    """Override the parts of a schedule's timing that differ, from now on."""
 
     namespace: Namespace
     name: Name
@@ -202,6 +223,16 @@ class ChangeScheduleArgs(Command[ScheduleUpdated]):
     def validate(self) -> None:
         """Check the timing."""
         self.timing.validate()
+
+
+class RemoveScheduleOverridesArgs(Command[OverridesRemoved]):
+    """Return to the declared timing of a schedule. A pause stays."""
+
+    namespace: Namespace
+    name: Name
+    settings: SettingNames = ()
+    """Of ``when``, ``overlap``, ``catch_up`` and ``jitter_ms``; all overrides when empty."""
+    reason: Text = ""
 
 
 class PauseScheduleArgs(Command[ScheduleUpdated]):

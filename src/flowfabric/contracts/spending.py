@@ -24,6 +24,7 @@ from flowfabric.contracts.ids import (
     OptionalName,
     TimestampMs,
 )
+from flowfabric.contracts.overrides import Override
 
 
 class UsageCounted(Outcome, tag="Counted"):
@@ -127,6 +128,7 @@ class BudgetSummary(Value):
     next_reset_at: TimestampMs | None = None
     waiting: Amount = 0
     """How many executions wait for headroom, up to 1,000."""
+    overrides: tuple[Override, ...] = ()
 
 
 class BudgetsPage(Value):

@@ -667,15 +667,15 @@ def check_quota(quota: QuotaPolicy, admissions: int, windows: Iterable[QuotaWind
     """The counter is the number of admissions on record, and no window has more than it may have."""
     if quota.active != admissions:
         yield "quota", f"{quota.active} active, {admissions} admissions"
-    if quota.concurrent_max and admissions > quota.concurrent_max:
+    if quota.concurrent_max and admissions > quota.concurrent_max + quota.excess:
         yield "quota", f"{admissions} admissions of {quota.concurrent_max}"
     if not quota.requests_max:
         return
     instants = [at for window in sorted(windows, key=lambda one: one.piece) for at in window.instants]
-    if len(instants) != min(quota.admitted, quota.requests_max):
-        yield "quota", f"{len(instants)} instants in the window of {quota.admitted}"
+    if len(instants) != min(quota.window_position, quota.requests_max):
+        yield "quota", f"{len(instants)} instants in the window of {quota.window_position}"
         return
-    start = quota.admitted % quota.requests_max if quota.admitted > quota.requests_max else 0
+    start = quota.window_position % quota.requests_max
     in_order = [*instants[start:], *instants[:start]]
     if in_order != sorted(in_order):
         yield "quota", "the instants in the window are not in order"
@@ -691,7 +691,7 @@ def owner_key(row: IndexRow) -> Key:
     execution names.
     """
     index, scope, _, member = row
-    if index == indexes.SCHEDULES:
+    if index in (indexes.SCHEDULES, indexes.QUOTAS):
         member = member.rpartition(" ")[2]
     if index == indexes.WAITPOINTS:
         return key_for(Waitpoint, f"{scope}/{member}")
@@ -719,6 +719,8 @@ _OWNERS: Final[dict[str, type[Record]]] = {
     indexes.SPENDERS: BudgetLedger,
     indexes.QUOTA_KEYS: QuotaPolicy,
     indexes.DUE_QUOTA_KEY: QuotaPolicy,
+    indexes.DUE_QUOTA_LIMITS: QuotaPolicy,
+    indexes.QUOTAS: QuotaPolicy,
     indexes.DUE_ADMISSION: Admission,
     indexes.DUE_PENDING_RELEASE: PendingRelease,
     indexes.LANES: Lane,

@@ -374,6 +374,27 @@ class ForgetQuotaKeyArgs(Command[Settled]):
     quota_identity: str
 
 
+class UpdateQuotaKeysArgs(Command[Settled]):
+    """Give all keys of a quota policy its changed limits."""
+
+    quota_identity: str
+
+
+class UpdateQuotaKeyArgs(Command[Settled]):
+    """Give one key the limits of its policy: a step of ``UpdateQuotaKeysArgs``."""
+
+    quota_identity: str
+    """Of the key's copy."""
+
+
+class SettleQuotaKeysArgs(Command[Settled]):
+    """Record that the keys of a quota policy have its limits."""
+
+    quota_identity: str
+    limits_revision: int
+    due_at: int
+
+
 class SettleAdmissionArgs(Command[Settled]):
     """Take back an admission that no claim has used."""
 

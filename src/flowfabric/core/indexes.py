@@ -111,6 +111,8 @@ QUOTA_QUEUE: Final = "quota_queue"
 QUOTA_KEYS: Final = "quota_keys"
 """The keys of a quota policy that are in use, the busiest last."""
 DUE_QUOTA_KEY: Final = "due_quota_key"
+DUE_QUOTA_LIMITS: Final = "due_quota_limits"
+QUOTAS: Final = "quotas"
 RESUMING: Final = "/resuming"
 """Ends the scope of ``waiting`` for work that needs no place in the window of its quota."""
 WORKERS: Final = "workers"
@@ -185,6 +187,8 @@ NAMES: Final = PRIMARY | {
     QUOTA_QUEUE,
     QUOTA_KEYS,
     DUE_QUOTA_KEY,
+    DUE_QUOTA_LIMITS,
+    QUOTAS,
     FLOWS,
     FLOWS_CREATED,
     FAILED,
@@ -547,6 +551,11 @@ def _quota_rows(quota: QuotaPolicy) -> set[IndexRow]:
         rows.add((DUE_HEADROOM, "", quota.waking_at, quota.key))
     elif quota.forget_at is not None and not (quota.active or quota.waiting):
         rows.add((DUE_QUOTA_KEY, "", quota.forget_at, quota.identity))
+    if quota.keys_due_at is not None:
+        rows.add((DUE_QUOTA_LIMITS, "", quota.keys_due_at, quota.identity))
+    if quota.settings is not None:  # earlier releases had no such index
+        member = f"{quota.name} {quota.identity}"
+        rows |= {(QUOTAS, scope, 0, member) for scope in (quota.namespace, EVERYWHERE)}
     if quota.copy_of:
         load = quota.waiting << 40 | min(quota.active, 0xFFFF) << 24 | min(quota.admitted, 0xFFFFFF)
         rows.add((QUOTA_KEYS, quota.copy_of, load, quota.identity))

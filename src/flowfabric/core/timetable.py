@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from datetime import datetime, timedelta, timezone
+from collections import deque
+from datetime import UTC, datetime, timedelta, timezone
 from itertools import count, islice, takewhile
 from typing import TYPE_CHECKING, Final, TypeAlias
+
+from flowfabric.contracts.cron import cron_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -23,14 +26,38 @@ def times_after(timing: ScheduleTiming, after: int) -> Iterator[int]:
     if not timing.cron:
         yield from count(after - after % timing.every_ms + timing.every_ms, timing.every_ms)
         return
-    from cronsim import CronSim  # noqa: PLC0415 - few programs need it
-
-    for moment in CronSim(timing.cron, datetime.fromtimestamp(after // 1_000, timing.zone)):
-        at = round(moment.timestamp()) * 1_000
-        # Asked in the second pass of a repeated hour, cronsim answers with a time of the first.
+    for at in _cron_times(timing, after):
+        # A repeated hour gives times that have passed, and a gap may give one time twice.
         if at > after:
             yield at
             after = at
+
+
+def _cron_times(timing: ScheduleTiming, after: int) -> Iterator[int]:
+    """The times of an expression in order, from a little before an instant on."""
+    from cronsim import CronSim  # noqa: PLC0415 - few programs need it
+
+    fields, zone = cron_fields(timing.cron), timing.zone
+    start = datetime.fromtimestamp(after // 1_000, zone)
+    if zone is UTC or not (fields[0].startswith("*") or fields[1].startswith("*")):
+        for moment in CronSim(" ".join(fields), start):
+            yield round(moment.timestamp()) * 1_000
+        return
+
+    # Every instant at which the clocks show a matching time. Given the zone, cronsim steps by whole hours,
+    # and loses times where clocks change by half an hour or not on the hour.
+    repeated = (start.utcoffset() or timedelta()) - (start.replace(fold=1).utcoffset() or timedelta())
+    second_passes: deque[int] = deque()
+    for wall in CronSim(" ".join(fields), start.replace(tzinfo=None) - repeated):
+        first, second = (round(wall.replace(tzinfo=zone, fold=fold).timestamp()) * 1_000 for fold in (0, 1))
+        if first > second:  # the clocks leave this time out
+            continue
+        while second_passes and second_passes[0] < first:
+            yield second_passes.popleft()
+        yield first
+        if second > first:
+            second_passes.append(second)
+    yield from second_passes
 
 
 def time_after(timing: ScheduleTiming, after: int) -> int | None:

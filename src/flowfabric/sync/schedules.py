@@ -26,6 +26,7 @@ class Schedule(Twin[AsyncSchedule]):
     resume = journalled(AsyncSchedule.resume)
     backfill = journalled(AsyncSchedule.backfill)
     change = journalled(AsyncSchedule.change)
+    remove_overrides = journalled(AsyncSchedule.remove_overrides)
     delete = journalled(AsyncSchedule.delete)
 
     def view(self) -> ScheduleView[Run[Any]]:

@@ -8,11 +8,13 @@ from typing import Final
 import msgspec
 
 from flowfabric.contracts.budgets import EnforcementMode, OnHardLimit, OnSoftLimit
-from flowfabric.contracts.ids import flow_partition
+from flowfabric.contracts.ids import DEFAULT_NAMESPACE, flow_partition
+from flowfabric.contracts.overrides import Override
 from flowfabric.contracts.partitions import (
     BUDGET_PARTITIONS,
 )
 from flowfabric.core.records.base import Record
+from flowfabric.core.records.overrides import Settings
 
 
 class Budget(Record):
@@ -56,6 +58,18 @@ class Budget(Record):
     """The largest reservations that ever had to wait. While they fit, nobody can be waiting."""
     turn: int = 0
     """Counts how often there was something to do for those that wait."""
+    settings: Settings | None = None
+    """None in a record of format 1 or 2, until it is declared or changed."""
+
+    @property
+    def is_shareable(self) -> bool:
+        """Whether unrestricted callers may use it in any namespace, as clients of the contracts do."""
+        return self.namespace == DEFAULT_NAMESPACE and not self.name
+
+    @property
+    def overrides(self) -> tuple[Override, ...]:
+        """What operators have changed."""
+        return () if self.settings is None else self.settings.overrides
 
     @property
     def identity(self) -> str:

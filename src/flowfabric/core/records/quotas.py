@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from flowfabric.contracts.ids import flow_partition
+from flowfabric.contracts.overrides import Override
 from flowfabric.contracts.partitions import (
     QUOTA_PARTITIONS,
 )
 from flowfabric.core.records.base import Record
 from flowfabric.core.records.executions import Lease
+from flowfabric.core.records.overrides import Settings
 
 
 class QuotaPolicy(Record):
@@ -30,9 +32,13 @@ class QuotaPolicy(Record):
     forget_at: int | None = None
     """From when on the copy may be removed, once nothing runs and nothing waits."""
     admitted: int = 0
-    """How many were ever admitted. The next one takes this place, modulo the limit, in the window."""
+    """How many were ever admitted."""
+    window_offset: int = 0
+    """How many of them are from before the window was resized, and have no place in it."""
     active: int = 0
     """How many admissions there are on record."""
+    excess: int = 0
+    """How many of them are above ``concurrent_max``, because it was lowered while they ran."""
     revision: int = 0
     """Counts the changes of ``active``."""
     waiting: bool = False
@@ -41,6 +47,23 @@ class QuotaPolicy(Record):
     """When to unblock waiting executions."""
     turn: int = 0
     """Counts how often there was something to do for those that wait."""
+    settings: Settings | None = None
+    """None in a key's copy, and in a record of format 1 or 2 until it is declared or changed."""
+    limits_revision: int = 0
+    """Counts the changes of the limits. A key's copy with a lower one is out of date."""
+    keys_due_at: int | None = None
+    """When the copies of the keys are to get the limits."""
+    is_first_key_pass: bool = False
+
+    @property
+    def window_position(self) -> int:
+        """The place, modulo the limit, that the next admission takes in the window."""
+        return self.admitted - self.window_offset
+
+    @property
+    def overrides(self) -> tuple[Override, ...]:
+        """What operators have changed."""
+        return () if self.settings is None else self.settings.overrides
 
     @property
     def identity(self) -> str:

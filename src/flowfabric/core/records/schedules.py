@@ -8,11 +8,13 @@ import msgspec
 
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.ids import hyphenate
+from flowfabric.contracts.overrides import Override
 from flowfabric.contracts.partitions import (
     partition_index,
 )
 from flowfabric.contracts.schedules import ScheduledRun, ScheduleOmission, ScheduleTiming
 from flowfabric.core.records.base import Record
+from flowfabric.core.records.overrides import Settings
 
 
 class RunQueue(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -35,7 +37,8 @@ class Schedule(Record):
     version: int = 0
     """Of the handler that declares it; 0 if it was created by a command."""
     ended: bool = False
-    """Whether that version has no schedule. The record stays for the sake of its version and its pause."""
+    """Whether that version has no schedule. The record stays for its version, pause and overrides."""
+    ended_at: int | None = None
     pause_reason: str | None = None
     next_at: int | None = None
     """The first time that has been neither queued, missed nor skipped."""
@@ -49,6 +52,13 @@ class Schedule(Record):
     skipped: int = 0
     runs: tuple[ScheduledRun, ...] = ()
     omissions: tuple[ScheduleOmission, ...] = ()
+    settings: Settings | None = None
+    """None in a record of format 1 or 2, until it is declared or changed."""
+
+    @property
+    def overrides(self) -> tuple[Override, ...]:
+        """What operators have changed."""
+        return () if self.settings is None else self.settings.overrides
 
     @property
     def identity(self) -> str:

@@ -1,4 +1,4 @@
-"""Creating, changing, resetting and reading budgets.
+"""Finding, opening, closing, resetting and reading budgets.
 
 While a budget is closed, no work that it is attached to is claimed. The commit that opens it also
 schedules the unblocking of its waiters.
@@ -10,27 +10,19 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from flowfabric import errors
 from flowfabric.contracts.budgets import (
-    BudgetCreated,
-    BudgetExists,
-    BudgetLimitsChanged,
     BudgetReset,
     BudgetStatus,
-    ChangeBudgetLimitsArgs,
-    CreateBudgetArgs,
-    CreateBudgetResult,
     EnforcementMode,
     GetBudgetStatusArgs,
-    OnHardLimit,
     ResetBudgetArgs,
     ResetBudgetResult,
 )
-from flowfabric.contracts.ids import DEFAULT_NAMESPACE, budget_id_of
 from flowfabric.contracts.limits import DIMENSIONS_MAX, LEDGERS_JOINED_EVERY_MS, SAFE_INTEGER_MAX
 from flowfabric.core.commands import RollBudgetArgs, Settled
 from flowfabric.core.projection import project
-from flowfabric.core.records import Budget, BudgetUsage, Key, budget_identity, key_for
+from flowfabric.core.records import Budget, BudgetUsage, Execution, Key, budget_identity, key_for
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.acting import log_act, not_declared, spelled
+from flowfabric.core.rules.acting import log_act, spelled
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -54,7 +46,8 @@ def usage_subject(args: NamesBudget) -> Key:
     return key_for(BudgetUsage, budget_identity(args.budget_id))
 
 
-def _usage_keys(args: NamesBudget) -> tuple[Key, ...]:
+def usage_keys(args: NamesBudget) -> tuple[Key, ...]:
+    """The key of a budget's counters, for commands that read them."""
     return (usage_subject(args),)
 
 
@@ -73,6 +66,21 @@ def the_budget(work: Work, budget_id: str) -> Budget:
     return budget
 
 
+def counts_for(budget: Budget, execution: Execution) -> bool:
+    """Whether the budget is in the execution's namespace, or was attached to it from outside."""
+    return budget.namespace == execution.namespace or budget.budget_id in execution.shared_budget_ids
+
+
+def budget_of(work: Work, execution: Execution, budget_id: str) -> Budget:
+    """The budget that an execution spends from, or ``BudgetNotFound``."""
+    budget = work.read(Budget, budget_identity(budget_id))
+    if budget is None or not (
+        counts_for(budget, execution) or (budget.is_shareable and work.envelope.namespace is None)
+    ):
+        raise errors.BudgetNotFound(budget_id=budget_id)
+    return budget
+
+
 def the_usage(work: Work, budget: Budget) -> BudgetUsage:
     """The counters of a budget.
 
@@ -83,115 +91,6 @@ def the_usage(work: Work, budget: Budget) -> BudgetUsage:
     if usage is None:
         raise errors.StoreCorrupt(record=key_for(BudgetUsage, budget.identity))
     return usage
-
-
-def own_namespace(work: Work, namespace: str | None) -> str:
-    """The namespace that a new record belongs to.
-
-    Raises:
-        InvalidInput: it is not the caller's.
-    """
-    found = namespace or work.envelope.namespace or DEFAULT_NAMESPACE
-    work.require_namespace(found)
-    return found
-
-
-# Creating and changing
-
-
-@rule(CreateBudgetArgs, subject=budget_subject, reads=_usage_keys)
-def create_budget(work: Work, args: CreateBudgetArgs) -> CreateBudgetResult:
-    """Create a budget. One that exists with the same definition stays as it is.
-
-    Raises:
-        InvalidInput: the namespace is not the caller's, or the id is not the one of the name.
-        BudgetConflict: the id belongs to a budget with another definition.
-    """
-    namespace = own_namespace(work, args.namespace)
-    if args.name and args.budget_id != budget_id_of(namespace, args.name):
-        raise errors.InvalidInput(field="budget_id", value=args.budget_id, rule="the id of the name")
-    budget = _defined(work, args, namespace)
-    existing = work.read(Budget, budget.identity)
-    if existing is not None:
-        if existing.namespace != namespace or _definition(existing) != _definition(budget):
-            raise errors.BudgetConflict(budget_id=args.budget_id, name=args.name)
-        return BudgetExists(budget_id=args.budget_id)
-    if args.existing_only:
-        raise not_declared("budget", args.name)
-    work.add(budget)
-    work.add(BudgetUsage(budget_id=args.budget_id, namespace=namespace))
-    _log(work, budget, "budget_created", new=spelled(budget.hard_limits))
-    return BudgetCreated(budget_id=args.budget_id)
-
-
-def _defined(work: Work, args: CreateBudgetArgs, namespace: str) -> Budget:
-    """The budget that the command describes. Work that waited for it to exist is unblocked."""
-    interval_ms = args.reset_interval_ms
-    # Programs that know only one of the two words have to read the record.
-    on_hard_limit = OnHardLimit.DENY if args.on_hard_limit is OnHardLimit.FAIL else args.on_hard_limit
-    return Budget(
-        budget_id=args.budget_id,
-        namespace=namespace,
-        name=args.name,
-        scope_type=args.scope_type,
-        scope_id=args.scope_id,
-        enforcement_mode=args.enforcement_mode,
-        on_hard_limit=on_hard_limit,
-        on_soft_limit=args.on_soft_limit,
-        reset_interval_ms=interval_ms,
-        hard_limits=dict(zip(args.dimensions, args.hard_limits, strict=True)),
-        soft_limits=dict(zip(args.dimensions, args.soft_limits, strict=True)),
-        created_at=work.now,
-        last_updated_at=work.now,
-        next_reset_at=min(work.now + interval_ms, SAFE_INTEGER_MAX) if interval_ms else None,
-        waking_at=work.now,
-        joining_at=work.now + LEDGERS_JOINED_EVERY_MS,
-    )
-
-
-def _definition(budget: Budget) -> tuple[object, ...]:
-    """What two budgets must have in common to be the same."""
-    return (
-        budget.name,
-        budget.scope_type,
-        budget.scope_id,
-        budget.enforcement_mode,
-        budget.on_hard_limit,
-        budget.on_soft_limit,
-        budget.reset_interval_ms,
-        budget.hard_limits,
-        budget.soft_limits,
-    )
-
-
-@rule(ChangeBudgetLimitsArgs, subject=budget_subject, reads=_usage_keys, idempotent=False)
-def change_budget_limits(work: Work, args: ChangeBudgetLimitsArgs) -> BudgetLimitsChanged:
-    """Set limits. They hold from the next report and the next claim on.
-
-    Raises:
-        BudgetNotFound: there is no such budget.
-        InvalidInput: it would have too many dimensions.
-    """
-    budget = work.edit(the_budget(work, args.budget_id))
-    hard = zip(args.dimensions, args.hard_limits, strict=True)
-    soft = zip(args.dimensions, args.soft_limits, strict=True)
-    before = (spelled(budget.hard_limits), spelled(budget.soft_limits))
-    budget.hard_limits = {**budget.hard_limits, **dict(hard)}
-    budget.soft_limits = {**budget.soft_limits, **dict(soft)}
-    _log(
-        work,
-        budget,
-        "budget_limits_changed",
-        old=before[0],
-        new=spelled(budget.hard_limits),
-        old_soft=before[1],
-        new_soft=spelled(budget.soft_limits),
-        reason=args.reason or None,
-    )
-    require_dimensions(budget.hard_limits)
-    budget.last_updated_at = work.now
-    open_or_close(work, budget, the_usage(work, budget))
-    return BudgetLimitsChanged(hard_limits=budget.hard_limits, soft_limits=budget.soft_limits)
 
 
 def require_dimensions(amounts: dict[str, int]) -> None:
@@ -246,13 +145,13 @@ def close_budget(work: Work, budget: Budget, dimension: str) -> None:
 # Resetting
 
 
-@rule(ResetBudgetArgs, subject=budget_subject, reads=_usage_keys, idempotent=False)
+@rule(ResetBudgetArgs, subject=budget_subject, reads=usage_keys, idempotent=False)
 def reset_budget(work: Work, args: ResetBudgetArgs) -> ResetBudgetResult:
     """Begin a new period, because an operator wants it."""
     budget = work.edit(the_budget(work, args.budget_id))
     spent = the_usage(work, budget).usage
     _begin_period(work, budget)
-    _log(work, budget, "budget_reset", old=spelled(spent), period=budget.period)
+    log_budget_act(work, budget, "budget_reset", old=spelled(spent), period=budget.period)
     return BudgetReset(next_reset_at=budget.next_reset_at or 0)
 
 
@@ -272,7 +171,8 @@ def roll_budget(work: Work, args: RollBudgetArgs) -> Settled:
     return Settled(action="reset")
 
 
-def _log(work: Work, budget: Budget, act: str, /, **details: Any) -> None:
+def log_budget_act(work: Work, budget: Budget, act: str, /, **details: Any) -> None:
+    """Write an act on a budget to the operators' log."""
     log_act(work, act, namespace=budget.namespace, budget_id=budget.budget_id, name=budget.name, **details)
 
 
@@ -301,7 +201,7 @@ def next_reset_at(budget: Budget, now: int) -> int | None:
 # Reading
 
 
-@rule(GetBudgetStatusArgs, subject=budget_subject, reads=_usage_keys, query=True)
+@rule(GetBudgetStatusArgs, subject=budget_subject, reads=usage_keys, query=True)
 def get_budget_status(work: Work, args: GetBudgetStatusArgs) -> BudgetStatus:
     """A budget with its counters."""
     budget = the_budget(work, args.budget_id)

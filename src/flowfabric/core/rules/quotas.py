@@ -1,4 +1,4 @@
-"""Quota policies: creating them, and admitting claims.
+"""Quota policies: admitting claims, and taking admissions back.
 
 The rules this module keeps:
 
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.ids import quota_key_id_of, quota_policy_id_of
+from flowfabric.contracts.ids import quota_key_id_of
 from flowfabric.contracts.quotas import (
     AdmissionConcurrencyExceeded,
     AdmissionGranted,
@@ -27,10 +27,6 @@ from flowfabric.contracts.quotas import (
     AlreadyAdmitted,
     CheckAdmissionArgs,
     CheckAdmissionResult,
-    CreateQuotaPolicyArgs,
-    CreateQuotaPolicyResult,
-    QuotaPolicyCreated,
-    QuotaPolicyExists,
     QuotaPolicyLimits,
     ReadQuotaPolicyLimitsArgs,
     ReleaseAdmissionArgs,
@@ -55,8 +51,6 @@ from flowfabric.core.records import (
     quota_identity,
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
-from flowfabric.core.rules.acting import log_act, not_declared, spelled
-from flowfabric.core.rules.budgets import own_namespace
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import LeaseState
 
@@ -112,54 +106,7 @@ def the_quota(work: Work, quota_policy_id: str) -> QuotaPolicy:
     return quota
 
 
-# Creating and reading
-
-
-@rule(CreateQuotaPolicyArgs, subject=quota_subject)
-def create_quota_policy(work: Work, args: CreateQuotaPolicyArgs) -> CreateQuotaPolicyResult:
-    """Create a quota policy. One that exists with the same limits stays as it is.
-
-    Raises:
-        InvalidInput: the namespace is not the caller's, or the id is not the one of the name.
-        QuotaPolicyConflict: the id belongs to a policy with other limits.
-    """
-    namespace = own_namespace(work, args.namespace)
-    if args.name and args.quota_policy_id != quota_policy_id_of(namespace, args.name):
-        raise errors.InvalidInput(
-            field="quota_policy_id", value=args.quota_policy_id, rule="the id of the name"
-        )
-    quota = QuotaPolicy(
-        quota_policy_id=args.quota_policy_id,
-        namespace=namespace,
-        name=args.name,
-        created_at=work.now,
-        window_ms=args.window_seconds * 1_000,
-        requests_max=args.max_requests_per_window,
-        concurrent_max=args.max_concurrent,
-        waking_at=work.now,
-    )
-    existing = work.read(QuotaPolicy, quota.identity)
-    if existing is not None:
-        if _definition(existing) != _definition(quota):
-            raise errors.QuotaPolicyConflict(quota_policy_id=args.quota_policy_id, name=args.name)
-        return QuotaPolicyExists(quota_policy_id=args.quota_policy_id)
-    if args.existing_only:
-        raise not_declared("quota", args.name)
-    work.add(quota)
-    log_act(
-        work,
-        "quota_policy_created",
-        namespace=namespace,
-        quota_policy_id=args.quota_policy_id,
-        name=args.name,
-        new=spelled({"requests_max": quota.requests_max, "concurrent_max": quota.concurrent_max}),
-        window_ms=quota.window_ms,
-    )
-    return QuotaPolicyCreated(quota_policy_id=args.quota_policy_id)
-
-
-def _definition(quota: QuotaPolicy) -> tuple[object, ...]:
-    return quota.namespace, quota.name, quota.window_ms, quota.requests_max, quota.concurrent_max
+# Reading
 
 
 @rule(ReadQuotaPolicyLimitsArgs, subject=quota_subject, query=True)
@@ -177,6 +124,8 @@ def read_quota_policy_limits(work: Work, args: ReadQuotaPolicyLimitsArgs) -> Quo
         max_concurrent=quota.concurrent_max,
         active=quota.active,
         created_at=quota.created_at,
+        namespace=quota.namespace,
+        overrides=quota.overrides,
         window_full_until=frees_at if frees_at > work.now else None,
     )
 
@@ -195,7 +144,7 @@ def window_frees_at(work: Work, quota: QuotaPolicy, ahead: int = 0) -> int:
     Raises:
         StoreCorrupt: a piece of the ring is gone. That is not the same as an empty window.
     """
-    number = quota.admitted + ahead
+    number = quota.window_position + ahead
     if not quota.requests_max or number < quota.requests_max:
         return 0
     piece, place = divmod(number % quota.requests_max, INSTANTS_PER_PIECE)
@@ -219,7 +168,7 @@ def has_room(work: Work, quota: QuotaPolicy, execution: Execution) -> bool:
 def _take_place_in_window(work: Work, quota: QuotaPolicy) -> None:
     """Write the instant of an admission over the one that no longer counts. ``quota`` is a copy."""
     if quota.requests_max:
-        piece, place = divmod(quota.admitted % quota.requests_max, INSTANTS_PER_PIECE)
+        piece, place = divmod(quota.window_position % quota.requests_max, INSTANTS_PER_PIECE)
         window = work.read(QuotaWindow, f"{quota.identity}/{piece}")
         if window is None:
             window = QuotaWindow(
@@ -231,6 +180,35 @@ def _take_place_in_window(work: Work, quota: QuotaPolicy) -> None:
     quota.admitted += 1
     if quota.copy_of:
         quota.forget_at = work.now + KEY_KEPT_MS + (quota.window_ms if quota.requests_max else 0)
+
+
+def resize_window(work: Work, quota: QuotaPolicy, requests_max: int) -> None:
+    """Rewrite the ring for another limit, with the latest instants that fit. ``quota`` is a copy."""
+    windows = _windows(work, quota)
+    ring = [instant for window in windows for instant in window.instants]
+    oldest = quota.window_position % quota.requests_max if ring else 0
+    instants = (ring[oldest:] + ring[:oldest])[-requests_max:] if requests_max else []
+    for window in windows:
+        work.remove(window)
+    starts = range(0, len(instants), INSTANTS_PER_PIECE)
+    work.read_all(QuotaWindow, [f"{quota.identity}/{piece}" for piece in range(len(starts))])
+    for piece, start in enumerate(starts):
+        work.add(
+            QuotaWindow(
+                quota_policy_id=quota.quota_policy_id,
+                namespace=quota.namespace,
+                piece=piece,
+                instants=tuple(instants[start : start + INSTANTS_PER_PIECE]),
+            )
+        )
+    quota.requests_max, quota.window_offset = requests_max, quota.admitted - len(instants)
+
+
+def _windows(work: Work, quota: QuotaPolicy) -> list[QuotaWindow]:
+    """All pieces of the ring, in order."""
+    pieces = -(-min(quota.window_position, quota.requests_max) // INSTANTS_PER_PIECE)
+    found = work.read_all(QuotaWindow, [f"{quota.identity}/{piece}" for piece in range(pieces)])
+    return [window for window in found if window is not None]
 
 
 # Admitting
@@ -298,7 +276,7 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
 
 
 def _copy_for_key(work: Work, args: CheckAdmissionArgs) -> QuotaPolicy:
-    """The record of a key that is not in use. Limits never change, so the commit rests on no policy."""
+    """The record of a key that is not in use. The commit does not rest on the busy policy."""
     policy = work.read_unchecked(QuotaPolicy, quota_identity(args.quota_policy_id))
     is_taken = work.read(QuotaPolicy, quota_identity(_asked_id(args))) is not None  # in another namespace
     if policy is None or is_taken or work.envelope.namespace not in (None, policy.namespace):
@@ -313,6 +291,7 @@ def _copy_for_key(work: Work, args: CheckAdmissionArgs) -> QuotaPolicy:
         concurrent_max=policy.concurrent_max,
         quota_key=args.quota_key or "",
         copy_of=policy.quota_policy_id,
+        limits_revision=policy.limits_revision,
         forget_at=work.now + KEY_KEPT_MS,
     )
 
@@ -326,22 +305,21 @@ def forget_quota_key(work: Work, args: ForgetQuotaKeyArgs) -> Settled:
     is_busy = quota.active or quota.waiting or quota.waking_at is not None
     if is_busy or quota.forget_at is None or quota.forget_at > work.now:
         return Settled(action="kept")
-    pieces = -(-min(quota.admitted, quota.requests_max) // INSTANTS_PER_PIECE)
-    for window in work.read_all(QuotaWindow, [f"{quota.identity}/{piece}" for piece in range(pieces)]):
-        if window is not None:
-            work.remove(window)
+    for window in _windows(work, quota):
+        work.remove(window)
     work.remove(quota)
     return Settled(action="forgotten")
 
 
 def _refuse_other_limits(quota: QuotaPolicy, args: CheckAdmissionArgs) -> None:
-    named = {
-        "window_seconds": (args.window_seconds, quota.window_ms // 1_000),
-        "rate_limit": (args.rate_limit, quota.requests_max),
-        "concurrency_cap": (args.concurrency_cap, quota.concurrent_max),
-    }
-    for field, (asked, actual) in named.items():
-        if asked not in (None, actual):
+    named = (
+        ("window_seconds", "window_seconds", args.window_seconds, quota.window_ms // 1_000),
+        ("rate_limit", "max_requests", args.rate_limit, quota.requests_max),
+        ("concurrency_cap", "max_concurrent", args.concurrency_cap, quota.concurrent_max),
+    )
+    declared = {one.setting: one.declared for one in quota.overrides}
+    for field, setting, asked, actual in named:
+        if asked not in (None, actual, declared.get(setting)):
             raise errors.InvalidQuotaSpec(
                 field=field, value=asked, rule=f"the policy's own, which is {actual}"
             )
@@ -387,6 +365,7 @@ def _remove_admission(work: Work, quota: QuotaPolicy, admission: Admission) -> N
     work.remove(admission)
     quota = work.edit(quota)
     quota.active -= 1
+    quota.excess = max(0, quota.excess - 1)
     if quota.forget_at is not None:
         quota.forget_at = max(quota.forget_at, work.now + KEY_KEPT_MS)
     quota.revision += 1

@@ -41,8 +41,10 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.budgets import (
+    budget_of,
     close_budget,
     exhausted_dimension,
+    find_budget,
     fits,
     fits_once_settled,
     open_or_close,
@@ -55,7 +57,6 @@ from flowfabric.core.rules.spending import (
     Deltas,
     Report,
     added,
-    budget_of,
     judge,
     known_amounts,
     ledger_of,
@@ -156,7 +157,12 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
             _drop(costs[0], reservation)
         return UsageSettled()
 
-    budget = the_budget(work, args.budget_id)
+    budget = find_budget(work, args.budget_id)
+    if budget is None:  # it may be attached from outside the caller's namespace
+        spender = work.read_unchecked(Execution, args.execution_id)
+        if spender is None or work.envelope.namespace != spender.namespace:
+            raise errors.BudgetNotFound(budget_id=args.budget_id)
+        budget = budget_of(work, spender, args.budget_id)
     reservation = _find(_current_ledger(work, budget, args.execution_id), args.reservation_id)
     if reservation is None:
         return UsageSettled()

@@ -57,6 +57,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.budgets import (
+    budget_of,
     budget_subject,
     close_budget,
     exhausted_dimension,
@@ -70,7 +71,7 @@ from flowfabric.core.rules.fencing import check_lease, spends_for_rollback
 from flowfabric.core.rules.remembered import content_digest, recall, remember
 
 if TYPE_CHECKING:
-    from flowfabric.core.records import Execution, Key
+    from flowfabric.core.records import Key
     from flowfabric.core.work import Work
 
 Deltas = dict[str, int]
@@ -150,14 +151,6 @@ def report_usage_admin(work: Work, args: ReportUsageAdminArgs) -> ReportUsageRes
     """
     report = Report(the_budget(work, args.budget_id), ADMIN, summed(args.dimensions, args.deltas))
     return count_report(work, report, args.dedup_key)
-
-
-def budget_of(work: Work, execution: Execution, budget_id: str) -> Budget:
-    """The budget, which has to be in the namespace of the execution."""
-    budget = the_budget(work, budget_id)
-    if budget.namespace != execution.namespace:
-        raise errors.BudgetNotFound(budget_id=budget_id)
-    return budget
 
 
 def summed(dimensions: tuple[str, ...], deltas: tuple[int, ...]) -> Deltas:

@@ -30,8 +30,10 @@ from flowfabric.core.records import Execution, RunQueue, Schedule, ScheduleTempl
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.creation import create_execution
 from flowfabric.core.rules.ending import cancel
-from flowfabric.core.state import is_terminal
+from flowfabric.core.rules.headroom import require_known
+from flowfabric.core.state import is_eligible, is_terminal
 from flowfabric.core.timetable import has_run, local_time, time_after, times_between, with_run
+from flowfabric.core.vocabulary import BlockerKind, LeaseState
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,12 +47,15 @@ CAUGHT_UP: Final = {CatchUp.NONE: 0, CatchUp.LATEST: 1, CatchUp.ALL: 1_000}
 QUEUE_MAX: Final = 10_000
 TIMES_PER_TICK: Final = 5_000
 """How many cron times one tick computes. After a longer outage the next tick follows at once."""
+PAGES_PER_CHANGE: Final = 100
+"""How many such pages a change or a pause counts: about a year in which no process ticked each minute."""
 RUNS_PER_TICK: Final = 100
 HISTORY: Final = 10
 """How many runs and omissions a schedule remembers."""
 
 MISSED, SKIPPED = "missed", "skipped"
 NOBODY_THERE: Final = "no worker or server was running"
+NO_WORKER: Final = "no worker took the run before"
 
 
 @rule(
@@ -80,13 +85,14 @@ def tick(work: Work, schedule: Schedule) -> None:
         schedule.due_at = None if schedule.next_at is None else _with_jitter(schedule, schedule.next_at)
 
 
-def queue_due_times(work: Work, schedule: Schedule) -> None:
+def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = False) -> None:
     """Move the schedule past the times that have come. ``catch_up`` and ``overlap`` say which are queued."""
     timing = schedule.timing
     if schedule.next_at is None or schedule.next_at > work.now:
         return
     times = times_between(timing, schedule.next_at, work.now, TIMES_PER_TICK)
-    late, due = _count_due(schedule, times, work.now - LATE_MS - 1), _count_due(schedule, times, work.now)
+    late = _count_due(schedule, times, work.now - LATE_MS - 1)
+    due = len(times) if ignore_jitter else _count_due(schedule, times, work.now)
     lost = max(0, late - CAUGHT_UP[timing.catch_up])
     omit(work, schedule, MISSED, times[:lost], NOBODY_THERE)
     if lost and len(times) == TIMES_PER_TICK:  # more may follow, so these need not be the latest
@@ -97,8 +103,15 @@ def queue_due_times(work: Work, schedule: Schedule) -> None:
         return
 
     waiting, running = schedule.queue.times, still_running(work, schedule.queue)
-    catches_up_all = late and timing.catch_up is CatchUp.ALL
-    if timing.overlap is Overlap.SKIP and (running or waiting) and not catches_up_all:
+    catches_up_all = timing.catch_up is CatchUp.ALL
+    # Another process may tick while the handler's workers are away. That is an outage, not an overlap.
+    lacks_worker = catches_up_all and any(_waits_for_worker(work.execution(one)) for one in running)
+    if lacks_worker and timing.overlap in (Overlap.SKIP, Overlap.CANCEL):
+        waiting, kept = waiting + new, CAUGHT_UP[CatchUp.ALL]
+        omit(work, schedule, MISSED, waiting[:-kept], NO_WORKER)
+        schedule.queue = RunQueue(waiting[-kept:], running)
+        return
+    if timing.overlap is Overlap.SKIP and (running or waiting) and not (late and catches_up_all):
         omit(work, schedule, SKIPPED, new, "the run before had not ended")
         return
     if timing.overlap is Overlap.CANCEL:
@@ -110,6 +123,32 @@ def queue_due_times(work: Work, schedule: Schedule) -> None:
     waiting += new
     omit(work, schedule, SKIPPED, waiting[QUEUE_MAX:], f"{QUEUE_MAX} times were queued already")
     schedule.queue = RunQueue(waiting[:QUEUE_MAX], running)
+
+
+def queue_all_due_times(work: Work, schedule: Schedule) -> None:
+    """Leave no time that has come unaccounted for, before the schedule gets other times."""
+    for _ in range(PAGES_PER_CHANGE):
+        if schedule.next_at is None or schedule.next_at > work.now:
+            return
+        queue_due_times(work, schedule, ignore_jitter=True)
+
+
+def stop(work: Work, schedule: Schedule, reason: str) -> None:
+    """Submit nothing more, and count the times that have come. A later backfill finds them."""
+    omit(work, schedule, SKIPPED, sorted(schedule.queue.times + schedule.backfill.times), reason)
+    if schedule.next_at is not None:
+        due = times_between(schedule.timing, schedule.next_at, work.now, PAGES_PER_CHANGE * TIMES_PER_TICK)
+        omit(work, schedule, MISSED, due, f"{reason} before the time was submitted")
+    schedule.queue = replace(schedule.queue, times=())
+    schedule.backfill = replace(schedule.backfill, times=())
+    schedule.next_at = schedule.due_at = None
+
+
+def _waits_for_worker(execution: Execution) -> bool:
+    """Whether only a worker is lacking: it can be claimed, has lost its worker, or none can run it."""
+    if execution.lease is not None:
+        return execution.lease.state is not LeaseState.HELD
+    return is_eligible(execution) or {one.kind for one in execution.blockers} == {BlockerKind.ROUTE}
 
 
 def _submit_queued(
@@ -158,6 +197,8 @@ def submit_run(work: Work, schedule: Schedule, at: int, salt: str = "") -> Sched
         tags=template.submission.tags | tags,
         delay_until=min(work.now + template.delay_ms, SAFE_INTEGER_MAX),
     )
+    # A tick is unrestricted, but whoever declared the schedule may not reach outside its namespace.
+    require_known(work, submission.policy, schedule.namespace)
     create_execution(work, submission)
     schedule.runs = (run, *schedule.runs)[:HISTORY]
     return run

@@ -108,6 +108,7 @@ _ALWAYS: Final = (
         "unblock", indexes.DUE_HEADROOM, 5_000, _each(commands.ReleaseBlockedWorkArgs, pages=HEADROOM_PAGES)
     ),
     Duty("quota_reconciler", indexes.DUE_ADMISSION, 30_000, _each(commands.SettleAdmissionArgs)),
+    Duty("quota_limits", indexes.DUE_QUOTA_LIMITS, 15_000, _each(commands.UpdateQuotaKeysArgs), page=4),
     Duty("quota_key_expiry", indexes.DUE_QUOTA_KEY, 60_000, _each(commands.ForgetQuotaKeyArgs)),
     Duty(
         "admission_return", indexes.DUE_PENDING_RELEASE, 15_000, apply_pending_release, forget_pending_release

@@ -18,6 +18,7 @@ from flowfabric.contracts.schedules import (
     DescribeScheduleArgs,
     ListSchedulesArgs,
     PauseScheduleArgs,
+    RemoveScheduleOverridesArgs,
     ResumeScheduleArgs,
     ScheduleInfo,
     SchedulesPage,
@@ -26,7 +27,9 @@ from flowfabric.contracts.schedules import (
     TriggerScheduleArgs,
 )
 from flowfabric.core.registry import result_type_of
+from flowfabric.engine.layers import operation_name
 from flowfabric.server.access import Role
+from flowfabric.server.routes.budgets import OverrideRemoval
 from flowfabric.server.routes.runs import submission_of
 from flowfabric.server.routing import (
     CURSOR,
@@ -150,7 +153,7 @@ def _verb(name: str, kind: Any, body: type[Any], summary: str) -> None:
         )
         return call.answer(await call.execute(kind(**_named(call), **fields)))
 
-    answer.__name__, answer.__doc__ = f"{name}_schedule", summary
+    answer.__name__, answer.__doc__ = operation_name(kind), summary
     plain_route("POST", f"{SCHEDULE}/{name}", Role.OPERATOR, body=body, answers=result_type_of(kind))(answer)
 
 
@@ -159,3 +162,4 @@ _verb("resume", ResumeScheduleArgs, ScheduleReason, "End the pause of a schedule
 _verb("trigger", TriggerScheduleArgs, ScheduleReason, "Submit one run of a schedule now.")
 _verb("backfill", BackfillScheduleArgs, BackfillDocument, "Run past times that have not run, one by one.")
 _verb("change", ChangeScheduleArgs, ScheduleChange, "Give a schedule other times from now on.")
+_verb("remove-overrides", RemoveScheduleOverridesArgs, OverrideRemoval, "Return to the declared timing.")

@@ -1,32 +1,40 @@
-"""Budgets: what is spent, reserved and left, who has spent most, and changing the limits."""
+"""Budgets: what is spent, reserved and left, the top spenders, and overrides. The page lists quotas, too."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from flowfabric.contracts.budgets import ChangeBudgetLimitsArgs, GetBudgetStatusArgs
+from flowfabric.budgeting import limits_change
+from flowfabric.contracts.budgets import GetBudgetStatusArgs, RemoveBudgetOverridesArgs
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+from flowfabric.contracts.quotas import ListQuotaPoliciesArgs, QuotaPoliciesPage
 from flowfabric.contracts.spending import BudgetsPage, ListBudgetsArgs, ListTopSpendersArgs
 from flowfabric.server.calls import whole
 from flowfabric.server.problems import refused
+from flowfabric.server.ui.overrides import removal_dialog
 from flowfabric.server.ui.routing import Context, Dialog, action, page
 from flowfabric.server.ui.visit import Said, Visit
 
 BUDGETS_SHOWN: Final = 25
 
 
-async def _listed(visit: Visit) -> BudgetsPage:
-    return await visit.read(ListBudgetsArgs(after=visit.query("cursor"), limit=BUDGETS_SHOWN))
+async def _listed(visit: Visit) -> tuple[BudgetsPage, QuotaPoliciesPage]:
+    return (
+        await visit.read(ListBudgetsArgs(after=visit.query("cursor"), limit=BUDGETS_SHOWN)),
+        await visit.read(ListQuotaPoliciesArgs(cursor=visit.query("quotas"), limit=BUDGETS_SHOWN)),
+    )
 
 
 @page("budgets", "budgets", "list_budgets", probe=_listed)
 async def budgets(visit: Visit) -> Context:
-    """Read a page of budgets, and the top spenders of the one that ``top=`` names."""
+    """Read a page of budgets and quotas, and the top spenders of the budget that ``top=`` names."""
     top = visit.query("top")
+    listed, quotas = await _listed(visit)
     return {
-        "listed": await _listed(visit),
+        "listed": listed,
+        "quotas": quotas,
         "top": top and await visit.read(ListTopSpendersArgs(budget_id=top)),
-        "live": {"cursor": visit.query("cursor")},
+        "live": {"cursor": visit.query("cursor"), "quotas": visit.query("quotas")},
     }
 
 
@@ -44,15 +52,9 @@ async def change_limits(visit: Visit) -> Dialog:
         return limit
 
     async def act(reason: str) -> Said:
-        await visit.execute(
-            ChangeBudgetLimitsArgs(
-                budget_id=budget.budget_id,
-                dimensions=dimensions,
-                hard_limits=tuple(map(typed_limit, dimensions)),
-                soft_limits=tuple(budget.soft_limits.get(dimension, 0) for dimension in dimensions),
-                reason=reason,
-            )
-        )
+        typed = {dimension: typed_limit(dimension) for dimension in dimensions}
+        changed = {key: limit for key, limit in typed.items() if limit != budget.hard_limits.get(key, 0)}
+        await visit.execute(limits_change(budget, changed, {}, reason))
         return Said(f"The limits of {name} are changed.")
 
     return Dialog(
@@ -63,3 +65,11 @@ async def change_limits(visit: Visit) -> Dialog:
         template="limits_dialog",
         context={"budget": budget, "dimensions": dimensions},
     )
+
+
+@action("budgets/{budget_id}/remove-overrides", "remove_budget_overrides")
+async def remove_budget_overrides(visit: Visit) -> Dialog:
+    """Return to a declared limit."""
+    budget = await visit.read(GetBudgetStatusArgs(budget_id=visit.path_id("budget_id")))
+    command = RemoveBudgetOverridesArgs(budget_id=budget.budget_id)
+    return removal_dialog(visit, budget.name or budget.budget_id, budget.overrides, command)

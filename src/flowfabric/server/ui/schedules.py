@@ -6,10 +6,12 @@ from flowfabric.contracts.reads import ReadExecutionStateArgs
 from flowfabric.contracts.schedules import (
     DescribeScheduleArgs,
     PauseScheduleArgs,
+    RemoveScheduleOverridesArgs,
     ResumeScheduleArgs,
     ScheduleInfo,
     TriggerScheduleArgs,
 )
+from flowfabric.server.ui.overrides import removal_dialog
 from flowfabric.server.ui.routing import Context, Dialog, action, page
 from flowfabric.server.ui.visit import Said, Visit
 
@@ -59,6 +61,14 @@ async def resume(visit: Visit) -> Dialog:
     return Dialog(
         title=f"Resume {found.name}?", text="It runs again from its next time on.", button="Resume", act=act
     )
+
+
+@action("schedule/remove-overrides", "remove_schedule_overrides")
+async def remove_schedule_overrides(visit: Visit) -> Dialog:
+    """Return to a declared setting."""
+    found = await _named(visit)
+    command = RemoveScheduleOverridesArgs(namespace=found.namespace, name=found.name)
+    return removal_dialog(visit, found.name, found.overrides, command)
 
 
 async def _named(visit: Visit) -> ScheduleInfo:

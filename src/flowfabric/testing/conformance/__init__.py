@@ -23,6 +23,7 @@ pytest.register_assert_rewrite(
     "flowfabric.testing.conformance.flows",
     "flowfabric.testing.conformance.lanes",
     "flowfabric.testing.conformance.model",
+    "flowfabric.testing.conformance.overrides",
     "flowfabric.testing.conformance.retention",
     "flowfabric.testing.conformance.scenarios",
     "flowfabric.testing.conformance.schedules",
@@ -40,6 +41,7 @@ from flowfabric.testing.conformance.flow_news import FlowNewsConformance  # noqa
 from flowfabric.testing.conformance.flows import FlowConformance  # noqa: E402
 from flowfabric.testing.conformance.lanes import LaneConformance  # noqa: E402
 from flowfabric.testing.conformance.model import ModelConformance  # noqa: E402
+from flowfabric.testing.conformance.overrides import OverrideConformance  # noqa: E402
 from flowfabric.testing.conformance.protocol import ProtocolConformance  # noqa: E402
 from flowfabric.testing.conformance.retention import RetentionConformance  # noqa: E402
 from flowfabric.testing.conformance.scenarios import ScenarioConformance  # noqa: E402
@@ -59,6 +61,7 @@ __all__ = [
     "FlowNewsConformance",
     "LaneConformance",
     "ModelConformance",
+    "OverrideConformance",
     "ProtocolConformance",
     "RetentionConformance",
     "ScenarioConformance",
@@ -84,6 +87,7 @@ class StoreConformance(
     FeedConformance,
     FlowNewsConformance,
     ScheduleConformance,
+    OverrideConformance,
     WaiterConformance,
     WorkerConformance,
     DeathConformance,

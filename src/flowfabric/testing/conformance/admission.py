@@ -142,6 +142,7 @@ class AdmissionConformance(StoreSuite):
             max_requests_per_window=3,
             max_concurrent=5,
             active=0,
+            namespace=NAMESPACE,
             created_at=bed.clock.now_ms,
         )
         assert not found.unlimited

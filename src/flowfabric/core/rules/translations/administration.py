@@ -21,9 +21,9 @@ from flowfabric.contracts.keyring import (
 )
 from flowfabric.core.records import Key
 from flowfabric.core.registry import execution_subject, rule
-from flowfabric.core.rules.budgets import budget_subject, get_budget_status, usage_subject
+from flowfabric.core.rules.budgets import budget_of, budget_subject, get_budget_status, usage_subject
 from flowfabric.core.rules.keys import keyring_subject, rotate_secret
-from flowfabric.core.rules.spending import Report, budget_of, count_report, dedup_keys
+from flowfabric.core.rules.spending import Report, count_report, dedup_keys
 from flowfabric.core.work import Work
 
 

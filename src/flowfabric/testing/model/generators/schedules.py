@@ -15,6 +15,7 @@ from flowfabric.contracts.schedules import (
     ListSchedulesArgs,
     Overlap,
     PauseScheduleArgs,
+    RemoveScheduleOverridesArgs,
     ResumeScheduleArgs,
     ScheduleTiming,
     TriggerScheduleArgs,
@@ -23,6 +24,7 @@ from flowfabric.core.commands import TickScheduleArgs
 from flowfabric.core.records import Schedule
 from flowfabric.testing.bed import NAMESPACE
 from flowfabric.testing.model.draw import Draw, generator
+from flowfabric.testing.model.generators.overrides import declarer
 
 
 @generator(CreateScheduleArgs)
@@ -52,7 +54,13 @@ def declare_schedule(draw: Draw) -> DeclareScheduleArgs:
     """By an earlier or a later version, with a schedule or without."""
     timing, submission = (_timing(draw), draw.creation()) if draw.chance(0.7) else (None, None)
     return DeclareScheduleArgs(
-        namespace=NAMESPACE, name="nightly", version=draw.pick((1, 2)), timing=timing, submission=submission
+        namespace=NAMESPACE,
+        name="nightly",
+        version=draw.pick((1, 2)),
+        timing=timing,
+        submission=submission,
+        declarer=declarer(draw),
+        by_handler=timing is None or draw.chance(0.8),
     )
 
 
@@ -60,6 +68,13 @@ def declare_schedule(draw: Draw) -> DeclareScheduleArgs:
 def change_schedule(draw: Draw) -> ChangeScheduleArgs:
     """To any timing."""
     return ChangeScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name, timing=_timing(draw))
+
+
+@generator(RemoveScheduleOverridesArgs)
+def remove_schedule_overrides(draw: Draw) -> RemoveScheduleOverridesArgs:
+    """One or all."""
+    settings = draw.pick(((), ("when",)))
+    return RemoveScheduleOverridesArgs(namespace=NAMESPACE, name=_schedule(draw).name, settings=settings)
 
 
 @generator(PauseScheduleArgs)

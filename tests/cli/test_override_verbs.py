@@ -1,0 +1,23 @@
+"""Overrides of budgets, quotas and schedules on the command line."""
+
+import pytest
+
+
+@pytest.mark.parametrize(
+    ("verb", "creation", "change", "setting", "shown"),
+    [
+        ("budget", "--hard tokens=5", "limit x --hard tokens=8", "hard.tokens", "8 (declared: 5)"),
+        ("quota", "--concurrent 5 --per 1h", "limit x --concurrent 8", "max_concurrent", "8 (declared: 5)"),
+        ("schedule", "greet --every 5h --catch-up all", "change x --every 8h", "when", "every 8h (declared"),
+    ],
+)
+def test_an_override_is_listed_shown_and_removed(shell, *, verb, creation, change, setting, shown):
+    shell.out(verb, "create", "x", *creation.split())
+    shell.out(verb, *change.split(), "--reason", "fair")
+    assert shell.out(verb, "list").split()[-1] == setting
+    [line] = [line for line in shell.out(verb, "show", "x").splitlines() if line.startswith("override")]
+    assert f"{setting} = {shown}" in line
+    assert line.endswith(": fair")
+    assert shell.run(verb, "remove-overrides", "x", "--setting", "typo")[0] != 0
+    assert f"removed from x: {setting} = " in shell.out(verb, "remove-overrides", "x")
+    assert "override" not in shell.out(verb, "show", "x")
