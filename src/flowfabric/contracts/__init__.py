@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.leases import *
     from flowfabric.contracts.limits import *
     from flowfabric.contracts.notes import *
+    from flowfabric.contracts.overrides import *
     from flowfabric.contracts.partitions import *
     from flowfabric.contracts.policy import *
     from flowfabric.contracts.questions import *
@@ -82,6 +83,7 @@ else:
         "leases",
         "limits",
         "notes",
+        "overrides",
         "partitions",
         "policy",
         "questions",

@@ -78,7 +78,7 @@ OMITTED: dict[_Struct, tuple[str, ...]] = {
     TimeoutPolicy: _ALL,
     SuspensionPolicy: _ALL,
     StreamPolicy: _ALL,
-    BudgetStatus: ("reserved",),
+    BudgetStatus: ("reserved", "overrides"),
     ResumePolicy: ("resume_delay_ms",),
     Count: ("matcher",),
     FreshWaitpoint: ("prompt",),
@@ -183,7 +183,7 @@ def _fields(value: msgspec.Struct) -> dict[str, Any]:
     fields = {}
     for name in kind.__struct_fields__:
         item = getattr(value, name)
-        if (item is None and omitted is _ALL) or (name in omitted and item in (None, {})):
+        if (item is None and omitted is _ALL) or (name in omitted and item in (None, {}, ())):
             continue
         fields[name] = str(item) if name in digits and item is not None else to_wire(item)
     return fields

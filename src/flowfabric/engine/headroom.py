@@ -10,7 +10,12 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
-from flowfabric.contracts.budgets import BudgetReconciled, OnHardLimit, ReconcileBudgetCountersArgs
+from flowfabric.contracts.budgets import (
+    BudgetReconciled,
+    EnforcementMode,
+    OnHardLimit,
+    ReconcileBudgetCountersArgs,
+)
 from flowfabric.contracts.quotas import QuotaReconciled, ReconcileQuotaCountersArgs
 from flowfabric.core.commands import (
     CancelForBudgetArgs,
@@ -110,7 +115,8 @@ async def _waiters_to_wake(engine: OutboxContext, budget: Budget) -> list[Row]:
         return rows
     for dimension in budget.largest_wanted:
         scope, limit = scope_of(budget.budget_id, dimension), budget.hard_limits.get(dimension)
-        room = limit - usage.usage.get(dimension, 0) if limit else None
+        is_enforced = budget.enforcement_mode is EnforcementMode.STRICT  # a declaration may change that
+        room = limit - usage.usage.get(dimension, 0) if limit and is_enforced else None
         if is_open:
             rows += await store.read_index(WANTED, scope, upto=room and max(0, room), limit=PAGE)
         if room is not None and budget.on_hard_limit is OnHardLimit.CANCEL:

@@ -7,10 +7,10 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from flowfabric.contracts.base import Command
-from flowfabric.contracts.budgets import CreateBudgetArgs
+from flowfabric.contracts.budgets import CreateBudgetArgs, DeclareBudgetArgs
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs
-from flowfabric.contracts.quotas import CreateQuotaPolicyArgs
-from flowfabric.contracts.schedules import CreateScheduleArgs
+from flowfabric.contracts.quotas import CreateQuotaPolicyArgs, DeclareQuotaPolicyArgs
+from flowfabric.contracts.schedules import CreateScheduleArgs, DeclareScheduleArgs
 from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.errors import Unauthorized
 from flowfabric.server.access import Principal, Role
@@ -23,8 +23,8 @@ _WORKS: Final = frozenset({Role.WORKER})
 _SIGNALS: Final = frozenset({Role.SIGNAL})
 _OPERATES: Final = frozenset({Role.OPERATOR})
 
-_DECLARATIONS: Final = (CreateBudgetArgs, CreateQuotaPolicyArgs, CreateScheduleArgs)
-"""What an app's ``on_start`` sends, also in a process that only submits."""
+_CREATIONS: Final = (CreateBudgetArgs, CreateQuotaPolicyArgs, CreateScheduleArgs, DeclareScheduleArgs)
+"""Commands that a process which only submits may send to confirm what exists."""
 
 _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
     _READS: (
@@ -62,6 +62,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "list_pending_waitpoints",
         "list_recent_flows",
         "list_quota_keys",
+        "list_quota_policies",
         "list_signals",
         "list_steps",
         "list_suspended",
@@ -124,7 +125,6 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "complete_execution",
         "create_pending_waitpoint",
         "delay_execution",
-        "declare_schedule",
         "deregister_worker",
         "fail_execution",
         "heartbeat_worker",
@@ -151,7 +151,14 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "update_progress",
         "write_notes",
     ),
-    _SUBMITS | _WORKS | _OPERATES: ("create_budget", "create_quota_policy", "create_schedule"),
+    _SUBMITS | _WORKS | _OPERATES: (
+        "create_budget",
+        "create_quota_policy",
+        "create_schedule",
+        "declare_budget",
+        "declare_quota_policy",
+        "declare_schedule",
+    ),
     _WORKS | _OPERATES: ("expire_execution",),  # it acts only on a deadline that has passed
     _SIGNALS: ("answer_question", "buffer_signal", "deliver_signal", "send_signal"),
     _READS | _SIGNALS: ("find_run", "list_questions"),
@@ -164,6 +171,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "cascade_completion",
         "change_budget_limits",
         "change_priority",
+        "change_quota_limits",
         "check_admission",
         "close_waitpoint",
         "deliver_approval_signal",
@@ -180,6 +188,9 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "record_spend",
         "release_admission",
         "release_budget",
+        "remove_budget_overrides",
+        "remove_quota_overrides",
+        "remove_schedule_overrides",
         "replay_execution",
         "replay_flow",
         "report_usage_admin",
@@ -230,9 +241,16 @@ def as_principal(principal: Principal, command: C) -> C:
         return replace(command, of=_own_name(principal, command.of))
     if isinstance(command, SendSignalArgs) and not principal.may(_OPERATES):
         return replace(command, source_identity=principal.name, declared_only=True)
-    if isinstance(command, _DECLARATIONS) and not principal.may(_WORKS | _OPERATES):
-        return replace(command, existing_only=True)
-    return command
+    return command if principal.may(_WORKS | _OPERATES) else _confirming_only(command)
+
+
+def _confirming_only(command: C) -> C:
+    """A creation or a declaration that changes nothing; any other command as it is."""
+    if isinstance(command, DeclareBudgetArgs):
+        return replace(command, budget=_confirming_only(command.budget))
+    if isinstance(command, DeclareQuotaPolicyArgs):
+        return replace(command, quota=_confirming_only(command.quota))
+    return replace(command, existing_only=True) if isinstance(command, _CREATIONS) else command
 
 
 def _own_name(principal: Principal, named: str | None) -> str:

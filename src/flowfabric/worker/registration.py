@@ -16,12 +16,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from flowfabric import errors
 from flowfabric.contracts.workers import DeregisterWorkerArgs, HeartbeatWorkerArgs, WorkerNotRegistered
-from flowfabric.schedules import schedule_declaration
+from flowfabric.declared_settings import Declaration, Renewals
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping
 
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.workers import RegisterWorkerArgs
@@ -40,11 +39,16 @@ class Registration:
     """Registers one worker, lets it be heard of, and takes it off the record when it ends."""
 
     def __init__(
-        self, engine: AnyEngine, worker: RegisterWorkerArgs, handlers: Mapping[str, Handler[..., Any]]
+        self,
+        engine: AnyEngine,
+        worker: RegisterWorkerArgs,
+        handlers: Mapping[str, Handler[..., Any]],
+        declarations: Iterable[Declaration] = (),
     ) -> None:
         self._engine = engine
-        self._handlers = handlers
-        self._declared: set[str] = set()
+        self._renewals = Renewals(
+            engine, handlers, declarations, namespace=worker.namespace, instance_id=worker.worker_instance_id
+        )
         self._worker = worker
         self._period_s = worker.ttl_ms / 1_000 / HEARTBEATS
         self._changed = asyncio.Event()
@@ -81,7 +85,7 @@ class Registration:
     async def _be_heard(self) -> None:
         worker = self._worker
         self._changed.clear()
-        await self._declare_schedules()
+        await self._renewals.send(self._period_s)
         if self._known:
             heartbeat = HeartbeatWorkerArgs(
                 worker_instance_id=worker.worker_instance_id, namespace=worker.namespace
@@ -91,25 +95,6 @@ class Registration:
         if not self._known:
             self._known = await self._try(worker, self._period_s) is not None
         self._known &= worker is self._worker  # or it was changed while the answer was on its way
-
-    async def _declare_schedules(self) -> None:
-        """Say once which schedule each handler has. What fails is sent again with the next heartbeat."""
-        engine, namespace = self._engine, self._worker.namespace
-        handlers = [handler for kind, handler in self._handlers.items() if kind not in self._declared]
-        if not handlers:
-            return
-        answers: Sequence[object]
-        try:
-            async with asyncio.timeout(self._period_s):
-                commands = [await schedule_declaration(engine, namespace, handler) for handler in handlers]
-                answers = await engine.execute_many(commands, namespace=namespace)
-        except Exception as error:  # noqa: BLE001 - schedules must not stop other work from being done
-            answers = [error] * len(handlers)
-        for handler, answer in zip(handlers, answers, strict=True):
-            if isinstance(answer, Exception) and handler.schedule is not None:
-                log.error("the schedule of %r is not in force: %r", handler.kind, answer)
-            if not isinstance(answer, Exception) or isinstance(answer, errors.InvalidInput):
-                self._declared.add(handler.kind)
 
     async def _try(self, command: Command[Any], patience_s: float) -> Any:
         """The answer, or None if there is none."""

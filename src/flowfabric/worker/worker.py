@@ -38,9 +38,10 @@ from flowfabric.worker.stopping import report_when_stopped
 from flowfabric.worker.watchdog import OpenEngine, Watchdog
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
     from typing import Any
 
+    from flowfabric.declared_settings import Declaration
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.engine.notifier import Subscription
     from flowfabric.handlers import Handler
@@ -114,6 +115,7 @@ class Worker:
         tracing: RunTracing | None = None,
         open_engine: OpenEngine | None = None,
         dependency_overrides: Mapping[Any, Any] | None = None,
+        declarations: Iterable[Declaration] = (),
     ) -> None:
         self.options = _checked(options or WorkerOptions())
         self.instance_id = f"{socket.gethostname()}-{os.getpid()}-{new_uuid4()[:8]}"
@@ -126,7 +128,7 @@ class Worker:
         self._outage = Outage()
         self._heartbeat = Heartbeat(engine, namespace, self.options.lease_ttl_ms, self._outage)
         self._watchdog = Watchdog(self._heartbeat, namespace, open_engine)
-        self._registration = Registration(engine, self._make_registration(), handlers)
+        self._registration = Registration(engine, self._make_registration(), handlers, declarations)
         self._runner = Runner(
             engine,
             handlers,

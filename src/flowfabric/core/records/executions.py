@@ -260,6 +260,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """Whether another execution has ever waited for its end."""
     waiters_due_at: int | None = None
     """When it has ended, until its waiters are woken."""
+    shared_budget_ids: tuple[str, ...] = ()
+    """Its budgets outside its namespace, which an unrestricted caller has attached."""
     adopts_budgets: bool = False
     """Whether its budgets are all its parent's, so that those of its handler are still to be added."""
     fork_ids: tuple[str, ...] = ()

@@ -64,7 +64,7 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.budgets import fits, fits_once_settled
+from flowfabric.core.rules.budgets import counts_for, fits, fits_once_settled
 from flowfabric.core.rules.fencing import fenced
 from flowfabric.core.rules.journal import GIVEN_UP, journal_entry, journal_wait
 from flowfabric.core.rules.mailbox import find_mailbox
@@ -229,7 +229,7 @@ def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool
     identity = budget_identity(wanted.budget_id)
     work.load(key_for(Budget, identity), key_for(BudgetUsage, identity))
     budget, usage = work.read_unchecked(Budget, identity), work.read_unchecked(BudgetUsage, identity)
-    if budget is None or usage is None or budget.namespace != execution.namespace:
+    if budget is None or usage is None or not counts_for(budget, execution):
         return True
     if wanted.until_open:
         return budget.closed_at is None

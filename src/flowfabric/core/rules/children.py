@@ -210,6 +210,7 @@ def _create(work: Work, parent: Execution, creation: CreateExecutionArgs, *, det
             advice = f"at most {BUDGETS_PER_EXECUTION_MAX}, with those of the parent"
             raise errors.InvalidInput(field="budgets", value=len(budget_ids), rule=advice)
         child.policy = replace(policy, budget_ids=budget_ids)
+        child.shared_budget_ids = tuple(dict.fromkeys(parent.shared_budget_ids + child.shared_budget_ids))
         child.adopts_budgets = policy.budget_ids is None
     return child
 

@@ -97,8 +97,9 @@ def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
         BudgetNotFound, QuotaPolicyNotFound: the policy names one that is not there.
     """
     policy = resolve_names(args.policy, args.namespace)
-    require_known(work, args.policy, args.namespace)
+    shared = require_known(work, args.policy, args.namespace, may_share=work.envelope.namespace is None)
     execution = new_execution(args, policy, work.now)
+    execution.shared_budget_ids = shared
     delay_until = _delay_until(args)
     if delay_until is not None and delay_until > work.now:
         add_blocker(execution, time_blocker(delay_until, BlockingReason.WAITING_FOR_DELAY))

@@ -51,7 +51,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.branches import HEADROOM, wake
-from flowfabric.core.rules.budgets import fits_once_settled
+from flowfabric.core.rules.budgets import counts_for, fits_once_settled
 from flowfabric.core.rules.ending import cancel
 from flowfabric.core.rules.quotas import has_concurrency_room, has_room, window_frees_at
 from flowfabric.core.rules.reading import find
@@ -77,20 +77,26 @@ WINDOW_STEP_MS: Final = 20
 BUDGET_BREACHED: Final = "budget_exceeded"
 
 
-def require_known(work: Work, policy: ExecutionPolicy | None, namespace: str) -> None:
-    """Refuse a policy that names a budget or quota that its namespace lacks, so that typos show at once."""
+def require_known(
+    work: Work, policy: ExecutionPolicy | None, namespace: str, *, may_share: bool = False
+) -> tuple[str, ...]:
+    """Refuse a policy that names a budget or quota that its namespace lacks, so that typos show at once.
+
+    With ``may_share``, shareable budgets of another namespace are accepted, and their ids returned.
+    """
     if policy is None:
-        return
+        return ()
     ids = {name: budget_id_of(namespace, name) for name in policy.budget_ids or ()}
     budgets = work.read_all(Budget, map(budget_identity, ids.values()))
     for (name, budget_id), budget in zip(ids.items(), budgets, strict=True):
-        if budget is None or budget.namespace != namespace:
+        if budget is None or not (budget.namespace == namespace or (may_share and budget.is_shareable)):
             raise errors.BudgetNotFound(name=name, budget_id=budget_id)
     if policy.quota_policy_id is not None:
         quota_policy_id = quota_policy_id_of(namespace, policy.quota_policy_id)
         quota = work.read(QuotaPolicy, quota_identity(quota_policy_id))
         if quota is None or quota.namespace != namespace:
             raise errors.QuotaPolicyNotFound(name=policy.quota_policy_id, quota_policy_id=quota_policy_id)
+    return tuple(one.budget_id for one in budgets if one and one.namespace != namespace) if ids else ()
 
 
 def admit(work: Work, execution: Execution) -> None:
@@ -114,7 +120,7 @@ def require_headroom(work: Work, execution: Execution) -> None:
     if policy.budget_ids and not execution.is_undoing:
         budgets = work.read_all(Budget, map(budget_identity, policy.budget_ids))
         for budget_id, budget in zip(policy.budget_ids, budgets, strict=True):
-            if budget is None or budget.namespace != execution.namespace:
+            if budget is None or not counts_for(budget, execution):
                 raise errors.BudgetNotFound(budget_id=budget_id)
             if _is_closed_for(work, execution, budget) and not _is_exempt(work, execution):
                 raise errors.BudgetExceeded(

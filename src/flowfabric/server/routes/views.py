@@ -42,7 +42,7 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.packed import JSON, MSGPACK, pack, refusal_of
 from flowfabric.contracts.predicates import unwrap
 from flowfabric.contracts.questions import ListQuestionsArgs
-from flowfabric.contracts.quotas import ListQuotaKeysArgs, ReadQuotaPolicyLimitsArgs
+from flowfabric.contracts.quotas import ListQuotaKeysArgs, ListQuotaPoliciesArgs, ReadQuotaPolicyLimitsArgs
 from flowfabric.contracts.reads import (
     DescribeExecutionArgs,
     ListExecutionSummariesArgs,
@@ -231,6 +231,7 @@ view(f"{FLOW}/members", ListFlowMembersArgs, "List the members of a flow.")
 view(f"{FLOW}/edges/{{edge_id}}", DescribeEdgeArgs, "Look at one edge.")
 view("/v1/view/lanes", ListLanesArgs, "List lanes, and what operators have said about them.")
 view("/v1/view/workers", ListWorkersArgs, "List workers.", count_leases=True)
+view("/v1/view/quotas", ListQuotaPoliciesArgs, "List quota policies with their limits and overrides.")
 view("/v1/view/quotas/{quota_policy_id}", ReadQuotaPolicyLimitsArgs, "Look at a quota policy.")
 view("/v1/view/quotas/{quota_policy_id}/keys", ListQuotaKeysArgs, "List the busiest keys of a quota policy.")
 view("/v1/view/keys", ListWaitpointHmacKidsArgs, "List the ids of the keys that sign waitpoint tokens.")

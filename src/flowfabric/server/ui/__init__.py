@@ -13,6 +13,7 @@ from flowfabric.server.ui import (  # noqa: F401 - importing them registers thei
     inbox,
     lanes,
     overview,
+    quotas,
     schedules,
 )
 from flowfabric.server.ui.app import WebPage
