@@ -51,7 +51,7 @@ async def test_a_worker_that_drains_says_so(app: FlowFabric) -> None:
 async def test_a_change_during_a_registration_is_registered_too(app: FlowFabric) -> None:
     app.handler(name="idle")(lambda: None)
     registration = app.worker()._registration
-    await registration._declare_schedules()
+    await registration._renewals.send(10)
     app.engine.commit_listeners.append(lambda _: registration.drain())
     await registration._be_heard()
     app.engine.commit_listeners.pop()
