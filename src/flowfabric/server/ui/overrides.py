@@ -20,7 +20,7 @@ def removal_dialog(visit: Visit, name: str, overrides: Sequence[Override], comma
     """Ask before the override that ``setting=`` names is removed, or all of them if it names none."""
     setting = visit.query("setting")
     effects = [
-        f"The setting {one.setting} goes from {one.value} to {'no limit' if one.declared is None else one.declared}."
+        f"The setting {one.setting} goes from {one.value} to {one.declared or 0}."
         for one in overrides
         if setting in (None, one.setting)
     ]
