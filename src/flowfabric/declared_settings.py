@@ -6,7 +6,7 @@ import asyncio
 import logging
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 from msgspec.structs import replace
 
@@ -61,7 +61,7 @@ class StartDeclarations:
             await engine.execute(creation)
             return
         declaration = _declaration_of(creation)
-        answer = await engine.execute(declaration)
+        answer = cast("Declared | ScheduleUpdated", await engine.execute(declaration))
         self._by_subject[_subject(declaration)] = declaration
         _explain(log, declaration, answer)
 

@@ -119,7 +119,12 @@ class OverrideConformance(StoreSuite):
     async def test_a_schedule_keeps_its_override_and_takes_the_other_declared_values(self, bed: Bed) -> None:
         async def declare(**timing: Any) -> ScheduleTiming:
             await bed.execute(
-                DeclareScheduleArgs(**NAMED, timing=ScheduleTiming(**timing), submission=bed.creation())
+                DeclareScheduleArgs(
+                    namespace=NAMESPACE,
+                    name=NAMED["name"],
+                    timing=ScheduleTiming(**timing),
+                    submission=bed.creation(),
+                )
             )
             return (await bed.execute(DescribeScheduleArgs(**NAMED))).timing
 
