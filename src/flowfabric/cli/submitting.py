@@ -25,6 +25,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.wire import to_wire
 from flowfabric.minting import new_execution_id
 from flowfabric.run import Run
+from flowfabric.submissions import parts_left_open
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -106,6 +107,7 @@ async def _creations(
         policy=None if window_ms is None else ExecutionPolicy(dedup_window_ms=window_ms),
         quota_key=quota_key,
         delay_until=None if delay_ms is None else await engine.now() + delay_ms,
+        declared_parts=parts_left_open(arguments.stated.get("lane"), arguments.stated.get("priority")),
     )
     return [
         replace(first, execution_id=new_execution_id(quota_key=quota_key), input_payload=payload)

@@ -19,6 +19,7 @@ from flowfabric.core.rules import (
     claiming,
     costs,
     creation,
+    declarations,
     delivering,
     edges,
     ending,

@@ -25,6 +25,7 @@ from flowfabric.core.records import Schedule, ScheduleTemplate, Settings, in_ord
 from flowfabric.core.registry import rule
 from flowfabric.core.rules import overrides
 from flowfabric.core.rules.acting import not_declared
+from flowfabric.core.rules.declarations import with_declaration
 from flowfabric.core.rules.headroom import require_known
 from flowfabric.core.rules.schedules import (
     CHANGED,
@@ -64,7 +65,7 @@ def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
         return UNCHANGED
     if args.existing_only:
         raise not_declared("schedule", args.name)
-    require_known(work, args.submission.policy, args.namespace)
+    require_known(work, with_declaration(work, template.submission).policy, args.namespace)
     schedule = work.edit(existing or Schedule(namespace=args.namespace, name=args.name, ended=True))
     schedule.version = 0
     _apply(work, schedule, overrides.new_settings(values, overrides.digest_of(values, template)), template)
@@ -117,7 +118,7 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
         log_schedule_act(work, "schedule_ended", args, old=old, version=version)
     else:
         if not args.by_handler:
-            require_known(work, template.submission.policy, args.namespace)
+            require_known(work, with_declaration(work, template.submission).policy, args.namespace)
         # A worker that renews has declared the schedule all the time, so the times since its end are due.
         is_return = args.declarer.is_renewal and args.by_handler
         _apply(work, schedule, after, template, since=schedule.ended_at if is_return else None)
@@ -244,7 +245,7 @@ def _timing(values: dict[str, SettingValue]) -> ScheduleTiming:
 
 def _template(args: NamesSchedule, submission: CreateExecutionArgs, delay_ms: int) -> ScheduleTemplate:
     """The template, without what differs between two requests for the same schedule."""
-    # The signals that a handler declares change with its code; each run gets them at its first claim.
+    # The signals that a handler declares change with its code; each run gets those of its time.
     policy = replace(submission.policy or ExecutionPolicy(), signal_schemas=None)
     submission = replace(
         submission,
@@ -264,9 +265,10 @@ def _template(args: NamesSchedule, submission: CreateExecutionArgs, delay_ms: in
 def _is_declared_as(
     work: Work, schedule: Schedule, values: dict[str, SettingValue], template: ScheduleTemplate
 ) -> bool:
-    asked = template.submission  # as an earlier release would have stored it, too
+    # As an earlier release would have stored it, too: without marks, and with other declared parts.
+    asked = replace(template.submission, declared_parts=template_of(work, schedule).submission.declared_parts)
     unmarked = replace(asked, input_payload=without_marks(asked.input_payload, asked.payload_encoding))
-    templates = (template, replace(template, submission=unmarked))
+    templates = (replace(template, submission=asked), replace(template, submission=unmarked))
     return _settings_of(schedule).declared == values and template_of(work, schedule) in templates
 
 

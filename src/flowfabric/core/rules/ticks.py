@@ -29,6 +29,7 @@ from flowfabric.core.events import Event, Family
 from flowfabric.core.records import Execution, RunQueue, Schedule, ScheduleTemplate, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.creation import create_execution
+from flowfabric.core.rules.declarations import as_scheduled, with_declaration
 from flowfabric.core.rules.ending import cancel
 from flowfabric.core.rules.headroom import require_known
 from flowfabric.core.state import is_eligible, is_terminal
@@ -197,6 +198,7 @@ def submit_run(work: Work, schedule: Schedule, at: int, salt: str = "") -> Sched
         tags=template.submission.tags | tags,
         delay_until=min(work.now + template.delay_ms, SAFE_INTEGER_MAX),
     )
+    submission = with_declaration(work, as_scheduled(submission))
     # A tick is unrestricted, but whoever declared the schedule may not reach outside its namespace.
     require_known(work, submission.policy, schedule.namespace)
     create_execution(work, submission)
