@@ -2,8 +2,8 @@
 
 import pytest
 
-from flowfabric import errors
-from flowfabric.contracts import ExecutionPolicy
+from flowfabric import FlowFabric, errors
+from flowfabric.contracts import DeclaredPart, ExecutionPolicy
 from flowfabric.contracts.budgets import GetBudgetStatusArgs, ResetBudgetArgs, UsageApplied
 from flowfabric.contracts.schedules import DeclareScheduleArgs, DescribeScheduleArgs
 from flowfabric.contracts.spending import ReserveUsageArgs, SettleUsageArgs
@@ -13,6 +13,7 @@ from flowfabric.testing import Bed
 from flowfabric.testing.bed import NAMESPACE
 from flowfabric.testing.conformance.budgets import new_budget, reporting, status
 from flowfabric.testing.conformance.schedules import NAMED, PERIOD_MS, scheduling
+from flowfabric.worker.declarations import Publisher
 
 SHARED = new_uuid4()
 POLICY = ExecutionPolicy(budget_ids=(SHARED,))
@@ -60,3 +61,12 @@ async def test_a_schedule_does_not_reach_it_by_its_unrestricted_tick(bed):
     await bed.advance(PERIOD_MS)
     info = await bed.execute(DescribeScheduleArgs(**NAMED))
     assert (info.runs, info.skipped) == ((), 1)
+
+
+async def test_a_published_handler_does_not_attach_it_to_an_unrestricted_submission(bed):
+    app = FlowFabric()
+    app.handler(name=bed.creation().execution_kind, budgets=[SHARED])(lambda: None)
+    await Publisher(bed.engine, NAMESPACE, "worker", app.handlers).publish(10)
+    by_name = bed.creation(declared_parts=(DeclaredPart.POLICY,))
+    assert isinstance(await bed.refused(by_name), errors.BudgetNotFound)
+    await bed.execute(bed.creation(declared_parts=(DeclaredPart.POLICY,), policy=POLICY))

@@ -87,7 +87,10 @@ def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionRe
         return ExecutionDuplicate(execution_id=args.execution_id)
     if args.declared_parts:
         work.load(declarations_key(args.namespace, args.execution_kind), lane_subject(args))
+        names_budgets = args.policy is not None and args.policy.budget_ids is not None
         args = with_declaration(work, args)
+        if not names_budgets:  # a worker's declaration attaches no budget from outside its namespace
+            require_known(work, args.policy, args.namespace)
     lane = find_lane(work, args.namespace, args.lane_id)
     refuse_submission_in_lane(lane)
     _require_reserved(work, args)
