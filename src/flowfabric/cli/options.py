@@ -13,6 +13,7 @@ OPTIONS_OF_ACTIONS: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     "budget": {
         "create": (*_LIMITS, "--on-hard-limit", "--advisory", "--reset-every"),
         "limit": (*_LIMITS, "--reason"),
+        "remove-overrides": ("--setting", "--reason"),
         "top": ("--dimension", "--limit"),
         **dict.fromkeys(("list", "show"), ()),
     },
@@ -28,10 +29,16 @@ OPTIONS_OF_ACTIONS: Final[dict[str, dict[str, tuple[str, ...]]]] = {
         "collisions": ("--partitions",),
         **dict.fromkeys(("pause", "resume", "drain", "disable"), ("--reason",)),
     },
-    "quota": {"create": ("--per", "--requests", "--concurrent"), "show": ()},
+    "quota": {
+        "create": ("--per", "--requests", "--concurrent"),
+        "limit": ("--per", "--requests", "--concurrent", "--reason"),
+        "remove-overrides": ("--setting", "--reason"),
+        **dict.fromkeys(("list", "show"), ()),
+    },
     "schedule": {
         "create": (*_TIMING, "--lane", "--priority", "--quota-key", "--tag"),
         "change": (*_TIMING, "--reason"),
+        "remove-overrides": ("--setting", "--reason"),
         "next": ("--tz", "--jitter", "--after", "--count"),
         **dict.fromkeys(("pause", "resume", "trigger", "backfill", "delete"), ("--reason",)),
         **dict.fromkeys(("list", "show"), ()),
