@@ -9,6 +9,7 @@ from msgspec.structs import asdict
 
 from flowfabric.budgeting import Budget, Quota, budget_creation, quota_creation
 from flowfabric.cli.exits import UsageError
+from flowfabric.cli.options import given_options
 from flowfabric.cli.output import (
     field_lines,
     iso_times,
@@ -176,14 +177,14 @@ async def _create_quota(arguments: Namespace) -> int:
 
 
 async def _limit_quota(arguments: Namespace) -> int:
-    if not (given := getattr(arguments, "given", ())):
+    if not (given := given_options(arguments) & {"--per", "--requests", "--concurrent"}):
         raise UsageError("say which limit to change: --requests, --per or --concurrent")
     async with open_engine(arguments) as engine:
         quota = Quota(engine, arguments.namespace, arguments.name)
         await quota.change_limits(
-            per=arguments.per / 1_000 if "per" in given else None,
-            max_requests=arguments.requests if "requests" in given else None,
-            max_concurrent=arguments.concurrent if "concurrent" in given else None,
+            per=arguments.per / 1_000 if "--per" in given else None,
+            max_requests=arguments.requests if "--requests" in given else None,
+            max_concurrent=arguments.concurrent if "--concurrent" in given else None,
             reason=arguments.reason,
         )
         limits = await quota.limits()

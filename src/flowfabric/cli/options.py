@@ -73,12 +73,17 @@ class CheckedOption(argparse.Action):
         setattr(namespace, self.dest, values)
 
 
+def given_options(arguments: argparse.Namespace) -> set[str]:
+    """Return the options that the command line names, so that a default can be told from a choice."""
+    return getattr(arguments, "options_given", set())
+
+
 def misplaced_option(arguments: argparse.Namespace) -> str | None:
     """Return a complaint if an option belongs to another action of the verb."""
     actions, action = OPTIONS_OF_ACTIONS.get(arguments.verb, {}), getattr(arguments, "action", "")
     if action not in actions:
         return None
-    for option in sorted(getattr(arguments, "options_given", set()) - set(actions[action])):
+    for option in sorted(given_options(arguments) - set(actions[action])):
         if owners := [name for name, options in actions.items() if option in options]:
             return f"'{arguments.verb} {action}' does not take {option}, which is for {', '.join(owners)}"
     return None

@@ -53,15 +53,6 @@ FAMILIES: Final = ("completion", "lease", "signal", "tag", "execution", "operato
 ROLES: Final = ("read", "submit", "worker", "signal", "operator", "admin")
 
 
-class Given(argparse.Action):
-    """Stores a value, and adds its name to ``given``: a change leaves alone what is not given."""
-
-    def __call__(self, _parser: Any, namespace: Any, values: Any, _option: str | None = None) -> None:
-        """Store one value."""
-        setattr(namespace, self.dest, values)
-        namespace.given = {*getattr(namespace, "given", ()), self.dest}
-
-
 class Parser(argparse.ArgumentParser):
     """A parser that says what is wrong in one line, and takes no empty text for a value."""
 
@@ -96,16 +87,6 @@ class Parser(argparse.ArgumentParser):
 
         print(f"error: {escape_line(message)}. See '{self.prog} --help'. [usage]", file=sys.stderr)
         raise SystemExit(USAGE)
-
-
-class _Stated(argparse.Action):
-    """Stores a value, also in ``stated``: a default yields to the handler's declaration, and it does not."""
-
-    def __call__(
-        self, parser: Any, namespace: argparse.Namespace, values: Any, option_string: Any = None
-    ) -> None:
-        setattr(namespace, self.dest, values)
-        namespace.stated = {**namespace.stated, self.dest: values}
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
@@ -219,13 +200,8 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("KIND", "the execution kind: a handler's name")
     verb.add("[INPUT]", "JSON text, @file, or - for standard input (null)")
     verb.add("--many FILE", "submit one execution for each line of JSON in FILE (- for standard input)")
-    verb.add(
-        "--lane NAME", "where it waits for a worker (the handler's lane)", default="default", action=_Stated
-    )
-    verb.add(
-        "--priority N", "0 to 9000, higher is claimed first (the handler's)", int, default=0, action=_Stated
-    )
-    verb.set_defaults(stated={})
+    verb.add("--lane NAME", "where it waits for a worker (the handler's lane)", default="default")
+    verb.add("--priority N", "0 to 9000, higher is claimed first (the handler's)", int, default=0)
     verb.add("--idempotency-key KEY", "submitting again with this key finds the first submission")
     verb.add("--key-window TIME", "for so long after its end (1d)", values.duration_ms)
     verb.add("--quota-key KEY", "each key has the limits of the handler's quota for itself")
@@ -370,23 +346,9 @@ def _limit_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "quota", "create, list, show or limit quota policies", "budgets:manage_quota")
     _actions(verb, "create", "list", "show", "limit", "remove-overrides")
     verb.add("NAME", "the quota policy's name or id; none for list").required = False
-    verb.add(
-        "--per TIME", "the sliding window (create: 1m)", values.duration_ms, default=60_000, action=Given
-    )
-    verb.add(
-        "--requests N",
-        "claims in one window; 0 for no limit (create: 0)",
-        values.whole,
-        default=0,
-        action=Given,
-    )
-    verb.add(
-        "--concurrent N",
-        "how many run at once; 0 for no limit (create: 0)",
-        values.whole,
-        default=0,
-        action=Given,
-    )
+    verb.add("--per TIME", "the sliding window (create: 1m)", values.duration_ms, default=60_000)
+    verb.add("--requests N", "claims in one window; 0 for no limit (create: 0)", values.whole, default=0)
+    verb.add("--concurrent N", "how many run at once; 0 for no limit (create: 0)", values.whole, default=0)
     verb.add("--setting NAME...", "remove-overrides: only window_seconds, max_requests or max_concurrent")
     verb.add("--reason TEXT", "limit, remove-overrides: why, for the record", str, default="")
 
@@ -443,24 +405,12 @@ def _resource_verbs(verbs: Any) -> None:
     verb.add("--cron EXPRESSION", "when it runs: five fields, or a word such as @daily")
     verb.add("--tz ZONE", "the zone of the expression (UTC)")
     verb.add("--every TIME", "when it runs: a period", values.duration_ms)
+    verb.add("--overlap WORD", "skip, queue, cancel or allow (skip; change: as it is)", default="skip")
     verb.add(
-        "--overlap WORD",
-        "skip, queue, cancel or allow (skip; change: as it is)",
-        default="skip",
-        action=Given,
+        "--catch-up WORD", "missed times: latest, none or all (latest; change: as it is)", default="latest"
     )
     verb.add(
-        "--catch-up WORD",
-        "missed times: latest, none or all (latest; change: as it is)",
-        default="latest",
-        action=Given,
-    )
-    verb.add(
-        "--jitter TIME",
-        "begin up to so much later (0; change: as it is)",
-        values.duration_ms,
-        default=0,
-        action=Given,
+        "--jitter TIME", "begin up to so much later (0; change: as it is)", values.duration_ms, default=0
     )
     verb.add("--setting NAME...", "remove-overrides: only when, overlap, catch_up or jitter_ms")
     verb.add("--lane NAME", "where its runs wait for a worker (the handler's lane)")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from flowfabric.cli.exits import OK, UsageError, invalid_as_usage
+from flowfabric.cli.options import given_options
 from flowfabric.cli.output import (
     field_lines,
     print_each,
@@ -158,13 +159,13 @@ def _when(
     arguments: Namespace, expression: str | None, current: ScheduleTiming | None = None
 ) -> Cron | Every:
     """The timing that the arguments describe. Options that are not given are those of ``current``."""
-    current, given = current or ScheduleTiming(), getattr(arguments, "given", ())
+    current, given = current or ScheduleTiming(), given_options(arguments)
     if (expression is None) == (arguments.every is None) or (arguments.every and arguments.tz):
         raise UsageError('say when it runs: either --cron "0 8 * * *", with or without --tz, or --every 6h.')
     options: dict[str, Any] = {
-        "overlap": arguments.overlap if "overlap" in given else str(current.overlap),
-        "catch_up": arguments.catch_up if "catch_up" in given else str(current.catch_up),
-        "jitter": (arguments.jitter if "jitter" in given else current.jitter_ms) / 1_000,
+        "overlap": arguments.overlap if "--overlap" in given else str(current.overlap),
+        "catch_up": arguments.catch_up if "--catch-up" in given else str(current.catch_up),
+        "jitter": (arguments.jitter if "--jitter" in given else current.jitter_ms) / 1_000,
     }
     with invalid_as_usage():
         if expression is None:

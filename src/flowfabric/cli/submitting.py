@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from flowfabric.cli.exits import OK, REFUSED, UsageError
+from flowfabric.cli.options import given_options
 from flowfabric.cli.output import (
     end_progress,
     field_lines,
@@ -107,7 +108,10 @@ async def _creations(
         policy=None if window_ms is None else ExecutionPolicy(dedup_window_ms=window_ms),
         quota_key=quota_key,
         delay_until=None if delay_ms is None else await engine.now() + delay_ms,
-        declared_parts=parts_left_open(arguments.stated.get("lane"), arguments.stated.get("priority")),
+        declared_parts=parts_left_open(
+            arguments.lane if "--lane" in given_options(arguments) else None,
+            arguments.priority if "--priority" in given_options(arguments) else None,
+        ),
     )
     return [
         replace(first, execution_id=new_execution_id(quota_key=quota_key), input_payload=payload)
