@@ -241,7 +241,7 @@ class FenceRequired(InvalidInput):
 
 
 class InvalidTagKey(InvalidInput):
-    """A tag key is not of the form owner.name. Use lower-case letters, digits, _ and a dot."""
+    """A tag key is not allowed. Use printable text; a tag set after creation needs the form owner.name."""
 
 
 class InvalidKid(InvalidInput):

@@ -23,6 +23,7 @@ BY_HINT: dict[Any, Any] = {
     partitions.PartitionKey: "{fp:7}",
     schedules.ScheduleTiming: schedules.ScheduleTiming(cron="0 0 1 1 *"),
     ids.TagKey: "team.name",
+    ids.PrefixedTagKey: "team.name",
     keyring.SecretHex: "ab" * 32,
     StreamCursor: StreamCursor("12-3"),
     keyring.WaitpointToken: keyring.WaitpointToken("k1:" + "ab" * 32),

@@ -112,10 +112,24 @@ def test_a_value_at_the_edge_is_accepted(changes):
     check(create(**changes))
 
 
-@pytest.mark.parametrize("key", ["a", "A.b", "a.", "a..b", "1a.b", ".a", "a.B", "a-b.c", ""])
-def test_a_tag_key_needs_an_owner_and_a_name(key):
+@pytest.mark.parametrize("key", ["a.b", "a.", "a..b", "a.B", "a.b-c", "a_1.größe"])
+def test_a_tag_key_with_a_prefix_is_accepted_everywhere(key):
+    check(create(tags={key: "x"}))
+    check(c.SetExecutionTagArgs(execution_id=EXECUTION, key=key, value="x"))
+
+
+@pytest.mark.parametrize("key", ["", "a.\n", "a.\x00"])
+def test_an_empty_or_unprintable_tag_key_is_refused_everywhere(key):
     with pytest.raises(InvalidTagKey):
         check(create(tags={key: "x"}))
+    with pytest.raises(InvalidTagKey):
+        check(c.SetExecutionTagArgs(execution_id=EXECUTION, key=key, value="x"))
+
+
+@pytest.mark.parametrize("key", ["a", "A.b", "1a.b", ".a", "a-b.c"])
+def test_a_tag_key_needs_a_prefix_only_after_creation(key):
+    check(create(tags={key: "x"}))
+    check(c.GetExecutionTagArgs(execution_id=EXECUTION, key=key))
     with pytest.raises(InvalidTagKey):
         check(c.SetExecutionTagArgs(execution_id=EXECUTION, key=key, value="x"))
 

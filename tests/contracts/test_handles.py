@@ -81,10 +81,11 @@ def test_a_handle_of_another_store_is_refused():
         handles.decode_handle(handle, BackendTag.SQLITE)
 
 
-def test_a_handle_that_contradicts_its_bytes_is_corruption():
+@pytest.mark.parametrize("expected", [None, BackendTag.SQLITE, BackendTag.POSTGRES])
+def test_a_handle_whose_outer_tag_differs_from_its_bytes_is_from_another_backend(expected):
     handle = Handle(backend=BackendTag.SQLITE, kind=HandleKind.FRESH, opaque=VECTOR)
-    with pytest.raises(Corruption):
-        handles.decode_handle(handle)
+    with pytest.raises(HandleFromOtherBackend):
+        handles.decode_handle(handle, expected)
 
 
 @given(st.binary(max_size=200))

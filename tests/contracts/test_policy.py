@@ -98,7 +98,7 @@ def test_routing_requirements_must_be_an_object():
     ("raw", "field"),
     [
         ({"fallback_policy": {"tiers": [{"provider": "x"}]}}, "policy.fallback_policy"),
-        ({"required_capabilities": ["gpu"]}, "policy.required_capabilities"),
+        ({"capabilities": ["gpu"]}, "policy.capabilities"),
         (
             {"routing_requirements": {"preferred_locality": "eu"}},
             "policy.routing_requirements.preferred_locality",
@@ -114,6 +114,20 @@ def test_a_field_that_is_not_honoured_is_refused(raw, field):
     with pytest.raises(InvalidPolicyJson) as caught:
         p.parse_policy(json.dumps(raw))
     assert caught.value.field == field
+
+
+def test_capabilities_at_the_top_level_join_the_routing_requirements():
+    assert p.parse_policy('{"required_capabilities": ["gpu"]}').required_capabilities == ("gpu",)
+    both = {"required_capabilities": ["gpu"], "routing_requirements": {"required_capabilities": ["eu"]}}
+    assert p.parse_policy(json.dumps(both)).required_capabilities == ("eu", "gpu")
+    assert p.parse_policy('{"required_capabilities": []}').routing_requirements is None
+    with pytest.raises(InvalidCapabilities):
+        p.parse_policy('{"required_capabilities": "gpu"}')
+
+
+def test_auto_resume_is_short_for_resuming_with_a_timeout_signal():
+    policy = p.parse_policy('{"suspension_policy": {"timeout_behavior": "auto_resume"}}')
+    assert policy.suspension_policy.timeout_behavior is p.TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL
 
 
 def test_the_retention_of_streams_is_honoured():

@@ -161,22 +161,9 @@ class TestTags:
         command = GetExecutionTagArgs(execution_id=execution_id, key="a.b")
         assert book.run(command, namespace="other") is None
 
-    @pytest.mark.scenario("TAG-002")
     @pytest.mark.parametrize(
         "key",
-        [
-            "no_dot_here",
-            "Cairn.x",
-            "1a.x",
-            "ca-irn.x",
-            "cairn.",
-            "cairn..x",
-            "",
-            "a.b c",
-            'a."b',
-            "a.B",
-            "a.b-c",
-        ],
+        ["no_dot_here", "Cairn.x", "1a.x", "ca-irn.x", "", "a.b\nc"],
     )
     def test_a_bad_key_stores_nothing_of_the_others(self, book, key):
         execution_id = book.create()
@@ -185,7 +172,6 @@ class TestTags:
         with book.refuses(errors.InvalidTagKey):
             book.run(SetExecutionTagArgs(execution_id=execution_id, key=key, value="c"))
 
-    @pytest.mark.scenario("TAG-002")
     def test_an_empty_list_is_refused(self, book):
         execution_id = book.create()
         with book.refuses(errors.InvalidInput):

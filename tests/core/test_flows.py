@@ -65,9 +65,11 @@ def test_a_staged_edge_holds_its_downstream_back_at_once(book, flow):
     assert book.run(DescribeEdgeArgs(flow_id=flow[0], edge_id=args.edge_id)).edge_state == "pending"
 
 
-def test_a_kind_of_dependency_that_there_is_not_is_refused(book, flow):
-    with book.refuses(errors.InvalidInput):
-        book.run(staging(flow, dependency_kind="always"))
+def test_an_edge_cannot_be_staged_again_with_another_kind(book, flow):
+    args = staging(flow, dependency_kind="artifact")
+    book.run(args)
+    with book.refuses(errors.DependencyAlreadyExists):
+        book.run(staging(flow, edge_id=args.edge_id))
 
 
 def test_applying_says_how_many_are_open(book, flow):

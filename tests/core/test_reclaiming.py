@@ -104,10 +104,17 @@ class TestGrant:
     @pytest.mark.scenario("RECLAIM-006")
     def test_at_the_cap_the_execution_ends_failed(self, book):
         execution_id = lapsed(book)
-        with_reclaims(book, execution_id, 100)
+        with_reclaims(book, execution_id, 1_000)
         outcome = book.run(requests.reclaim_grant(execution_id))
-        assert outcome == ReclaimCapExceeded(execution_id=execution_id, reclaim_count=100)
+        assert outcome == ReclaimCapExceeded(execution_id=execution_id, reclaim_count=1_000)
         assert_failed_for_good(book, execution_id)
+
+    def test_without_a_cap_a_granted_reclaim_is_allowed_a_thousand_times(self, book):
+        execution_id = lapsed(book)
+        with_reclaims(book, execution_id, 999)
+        book.run(requests.reclaim_grant(execution_id))
+        book.run(requests.reclaim(execution_id))
+        assert book.execution(execution_id).reclaim_count == 1_000
 
 
 def lapsed_gpu(book):

@@ -717,9 +717,9 @@ def test_what_waits_names_each_open_waitpoint_and_what_it_waits_for(book):
     execution_id, details = suspended(book, waitpoints=(first, second), resume_condition=both)
     money = f"waitpoint {second.waitpoint_id} awaiting the signal 'money'"
     legal = f"waitpoint {first.waitpoint_id} awaiting the signal 'legal'"
-    assert detail(book, execution_id) == f"suspended: {legal}; {money}"
+    assert detail(book, execution_id) == f"suspended: {legal}; {money} (waiting_for_signal)"
     signal(book, execution_id, details, "legal")
-    assert detail(book, execution_id) == f"suspended: {money}"
+    assert detail(book, execution_id) == f"suspended: {money} (waiting_for_signal)"
     signal(book, execution_id, details.additional_waitpoints[0], "money")
     assert detail(book, execution_id) == ""
 
@@ -739,7 +739,10 @@ def test_what_waits_names_each_open_waitpoint_and_what_it_waits_for(book):
 )
 def test_what_waits_says_whom_or_what_it_waits_for(book, condition, words):
     execution_id, details = suspended(book, resume_condition=condition, timeout_at=book.now + 1)
-    assert detail(book, execution_id) == f"suspended: waitpoint {details.waitpoint_id} awaiting {words}"
+    assert (
+        detail(book, execution_id)
+        == f"suspended: waitpoint {details.waitpoint_id} awaiting {words} (waiting_for_signal)"
+    )
 
 
 # The resume policy

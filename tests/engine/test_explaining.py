@@ -316,10 +316,15 @@ async def test_what_was_put_aside_for_want_of_a_worker_tells_when_one_is_there(b
 
 
 @pytest.mark.parametrize(
-    "reason", [reason for reason in KIND_OF_REASON if reason is not BlockingReason.PAUSED_BY_OPERATOR]
+    "reason",
+    [
+        reason
+        for reason, kind in KIND_OF_REASON.items()
+        if kind not in (BlockerKind.OPERATOR, BlockerKind.ROUTE)
+    ],
 )
 async def test_what_was_blocked_by_hand_is_unblocked_by_hand(bed, reason):
-    """No headroom that returns, no lane that opens and no worker that comes takes it away."""
+    """Neither returning headroom nor an opened lane unblocks it."""
     execution_id = await bed.create()
     await bed.execute(BlockExecutionArgs(execution_id=execution_id, blocking_reason=str(reason)))
     assert (await why(bed, execution_id)).would_change_it.endswith(UNBLOCK_IT.removeprefix("An"))

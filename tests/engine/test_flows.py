@@ -8,6 +8,7 @@ from flowfabric import errors
 from flowfabric.contracts.flows import (
     AckCancelMemberArgs,
     AddExecutionToFlowArgs,
+    CancelFlowHeaderArgs,
     DescribeFlowArgs,
     FlowCancelled,
     ListEdgesArgs,
@@ -109,8 +110,14 @@ async def test_a_flow_of_many_members_is_cancelled_in_bounded_commits(bed):
     bed.engine.store.commit = noting
     answer = await bed.execute(flow.cancelling())
     assert answer.member_count == len(ids)
-    assert answer.member_execution_ids == tuple(ids[:MEMBERS_SHOWN_MAX])
+    assert answer.member_execution_ids == tuple(ids)
     assert commits[0] == 2
+    repeated = await bed.execute(flow.cancelling())
+    assert repeated.member_execution_ids == tuple(ids[:MEMBERS_SHOWN_MAX])
+    header = CancelFlowHeaderArgs(
+        flow_id=flow.flow_id, reason="", cancellation_policy=flow.cancelling().cancellation_policy
+    )
+    assert (await bed.execute(header)).member_execution_ids == tuple(ids)
     await bed.settle()
     assert {await bed.state(found) for found in ids} == {PublicState.CANCELLED}
 

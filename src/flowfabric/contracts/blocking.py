@@ -59,12 +59,13 @@ BlockRouteOutcome: TypeAlias = RouteBlocked | RouteBlockRejected
 
 
 class BlockRouteArgs(Command[BlockRouteOutcome]):
-    """Block an execution that no connected worker can run."""
+    """Block an execution until a registered worker of its lane can run it."""
 
     execution_id: ExecutionId
     lane_id: LaneId
     partition: Partition
     reason_code: OptionalName
+    """Any code. One that ``block_execution`` knows has the same effect as there."""
     reason_detail: Text
     now: TimestampMs | None = None
 

@@ -20,6 +20,7 @@ from flowfabric.contracts.ids import (
     ID_PATTERN,
     LANE_PATTERN,
     NO_CONTROL_PATTERN,
+    PREFIXED_TAG_KEY_PATTERN,
     TAG_KEY_PATTERN,
     TEXT_PATTERN,
 )
@@ -36,8 +37,10 @@ _PATTERN_RULES = {
     LANE_PATTERN: "printable ASCII characters",
     NO_CONTROL_PATTERN: "no control characters",
     TEXT_PATTERN: "no NUL and no lone surrogates",
-    TAG_KEY_PATTERN: "a key of the form owner.name in lower case",
+    TAG_KEY_PATTERN: "a key that is not empty and has no control characters",
+    PREFIXED_TAG_KEY_PATTERN: "a key that starts with a lower-case prefix and a dot, such as shop.order",
 }
+_TAG_KEY_RULES = (_PATTERN_RULES[TAG_KEY_PATTERN], _PATTERN_RULES[PREFIXED_TAG_KEY_PATTERN])
 
 
 def check(command: Command[Any]) -> None:
@@ -64,9 +67,10 @@ def _check_value(value: Any, hint: Any, path: str, *, is_secret: bool) -> None:
             return
         rule = "must be " + " or ".join(part.__name__ for part in parts if part is not NoneType)
     else:
-        rule = _broken_type(value, kind) or _broken_limit(value, rules)
+        is_word = "takes_words" in rules and isinstance(value, str)
+        rule = (None if is_word else _broken_type(value, kind)) or _broken_limit(value, rules)
     if rule is not None:
-        refusal = InvalidTagKey if rule == _PATTERN_RULES[TAG_KEY_PATTERN] else InvalidInput
+        refusal = InvalidTagKey if rule in _TAG_KEY_RULES else InvalidInput
         raise refusal(field=path.lstrip("."), value="<redacted>" if is_secret else _shown(value), rule=rule)
 
     if isinstance(value, msgspec.Struct):

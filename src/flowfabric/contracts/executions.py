@@ -26,6 +26,8 @@ from flowfabric.contracts.ids import (
     Name,
     Namespace,
     OptionalName,
+    PrefixedTagKey,
+    PrefixedTags,
     Priority,
     TagKey,
     Tags,
@@ -142,6 +144,7 @@ class FailExecutionArgs(Command[FailExecutionResult]):
     failure_category: OptionalName
     retry_policy_json: JsonText = ""
     next_attempt_policy_json: JsonText = ""
+    """A policy for the retry. As at a claim, only the parts that the execution lacks are stored."""
     retry_after_ms: Amount | None = None
     """How long to wait before the next attempt, in place of the policy's backoff."""
     is_final: bool = False
@@ -369,7 +372,7 @@ class SetExecutionTagsArgs(Command[SetExecutionTagsResult]):
     """Add or replace tags; tags that are not named stay."""
 
     execution_id: ExecutionId
-    tags: Tags
+    tags: PrefixedTags
 
     def validate(self) -> None:
         """Refuse an empty list."""
@@ -381,7 +384,7 @@ class SetExecutionTagArgs(Command[SetExecutionTagsResult]):
     """Add or replace one tag."""
 
     execution_id: ExecutionId
-    key: TagKey
+    key: PrefixedTagKey
     value: TagValue
 
 

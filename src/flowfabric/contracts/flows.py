@@ -18,8 +18,9 @@ from flowfabric.contracts.ids import (
     Name,
     Namespace,
     OptionalName,
+    PrefixedTagKey,
+    PrefixedTags,
     TagKey,
-    Tags,
     TagValue,
     Text,
     TimestampMs,
@@ -31,6 +32,7 @@ from flowfabric.contracts.limits import (
     SUBMIT_BYTES_MAX,
     U32_MAX,
 )
+from flowfabric.contracts.pages import PageLimit, cap_limit
 from flowfabric.contracts.partitions import PartitionIndex
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.words import Word
@@ -125,7 +127,11 @@ CreateFlowResult: TypeAlias = FlowCreated | FlowExists
 
 
 class CreateFlowArgs(Command[CreateFlowResult]):
-    """Open a flow, to which executions and edges can be added."""
+    """Open a flow, to which executions and edges can be added.
+
+    Until it is sealed or cancelled, it reads ``completed`` or ``failed`` whenever all its members have ended,
+    a new member reopens it, and retention removes it after 30 idle days.
+    """
 
     flow_id: FlowId
     flow_kind: Name
@@ -173,7 +179,7 @@ class FlowCancellationPolicy(Word):
 class FlowCancelled(Outcome, tag="Cancelled"):
     """The flow is cancelled, and so are all members that its policy cancels.
 
-    At most the first thousand members are named.
+    All members are named; for a flow that had ended before, at most the first thousand.
     """
 
     cancellation_policy: str
@@ -181,7 +187,7 @@ class FlowCancelled(Outcome, tag="Cancelled"):
 
 
 class CancellationScheduled(Outcome, tag="CancellationScheduled"):
-    """The flow is cancelled; its members are being cancelled. The first thousand are named."""
+    """The flow is cancelled; its members are being cancelled."""
 
     cancellation_policy: str
     member_count: Count32
@@ -189,10 +195,7 @@ class CancellationScheduled(Outcome, tag="CancellationScheduled"):
 
 
 class PartiallyCancelled(Outcome, tag="PartiallyCancelled"):
-    """The flow is cancelled; some members could not be cancelled yet and are tried again.
-
-    The first thousand members are named, and all that could not be cancelled.
-    """
+    """The flow is cancelled; some members could not be cancelled yet and are tried again."""
 
     cancellation_policy: str
     member_execution_ids: tuple[str, ...]
@@ -213,7 +216,7 @@ class CancelFlowArgs(Command[CancelFlowResult]):
 
 
 class FlowCancelStarted(Outcome, tag="Cancelled"):
-    """This call has cancelled the flow. These are its first thousand members."""
+    """This call has cancelled the flow. These are its members."""
 
     cancellation_policy: str
     member_execution_ids: tuple[str, ...]
@@ -222,7 +225,7 @@ class FlowCancelStarted(Outcome, tag="Cancelled"):
 
 
 class FlowAlreadyEnded(Outcome, tag="AlreadyTerminal"):
-    """The flow had ended before; this is what is stored about it, and its first thousand members."""
+    """The flow had ended before; this is what is stored about it, and its members."""
 
     stored_cancellation_policy: str | None
     stored_cancel_reason: str | None
@@ -277,13 +280,10 @@ class StageDependencyEdgeArgs(Command[StageDependencyEdgeResult]):
     upstream_execution_id: ExecutionId
     downstream_execution_id: ExecutionId
     dependency_kind: OptionalName = SUCCESS_ONLY
+    """A label that reads return as given. Every edge waits for the success of its upstream."""
     data_passing_ref: OptionalName | None = None
     expected_graph_revision: Amount
     now: TimestampMs | None = None
-
-    def validate(self) -> None:
-        """Refuse kinds of dependencies that there are not."""
-        _require_known(self.dependency_kind)
 
 
 class DependencyApplied(Outcome, tag="Applied"):
@@ -310,10 +310,6 @@ class ApplyDependencyToChildArgs(Command[ApplyDependencyToChildResult]):
     dependency_kind: OptionalName = SUCCESS_ONLY
     data_passing_ref: OptionalName | None = None
     now: TimestampMs | None = None
-
-    def validate(self) -> None:
-        """Refuse kinds of dependencies that there are not."""
-        _require_known(self.dependency_kind)
 
 
 class DependencySatisfied(Outcome, tag="Satisfied"):
@@ -369,8 +365,8 @@ AddEdgesResult: TypeAlias = EdgesAdded
 class AddEdgesArgs(Command[AddEdgesResult]):
     """Add edges and the policies of their joins, all or none; ``seal`` closes the graph for good.
 
-    Only a sealed flow ends by itself, because only then it is known that no member follows. It has
-    completed if every member that no other depends on has succeeded, and else it has failed.
+    A sealed flow ends with its last member. It has completed if every member that no other depends on
+    has succeeded, and else it has failed.
     """
 
     flow_id: FlowId
@@ -515,7 +511,7 @@ class SetFlowTagsArgs(Command[SetFlowTagsResult]):
     """Add or replace tags of a flow; tags that are not named stay."""
 
     flow_id: FlowId
-    tags: Tags
+    tags: PrefixedTags
 
     def validate(self) -> None:
         """Refuse an empty list."""
@@ -527,7 +523,7 @@ class SetFlowTagArgs(Command[SetFlowTagsResult]):
     """Add or replace one tag of a flow."""
 
     flow_id: FlowId
-    key: TagKey
+    key: PrefixedTagKey
     value: TagValue
 
 
@@ -644,7 +640,10 @@ class ListFlowsArgs(Command[ListFlowsPage]):
 
     partition: PartitionIndex | None = None
     cursor: FlowId | None = None
-    limit: Annotated[int, Meta(ge=0, le=PAGE_ROWS_MAX)] = _PAGE
+    limit: PageLimit = _PAGE
+
+    def __post_init__(self) -> None:
+        cap_limit(self)
 
 
 class ListRecentFlowsPage(Value):
@@ -779,11 +778,6 @@ class ReadParentResultsArgs(Command[ParentResults]):
     """Read what the satisfied edges with a ``data_passing_ref`` hand down to an execution."""
 
     execution_id: ExecutionId
-
-
-def _require_known(dependency_kind: str) -> None:
-    if dependency_kind != SUCCESS_ONLY:
-        raise InvalidInput(field="dependency_kind", value=repr(dependency_kind[:64]), rule="success_only")
 
 
 def _require_distinct(field: str, ids: list[str]) -> None:

@@ -110,13 +110,12 @@ def decode_handle(handle: Handle, expected: BackendTag | None = None) -> HandleP
 
     Raises:
         Corruption: the bytes are not a handle.
-        HandleFromOtherBackend: the handle was made by another kind of store than ``expected``.
+        HandleFromOtherBackend: the bytes name another kind of store than ``expected`` or ``handle.backend``.
     """
     backend, payload = decode_handle_bytes(handle.opaque)
-    if backend is not handle.backend:
-        raise _corrupt("the store's tag differs from the handle's backend")
-    if expected is not None and backend is not expected:
-        raise HandleFromOtherBackend(made_by=backend, expected=expected)
+    for named in (expected, handle.backend):
+        if named not in (None, backend):
+            raise HandleFromOtherBackend(made_by=backend, expected=named)
     return payload
 
 

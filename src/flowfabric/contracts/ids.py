@@ -36,7 +36,8 @@ EXECUTION_ID_PATTERN = rf"\A\{{fp:[0-9]{{1,5}}\}}:{UUID_PATTERN}\Z"
 LANE_PATTERN = r"\A[ -~]*\Z"
 NO_CONTROL_PATTERN = r"\A[^\x00-\x1f\x7f-\x9f\ud800-\udfff]*\Z"
 TEXT_PATTERN = r"\A[^\x00\ud800-\udfff]*\Z"
-TAG_KEY_PATTERN = r"\A[a-z][a-z0-9_]*\.[a-z0-9_][a-z0-9_.]*\Z"
+TAG_KEY_PATTERN = r"\A[^\x00-\x1f\x7f-\x9f\ud800-\udfff]+\Z"
+PREFIXED_TAG_KEY_PATTERN = r"\A[a-z][a-z0-9_]*\.[^\x00-\x1f\x7f-\x9f\ud800-\udfff]*\Z"
 
 _Uuid = Annotated[str, Meta(pattern=ID_PATTERN)]
 _Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=NO_CONTROL_PATTERN)]
@@ -74,8 +75,11 @@ DEFAULT_NAMESPACE = "default"
 """What belongs to nobody in particular: neither the caller nor the command names a namespace."""
 
 TagKey: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX, pattern=TAG_KEY_PATTERN)]
+PrefixedTagKey: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX, pattern=PREFIXED_TAG_KEY_PATTERN)]
+"""The key of a tag that is set after creation. It starts with its owner's prefix, such as ``shop.``."""
 TagValue: TypeAlias = Annotated[str, Meta(max_length=TAG_VALUE_CHARS_MAX, pattern=TEXT_PATTERN)]
 Tags: TypeAlias = Annotated[dict[TagKey, TagValue], Meta(max_length=TAGS_MAX)]
+PrefixedTags: TypeAlias = Annotated[dict[PrefixedTagKey, TagValue], Meta(max_length=TAGS_MAX)]
 Capabilities: TypeAlias = frozenset[str]
 Version: TypeAlias = Annotated[int, Meta(ge=1, le=U32_MAX)]
 Versions: TypeAlias = Annotated[dict[Name, Version], Meta(max_length=KINDS_PER_WORKER_MAX)]

@@ -38,6 +38,7 @@ from flowfabric.contracts.limits import (
     LEASE_TTL_MS_MAX,
     PAGE_ROWS_MAX,
 )
+from flowfabric.contracts.pages import PageLimit, cap_limit
 from flowfabric.contracts.partitions import Partition, PartitionKey, parse_partition_key
 from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
 from flowfabric.contracts.rollback import RollbackInfo
@@ -117,7 +118,10 @@ class ScanEligibleArgs(Command[EligibleExecutions]):
 
     lane_id: LaneId
     partition: Partition | None = None
-    limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)]
+    limit: PageLimit
+
+    def __post_init__(self) -> None:
+        cap_limit(self)
 
 
 class NoWork(Outcome, tag="NoWork"):
@@ -502,6 +506,7 @@ class ReclaimExecutionArgs(Command[ReclaimExecutionOutcome]):
     attempt_id: AttemptId
     attempt_policy_json: JsonText = ""
     max_reclaim_count: Amount | None = None
+    """1,000 when absent. A cap in the execution's policy wins."""
     old_worker_instance_id: WorkerInstanceId | None = None
     current_attempt_index: AttemptIndex | None = None
     """A hint: the store knows which attempt is over."""

@@ -4,13 +4,14 @@ A policy field is honoured or refused with ``invalid_policy_json``, never ignore
 refused: ``fallback_policy``, ``preferred_locality`` and ``isolation_level`` of
 ``routing_requirements``, and names that no policy has.
 ``priority`` and ``delay_until`` apply when the create command leaves its own unset.
+In JSON, ``required_capabilities`` may also stand at the top level; both lists are then required.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any, Self, TypeAlias
 
 import msgspec
 from msgspec import Meta
@@ -57,6 +58,11 @@ class TimeoutBehavior(Word):
     EXPIRE = "expire"
     AUTO_RESUME_WITH_TIMEOUT_SIGNAL = "auto_resume_with_timeout_signal"
     ESCALATE = "escalate"
+
+    @classmethod
+    def _missing_(cls, value: object) -> Self | None:
+        """Accept ``auto_resume``, the short spelling that the contracts also use."""
+        return cls("auto_resume_with_timeout_signal") if value == "auto_resume" else super()._missing_(value)
 
 
 class DurabilityMode(Word):
@@ -220,12 +226,17 @@ def policy_from_builtins(raw: Any) -> ExecutionPolicy | None:
 
 
 def _normalise_routing(raw: dict[str, Any]) -> dict[str, Any]:
-    routing = raw.get("routing_requirements")
-    if routing is None:
+    """Check the required capabilities, and move those given at the top level to the routing requirements."""
+    raw = raw.copy()
+    routing, top_level = raw.get("routing_requirements"), raw.pop("required_capabilities", None)
+    if routing is None and _asks_for_nothing(top_level):
         return raw
+    routing = {} if routing is None else routing
     if not isinstance(routing, dict):
         raise InvalidPolicyJson(field="policy.routing_requirements", rule="routing_requirements:not_object")
     required = check_capabilities(routing.get("required_capabilities", ()))
+    if not _asks_for_nothing(top_level):
+        required = check_capabilities((*required, *check_capabilities(top_level)))
     return {**raw, "routing_requirements": {**routing, "required_capabilities": required}}
 
 

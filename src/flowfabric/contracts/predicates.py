@@ -21,6 +21,7 @@ from msgspec import Meta
 from flowfabric.contracts.ids import LANE_PATTERN, NO_CONTROL_PATTERN, TEXT_PATTERN
 from flowfabric.contracts.keyring import Secret
 from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.words import OpenWord
 
 _MANY = 8
 _RULES = ("ge", "gt", "le", "lt", "min_length", "max_length", "pattern")
@@ -41,6 +42,8 @@ def unwrap(hint: Any) -> tuple[Any, dict[str, Any], bool]:
     while get_origin(hint) is Annotated:
         hint, *extras = get_args(hint)
         secret = secret or Secret in extras
+        if OpenWord in extras:
+            rules["takes_words"] = True
         for extra in extras:
             if isinstance(extra, Meta):
                 rules |= {n: getattr(extra, n) for n in _RULES if getattr(extra, n) is not None}
@@ -74,6 +77,8 @@ def _term(hint: Any, first: str, var: str, names: dict[str, Any]) -> str:
     if origin in (Union, UnionType):
         return _union_term(get_args(plain), first, var, names)
     tests = [f"type({first}) " + ("in (float, int)" if origin is float else f"is {_named(origin, names)}")]
+    if "takes_words" in rules:
+        tests = [f"isinstance({first}, str)"]
     if origin is str:
         tests += _length_tests(rules, var) + _pattern_tests(rules.get("pattern"), var, names)
     elif origin in (int, float):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -27,12 +27,12 @@ from flowfabric.contracts.ids import (
 )
 from flowfabric.contracts.lanes import LaneInfo
 from flowfabric.contracts.limits import EXEC_CORE_FIELDS_MAX, EXPIRED_LEASES_PAGE_MAX, PAGE_ROWS_MAX
+from flowfabric.contracts.pages import PageLimit, cap_limit
 from flowfabric.contracts.partitions import PartitionIndex
 from flowfabric.contracts.states import BlockingReason, PublicState, StateVector
+from flowfabric.contracts.words import promote_to_word
 
 _PAGE = 50
-
-PageLimit: TypeAlias = Annotated[int, Meta(ge=0, le=PAGE_ROWS_MAX)]
 
 
 # One execution
@@ -64,7 +64,8 @@ class ExecutionSnapshot(Value):
     lane_id: LaneId
     namespace: Namespace
     public_state: PublicState
-    blocking_reason: BlockingReason | None = None
+    blocking_reason: str | None = None
+    """A ``BlockingReason``, or the free-form code that was given to ``block_route``."""
     blocking_detail: str | None = None
     current_attempt: AttemptSummary | None = None
     current_lease: LeaseSummary | None = None
@@ -75,6 +76,9 @@ class ExecutionSnapshot(Value):
     tags: dict[str, str] = msgspec.field(default_factory=dict)
     required_capabilities: tuple[str, ...] = ()
     """What a worker must offer to run it."""
+
+    def __post_init__(self) -> None:
+        promote_to_word(self, "blocking_reason", BlockingReason)
 
 
 class DescribeExecutionArgs(Command[ExecutionSnapshot | None]):
@@ -200,6 +204,9 @@ class ListExecutionsArgs(Command[ListExecutionsPage]):
     cursor: ExecutionId | None = None
     limit: PageLimit = _PAGE
 
+    def __post_init__(self) -> None:
+        cap_limit(self)
+
 
 class ExecutionSummary(Value):
     """One row of a list; ``created_at`` is a string of digits on the wire."""
@@ -257,6 +264,9 @@ class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
     """Also in states that are worked off. More than ten pages of them come in the reverse of that order."""
     with_input: bool = False
 
+    def __post_init__(self) -> None:
+        cap_limit(self)
+
 
 class SuspendedExecutionEntry(Value):
     """A suspended execution; ``suspended_at_ms`` is its deadline, 9999999999999 for none."""
@@ -280,6 +290,9 @@ class ListSuspendedArgs(Command[ListSuspendedPage]):
     cursor: ExecutionId | None = None
     limit: PageLimit = _PAGE
 
+    def __post_init__(self) -> None:
+        cap_limit(self)
+
 
 class ListLanesPage(Value):
     """Lane names in order, and what operators have said about these lanes."""
@@ -295,6 +308,9 @@ class ListLanesArgs(Command[ListLanesPage]):
 
     cursor: LaneId | None = None
     limit: PageLimit = _PAGE
+
+    def __post_init__(self) -> None:
+        cap_limit(self)
 
 
 class ExpiredLeaseEntry(Value):

@@ -40,20 +40,20 @@ from flowfabric.contracts.journal import Ordinal
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.limits import (
     CHOICES_MAX,
-    PAGE_ROWS_MAX,
     PAYLOAD_SCHEMA_CHARS_MAX,
     PENDING_WAITPOINTS_PAGE,
     SUSPEND_PAST_TOLERANCE_MS,
     WAITPOINTS_PER_SUSPENSION_MAX,
 )
+from flowfabric.contracts.pages import PageLimit, cap_limit
 from flowfabric.contracts.policy import TimeoutBehavior
 from flowfabric.contracts.states import PublicState, WaitpointState
-from flowfabric.contracts.words import Word
+from flowfabric.contracts.words import OpenWord, Word, promote_to_word
 from flowfabric.errors import InvalidInput
 
 
 class SuspensionReasonCode(Word):
-    """Why the execution waits."""
+    """The well-known reasons for a suspension. ``SuspendExecutionArgs`` takes any other code as well."""
 
     WAITING_FOR_SIGNAL = "waiting_for_signal"
     WAITING_FOR_APPROVAL = "waiting_for_approval"
@@ -67,7 +67,7 @@ class SuspensionReasonCode(Word):
 
 
 class SuspensionRequester(Word):
-    """Who asked for the suspension."""
+    """The well-known requesters of a suspension."""
 
     WORKER = "worker"
     OPERATOR = "operator"
@@ -188,8 +188,9 @@ class SuspendExecutionArgs(Command[SuspendOutcome]):
     waitpoints: Annotated[tuple[WaitpointBinding, ...], Meta(max_length=WAITPOINTS_PER_SUSPENSION_MAX)]
     resume_condition: ResumeCondition
     resume_policy: ResumePolicy = ResumePolicy()
-    reason_code: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL
-    requested_by: SuspensionRequester = SuspensionRequester.WORKER
+    reason_code: Annotated[OptionalName, OpenWord] = SuspensionReasonCode.WAITING_FOR_SIGNAL
+    """A ``SuspensionReasonCode``, or the caller's own code, which blocks as ``waiting_for_signal``."""
+    requested_by: Annotated[OptionalName, OpenWord] = SuspensionRequester.WORKER
     timeout_at: TimestampMs | None = None
     timeout_behavior: TimeoutBehavior = TimeoutBehavior.FAIL
     continuation_metadata_pointer: Text | None = None
@@ -197,6 +198,10 @@ class SuspendExecutionArgs(Command[SuspendOutcome]):
     """Put this signal aside, and go on waiting for another one until the first deadline."""
     idempotency_key: IdempotencyKey | None = None
     now: TimestampMs | None = None
+
+    def __post_init__(self) -> None:
+        promote_to_word(self, "reason_code", SuspensionReasonCode)
+        promote_to_word(self, "requested_by", SuspensionRequester)
 
     @property
     def primary(self) -> WaitpointBinding:
@@ -403,7 +408,10 @@ class ListPendingWaitpointsArgs(Command[ListPendingWaitpointsResult]):
 
     execution_id: ExecutionId
     after: WaitpointId | None = None
-    limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = PENDING_WAITPOINTS_PAGE
+    limit: PageLimit | None = PENDING_WAITPOINTS_PAGE
+
+    def __post_init__(self) -> None:
+        cap_limit(self)
 
 
 class ReadWaitpointTokenArgs(Command[WaitpointToken | None]):

@@ -9,10 +9,15 @@ from __future__ import annotations
 from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import StrEnum
+from functools import cache
 from typing import TYPE_CHECKING, Final, Self
+
+from msgspec.structs import force_setattr
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from msgspec import Struct
 
 
 _keeps_unknown: Final = ContextVar("keeps_unknown", default=False)
@@ -28,6 +33,22 @@ class Word(StrEnum):
         member = str.__new__(cls, value)
         member._name_ = member._value_ = value
         return member
+
+
+class OpenWord:
+    """Marks a text field that takes the members of an enumeration as well as any other text."""
+
+
+def promote_to_word(struct: Struct, field: str, known: type[Word]) -> None:
+    """Replace the text in a new struct's field by the member that equals it, so that ``is`` works."""
+    text = getattr(struct, field)
+    if type(text) is str and (member := _members_by_value(known).get(text)) is not None:
+        force_setattr(struct, field, member)
+
+
+@cache
+def _members_by_value(known: type[Word]) -> dict[str, Word]:
+    return {member.value: member for member in known}
 
 
 @contextmanager

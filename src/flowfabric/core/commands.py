@@ -422,6 +422,14 @@ class RetryHeldBackArgs(Command[Settled]):
     release: str = ""
 
 
+class UnblockRouteArgs(Command[Settled]):
+    """Unblock an execution that waits for a capable worker, if one is registered."""
+
+    execution_id: ExecutionId
+    has_worker: bool = False
+    """Whether the sender knows of such a worker. Otherwise the engine searches the registry."""
+
+
 class CancelForBudgetArgs(Command[Settled]):
     """Cancel an execution because a budget that it is attached to was breached."""
 

@@ -530,9 +530,10 @@ def _by_route(facts: Facts, blocker: Blocker, details: dict[str, Detail]) -> Rea
             {"until_ms": at, "times": facts.execution.held_back_count, **details},
         )
     if _capable(facts):
-        sentence, change = "It was put aside because no worker could run it; one can by now.", UNBLOCK_IT
+        sentence = "It was put aside because no worker could run it; one can by now."
+        change = UNBLOCK_IT if blocker.check_at is None else "It is unblocked within seconds."
     else:
-        sentence, change = _unserved(facts).sentence, f"{_wanted_worker(facts)} Then an operator unblocks it."
+        sentence, change = _unserved(facts).sentence, _wanted_worker(facts)
     return Reason(WaitingReason.NO_CAPABLE_WORKER, sentence, change, {**_worker_details(facts), **details})
 
 

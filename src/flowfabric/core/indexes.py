@@ -323,6 +323,8 @@ def timers_of(execution: Execution) -> list[tuple[int, str]]:
         timers += [
             (one.until_ms, "delayed_promoter") for one in execution.blockers if one.until_ms is not None
         ]
+        if len(execution.blockers) == 1 and (check_at := execution.blockers[0].check_at) is not None:
+            timers.append((check_at, "route_check"))
     if execution.deadline_at is not None and phase is not LifecyclePhase.TERMINAL:
         timers.append((execution.deadline_at, "execution_deadline"))
     return timers

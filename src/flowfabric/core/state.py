@@ -129,13 +129,18 @@ def blocking_detail(execution: Execution) -> str:
     """A line for operators that goes with ``blocking_reason``; empty when nothing blocks."""
     if execution.phase is LifecyclePhase.RUNNABLE:
         blocker = first_blocker(execution)
-        return "" if blocker is None else blocker.detail
+        return "" if blocker is None else with_reason_code(blocker.detail, blocker.code)
     lease = execution.lease
     if lease is not None and lease.state is LeaseState.EXPIRED:
         return "lease expired, awaiting reclaim"
     if lease is not None and lease.state is LeaseState.REVOKED:
         return f"lease revoked: {lease.revoke_reason}"
     return ""
+
+
+def with_reason_code(detail: str, code: str) -> str:
+    """Append a caller's reason code, if there is one, to a blocking detail."""
+    return f"{detail} ({code})".lstrip() if code else detail
 
 
 def attempt_state(execution: Execution) -> AttemptState:

@@ -20,6 +20,7 @@ from flowfabric.engine import (
     listing,
     quotas,
     retention,
+    route_blockers,
     schedules,
     search,
     spending,

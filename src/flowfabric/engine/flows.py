@@ -11,6 +11,7 @@ from flowfabric import errors
 from flowfabric.contracts.executions import ReplayExecutionArgs
 from flowfabric.contracts.flows import (
     CancelFlowArgs,
+    CancelFlowHeader,
     CancelFlowHeaderArgs,
     CancelFlowResult,
     CancellationScheduled,
@@ -37,12 +38,19 @@ from flowfabric.core.commands import CancelFlowMemberArgs
 from flowfabric.core.filters import FAILURES
 from flowfabric.core.indexes import EVERYWHERE, FLOWS, FLOWS_CREATED, scope_of
 from flowfabric.core.records import Flow, FlowMember, FlowNode, FlowProgress, flow_identity, key_for
-from flowfabric.core.rules.flows import CANCELLING
+from flowfabric.core.rules.flows import CANCELLING, MEMBERS_SHOWN_MAX
 from flowfabric.core.rules.graph import CANCELLED, COMPLETED, FAILED, flow_state
 from flowfabric.core.state import public_state
 from flowfabric.engine.bulk import REFUSALS_KEPT, refusals_among
-from flowfabric.engine.listing import load_all, load_executions, load_one, load_records, newest_records
-from flowfabric.engine.operations import operation
+from flowfabric.engine.listing import (
+    load_all,
+    load_executions,
+    load_member_ids,
+    load_one,
+    load_records,
+    newest_records,
+)
+from flowfabric.engine.operations import decide_one, operation
 from flowfabric.stores.base import split_tag
 
 if TYPE_CHECKING:
@@ -74,13 +82,12 @@ async def cancel_flow(engine: Context, args: CancelFlowArgs, envelope: Envelope)
     header = CancelFlowHeaderArgs(
         flow_id=args.flow_id, reason=args.reason, cancellation_policy=args.cancellation_policy
     )
-    [answer] = await engine.decide([(header, envelope)])
-    if isinstance(answer, Exception):
-        raise answer
+    answer = await decide_one(engine, header, envelope)
     policy, members = str(args.cancellation_policy), answer.member_execution_ids
     if isinstance(answer, FlowAlreadyEnded):
         stored = answer.stored_cancellation_policy or policy
         return FlowCancelled(cancellation_policy=stored, member_execution_ids=members)
+    members = await _all_member_ids(engine, args.flow_id, members)
     if args.cancellation_policy not in CANCELLING or not members:
         return FlowCancelled(cancellation_policy=policy, member_execution_ids=members)
     if not args.wait:
@@ -93,6 +100,29 @@ async def cancel_flow(engine: Context, args: CancelFlowArgs, envelope: Envelope)
             cancellation_policy=policy, member_execution_ids=members, failed_member_execution_ids=failed
         )
     return FlowCancelled(cancellation_policy=policy, member_execution_ids=members)
+
+
+@operation(CancelFlowHeaderArgs)
+async def cancel_flow_header(
+    engine: Context, args: CancelFlowHeaderArgs, envelope: Envelope
+) -> CancelFlowHeader:
+    """Mark a flow as cancelled, and name all its members.
+
+    Raises:
+        FlowNotFound: there is no such flow.
+    """
+    answer = await decide_one(engine, args, envelope)
+    members = await _all_member_ids(engine, args.flow_id, answer.member_execution_ids)
+    return replace(answer, member_execution_ids=members)
+
+
+async def _all_member_ids(engine: Context, flow_id: str, first: tuple[str, ...]) -> tuple[str, ...]:
+    """Complete the list of a closed flow's members. It is read after the commit, which thus stays small."""
+    ids = list(first)
+    if len(ids) == MEMBERS_SHOWN_MAX and (flow := await load_one(engine.store, Flow, flow_identity(flow_id))):
+        for start in range(len(first), flow.node_count, MEMBERS_PER_BATCH):
+            ids += (await load_member_ids(engine.store, flow, start, MEMBERS_PER_BATCH)).values()
+    return tuple(ids)
 
 
 async def _cancel_members(engine: Context, flow_id: str, count: int) -> tuple[str, ...]:

@@ -23,7 +23,6 @@ from flowfabric.contracts.workers import (
 from flowfabric.core import indexes
 from flowfabric.core.commands import (
     ForgetWorkerDeathArgs,
-    RetryHeldBackArgs,
     RevokeDeadWorkersLeaseArgs,
     Settled,
     SettleWorkerDeathArgs,
@@ -32,14 +31,12 @@ from flowfabric.core.commands import (
 from flowfabric.core.indexes import scope_of
 from flowfabric.core.projection import project
 from flowfabric.core.records import WorkerDeath, WorkerRegistration, worker_identity
-from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.engine.cursors import format_cursor, parse_cursor
 from flowfabric.engine.listing import (
     Row,
     fill_page,
     index_pages,
     load_all,
-    load_executions,
     load_one,
     members,
     merged,
@@ -47,14 +44,13 @@ from flowfabric.engine.listing import (
     scopes_in,
 )
 from flowfabric.engine.operations import decide_one, operation
+from flowfabric.engine.route_blockers import unblock_for_worker
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
 PAGE: Final = 100
-HELD_BACK_MAX: Final = 1_000
-"""How much held-back work a new worker retries in each lane. The rest waits for its backoff."""
 PAGES_MAX: Final = 100
 """How many pages of leases are revoked at once; the duty goes on with what is left."""
 
@@ -63,18 +59,10 @@ PAGES_MAX: Final = 100
 async def register_worker(
     engine: Context, args: RegisterWorkerArgs, envelope: Envelope
 ) -> RegisterWorkerResult:
-    """Register a worker. A new one retries the work that workers of other releases have held back."""
+    """Register a worker, and unblock the work that has waited for it."""
     answer = await decide_one(engine, args, envelope)
-    if isinstance(answer, WorkerRegistered) and args.release:
-        for lane_id in args.lanes:
-            scope = scope_of(args.namespace, lane_id, BlockerKind.ROUTE)
-            rows = await engine.store.read_index(indexes.BLOCKED, scope, limit=HELD_BACK_MAX)
-            retries = [
-                RetryHeldBackArgs(execution_id=one.execution_id, release=args.release)
-                for one in await load_executions(engine, members(rows), args.namespace)
-                if one.held_back_by != args.release and (not args.kinds or one.execution_kind in args.kinds)
-            ]
-            await engine.execute_unrestricted(retries)
+    if not args.draining:
+        await unblock_for_worker(engine, args, is_new=isinstance(answer, WorkerRegistered))
     return answer
 
 

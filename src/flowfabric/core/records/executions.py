@@ -33,6 +33,10 @@ class Blocker(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     """The instant at which the blocker goes away by itself. Every time blocker has one."""
     waits_for: str = ""
     """The id of the budget or quota policy whose headroom takes the blocker away."""
+    code: str = ""
+    """The caller's free-form reason code, if it differs from ``reason``."""
+    check_at: int | None = None
+    """When to search the registry, once, for a worker that ends this route blocker."""
 
 
 class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_defaults=True, gc=False):

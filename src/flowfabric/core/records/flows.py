@@ -6,7 +6,7 @@ from functools import lru_cache
 
 import msgspec
 
-from flowfabric.contracts.flows import AllOfEdges, EdgeDependencyPolicy, EdgeGroupState
+from flowfabric.contracts.flows import SUCCESS_ONLY, AllOfEdges, EdgeDependencyPolicy, EdgeGroupState
 from flowfabric.contracts.ids import flow_partition
 from flowfabric.core.records.base import Record, in_order
 
@@ -67,6 +67,16 @@ class Flow(Record):
     @property
     def identity(self) -> str:
         return flow_identity(self.flow_id)
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether it is sealed or cancelled, and so takes no more members and edges."""
+        return self.sealed_at is not None or self.cancelled_at is not None
+
+    @property
+    def ends_when_idle(self) -> bool:
+        """Whether ``create_flow`` made it and it is not closed. The contracts' clients cannot seal a flow."""
+        return not self.submission_sha256 and not self.is_closed
 
 
 @lru_cache(maxsize=4_096)
@@ -157,6 +167,8 @@ class Edge(Record):
     staged_revision: int
     """The graph's revision with this edge in it."""
     data_passing_ref: str | None = None
+    dependency_kind: str = SUCCESS_ONLY
+    """The caller's label, which does not change what the edge waits for."""
     applied_at: int | None = None
     state: str = "pending"
     """``pending``, ``satisfied`` or ``impossible``. Only a pending edge moves its group's counts."""

@@ -2,11 +2,17 @@
 
 The rule this module keeps: each reason is a blocker of its own. Adding one never replaces a
 dependency or a delay, and taking one away never takes another.
+
+A route blocker also ends when a capable worker is registered. A worker that registers later looks for
+blocked work; one that registered earlier is found by a single check, ``ROUTE_CHECK_MS`` after the block
+or when the last of the other blockers is gone.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.blocking import (
@@ -24,10 +30,12 @@ from flowfabric.contracts.blocking import (
     UnpauseExecutionResult,
 )
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase
+from flowfabric.core.commands import Settled, UnblockRouteArgs
 from flowfabric.core.records import Blocker
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.acting import log_act
 from flowfabric.core.rules.fencing import not_active
+from flowfabric.core.rules.reading import find
 from flowfabric.core.rules.transitions import (
     add_blocker,
     mark_transition,
@@ -41,7 +49,7 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Execution
     from flowfabric.core.work import Work
 
-KIND_OF_REASON: Final = {
+KIND_OF_REASON: Final[dict[str, BlockerKind]] = {
     BlockingReason.WAITING_FOR_BUDGET: BlockerKind.BUDGET,
     BlockingReason.WAITING_FOR_QUOTA: BlockerKind.QUOTA,
     BlockingReason.WAITING_FOR_CAPABLE_WORKER: BlockerKind.ROUTE,
@@ -49,6 +57,9 @@ KIND_OF_REASON: Final = {
     BlockingReason.PAUSED_BY_POLICY: BlockerKind.LANE,
 }
 """The reasons that may be set and taken away by hand."""
+
+ROUTE_CHECK_MS: Final = 5_000
+"""Long enough that a scheduler which disagrees with the registry does not block and unblock in a loop."""
 
 
 @rule(BlockExecutionArgs, idempotent=False)
@@ -73,8 +84,8 @@ def block_execution(work: Work, args: BlockExecutionArgs) -> BlockExecutionResul
     return ExecutionBlocked()
 
 
-def block_for_reason(work: Work, execution_id: str, reason: str, detail: str) -> Execution:
-    """Add the blocker of a reason that may be set by hand. Returns the changed execution."""
+def block_for_reason(work: Work, execution_id: str, reason: str, detail: str, code: str = "") -> Execution:
+    """Add the blocker of a reason that may be set by hand, with the caller's own code for it, if any."""
     execution = work.execution(execution_id)
     if is_terminal(execution):
         raise not_active(execution)
@@ -84,18 +95,23 @@ def block_for_reason(work: Work, execution_id: str, reason: str, detail: str) ->
     execution = work.edit(execution)
     same = [blocker for blocker in execution.blockers if blocker.kind is kind]
     waits_for = same[0].waits_for if same else ""
-    add_blocker(
-        execution, Blocker(kind=kind, reason=BlockingReason(reason), detail=detail, waits_for=waits_for)
+    blocker = Blocker(
+        kind=kind,
+        reason=BlockingReason(reason),
+        detail=detail,
+        waits_for=waits_for,
+        code=code,
+        check_at=work.now + ROUTE_CHECK_MS if kind is BlockerKind.ROUTE else None,
     )
+    add_blocker(execution, blocker)
     execution.grant = None
     mark_transition(work, execution)
     return execution
 
 
 def _kind_of(reason: str) -> BlockerKind:
-    for known, kind in KIND_OF_REASON.items():
-        if known == reason:
-            return kind
+    if reason in KIND_OF_REASON:
+        return KIND_OF_REASON[reason]
     rule_text = f"one of {', '.join(KIND_OF_REASON)}"
     raise errors.InvalidBlockingReason(field="blocking_reason", value=repr(reason[:64]), rule=rule_text)
 
@@ -113,7 +129,11 @@ def unblock_execution(work: Work, args: UnblockExecutionArgs) -> UnblockExecutio
     if execution.phase is not LifecyclePhase.RUNNABLE:
         raise errors.ExecutionNotEligible(execution_id=args.execution_id, lifecycle_phase=execution.phase)
     expected = args.expected_blocking_reason
-    wanted = set(KIND_OF_REASON.values()) if expected is None else {_kind_of(expected)}
+    if expected is None:
+        wanted = set(KIND_OF_REASON.values())
+    else:
+        wanted = {one.kind for one in execution.blockers if one.code and one.code == expected}
+        wanted = wanted or {_kind_of(expected)}
     found = [blocker for blocker in execution.blockers if blocker.kind in wanted]
     if not found:
         raise errors.ExecutionNotEligible(
@@ -132,6 +152,29 @@ def unblock_execution(work: Work, args: UnblockExecutionArgs) -> UnblockExecutio
         blocking_reason=gone.reason,
     )
     return ExecutionUnblocked()
+
+
+@rule(UnblockRouteArgs)
+def unblock_route(work: Work, args: UnblockRouteArgs) -> Settled:
+    """Remove a route blocker if a capable worker is registered. Otherwise record that its check is done."""
+    execution = find(work, args)
+    blocker = None if execution is None else route_blocker(execution)
+    if execution is None or blocker is None:
+        return Settled(action="gone")
+    if args.has_worker:
+        execution = work.edit(execution)
+        remove_blocker(execution, BlockerKind.ROUTE)
+        mark_transition(work, execution)
+        return Settled(action="unblocked")
+    if len(execution.blockers) == 1 and blocker.check_at is not None and blocker.check_at <= work.now:
+        add_blocker(work.edit(execution), replace(blocker, check_at=None))
+    return Settled(action="kept")
+
+
+def route_blocker(execution: Execution) -> Blocker | None:
+    """The blocker that waits for a capable worker. Work that a worker held back waits for a time instead."""
+    found = (one for one in execution.blockers if one.kind is BlockerKind.ROUTE and one.until_ms is None)
+    return next(found, None)
 
 
 # Pausing

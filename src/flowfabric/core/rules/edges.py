@@ -63,6 +63,7 @@ from flowfabric.core.rules.graph import (
     refuse_cycles,
     require_members,
     require_open,
+    restart_retention,
     stored,
     the_flow,
 )
@@ -105,14 +106,14 @@ def stage_dependency_edge(work: Work, args: StageDependencyEdgeArgs) -> StageDep
     )
     _refuse_self_reference(asked)
     flow = the_flow(work, args.flow_id)
-    existing = _same_edge(work, flow, asked)
+    existing = _same_edge(work, flow, asked, args.dependency_kind)
     if existing is not None:
         return EdgeStaged(edge_id=args.edge_id, new_graph_revision=existing.staged_revision)
     require_open(work, flow)
     _require_revision(flow, args.expected_graph_revision)
     flow = work.edit(flow)
     require_members(work, flow, [asked.upstream_execution_id, asked.downstream_execution_id])
-    edge = _link(work, flow, asked)
+    edge = _link(work, flow, asked, args.dependency_kind)
     refuse_cycles(work, flow, [edge], GRAPH_WALK_MAX)
     _hold_back(work, flow, edge.downstream_execution_id)
     upstream = work.read(Execution, edge.upstream_execution_id)
@@ -132,7 +133,7 @@ def _require_revision(flow: Flow, expected: int | None) -> None:
         raise errors.StaleGraphRevision(expected=expected, current=flow.graph_revision)
 
 
-def _same_edge(work: Work, flow: Flow, asked: NewEdge) -> Edge | None:
+def _same_edge(work: Work, flow: Flow, asked: NewEdge, kind: str | None = None) -> Edge | None:
     """The edge with this id, if it is the one that is asked for.
 
     Raises:
@@ -146,7 +147,7 @@ def _same_edge(work: Work, flow: Flow, asked: NewEdge) -> Edge | None:
         asked.downstream_execution_id,
         asked.data_passing_ref,
     )
-    if not same:
+    if not same or kind not in (None, edge.dependency_kind):
         raise errors.DependencyAlreadyExists(
             edge_id=edge.edge_id,
             upstream_execution_id=edge.upstream_execution_id,
@@ -155,7 +156,7 @@ def _same_edge(work: Work, flow: Flow, asked: NewEdge) -> Edge | None:
     return edge
 
 
-def _link(work: Work, flow: Flow, asked: NewEdge) -> Edge:
+def _link(work: Work, flow: Flow, asked: NewEdge, kind: str = SUCCESS_ONLY) -> Edge:
     """Put a new edge between two members. ``flow`` is a copy that may be changed."""
     upstream_id, downstream_id = asked.upstream_execution_id, asked.downstream_execution_id
     upstream, downstream = _node(work, flow, upstream_id), _node(work, flow, downstream_id)
@@ -173,6 +174,7 @@ def _link(work: Work, flow: Flow, asked: NewEdge) -> Edge:
         upstream_execution_id=upstream_id,
         downstream_execution_id=downstream_id,
         data_passing_ref=asked.data_passing_ref,
+        dependency_kind=kind,
         created_at=work.now,
         staged_revision=flow.graph_revision,
     )
@@ -295,6 +297,7 @@ def _seal(work: Work, flow: Flow) -> None:
         limit = "no join that asks for more upstreams than it has"
         raise errors.InvalidInput(field="policy.k", value=str(flow.short_joins), rule=limit)
     flow.sealed_at = flow.last_mutation_at = work.now
+    restart_retention(work, flow)
 
 
 # Policies
@@ -357,9 +360,9 @@ def _snapshot(edge: Edge) -> EdgeSnapshot:
         flow_id=edge.flow_id,
         upstream_execution_id=edge.upstream_execution_id,
         downstream_execution_id=edge.downstream_execution_id,
-        dependency_kind=SUCCESS_ONLY,
+        dependency_kind=edge.dependency_kind,
         satisfaction_condition=ALL_REQUIRED,
-        data_passing_ref=edge.data_passing_ref,
+        data_passing_ref=edge.data_passing_ref or None,
         edge_state=edge.state,
         created_at=edge.created_at,
         created_by=ENGINE,

@@ -19,10 +19,10 @@ from flowfabric.contracts.executions import (
     TerminalFailed,
 )
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
-from flowfabric.contracts.policy import RetryPolicy, parse_retry_policy
+from flowfabric.contracts.policy import RetryPolicy, parse_policy, parse_retry_policy
 from flowfabric.contracts.states import AttemptLifecycle, BlockingReason, TerminalOutcome
 from flowfabric.core.events import Family
-from flowfabric.core.policies import may_retry, retry_delay_ms
+from flowfabric.core.policies import adopt_policy, may_retry, retry_delay_ms
 from flowfabric.core.records import Execution, ExecutionResult, Traceback
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.fencing import fenced, first_answer, remember_answer
@@ -89,6 +89,7 @@ def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
     if answered is not None:
         return answered
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
+    next_policy = parse_policy(args.next_attempt_policy_json)
     execution = work.edit(execution)
     if execution.rollback is None:  # or else the attempt has those of the failure that is rolled back
         _keep_failure_details(work, execution, args)
@@ -100,6 +101,8 @@ def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
         outcome = schedule_retry(
             work, execution, policy, args.failure_reason, args.failure_category, delay_ms=args.retry_after_ms
         )
+        if next_policy is not None:
+            adopt_policy(execution, next_policy)
     else:
         fail_for_good(work, execution, args.failure_reason, args.failure_category, by_holder=True)
         outcome = TerminalFailed()

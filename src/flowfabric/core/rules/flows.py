@@ -60,6 +60,7 @@ from flowfabric.core.rules.graph import (
     progress_of,
     read_graph,
     require_open,
+    restart_retention,
     the_flow,
 )
 from flowfabric.core.rules.joins import count_member
@@ -71,7 +72,7 @@ if TYPE_CHECKING:
 
 REASON_CHARS_SHOWN: Final = 200
 MEMBERS_SHOWN_MAX: Final = 1_000
-"""How many members an answer names, or shows the joins of. The count of all is beside it."""
+"""How many members one rule reads to name them or to show their joins."""
 
 CANCELLING = frozenset({FlowCancellationPolicy.CANCEL_ALL, FlowCancellationPolicy.CANCEL_PENDING})
 """The policies that reach members."""
@@ -186,7 +187,7 @@ def cancel_flow_header(work: Work, args: CancelFlowHeaderArgs) -> CancelFlowHead
     flow = the_flow(work, args.flow_id)
     ids = tuple(member.execution_id for member in members_of(work, flow, limit=MEMBERS_SHOWN_MAX))
     state = flow_state(flow, progress_of(work, flow))
-    if state in (CANCELLED, COMPLETED, FAILED):
+    if flow.is_closed and state in (CANCELLED, COMPLETED, FAILED):
         return FlowAlreadyEnded(
             stored_cancellation_policy=flow.cancellation_policy,
             stored_cancel_reason=flow.cancel_reason,
@@ -196,6 +197,7 @@ def cancel_flow_header(work: Work, args: CancelFlowHeaderArgs) -> CancelFlowHead
     flow.cancelled_at = flow.last_mutation_at = work.now
     flow.cancel_reason = args.reason
     flow.cancellation_policy = args.cancellation_policy
+    restart_retention(work, flow)
     if args.cancellation_policy in CANCELLING and flow.node_count:
         spill(work, flow, progress_of(work, flow))
         work.add(Message(execution_id=flow.identity, about="cancelled", cause="cancelled", due_at=work.now))

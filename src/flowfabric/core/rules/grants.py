@@ -21,6 +21,7 @@ from flowfabric.contracts.leases import (
     ReclaimGrant,
     ReclaimGranted,
 )
+from flowfabric.contracts.limits import GRANTED_RECLAIM_COUNT_MAX
 from flowfabric.contracts.partitions import Partition
 from flowfabric.contracts.policy import missing_capabilities, require_capabilities
 from flowfabric.core.records import Execution, Grant
@@ -82,7 +83,7 @@ def issue_reclaim_grant(work: Work, args: IssueReclaimGrantArgs) -> IssueReclaim
     assert execution.lease is not None
     if execution.lease.state is LeaseState.HELD:
         lapse_lease(work, execution, LeaseState.EXPIRED)
-    if is_given_up(execution):
+    if is_given_up(execution, GRANTED_RECLAIM_COUNT_MAX):
         fail_at_reclaim_cap(work, execution)
         return ReclaimCapExceeded(execution_id=args.execution_id, reclaim_count=execution.reclaim_count)
     execution.grant = _grant(work, GrantKind.RECLAIM, args)

@@ -101,11 +101,13 @@ def flow_state(flow: Flow, progress: FlowProgress) -> str:
 
     Whether a failure counts is told by what followed: a join that needed the failed member has
     skipped its downstream, and so on to a member that no other depends on. So only those are judged.
+    A flow that ends when idle is judged whenever all its members have ended, so a new member reopens it.
     """
     if flow.cancelled_at is not None:
         return CANCELLED
     ended = sum(progress.outcomes.values())
-    if flow.sealed_at is None or ended < flow.node_count:
+    may_end = flow.sealed_at is not None or (flow.ends_when_idle and flow.node_count > 0)
+    if not may_end or ended < flow.node_count:
         return RUNNING if ended or flow.sealed_at is not None else OPEN
     return FAILED if progress.lost_sinks else COMPLETED
 
@@ -116,11 +118,19 @@ def require_open(work: Work, flow: Flow) -> None:
     Raises:
         FlowAlreadyTerminal, FlowSealed: it has ended, or its graph is closed.
     """
+    if not flow.is_closed:
+        return
     state = flow_state(flow, progress_of(work, flow))
     if state in (CANCELLED, COMPLETED, FAILED):
         raise errors.FlowAlreadyTerminal(flow_id=flow.flow_id, flow_state=state)
-    if flow.sealed_at is not None:
-        raise errors.FlowSealed(flow_id=flow.flow_id)
+    raise errors.FlowSealed(flow_id=flow.flow_id)
+
+
+def restart_retention(work: Work, flow: Flow) -> None:
+    """Bring forward the retention check of a flow that is being closed: it is no longer kept as idle."""
+    progress = progress_of(work, flow)
+    if progress.retention_from is not None and progress.retention_from > work.now:
+        work.edit(progress).retention_from = work.now
 
 
 def read_graph(

@@ -25,7 +25,15 @@ from flowfabric.core.rules.history import tracebacks_of
 from flowfabric.core.rules.lanes import seen_in_lane
 from flowfabric.core.rules.resuming import awaited, current_suspension
 from flowfabric.core.rules.rollback import rollback_info
-from flowfabric.core.state import blocking_detail, blocking_reason, is_terminal, public_state, state_vector
+from flowfabric.core.state import (
+    blocking_detail,
+    blocking_reason,
+    first_blocker,
+    is_terminal,
+    public_state,
+    state_vector,
+    with_reason_code,
+)
 from flowfabric.core.vocabulary import LeaseState
 
 if TYPE_CHECKING:
@@ -57,14 +65,17 @@ def describe_execution(work: Work, args: DescribeExecutionArgs) -> ExecutionSnap
     if execution is None:
         return None
     execution = seen_in_lane(work, execution)
-    reason = blocking_reason(execution)
+    reason: str = blocking_reason(execution)
+    detail = shown_detail(work, execution)
+    if (blocker := first_blocker(execution)) is not None and blocker.code:
+        reason, detail = blocker.code, blocker.detail
     attempt = execution.attempt
     return project(
         ExecutionSnapshot,
         execution,
         public_state=public_state(execution),
         blocking_reason=None if reason is BlockingReason.NONE else reason,
-        blocking_detail=shown_detail(work, execution) or None,
+        blocking_detail=detail or None,
         current_attempt=None
         if attempt is None
         else AttemptSummary(attempt_id=attempt.attempt_id, attempt_index=attempt.attempt_index),
@@ -109,10 +120,12 @@ def read_execution_info(work: Work, args: ReadExecutionInfoArgs) -> ExecutionInf
 def shown_detail(work: Work, execution: Execution) -> str:
     """A line for operators that goes with ``blocking_reason``; empty when nothing blocks.
 
-    Of a suspended execution it names each waitpoint that is open, for clients that answer it.
+    Of a suspended execution it names each open waitpoint, for clients that answer it, and the reason code.
     """
     suspension = current_suspension(work, execution)
-    return blocking_detail(execution) if suspension is None else f"suspended: {awaited(work, suspension)}"
+    if suspension is None:
+        return blocking_detail(execution)
+    return with_reason_code(f"suspended: {awaited(work, suspension)}", suspension.reason_code)
 
 
 def current_attempt_index(execution: Execution) -> int:

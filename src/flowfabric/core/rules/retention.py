@@ -6,7 +6,7 @@ The rules this module keeps:
   of it is removed in bounded steps, its own record last, so whatever a crash leaves is found again
   through that record.
 - A member goes with its flow, because other members may read its result; a flow goes once it has
-  ended and is old itself.
+  ended and is old itself. One that may be reopened is kept for at least 30 idle days.
 - A child is kept at least as long as its parent, and an original as long as the forks that read from it.
   A detached child is kept until its submitter and the forks of that one have ended.
 - An execution is kept while it has waiters, also after it has woken them.
@@ -20,7 +20,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
-from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+from flowfabric.contracts.limits import IDLE_FLOW_RETENTION_MS, SAFE_INTEGER_MAX
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.commands import (
     RemoveExecutionArgs,
@@ -39,7 +39,6 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.graph import CANCELLED, COMPLETED, FAILED, flow_state
 from flowfabric.core.rules.transitions import publish_tags
 from flowfabric.core.state import is_terminal
 from flowfabric.core.work import Trim
@@ -223,11 +222,13 @@ def _flow_may_go(work: Work, flow: Flow, progress: FlowProgress, args: RemoveFlo
 def flow_due_at(flow: Flow, progress: FlowProgress, args: RemoveFlowArgs) -> int | None:
     """When a flow may be removed; None while it, or a member that it spared, has not ended."""
     ended = sum(progress.outcomes.values()) >= flow.node_count
-    if not ended or flow_state(flow, progress) not in (CANCELLED, COMPLETED, FAILED):
+    if not ended or not (flow.is_closed or flow.ends_when_idle):
         return None
     has_failed = any(map(progress.outcomes.get, (TerminalOutcome.FAILED, TerminalOutcome.EXPIRED)))
     has_failed = has_failed and not _is_keyed(flow)
     kept_ms = _kept_ms(args, has_failed=has_failed)
+    if flow.ends_when_idle:
+        kept_ms = max(kept_ms, IDLE_FLOW_RETENTION_MS)
     return min(max(flow.last_mutation_at, progress.counted_at or 0) + kept_ms, SAFE_INTEGER_MAX)
 
 

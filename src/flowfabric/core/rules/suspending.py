@@ -84,7 +84,7 @@ from flowfabric.core.rules.waitpoints import (
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
-BLOCKING_REASON_OF: Final = {
+BLOCKING_REASON_OF: Final[dict[str, BlockingReason]] = {
     SuspensionReasonCode.WAITING_FOR_SIGNAL: BlockingReason.WAITING_FOR_SIGNAL,
     SuspensionReasonCode.STEP_BOUNDARY: BlockingReason.WAITING_FOR_SIGNAL,
     SuspensionReasonCode.WAITING_FOR_APPROVAL: BlockingReason.WAITING_FOR_APPROVAL,
@@ -402,7 +402,7 @@ def _wait_or_go_on(
         end_suspension(work, execution, RESUMED, closer_signal_id=closer)
         execution.last_mutation_at = work.now
         return SuspendAlreadySatisfied(details=details)
-    reason = BLOCKING_REASON_OF[SuspensionReasonCode(suspension.reason_code)]
+    reason = BLOCKING_REASON_OF.get(suspension.reason_code, BlockingReason.WAITING_FOR_SIGNAL)
     suspend_attempt(work, execution, suspension.suspension_id, suspension.waitpoint_ids[0], reason)
     publish(
         work, execution, Family.EXECUTION, "suspended", suspension_id=suspension.suspension_id, reason=reason

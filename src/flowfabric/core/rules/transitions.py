@@ -198,7 +198,11 @@ def pause_blocker(reason: str) -> Blocker:
 
 def add_blocker(execution: Execution, blocker: Blocker) -> None:
     """Block for one more reason; a blocker of the same kind is replaced."""
-    others = tuple(other for other in execution.blockers if other.kind is not blocker.kind)
+    others = [other for other in execution.blockers if other.kind is not blocker.kind]
+    for place, other in enumerate(others):
+        if other.kind is BlockerKind.ROUTE and other.until_ms is None and other.check_at is None:
+            # Behind another blocker, a registering worker does not find it: check once it is alone again.
+            others[place] = replace(other, check_at=execution.last_transition_at)
     execution.blockers = (*others, blocker)
 
 

@@ -18,7 +18,7 @@ import msgspec
 from flowfabric import errors
 from flowfabric.contracts.ids import LeaseFence
 from flowfabric.contracts.keyring import WaitpointToken
-from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+from flowfabric.contracts.limits import PENDING_WAITPOINTS_PAGE, SAFE_INTEGER_MAX
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.contracts.suspensions import (
     CloseWaitpointArgs,
@@ -294,16 +294,15 @@ def list_pending_waitpoints(work: Work, args: ListPendingWaitpointsArgs) -> List
     after = args.after or ""
     waitpoint_ids = sorted(found for found in execution.open_waitpoint_ids if found > after)
     shown = open_waitpoints(work, args.execution_id, waitpoint_ids)
-    page = shown[: args.limit]
+    limit = PENDING_WAITPOINTS_PAGE if args.limit is None else args.limit
+    page = shown[:limit]
     mailbox = None if after else find_mailbox(work, execution)
     return ListPendingWaitpointsResult(
         entries=tuple(_info(waitpoint) for waitpoint in page),
-        next_cursor=page[-1].waitpoint_id if len(shown) > len(page) else None,
+        next_cursor=page[-1].waitpoint_id if page and len(shown) > len(page) else None,
         mailbox=()
         if mailbox is None
-        else tuple(
-            msgspec.convert(mailbox.buffered[: args.limit], tuple[KeptSignal, ...], from_attributes=True)
-        ),
+        else tuple(msgspec.convert(mailbox.buffered[:limit], tuple[KeptSignal, ...], from_attributes=True)),
     )
 
 

@@ -137,6 +137,7 @@ def duties(
         Duty("lease_expiry", due, 1_500, _each(commands.ExpireLeaseArgs, reclaim_grace_ms=reclaim_grace_ms)),
         Duty("reclaim_grace", due, 1_500, _each(commands.EndReclaimGraceArgs)),
         Duty("delayed_promoter", due, 750, _each(PromoteDelayedArgs)),
+        Duty("route_check", due, 5_000, _each(commands.UnblockRouteArgs)),
         Duty("attempt_timeout", due, 2_000, expire(expire_reason=ExpireReason.ATTEMPT_TIMEOUT)),
         Duty("execution_deadline", due, 5_000, expire(expire_reason=ExpireReason.EXECUTION_DEADLINE)),
     )

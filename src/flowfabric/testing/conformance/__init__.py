@@ -24,6 +24,7 @@ pytest.register_assert_rewrite(
     "flowfabric.testing.conformance.lanes",
     "flowfabric.testing.conformance.model",
     "flowfabric.testing.conformance.retention",
+    "flowfabric.testing.conformance.route_blockers",
     "flowfabric.testing.conformance.scenarios",
     "flowfabric.testing.conformance.schedules",
     "flowfabric.testing.conformance.stopping",
@@ -42,6 +43,7 @@ from flowfabric.testing.conformance.lanes import LaneConformance  # noqa: E402
 from flowfabric.testing.conformance.model import ModelConformance  # noqa: E402
 from flowfabric.testing.conformance.protocol import ProtocolConformance  # noqa: E402
 from flowfabric.testing.conformance.retention import RetentionConformance  # noqa: E402
+from flowfabric.testing.conformance.route_blockers import RouteBlockerConformance  # noqa: E402
 from flowfabric.testing.conformance.scenarios import ScenarioConformance  # noqa: E402
 from flowfabric.testing.conformance.schedules import ScheduleConformance  # noqa: E402
 from flowfabric.testing.conformance.stopping import StoppingConformance  # noqa: E402
@@ -61,6 +63,7 @@ __all__ = [
     "ModelConformance",
     "ProtocolConformance",
     "RetentionConformance",
+    "RouteBlockerConformance",
     "ScenarioConformance",
     "ScheduleConformance",
     "StoppingConformance",
@@ -80,6 +83,7 @@ class StoreConformance(
     AdmissionConformance,
     StoppingConformance,
     RetentionConformance,
+    RouteBlockerConformance,
     LaneConformance,
     FeedConformance,
     FlowNewsConformance,

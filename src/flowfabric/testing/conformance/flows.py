@@ -344,12 +344,37 @@ class MemberScenarios(StoreSuite):
         flow.ids["c"] = await bed.create()
         assert isinstance(await bed.refused(flow.adding("c")), errors.FlowAlreadyTerminal)
 
-    async def test_an_open_flow_waits_for_more_members(self, bed: Bed) -> None:
-        flow = await graph(bed, "a")
-        await flow.run("a")
+    async def test_a_flow_submitted_without_a_seal_waits_for_more_members(self, bed: Bed) -> None:
+        flow = Graph(bed)
+        await bed.execute(replace(flow.submission("ab"), seal=False))
+        await flow.run("a", "b")
         assert await flow.flow_state() == "running"
         await flow.connect("", seal=True)
         assert await flow.flow_state() == "completed"
+
+    async def test_a_created_flow_ends_with_its_members_and_a_new_member_reopens_it(self, bed: Bed) -> None:
+        flow = await graph(bed, "a")
+        await flow.run("a")
+        assert await flow.flow_state() == "completed"
+        flow.ids["b"] = await bed.create()
+        await flow.add("b")
+        await flow.stage("ab", dependency_kind="artifact", data_passing_ref="")
+        await flow.apply("ab")
+        assert await flow.flow_state() == "running"
+        edge = await flow.edge("ab")
+        assert edge is not None
+        assert (edge.dependency_kind, edge.data_passing_ref) == ("artifact", None)
+        await flow.fail("b")
+        [summary] = (await bed.execute(ListFlowsArgs(partition=7))).flows
+        assert (await flow.flow_state(), summary.status) == ("failed", FlowStatus.FAILED)
+
+    async def test_cancelling_an_idle_flow_keeps_it_from_being_reopened(self, bed: Bed) -> None:
+        flow = await graph(bed, "a")
+        await flow.run("a")
+        await bed.execute(flow.cancelling())
+        assert await flow.flow_state() == "cancelled"
+        flow.ids["b"] = await bed.create()
+        assert isinstance(await bed.refused(flow.adding("b")), errors.FlowAlreadyTerminal)
 
     async def test_a_sealed_flow_takes_no_members_and_no_edges(self, bed: Bed) -> None:
         flow = await graph(bed, "ab")

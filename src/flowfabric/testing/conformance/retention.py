@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.events import FROM_START, Family, TagChange, TagEvent, TailEventsArgs
@@ -199,12 +200,37 @@ class RetentionConformance(StoreSuite):
         await retire(bed, 1)
         assert await holds(bed) == before
 
-    async def test_members_of_an_open_flow_stay(self, bed: Bed) -> None:
-        graph = await Graph(bed).open("ab")
-        for name in "ab":
-            await bed.complete(await bed.claim(graph.ids[name]))
-        await retire(bed, 5 * DAY_MS)
+    async def test_members_of_a_flow_submitted_without_a_seal_stay(self, bed: Bed) -> None:
+        graph = Graph(bed)
+        await bed.execute(replace(graph.submission("ab"), seal=False))
+        await graph.run("a", "b")
+        bed.clock.advance(40 * DAY_MS)
+        await retire(bed)
         assert all([await bed.find(Execution, execution_id) for execution_id in graph.ids.values()])
+
+    async def test_a_created_flow_goes_after_thirty_idle_days(self, bed: Bed) -> None:
+        before = await holds(bed)
+        graph, _empty = await Graph(bed).open("a"), await Graph(bed).open("")
+        await graph.run("a")
+        await bed.advance(20 * DAY_MS)
+        graph.ids["b"] = await bed.create()
+        await graph.add("b")
+        await graph.run("b")
+        await bed.advance(30 * DAY_MS - 1)
+        assert await bed.find(Execution, graph.ids["a"])
+        await retire(bed, 1)
+        assert await holds(bed) == before
+
+    async def test_an_idle_flow_that_is_sealed_or_cancelled_has_the_usual_retention(self, bed: Bed) -> None:
+        before = await holds(bed)
+        sealed, cancelled = await Graph(bed).open("a"), await Graph(bed).open("a")
+        await sealed.run("a")
+        await cancelled.run("a")
+        await bed.advance(2 * DAY_MS)
+        await sealed.connect("")
+        await bed.execute(cancelled.cancelling())
+        await retire(bed)
+        assert await holds(bed) == before
 
     async def test_a_flow_waits_for_the_member_it_spared(self, bed: Bed) -> None:
         before = await holds(bed)

@@ -24,6 +24,7 @@ from flowfabric.contracts.leases import (
     ReclaimExecutionOutcome,
     ReclaimGrantNotFound,
 )
+from flowfabric.contracts.limits import GRANTED_RECLAIM_COUNT_MAX
 from flowfabric.contracts.policy import parse_policy
 from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase
 from flowfabric.core.policies import adopt_policy
@@ -203,7 +204,8 @@ def reclaim_execution(work: Work, args: ReclaimExecutionArgs) -> ReclaimExecutio
         return ReclaimGrantNotFound(execution_id=args.execution_id)
     execution = work.edit(execution)
     adopt_policy(execution, parse_policy(args.attempt_policy_json))
-    if is_given_up(execution, args.max_reclaim_count):
+    cap = GRANTED_RECLAIM_COUNT_MAX if args.max_reclaim_count is None else args.max_reclaim_count
+    if is_given_up(execution, cap):
         fail_at_reclaim_cap(work, execution)
         return ReclaimCapExceeded(execution_id=args.execution_id, reclaim_count=execution.reclaim_count)
     lease = reclaim_attempt(work, execution, _claimant(args, args.attempt_policy_json))

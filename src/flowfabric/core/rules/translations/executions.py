@@ -30,11 +30,12 @@ from flowfabric.contracts.reads import (
     ResolveExecutionFlowIdArgs,
     StateSummary,
 )
+from flowfabric.contracts.states import BlockingReason
 from flowfabric.core.commands import ExpireLeaseArgs
 from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.attributes import set_execution_tags
-from flowfabric.core.rules.blocking import block_for_reason
+from flowfabric.core.rules.blocking import KIND_OF_REASON, block_for_reason
 from flowfabric.core.rules.fencing import fenced, first_answer, remember_answer
 from flowfabric.core.rules.lanes import seen_in_lane
 from flowfabric.core.rules.lapsing import expire_lease
@@ -112,9 +113,12 @@ def mark_lease_expired(work: Work, args: MarkLeaseExpiredArgs) -> MarkLeaseExpir
 @rule(BlockRouteArgs)
 def block_route(work: Work, args: BlockRouteArgs) -> BlockRouteOutcome:
     """Block an execution that no worker can run. A refusal is an answer: its caller only moves on."""
+    reason, code = args.reason_code, ""
+    if reason not in KIND_OF_REASON:
+        reason, code = BlockingReason.WAITING_FOR_CAPABLE_WORKER, reason
     try:
-        block_for_reason(work, args.execution_id, args.reason_code, args.reason_detail)
-    except (errors.NotFound, errors.StateRefusal, errors.InvalidBlockingReason) as refusal:
+        block_for_reason(work, args.execution_id, reason, args.reason_detail, code)
+    except (errors.NotFound, errors.StateRefusal) as refusal:
         return RouteBlockRejected(message=refusal.code)
     return RouteBlocked(execution_id=args.execution_id)
 

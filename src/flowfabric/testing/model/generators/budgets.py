@@ -57,6 +57,7 @@ from flowfabric.core.commands import (
     SettleAdmissionArgs,
     SettleBudgetHeadroomArgs,
     SettleQuotaHeadroomArgs,
+    UnblockRouteArgs,
     UnblockWaiterArgs,
 )
 from flowfabric.core.records import (
@@ -70,7 +71,7 @@ from flowfabric.core.records import (
     budget_identity,
     quota_identity,
 )
-from flowfabric.core.rules.blocking import KIND_OF_REASON
+from flowfabric.core.rules.blocking import KIND_OF_REASON, route_blocker
 from flowfabric.core.rules.quotas import has_concurrency_room
 from flowfabric.core.state import Situation, is_eligible
 from flowfabric.testing.bed import LANE, NAMESPACE, TTL_MS
@@ -603,9 +604,17 @@ def block_route(draw: Draw) -> BlockRouteArgs:
         execution_id=execution.execution_id,
         lane_id=execution.lane_id,
         partition=Partition(index=partition_of(execution.execution_id)),
-        reason_code="waiting_for_capable_worker",
+        reason_code=draw.pick(("waiting_for_capable_worker", "no_gpu")),
         reason_detail="nobody can",
     )
+
+
+@generator(UnblockRouteArgs)
+def unblock_route(draw: Draw) -> UnblockRouteArgs:
+    """For work that waits for a capable worker, with or without a search of the registry."""
+    blocked = [one for one in draw.executions(Situation.BLOCKED) if route_blocker(one)]
+    execution = draw.one_of(blocked, BlockRouteArgs)
+    return UnblockRouteArgs(execution_id=execution.execution_id, has_worker=draw.chance(0.5))
 
 
 @generator(UnblockExecutionArgs)

@@ -62,7 +62,7 @@ POLICIES: Final = (
     ),
     ExecutionPolicy(max_reclaim_count=0, max_replay_count=0),
 )
-TAG_KEYS: Final = ("owner.name", "owner.team", "cost.centre")
+TAG_KEYS: Final = ("owner.name", "owner.team", "cost.centreId")
 FAILURES: Final = ("error", "timeout", "permanent", "")
 
 
@@ -73,7 +73,7 @@ def create_execution(draw: Draw) -> CreateExecutionArgs:
         policy=draw.pick(POLICIES),
         delay_until=draw.later() if draw.chance(0.2) else None,
         execution_deadline_at=draw.later() if draw.chance(0.1) else None,
-        tags={"owner.name": "a"} if draw.chance(0.2) else {},
+        tags={"owner.name": "a", "tenant": "b"} if draw.chance(0.2) else {},
         namespace=OTHER_NAMESPACE if draw.chance(0.1) else NAMESPACE,
     )
 
@@ -183,6 +183,7 @@ def fail_execution(draw: Draw) -> FailExecutionArgs:
         failure_reason="it broke",
         failure_category=draw.pick(FAILURES),
         retry_policy_json=draw.pick(("", "", '{"max_retries": 1}')),
+        next_attempt_policy_json=draw.pick(("", "", '{"timeout_policy": {"attempt_timeout_ms": 20000}}')),
         source="lease_holder",
     )
 

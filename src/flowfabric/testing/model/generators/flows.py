@@ -234,6 +234,7 @@ def _staging(
         "downstream_execution_id": downstream,
         "expected_graph_revision": flow.graph_revision,
         "data_passing_ref": draw.pick((None, "input")),
+        "dependency_kind": draw.pick(("success_only", "artifact")),
     }
     return StageDependencyEdgeArgs(**{**defaults, **fields})
 

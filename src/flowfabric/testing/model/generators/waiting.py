@@ -339,7 +339,11 @@ def suspend_execution_on_the_same_key_twice(draw: Draw) -> SuspendExecutionArgs:
 
 def _on_one(draw: Draw, execution: Execution, **fields: Any) -> SuspendExecutionArgs:
     waitpoints = (FreshWaitpoint(waitpoint_id=draw.new_id(), waitpoint_key=KEYS[0]),)
-    defaults = {"waitpoints": waitpoints, "resume_condition": Single(waitpoint_key=KEYS[0])}
+    defaults = {
+        "waitpoints": waitpoints,
+        "resume_condition": Single(waitpoint_key=KEYS[0]),
+        "reason_code": draw.pick(("waiting_for_callback", "timer")),
+    }
     return SuspendExecutionArgs(**{**_suspension_of(draw, execution), **defaults, **fields})
 
 
