@@ -71,7 +71,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_BETWEEN_TAGS: Final = re.compile(r",(?=\w+\.[\w.]+=)")
+_BEFORE_DOTTED_KEY: Final = re.compile(r",(?=\w+\.[\w.-]+=)")
+_BEFORE_ANY_KEY: Final = re.compile(r",(?=[\w.-]+=)")
 _LISTS: Final = (frozenset, tuple)
 PAGE_ROWS: Final = 100
 _MEANINGS: Final = {
@@ -135,14 +136,20 @@ def view(path: str, kind: type[Command[Any]], summary: str, **defaults: Any) -> 
         meaning = _MEANINGS.get(field.name, field.name.removesuffix("_id").replace("_", " "))
         parameters[field.name] = Parameter(meaning, _query_schema(schemas, hints[field.name]), field.required)
     if conditions:
-        parameters["tag"] = text("key=value; several with commas between")
+        parameters["tag"] = text("key=value; several with commas between, a key without a dot first")
     roles = roles_for(operation_name(kind))
     plain_route("GET", path, *roles, answers=_present(result_type_of(kind)), query=parameters)(answer)
 
 
 def _tags(given: str | None) -> dict[str, str]:
-    """The tags of a query. A comma belongs to a value unless a key follows it."""
-    pairs = [] if given is None else [one.partition("=") for one in _BETWEEN_TAGS.split(given)]
+    """The tags of a query. A comma belongs to a value unless a key follows it.
+
+    If the first key has a dot, only dotted keys count, so that a value such as ``cn=a,ou=b`` stays whole.
+    """
+    if given is None:
+        return {}
+    separator = _BEFORE_DOTTED_KEY if "." in given.partition("=")[0] else _BEFORE_ANY_KEY
+    pairs = [one.partition("=") for one in separator.split(given)]
     tags = {key: value for key, equals, value in pairs if equals}
     if len(tags) < len(pairs):
         raise errors.InvalidInput(field="tag", value=repr(given)[:64], rule="key=value, and each key once")
