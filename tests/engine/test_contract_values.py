@@ -9,6 +9,7 @@ from flowfabric.contracts.packed import MSGPACK, pack, unpack
 from flowfabric.engine import route_blockers
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.bed import LANE, Bed
+from flowfabric.testing.conformance.flows import graph
 from flowfabric.testing.conformance.route_blockers import NEEDED, ROUTE_CHECK_MS, blocked
 from flowfabric.testing.conformance.situations import Place, seed_key, suspension
 from flowfabric.testing.conformance.workers import registering
@@ -65,7 +66,14 @@ async def test_a_free_form_suspension_reason_is_kept_as_given(bed):
 
 
 async def test_known_reasons_are_members_of_their_enumerations_after_decoding(bed):
-    execution_id = await suspended(bed, reason_code=c.SuspensionReasonCode.WAITING_FOR_APPROVAL)
+    reason, requester = c.SuspensionReasonCode.WAITING_FOR_APPROVAL, c.SuspensionRequester.POLICY
+    claim = await bed.start()
+    execution_id = claim.execution_id
+    command = suspension(bed, Place(execution_id, claim), reason_code=reason, requested_by=requester)
+    decoded = unpack(pack(command, MSGPACK), c.SuspendExecutionArgs, MSGPACK)
+    assert decoded.reason_code is reason
+    assert decoded.requested_by is requester
+    await bed.execute(decoded)
     snapshot = await bed.execute(c.DescribeExecutionArgs(execution_id=execution_id))
     for given in (c.BlockingReason.WAITING_FOR_APPROVAL, None):
         sent = pack(replace(snapshot, blocking_reason=given), MSGPACK)
@@ -104,3 +112,16 @@ async def test_a_silent_worker_unblocks_nothing(bed):
     execution_id = await blocked(bed)
     await bed.advance(ROUTE_CHECK_MS)
     assert await bed.situation(execution_id) == "blocked"
+
+
+async def test_dotted_tag_keys_work_in_every_command(bed):
+    flow = await graph(bed)
+    execution_id = await bed.create(tags={"shop.order": "1"})
+    await bed.execute(c.SetExecutionTagsArgs(execution_id=execution_id, tags={"shop.a_1.b": "2"}))
+    await bed.execute(c.SetExecutionTagArgs(execution_id=execution_id, key="s._", value="3"))
+    await bed.execute(c.SetFlowTagsArgs(flow_id=flow.flow_id, tags={"shop.a_1.b": "2"}))
+    await bed.execute(c.SetFlowTagArgs(flow_id=flow.flow_id, key="s._", value="3"))
+    assert await bed.execute(c.GetExecutionTagArgs(execution_id=execution_id, key="s._")) == "3"
+    assert await bed.execute(c.GetFlowTagArgs(flow_id=flow.flow_id, key="shop.a_1.b")) == "2"
+    wanted = c.ExecutionFilter(tags={"shop.order": "1", "shop.a_1.b": "2"})
+    assert (await bed.execute(c.ListExecutionSummariesArgs(filter=wanted))).total_returned == 1
