@@ -11,10 +11,12 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from flowfabric.contracts.check import check
 from flowfabric.core.records import Execution, Flow, flow_identity
 from flowfabric.core.registry import RULES
 from flowfabric.engine.layers import operation_name
 from flowfabric.engine.operations import operation_for
+from flowfabric.errors import InvalidInput
 from flowfabric.testing.bed import NAMESPACE, TTL_MS
 from flowfabric.testing.model import generators as _generators  # noqa: F401 - registers them
 from flowfabric.testing.model.coverage import Coverage
@@ -168,6 +170,11 @@ def _batched_as(command: Command[Any]) -> str | None:
 
 def _keep_an_order(one: Command[Any], other: Command[Any]) -> bool:
     """Whether every store decides these in their order if they are sent together, or the order is all one."""
+    try:
+        check(one)
+        check(other)
+    except InvalidInput:
+        return True  # it is refused before it reads anything, and may lack the fields that name its reads
     first, second = (RULES[type(command)].first_reads(command) for command in (one, other))
     if not (first and second) or _partition_of(first[0]) == _partition_of(second[0]):
         return True
