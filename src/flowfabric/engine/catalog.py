@@ -21,6 +21,7 @@ from flowfabric.engine import (
     listing,
     quotas,
     retention,
+    route_blockers,
     schedules,
     search,
     spending,

@@ -26,6 +26,7 @@ pytest.register_assert_rewrite(
     "flowfabric.testing.conformance.model",
     "flowfabric.testing.conformance.overrides",
     "flowfabric.testing.conformance.retention",
+    "flowfabric.testing.conformance.route_blockers",
     "flowfabric.testing.conformance.scenarios",
     "flowfabric.testing.conformance.schedules",
     "flowfabric.testing.conformance.stopping",
@@ -46,6 +47,7 @@ from flowfabric.testing.conformance.model import ModelConformance  # noqa: E402
 from flowfabric.testing.conformance.overrides import OverrideConformance  # noqa: E402
 from flowfabric.testing.conformance.protocol import ProtocolConformance  # noqa: E402
 from flowfabric.testing.conformance.retention import RetentionConformance  # noqa: E402
+from flowfabric.testing.conformance.route_blockers import RouteBlockerConformance  # noqa: E402
 from flowfabric.testing.conformance.scenarios import ScenarioConformance  # noqa: E402
 from flowfabric.testing.conformance.schedules import ScheduleConformance  # noqa: E402
 from flowfabric.testing.conformance.stopping import StoppingConformance  # noqa: E402
@@ -67,6 +69,7 @@ __all__ = [
     "OverrideConformance",
     "ProtocolConformance",
     "RetentionConformance",
+    "RouteBlockerConformance",
     "ScenarioConformance",
     "ScheduleConformance",
     "StoppingConformance",
@@ -86,6 +89,7 @@ class StoreConformance(
     AdmissionConformance,
     StoppingConformance,
     RetentionConformance,
+    RouteBlockerConformance,
     LaneConformance,
     FeedConformance,
     FlowNewsConformance,
