@@ -264,6 +264,8 @@ class RemoveFlowArgs(Command[RetentionSettled]):
     retention_ms: int = RETENTION_MS
     failed_retention_ms: int | None = None
     members_kept_until: int = 0
+    members_checked_for: int | None = None
+    """The flow's due time when its members were checked; removal begins only if it still is that."""
     keys: tuple[str, ...] = ()
     last: bool = False
 

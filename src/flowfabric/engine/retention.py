@@ -141,6 +141,7 @@ async def trim_flow(engine: Context, args: TrimFlowArgs, envelope: Envelope) -> 
     kept = executions = 0
     due_at = flow_due_at(flow, progress, asked) if flow and progress and flow.removing_since is None else None
     if flow and due_at is not None and due_at <= (now := await store.now()):
+        asked = replace(asked, members_checked_for=due_at)
         for start in range(0, flow.node_count, PIECE_MAX):
             ids = (await load_member_ids(store, flow, start, PIECE_MAX)).values()
             for member in await load_all(store, Execution, ids):

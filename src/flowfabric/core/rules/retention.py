@@ -209,10 +209,10 @@ def remove_flow(work: Work, args: RemoveFlowArgs) -> RetentionSettled:
 
 def _flow_may_go(work: Work, flow: Flow, progress: FlowProgress, args: RemoveFlowArgs) -> bool:
     """Whether the flow has ended and is old enough; else it is looked at again when it may be."""
-    due_at = flow_due_at(flow, progress, args)
-    due_at = None if due_at is None else max(due_at, args.members_kept_until)
+    own_due_at = flow_due_at(flow, progress, args)
+    due_at = None if own_due_at is None else max(own_due_at, args.members_kept_until)
     if due_at is not None and due_at <= work.now:
-        return True
+        return own_due_at == args.members_checked_for  # otherwise the next sweep checks
     again_at = work.now if due_at is None else max(work.now, due_at - args.retention_ms)
     if progress.retention_from is not None and again_at > progress.retention_from:
         work.edit(progress).retention_from = again_at
