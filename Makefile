@@ -22,7 +22,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-browser check format bench docs failovers fuzz faults handlers model pairs peers races lock clean
+.PHONY: help demo test test-browser check format bench docs failovers fuzz faults handlers model pairs peers races soak lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-13s %s\n' "$$name" "$$text"; done
@@ -74,6 +74,9 @@ races: $(READY) ## let processes contend in 10,000 rounds on each store
 
 failovers: $(READY) ## kill, replace and overtake the primaries of a cluster under load, 20 times each
 	@$(PY) -m tests.failover $(ARGS)
+
+soak: $(READY) ## run every feature for ten minutes on each store while processes and connections fail
+	@$(PY) -m tests.soak $(ARGS)
 
 fuzz: $(READY) ## send a server 20,000 requests that it should mostly refuse
 	@$(PY) -m tests.fuzz $(ARGS)
