@@ -86,4 +86,7 @@ def were_all_found(violations, features):
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit("interrupted; the run's folder is kept")

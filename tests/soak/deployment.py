@@ -9,12 +9,12 @@ import os
 import secrets
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
 from tests.ports import free_port
@@ -168,7 +168,7 @@ class Deployment:
         if not process.runs:
             return False
         if process.role == "server":
-            return _is_listening(self._server_port)
+            return _is_answering(self._server_port)
         return process.popen.pid in (self._opened if process.role in WORKERS else self._ready)
 
     async def until_ready(self, process):
@@ -223,9 +223,14 @@ async def until(condition, timeout_s):
     return value
 
 
-def _is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
+def _is_answering(port):
+    try:
+        with closing(HTTPConnection("127.0.0.1", port, timeout=0.5)) as connection:
+            connection.request("GET", "/healthz")
+            connection.getresponse().read()
+    except (OSError, HTTPException):
+        return False
+    return True
 
 
 def _prepare_child():

@@ -147,8 +147,20 @@ def reading(*words):
     return [*emitted, entry("read", case=CASE, how="follow", words=list(words))]
 
 
+def failing(count, **last):
+    """Tries of a step with two retries, and the step that follows its caught failure."""
+    tries = [try_of(str(number), step="hopeless", retries=True, attempt=0)[0] for number in range(count)]
+    return [*tries[:-1], tries[-1] | last, *try_of("fallback", step="fallback")]
+
+
 RELEASE, PASS = entry("releasing", case=CASE), try_of("a", step="pass")
 CHECKED = [
+    ("step_retries", failing(3), None),
+    ("step_retries", failing(4, attempt=1), None),
+    ("step_retries", failing(4), "limit"),
+    ("step_retries", failing(3, epoch=2), "repeated"),
+    ("cancellation", [A[0], A[1] | {"at": 5}], None),
+    ("cancellation", [A[0], A[1] | {"at": 100}], "unfinished"),
     ("concurrency_quotas", crowd(recorded=2), None),
     ("concurrency_quotas", crowd(recorded=3), "limit"),
     ("rate_quotas", [ran(execution="b"), ran(execution="c", at=2)], None),

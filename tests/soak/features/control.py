@@ -10,6 +10,8 @@ from tests.soak.cases import KEPT, feature
 from tests.soak.tries import check_held, in_lease_order
 
 BOOKINGS = ["flight", "hotel", "car"]
+STOPPING_S_MAX = 60
+"""Far more than a lease and the longest disturbance together."""
 
 
 @handler()
@@ -60,7 +62,13 @@ async def guardian(task: Task, job: Job) -> None:
     await child.result()
 
 
-@feature()
+def check_cancellation(entries):
+    cancelled_at = entries.where("outcome")[-1].at
+    if any(one.at > cancelled_at + STOPPING_S_MAX for one in entries.where("ended")):
+        yield "unfinished", f"a step ran on for more than {STOPPING_S_MAX} s after its cancellation"
+
+
+@feature(check=check_cancellation)
 async def cancellation(case):
     run = await case.submit(guardian)
     child = case.acknowledge(ff.run((await case.until(run.notes))["child"]))
@@ -91,8 +99,12 @@ async def pauses(case):
 
 @feature()
 async def bulk_actions(case):
-    tags = {"soak.case": case.name}
-    runs = [await case.submit(gated, part, tags=tags) for part in range(3)]
+    tags, parts = {"soak.case": case.name}, itertools.count()
+
+    async def submit():  # what an unanswered try has stored has the tags too
+        return await ff.submit_many(gated, [case.job(next(parts)) for _ in range(3)], tags=tags, policy=KEPT)
+
+    runs = [case.acknowledge(run) for run in await case.call(submit)]
     await case.call(ff.runs(tags=tags).cancel)
     for run in runs:
         await case.ends_as(run, "cancelled")

@@ -79,12 +79,12 @@ async def hopeless(task: Task, job: Job) -> str:
 
 
 def check_step_retries(entries):
-    tries, [fallback, *_] = entries.where("began", step="hopeless"), entries.where("began", step="fallback")
-    if len(tries) < 3:
-        yield "result", f"a step with two retries had {len(tries)} tries"
-    # A try that is cut off is not counted, so there may be more. But none follows a caught failure.
-    recorded = entries.where("returned", step="fallback")[0]
-    if any(one.epoch > recorded.epoch for one in tries) or fallback.at < tries[0].at:
+    """A try that is cut off is not counted: there may be one more for each takeover and each drained worker."""
+    tries = entries.where("began", step="hopeless")
+    cut_off_max = max(tries.values("attempt")) + len(tries.by("pid")) - 1
+    if not 3 <= len(tries) <= 3 + cut_off_max:
+        yield "limit", f"a step with two retries had {len(tries)} tries"
+    if max(tries.values("epoch")) > min(entries.where("returned", step="fallback").values("epoch")):
         yield "repeated", "a step ran again after its failure was caught"
 
 
