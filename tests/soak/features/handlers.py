@@ -79,7 +79,7 @@ async def hopeless(task: Task, job: Job) -> str:
 
 
 def check_step_retries(entries):
-    """A try that is cut off is not counted: there may be one more for each takeover and each drained worker."""
+    """A try that is cut off is not counted, so each takeover and each drain may add one."""
     tries = entries.where("began", step="hopeless")
     cut_off_max = max(tries.values("attempt")) + len(tries.by("pid")) - 1
     if not 3 <= len(tries) <= 3 + cut_off_max:
