@@ -40,12 +40,14 @@ async def planted_duplicate(case):
 
 @plant("limit", check=limits.check_places)
 async def planted_crowd(case):
-    await limits.submit_under_quota(case, None, 12)
+    await case.call(ff.create_quota, case.name, max_concurrent=10 * limits.AT_ONCE)
+    await limits.submit_under_quota(case, case.name, 12)
 
 
 @plant("limit", check=limits.check_rate)
 async def planted_rush(case):
-    await limits.submit_under_quota(case, None, 40)
+    await case.call(ff.create_quota, case.name, max_requests=10 * limits.PER_WINDOW, per=limits.WINDOW_S)
+    await limits.submit_under_quota(case, case.name, 40)
 
 
 @plant("limit", check=limits.check_spending)
