@@ -33,7 +33,7 @@ from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.confirming import require_confirmed, waiting
 from flowfabric.stores.valkey.keys import Shards, row_of, row_range, scope_range, scopes_range, text_range
 from flowfabric.stores.valkey.library import library, list_scopes
-from flowfabric.stores.valkey.opening import attest, prepare, warn_of_risks
+from flowfabric.stores.valkey.opening import LEVEL_UNLESS_STATED, attest, prepare, warn_of_risks
 from flowfabric.stores.valkey.outboxes import Outboxes
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class ValkeyStore(PackedLog):
 
     async def _open(self) -> Durability:
         self._client.open()
-        durability = await attest(self._client, self.settings.durability)
+        durability = await attest(self._client, self.settings.durability or LEVEL_UNLESS_STATED)
         warn_of_risks(self.settings, durability.settings["valkey_version"])
         self._shards = await prepare(self._client, allow_clock_offset=self._allow_clock_offset)
         self._server_time.forget()
@@ -308,10 +308,20 @@ class ValkeyStore(PackedLog):
 
     async def last_event(self) -> int:
         await self._open_outboxes().settle()
-        return await self._read_counter("events")
+        home = self._shards.home
+        [last] = await self._read(home, ("FCALL_RO", library().function("last_event"), 1, home.state))
+        if last is None:  # after a failover; a cursor of the former primary must not be ahead of the log
+            [last] = await self._client.invoke(home.slot, "leap", [home.state], [])
+        return int(last)
 
     async def trimmed_events(self) -> int:
         return await self._read_counter("trimmed")
+
+    async def skipped_events(self) -> int:
+        home = self._shards.home
+        [[gaps, trimmed]] = await self._read(home, ("HMGET", home.state, "skipped", "trimmed"))
+        bounds = [gap.split(b":") for gap in (gaps or b"").split()]
+        return sum(max(0, int(upto) - max(int(after), int(trimmed or 0))) for after, upto in bounds)
 
     async def _read_counter(self, name: str) -> int:
         home = self._shards.home
