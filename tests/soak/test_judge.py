@@ -157,6 +157,7 @@ RELEASE, PASS = entry("releasing", case=CASE), try_of("a", step="pass")
 CHECKED = [
     ("step_retries", failing(3), None),
     ("step_retries", failing(4, attempt=1), None),
+    ("step_retries", [*failing(3), try_of("fallback", epoch=0, step="fallback")[2]], None),
     ("step_retries", failing(4), "limit"),
     ("step_retries", failing(3, epoch=2), "repeated"),
     ("cancellation", [A[0], A[1] | {"at": 5}], None),

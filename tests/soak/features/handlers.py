@@ -84,7 +84,8 @@ def check_step_retries(entries):
     cut_off_max = max(tries.values("attempt")) + len(tries.by("pid")) - 1
     if not 3 <= len(tries) <= 3 + cut_off_max:
         yield "limit", f"a step with two retries had {len(tries)} tries"
-    if max(tries.values("epoch")) > min(entries.where("returned", step="fallback").values("epoch")):
+    [recorded] = entries.where("began", token=entries.where("returned", step="fallback")[0].token)
+    if max(tries.values("epoch")) > recorded.epoch:
         yield "repeated", "a step ran again after its failure was caught"
 
 
