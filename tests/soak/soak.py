@@ -85,7 +85,7 @@ async def _inspect(url, *, plant):
 
 async def _remove_input(ff):
     """Plant damage for the audit: an execution without its input."""
-    run, store = await ff.submit("double", "input"), ff.engine.store
+    run, store = await ff.submit("damaged", "input"), ff.engine.store
     key = key_for(Payload, run.execution_id)
     loaded = await store.load([key])
     [(_, version, _)] = loaded.rows
