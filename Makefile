@@ -22,7 +22,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-browser test-failover test-pgbouncer check format bench docs failovers fuzz faults handlers model overtaking pairs peers races soak lock clean
+.PHONY: help demo test test-browser test-failover test-pgbouncer check format bench docs failovers fuzz faults handlers lower-bounds model overtaking pairs peers races soak lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
@@ -89,6 +89,9 @@ soak: $(READY) ## run every feature for ten minutes on each store while processe
 
 fuzz: $(READY) ## send a server 20,000 requests that it should mostly refuse
 	@$(PY) -m tests.fuzz $(ARGS)
+
+lower-bounds: $(READY) ## install the lowest versions that pyproject.toml allows, and test with them
+	@$(PY) -m tests.project.lower_bounds $(ARGS)
 
 docs: $(READY) ## regenerate the reference pages
 	@$(PY) -m docs.build $(ARGS)

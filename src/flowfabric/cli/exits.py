@@ -81,11 +81,13 @@ def run_guarded(carry_out: Callable[[], int]) -> int:
 
 def print_failure(error: Exception, *, subject: str = "") -> None:
     """Say on standard error what went wrong, in one line, and with what where there are several."""
+    from flowfabric.escapes import escape_line
+
     named = f"{subject}: " if subject else ""
     code, text = _codes_of(error)[0], str(error)
     if code == "internal_error":
         text = f"unexpected {type(error).__name__}: {text}. Set FF_DEBUG=1 to see where it comes from."
-    print(f"error: {named}{' '.join(text.split())} [{code}]", file=sys.stderr)
+    print(escape_line(f"error: {named}{' '.join(text.split())} [{code}]"), file=sys.stderr)
 
 
 def _codes_of(error: Exception) -> tuple[str, int]:

@@ -87,7 +87,10 @@ def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionRe
         return ExecutionDuplicate(execution_id=args.execution_id)
     if args.declared_parts:
         work.load(declarations_key(args.namespace, args.execution_kind), lane_subject(args))
+        names_budgets = args.policy is not None and args.policy.budget_ids is not None
         args = with_declaration(work, args)
+        if not names_budgets:  # a worker's declaration attaches no budget from outside its namespace
+            require_known(work, args.policy, args.namespace)
     lane = find_lane(work, args.namespace, args.lane_id)
     refuse_submission_in_lane(lane)
     _require_reserved(work, args)
@@ -102,8 +105,9 @@ def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
         BudgetNotFound, QuotaPolicyNotFound: the policy names one that is not there.
     """
     policy = resolve_names(args.policy, args.namespace)
-    require_known(work, args.policy, args.namespace)
+    shared = require_known(work, args.policy, args.namespace, may_share=work.envelope.namespace is None)
     execution = new_execution(args, policy, work.now)
+    execution.shared_budget_ids = shared
     delay_until = _delay_until(args)
     if delay_until is not None and delay_until > work.now:
         add_blocker(execution, time_blocker(delay_until, BlockingReason.WAITING_FOR_DELAY))
