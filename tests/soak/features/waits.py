@@ -82,8 +82,9 @@ async def asking(task: Task, job: Job) -> list:
 
 
 def check_approvals(entries):
-    if not entries.where("notified"):
-        yield "lost", "nobody was notified"
+    """The first answer may come before its person's notification, but the run waits for the two others."""
+    if len(notified := entries.where("notified").by("person")) < 2:
+        yield "lost", f"only {sorted(notified)} were notified"
 
 
 @feature(check=check_approvals)
@@ -97,6 +98,7 @@ async def approvals(case):
     await case.until(inbox)
     await case.expect_refusal(errors.Unauthorized, run.approve, "release", by="outsider")
     await case.call(run.approve, "release", by=first)
+    await case.until(run.state, lambda state: state == "suspended")
     decided = errors.WaitpointNotFound, errors.WaitpointClosed, errors.ExecutionNotActive
     await case.call(run.approve if approved else run.refuse, "release", by=second, if_repeated=decided)
     await case.completes(run, [approved, [first, second]])
