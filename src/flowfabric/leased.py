@@ -148,21 +148,34 @@ class LeasedEngine:
         return await self.persist(self._sender_of(command))
 
     async def report(self, command: Command[R], is_lost: Callable[[], bool]) -> R:
-        """Send the outcome of a handler that has ended, until it is answered or the lease is lost."""
+        """Send the outcome of a handler that has ended, until it is answered or the lease is lost.
+
+        Raises:
+            HeldBackInterrupt: this command alone keeps failing.
+        """
 
         def should_repeat(error: Exception, since: float) -> bool:
-            return _is_fenced_outage(error) and not is_lost() and not self.lease.fails_alone(error, since)
+            if not _is_fenced_outage(error) or is_lost():
+                return False
+            self._hold_back_if_alone(error, since)
+            return True
 
         return await self._outage.outlast(self._sender_of(command), should_repeat)
 
     def covers(self, engine: object) -> bool:
         """See ``OutageGuard``."""
-        return engine is self._engine and not self.is_ending()
+        return engine is self._engine and (not self.gone or self._was_stopped())
 
     def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
-        """See ``OutageGuard``. Once the handler is ending, the error of the outage is raised."""
+        """See ``OutageGuard``. Only an asyncio task that has outlived its handler gets an outage's error.
+
+        Raises:
+            LeaseLostInterrupt: the handler was stopped during an outage.
+        """
 
         def should_repeat(error: Exception, since: float) -> bool:
+            if is_outage(error) and self._was_stopped():
+                raise LeaseLostInterrupt("the handler was stopped while the store was away") from error
             if not is_outage(error) or not self._should_repeat(error, since):
                 return False
             # The caller may hold the lock itself, in a transaction that only an interrupt will end.
@@ -173,8 +186,11 @@ class LeasedEngine:
         return self._outage.outlast(send, should_repeat)
 
     def persist(self, send: Callable[[str], Awaitable[R]], request_id: str | None = None) -> Awaitable[R]:
-        """Like ``repeat``, and also after an answer that says to try again."""
+        """Repeat a call while its error may pass. Once the handler is ending, that error is raised."""
         return self._outage.outlast(send, self._should_repeat, request_id)
+
+    def _was_stopped(self) -> bool:
+        return self.lease.must_stop or self.lease.is_stopped
 
     def _sender_of(self, command: Command[R]) -> Callable[[str], Awaitable[R]]:
         return lambda request_id: self._engine.execute(

@@ -23,7 +23,8 @@ from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.core.policies import EARLY as EARLY  # noqa: PLC0414 - it was defined here
 from flowfabric.core.policies import with_early_parts
-from flowfabric.errors import FlowFabricError
+from flowfabric.engine.outages import may_pass
+from flowfabric.errors import FlowFabricError, InvalidInput
 from flowfabric.handlers import Handler, require_handler
 from flowfabric.minting import StickyIds, execution_id_of
 from flowfabric.run import Run
@@ -192,7 +193,9 @@ class Submissions:
         if len(runs) == len(commands):
             return runs
         refusals = {index: one for index, one in enumerate(outcomes) if isinstance(one, Exception)}
-        self._failed_batches.remember(commands, [commands[index] for index in refusals])
+        # A wrong input would fail every repetition, so the same call again is new work, as after a success.
+        if any(may_pass(one) or not isinstance(one, InvalidInput) for one in refusals.values()):
+            self._failed_batches.remember(commands, [commands[index] for index in refusals])
         raise _with_runs(refusals[min(refusals)], runs, list(refusals))
 
     async def submit_once(

@@ -10,7 +10,7 @@ import apsw
 import httpx
 import pytest
 
-from flowfabric import Every, FlowFabric, Task, errors, sync
+from flowfabric import Cron, Every, FlowFabric, Task, errors, sync
 from flowfabric.cli import main
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.policy import ExecutionPolicy, RoutingRequirements
@@ -403,3 +403,35 @@ async def test_what_a_handler_takes_for_no_input_is_accepted_by_name(apps):
     for kind, value in (("fulfil", None), ("fulfil", b"\x89PNG"), ("optional", 7), ("keywords", GOOD)):
         with pytest.raises(errors.InvalidInput):
             await web.submit(kind, value)
+
+
+def release(store, input_type, lane):
+    ff = FlowFabric(store=store)
+
+    async def mail(address): ...
+
+    mail.__annotations__["address"] = input_type
+    ff.handler(lane=lane)(mail)
+    return ff
+
+
+async def test_a_withdrawn_canary_does_not_return_while_the_other_workers_restart():
+    store = MemoryStore()
+    async with release(store, str, "default") as old, release(store, int, "new") as canary:
+        async with old.worker(), canary.worker():
+            pass
+        async with FlowFabric(store=store) as web:
+            await web.submit("mail", "ana@example.com")
+            assert [one.lane for one in await web.declarations() if one.is_current] == ["default"]
+
+
+async def test_a_schedule_for_workers_that_come_later_does_not_stop_an_app_from_starting():
+    store = MemoryStore()
+    web = FlowFabric(store=store)
+
+    @web.on_start
+    async def declare():
+        await web.create_schedule("nightly", Cron("@daily"), "mail", ["ana@example.com"])
+
+    async with release(store, str, "default") as old, old.worker(), web:
+        assert (await web.schedule("nightly").view()).kind == "mail"

@@ -1,11 +1,13 @@
 """Schedules as programs use them. Times are hours since the start of the simulation."""
 
+import asyncio
 from datetime import timedelta
 
 import pytest
 
 from flowfabric import Cron, Every, FlowFabric, Task, errors, sync
 from flowfabric.contracts import Family, TailEventsArgs
+from flowfabric.contracts.schedules import TriggerScheduleArgs
 from flowfabric.testing import simulate
 from tests.simulations import START, everywhere, on
 
@@ -273,3 +275,14 @@ def test_a_plain_handler_gets_its_time_in_the_zone_of_the_schedule():
         [schedule] = ff.schedules()
         assert schedule.view().last_run.result() == "2027-01-05 01:00:00+09:00"
         assert ff.submit("day").result() == "None"
+
+
+async def test_many_triggers_that_are_sent_again_submit_one_run_each():
+    async with FlowFabric("memory://") as ff:
+        await ff.create_schedule("report", Every(3_600), "report")
+        triggers = [TriggerScheduleArgs(namespace=ff.namespace, name="report")] * 20
+        request_ids = [f"trigger {number}" for number in range(20)]
+        first = await ff.engine.execute_many(triggers, request_ids=request_ids)
+        await asyncio.sleep(0.002)
+        assert await ff.engine.execute_many(triggers, request_ids=request_ids) == first
+        assert len([run async for run in ff.runs()]) == 20

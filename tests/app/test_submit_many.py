@@ -100,3 +100,17 @@ async def test_a_handler_learns_the_same_stored_runs_in_every_run(ff, sim):
     await (await ff.submit(caller)).result()
     [stored] = [run.execution_id async for run in ff.runs(kind="work") if run.execution_id in seen[0][0]]
     assert seen == [([stored], [0])] * 2
+
+
+async def test_a_call_that_failed_for_a_wrong_input_is_new_work_when_it_is_made_again():
+    store = MemoryStore()
+    async with FlowFabric(store=store) as shop, FlowFabric(store=store) as web:
+
+        @shop.handler
+        async def poll(name: str) -> None: ...
+
+        async with shop.worker():
+            for _ in range(2):
+                with pytest.raises(errors.InvalidInput):
+                    await web.submit_many("poll", ["a", None])
+        assert await count(web) == 2

@@ -1,5 +1,6 @@
 """No error of the store, the network or a proxy reaches a handler, uses a retry or starts a rollback."""
 
+import asyncio
 import logging
 from collections import Counter
 from contextlib import closing
@@ -14,6 +15,7 @@ from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.commands import RetryHeldBackArgs
 from flowfabric.engine.outages import current_guard
+from flowfabric.interrupts import LeaseLostInterrupt
 from flowfabric.remote import HttpEngine
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.stores.memory import MemoryStore
@@ -138,6 +140,7 @@ PAGES = [
     httpx.Response(404, json={"code": 5, "message": "no route", "details": []}),
     httpx.Response(409, json={"code": "DEPLOYING", "error": "try later"}),
     httpx.Response(200, json={"status": "maintenance"}),
+    httpx.Response(404, json={"code": "not_found", "message": "no such route"}),
     httpx.Response(204),
 ]
 
@@ -181,13 +184,16 @@ async def started(engine):
     return engine
 
 
-async def test_a_call_that_alone_keeps_failing_holds_its_execution_back(monkeypatch):
+@pytest.mark.parametrize("refused", ["step", "result"])
+async def test_a_call_that_alone_keeps_failing_holds_its_execution_back(monkeypatch, refused):
     class Damaged:
         def __init__(self, inner):
             self.inner, self.execute_many = inner, inner.execute_many
 
         async def execute(self, command, **options):
-            if isinstance(command, RecordStepArgs) and command.name == "charge" and is_damaged:
+            is_step = isinstance(command, RecordStepArgs) and command.name == "charge"
+            is_result = getattr(command, "result_payload", None) == b"[4,6]"
+            if is_damaged and (is_step if refused == "step" else is_result):
                 raise errors.StoreCorrupt(record="the journal")
             return await self.inner.execute(command, **options)
 
@@ -262,3 +268,32 @@ async def test_a_step_that_waits_for_its_own_lock_is_held_back_instead_of_blocki
                 return "keeps failing" in explanation.sentence
 
             await until(is_held_back)
+
+
+async def test_a_plain_handler_that_is_stopped_during_an_outage_sees_no_store_error():
+    class Away:
+        def __init__(self, inner):
+            self.inner, self.execute_many = inner, inner.execute_many
+
+        async def execute(self, command, **options):
+            if getattr(command, "execution_kind", "") == "other":
+                seen.append("refused")
+                raise errors.StoreUnreachable
+            return await self.inner.execute(command, **options)
+
+    seen = []
+    async with FlowFabric("memory://", layers=[Away]) as ff:
+
+        @ff.handler
+        def plain() -> None:
+            try:
+                asyncio.run(ff.submit("other"))
+            except BaseException as error:
+                seen.append(type(error))
+                raise
+
+        async with working(ff):
+            await ff.submit(plain)
+            await until(lambda: seen)
+        await until(lambda: set(seen) - {"refused"})
+    assert set(seen) == {"refused", LeaseLostInterrupt}

@@ -52,7 +52,7 @@ def error_of(status: int, body: Any) -> errors.FlowFabricError:
     named = {str(k): str(v) for k, v in details.items()} if isinstance(details, dict) else {}
     kind = errors.error_for_code(str(problem.get("fault", ""))) or errors.error_for_code(code)
     # Gateways have codes too, but not the rest of a server's envelope.
-    is_from_engine = kind is not None or (bool(code) and isinstance(details, dict) and "error" in problem)
+    is_from_engine = bool(code) and isinstance(details, dict) and problem.keys() >= {"error", "message"}
     if kind is None:
         kind = _family_of(status, problem) if code else _BY_STATUS.get(status, errors.StoreError)
         named |= {"code": code} if code else {}

@@ -35,7 +35,7 @@ from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.rules.transitions import SUSPECT_LOSSES
 from flowfabric.engine.outages import current_guard
-from flowfabric.interrupts import Interrupt
+from flowfabric.interrupts import HeldBackInterrupt, Interrupt
 from flowfabric.leased import LEASE_LOST, LeasedEngine
 from flowfabric.observability.logs import bind
 from flowfabric.submissions import Submissions
@@ -185,11 +185,11 @@ class Runner:
 
         if report is not None:
             try:
-                answer = await leased.report(report, lambda: lease.stopped is Stop.LOST)
+                answer = await self._report(lease, leased, report)
             except LEASE_LOST as error:
                 lease.must_stop = True
                 log.warning("the end of %s came too late: %s", claim.execution_id, error)
-            except Exception:
+            except (Exception, HeldBackInterrupt):
                 log.exception("the end of %s is not recorded; it will run again", claim.execution_id)
             else:
                 if lease.error is not None:
@@ -198,10 +198,30 @@ class Runner:
                     unread = "%s has completed without reading the signals that it accepted: %s"
                     log.warning(unread, claim.execution_id, ", ".join(answer.unread_signals))
         if lease.has_compensations and (lease.must_stop or lease.stopped is not None):
+            current_guard.set(None)
             stopped = BeginRollbackArgs(execution_id=claim.execution_id, fence=claim.fence)
             with suppress(errors.FlowFabricError):  # none waits, or it begins when the lease has run out
                 await self._engine.execute(stopped, namespace=self._namespace)
         return report
+
+    async def _report(self, lease: HeldLease, leased: LeasedEngine, report: Command[Any]) -> Any:
+        """Send the outcome, or hold the execution back if the outcome alone cannot be stored."""
+        try:
+            return await leased.report(report, lambda: lease.stopped is Stop.LOST)
+        except HeldBackInterrupt as refused:
+            lease.error, instead = None, self._held_back(lease.claim, refused.reason, has_begun=True)
+        return await leased.report(instead, lambda: lease.stopped is Stop.LOST)
+
+    def _held_back(self, claim: ClaimedWork, reason: str, *, has_begun: bool) -> HoldBackExecutionArgs:
+        log.warning("%s is held back, and is tried again later: %s", claim.execution_id, reason)
+        return HoldBackExecutionArgs(
+            execution_id=claim.execution_id,
+            fence=claim.fence,
+            attempt_index=claim.attempt_index,
+            reason=printable(reason),
+            release=self._release,
+            has_begun=has_begun,
+        )
 
     async def _call(self, lease: HeldLease, leased: LeasedEngine, slot: Slot) -> Command[Any]:
         """Gather journal, input and dependencies, call the handler, and return what is to be reported."""
@@ -306,15 +326,7 @@ class Runner:
             _warn_of_swallowed_interrupt(claim, leased, error)
             return None
         if (reason := leased.held_back or held_back_reason(error)) is not None:
-            log.warning("%s is held back, and is tried again later: %s", claim.execution_id, reason)
-            return HoldBackExecutionArgs(
-                execution_id=claim.execution_id,
-                fence=claim.fence,
-                attempt_index=claim.attempt_index,
-                reason=printable(reason),
-                release=self._release,
-                has_begun=leased.has_begun,
-            )
+            return self._held_back(claim, reason, has_begun=leased.has_begun)
         if lease.stopped is Stop.GIVE_BACK:
             return result or _given_back(claim, 0)
         if lease.stopped is not None:

@@ -30,6 +30,8 @@ class KindDeclarations(Record):
     kind: str
     entries: tuple[StoredDeclaration, ...]
     """Never empty. The highest version comes first, and within a version the latest publication."""
+    last_served: int = 0
+    """While no worker runs: the number of the declaration that was current when the last one stopped."""
 
     @property
     def identity(self) -> str:
@@ -37,9 +39,10 @@ class KindDeclarations(Record):
 
     @property
     def in_force(self) -> list[HandlerDeclaration]:
-        """Those that workers serve, the newest first. While no worker runs, the newest of all."""
+        """Those that workers serve, the newest first. While no worker runs, the last one served."""
         served = [entry.declaration for entry in self.entries if entry.is_served]
-        return served or [self.entries[0].declaration]
+        last = next((entry for entry in self.entries if entry.number == self.last_served), self.entries[0])
+        return served or [last.declaration]
 
 
 class ServingWorker(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -211,13 +211,14 @@ def _store(
     """Write what has changed. A declaration without workers yields to a later one of its version."""
     served = {one.number for one in workers}
     kept: list[StoredDeclaration] = []
+    last_served = 0 if served else next((entry.number for entry in entries if entry.is_served), 0)
     for entry in sorted(entries, key=lambda one: (one.declaration.version, one.number), reverse=True):
         is_superseded = bool(kept) and kept[-1].declaration.version == entry.declaration.version
         has_room = sum(not one.is_served for one in kept) < UNSERVED_MAX
-        if entry.number in served or (has_room and not is_superseded):
+        if entry.number in served or entry.number == last_served or (has_room and not is_superseded):
             kept.append(replace(entry, is_served=entry.number in served))
     for record in (
-        KindDeclarations(namespace=namespace, kind=kind, entries=tuple(kept)),
+        KindDeclarations(namespace=namespace, kind=kind, entries=tuple(kept), last_served=last_served),
         KindWorkers(namespace=namespace, kind=kind, workers=tuple(workers)),
     ):
         if work.peek(record.key) != record:

@@ -118,7 +118,8 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
         log_schedule_act(work, "schedule_ended", args, old=old, version=version)
     else:
         if not args.by_handler:
-            require_known(work, with_declaration(work, template.submission).policy, args.namespace)
+            # The input is not checked: the workers that take it may be deployed after this process.
+            require_known(work, template.submission.policy, args.namespace)
         # A worker that renews has declared the schedule all the time, so the times since its end are due.
         is_return = args.declarer.is_renewal and args.by_handler
         _apply(work, schedule, after, template, since=schedule.ended_at if is_return else None)

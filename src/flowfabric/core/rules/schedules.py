@@ -20,6 +20,7 @@ from flowfabric.contracts.schedules import (
 )
 from flowfabric.core.projection import project
 from flowfabric.core.records import (
+    Execution,
     Key,
     RunQueue,
     Schedule,
@@ -36,6 +37,7 @@ from flowfabric.core.rules.ticks import (
     stop,
     submit_run,
     tick,
+    triggered_id,
 )
 from flowfabric.core.timetable import time_after, times_after, times_not_run
 
@@ -99,8 +101,13 @@ def trigger_schedule(work: Work, args: TriggerScheduleArgs) -> ScheduledRun:
         ScheduleNotFound: there is none.
         LaneClosed, BudgetNotFound, QuotaPolicyNotFound: the submission was refused.
     """
-    schedule = work.edit(the_schedule(work, args))
-    run = submit_run(work, schedule, work.now, salt=work.envelope.request_id)
+    schedule = the_schedule(work, args)
+    execution_id = triggered_id(work, schedule)
+    earlier = work.read_new(Execution, execution_id)
+    if earlier is not None and earlier.namespace == schedule.namespace:
+        return ScheduledRun(execution_id=execution_id, scheduled_at=earlier.created_at)
+    schedule = work.edit(schedule)
+    run = submit_run(work, schedule, work.now, execution_id)
     running = (*still_running(work, schedule.queue)[: HISTORY - 1], run.execution_id)
     schedule.queue = RunQueue(schedule.queue.times, running)
     log_schedule_act(work, "schedule_triggered", args, run=run.execution_id, reason=args.reason)

@@ -180,18 +180,25 @@ def _submit_queued(
     return RunQueue(times, running), len(times) if overlaps or not running else 0
 
 
-def submit_run(work: Work, schedule: Schedule, at: int, salt: str = "") -> ScheduledRun:
-    """Submit the execution of one time. ``salt`` tells a triggered run from others of the same instant.
+def triggered_id(work: Work, schedule: Schedule) -> str:
+    """The id of the run that this request triggers. It has no time, so a repetition finds it."""
+    return _execution_id(schedule, 0, work.envelope.request_id)
+
+
+def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") -> ScheduledRun:
+    """Submit the execution of one time. Unless it is given, the id follows from that time.
 
     Raises:
         LaneClosed, BudgetNotFound, QuotaPolicyNotFound: see ``create_execution``.
     """
     template = template_of(work, schedule)
-    run = ScheduledRun(execution_id=_execution_id(schedule, at, salt), scheduled_at=at)
+    run = ScheduledRun(execution_id=execution_id or _execution_id(schedule, at), scheduled_at=at)
     tags = {SCHEDULE_TAG: schedule.name, SCHEDULED_AT_TAG: local_time(schedule.timing, at).isoformat()}
     existing = work.read_new(Execution, run.execution_id)
     if existing is not None and existing.namespace != schedule.namespace:  # anybody can compute the id
-        return submit_run(work, schedule, at, f"{salt}/{work.envelope.random}")
+        return submit_run(
+            work, schedule, at, _execution_id(schedule, 0, f"{run.execution_id}/{work.envelope.random}")
+        )
     submission = replace(
         template.submission,
         execution_id=run.execution_id,
