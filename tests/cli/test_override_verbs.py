@@ -21,3 +21,12 @@ def test_an_override_is_listed_shown_and_removed(shell, *, verb, creation, chang
     assert shell.run(verb, "remove-overrides", "x", "--setting", "typo")[0] != 0
     assert f"removed from x: {setting} = " in shell.out(verb, "remove-overrides", "x")
     assert "override" not in shell.out(verb, "show", "x")
+
+
+def test_changing_a_schedule_keeps_the_parts_that_are_left_out(shell):
+    shell.out("schedule", "create", "x", "greet", "--cron", "0 6 * * *", "--tz", "Europe/Paris")
+    shell.out("schedule", "change", "x", "--cron", "0 7 * * *")
+    shell.out("schedule", "change", "x", "--jitter", "10s")
+    shown = shell.out("schedule", "show", "x")
+    assert "0 7 * * * (Europe/Paris)" in shown
+    assert "jitter 10s" in shown

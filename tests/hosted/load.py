@@ -6,6 +6,7 @@ import itertools
 
 from flowfabric import FlowFabric, Task, errors
 from flowfabric.audit import audit
+from flowfabric.engine.outages import may_pass
 
 PATIENCE_S = 60
 RUNS_PER_PHASE = 30
@@ -18,7 +19,7 @@ async def patiently(call):
             try:
                 return await call()
             except errors.FlowFabricError as error:
-                if not error.retryable:
+                if not may_pass(error):
                     raise
             await asyncio.sleep(0.05)
 

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import signal
 
+import asyncpg
 import pytest
 
 from flowfabric import errors
@@ -147,3 +148,20 @@ def is_loading(server):
         return server.ask("DBSIZE").startswith(b"-LOADING")
     except OSError:
         return False
+
+
+async def test_a_refused_login_is_not_tried_again_by_every_call(database, tmp_path, monkeypatch):
+    url = database.url(durability="D1", schema=postgres.schema_of(tmp_path))
+    store, logins, connect = store_for(url.replace("postgres@", "shop:old@")), [], asyncpg.connect
+    await store.open()
+    try:
+        database.run("ALTER ROLE shop PASSWORD 'new'")
+        store._connections._drop_idle()
+        monkeypatch.setattr(asyncpg, "connect", lambda **options: logins.append(1) or connect(**options))
+        for _ in range(50):
+            with pytest.raises(errors.StoreUnusable, match="Check user and password"):
+                await store.last_event()
+        assert len(logins) < 10
+    finally:
+        database.run("ALTER ROLE shop PASSWORD 'old'")
+        await store.close()

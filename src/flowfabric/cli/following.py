@@ -85,7 +85,7 @@ async def next_event(feed: AsyncIterator[AnyEvent]) -> AnyEvent | None:
 def event_line(event: AnyEvent) -> str:
     """When, what, about which execution, and the details that tell most."""
     name, details = format_event(event)
-    subject, shown = event.execution_id or event.flow_id, shown_details(details)
+    subject, shown = event.execution_id or event.flow_id or "-", shown_details(details)
     return printable(f"{shown_time(event.at_ms)}  {family_of(event)} {name}  {subject}  {shown}").rstrip()
 
 

@@ -403,7 +403,7 @@ def _resource_verbs(verbs: Any) -> None:
     verb.add("[KIND/START]", "create: what to submit; backfill: from when (ISO 8601)", dest="first")
     verb.add("[INPUT/END]", "create: JSON, @file or - (null); backfill: until (now)", dest="second")
     verb.add("--cron EXPRESSION", "when it runs: five fields, or a word such as @daily")
-    verb.add("--tz ZONE", "the zone of the expression (UTC)")
+    verb.add("--tz ZONE", "the zone of the expression (UTC; change: as it is)")
     verb.add("--every TIME", "when it runs: a period", values.duration_ms)
     verb.add("--overlap WORD", "skip, queue, cancel or allow (skip; change: as it is)", default="skip")
     verb.add(

@@ -35,7 +35,8 @@ def render_cli_reference() -> str:
     parts += ["## Environment\n", _table("variable", ENVIRONMENT)]
     parts += ["## Exit codes\n", _table("code", EXIT_CODES)]
     for name, verb in verb_parsers(parser).items():
-        own = [action for action in verb._actions if action.dest not in common]  # noqa: SLF001 - as above
+        actions = verb._actions  # noqa: SLF001 - as above
+        own = [one for one in actions if one.dest not in common or one.dest == "version"]  # a filter, there
         words = (
             f"[{_spelled(one)}]" if one.option_strings or one.nargs == "?" else _spelled(one) for one in own
         )

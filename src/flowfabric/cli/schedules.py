@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from argparse import Namespace
 
     from flowfabric.schedules import ScheduleView
+
+_TIMING_OPTIONS: Final = frozenset({"--tz", "--overlap", "--catch-up", "--jitter"})
 
 
 def manage_schedules(arguments: Namespace) -> int:
@@ -159,8 +161,11 @@ def _when(
     arguments: Namespace, expression: str | None, current: ScheduleTiming | None = None
 ) -> Cron | Every:
     """The timing that the arguments describe. Options that are not given are those of ``current``."""
-    current, given = current or ScheduleTiming(), given_options(arguments)
-    if (expression is None) == (arguments.every is None) or (arguments.every and arguments.tz):
+    given, every_ms = given_options(arguments), arguments.every
+    if current is not None and expression is None and every_ms is None and given & _TIMING_OPTIONS:
+        expression, every_ms = current.cron or None, current.every_ms or None
+    current = current or ScheduleTiming()
+    if (expression is None) == (every_ms is None) or (every_ms and arguments.tz):
         raise UsageError('say when it runs: either --cron "0 8 * * *", with or without --tz, or --every 6h.')
     options: dict[str, Any] = {
         "overlap": arguments.overlap if "--overlap" in given else str(current.overlap),
@@ -169,9 +174,9 @@ def _when(
     }
     with invalid_as_usage():
         if expression is None:
-            return Every(arguments.every / 1_000, **options)
+            return Every(every_ms / 1_000, **options)
         with warnings.catch_warnings(action="ignore"):  # Python would print it with a line of this file
-            cron = Cron(expression, tz=arguments.tz or "UTC", **options)
+            cron = Cron(expression, tz=arguments.tz or current.tz, **options)
     if warning := cron.timing.warning:
         print_note(f"warning: {warning}")
     return cron

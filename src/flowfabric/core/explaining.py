@@ -526,7 +526,7 @@ def _by_route(facts: Facts, blocker: Blocker, details: dict[str, Detail]) -> Rea
         return Reason(
             WaitingReason.NO_CAPABLE_WORKER,
             f"It is held back, because the worker's code cannot go on with it: {blocker.detail}.",
-            f"A worker with other code continues it. It is tried again at {shown_time(at)}, or unblock it.",
+            f"A worker with other code continues it. Otherwise it is tried again at {shown_time(at)}.",
             {"until_ms": at, "times": facts.execution.held_back_count, **details},
         )
     if _capable(facts):

@@ -8,6 +8,7 @@ name and no setting is sent at connecting.
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 import time
 from contextlib import asynccontextmanager
@@ -28,6 +29,9 @@ if TYPE_CHECKING:
 CLOSE_TIMEOUT_S: Final = 5
 IDLE_S_MAX: Final = 300
 """A connection that was idle for longer is not trusted: something between may have forgotten it."""
+LOGIN_PAUSE_FACTOR: Final = 10
+LOGIN_PAUSE_S_MAX: Final = 2.0
+"""TLS and SCRAM block the event loop, so the pause after a failed login is a multiple of its duration."""
 
 _logger = logging.getLogger("flowfabric.stores")
 
@@ -53,6 +57,9 @@ class Connections:
         self._returned = asyncio.Event()
         self._room: asyncio.Semaphore | None = None
         self._dropping: set[asyncio.Task[None]] = set()
+        self._refusal: BaseException | None = None
+        """Why the latest login failed. Until ``_refused_until`` it is raised without another try."""
+        self._refused_until = 0.0
 
     async def open(self) -> None:
         """Connect once, to learn that it works.
@@ -61,7 +68,7 @@ class Connections:
             StoreError: the server cannot be reached or refuses us.
         """
         self._room = asyncio.Semaphore(self.settings.connections_max)
-        self._returned = asyncio.Event()
+        self._returned, self._refusal = asyncio.Event(), None
         async with self.use():
             pass
 
@@ -141,12 +148,22 @@ class Connections:
                 await self._returned.wait()
 
     async def _connect_if_allowed(self) -> Any:
-        """A new connection; None if the server has no room for one, but others here have theirs."""
+        """A new connection; None if the server gives none now, but others here have theirs."""
+        began = time.monotonic()
+        if self._refusal is not None and began < self._refused_until:
+            if self._made:
+                return None
+            raise copy.copy(self._refusal)
         self._made += 1
         try:
             return await self._connect()
         except BaseException as fault:
             self._made -= 1
+            if isinstance(fault, (errors.StoreError, asyncpg.InvalidAuthorizationSpecificationError)):
+                now = time.monotonic()
+                self._refused_until = now + min(LOGIN_PAUSE_FACTOR * (now - began), LOGIN_PAUSE_S_MAX)
+                is_ours = isinstance(fault, errors.StoreError)
+                self._refusal = fault if is_ours else store_error(fault, self.settings.place)
             if self._made and isinstance(fault, asyncpg.TooManyConnectionsError):
                 return None
             self._returned.set()

@@ -181,7 +181,8 @@ def login_error(fault: BaseException, settings: Settings, link: Link) -> errors.
     if has_hung_up and link.sslmode in ("require", "verify-ca", "verify-full"):
         return errors.StoreUnreachable(
             f"{place} closed the connection before the login was complete. Check that the server runs, that "
-            "this port speaks TLS, and whether it asks for a client certificate: ?sslcert= and ?sslkey=."
+            "a pooler can log in to it, that this port speaks TLS, and whether it asks for a client "
+            "certificate: ?sslcert= and ?sslkey=."
         )
     words = str(fault)
     if "startup parameter" in words:
