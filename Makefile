@@ -22,7 +22,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-browser test-failover test-pgbouncer check format bench docs failovers fuzz faults handlers lower-bounds model overtaking pairs peers races soak lock clean
+.PHONY: help demo test test-browser test-failover test-pgbouncer test-stores check format bench docs failovers fuzz faults handlers lower-bounds model overtaking pairs peers races soak lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
@@ -38,8 +38,11 @@ test: $(READY) ## run the whole suite, in parallel and in random order
 test-browser: $(READY) ## test the web page in Chromium (on the path, or CHROMIUM=...); pictures go to build/pictures
 	@$(PY) -m pytest tests/browser $(ARGS)
 
+test-stores: $(READY) ## run all of the conformance suite on every store, which make test samples
+	@EVERY_STORE=1 $(PYTEST) tests/conformance $(ARGS)
+
 test-failover: $(READY) ## test workers while standbys are promoted, Sentinels fail over and servers refuse them
-	@$(PY) -m pytest tests/hosted --ignore tests/hosted/test_pgbouncer.py $(ARGS)
+	@$(PYTEST) tests/failover tests/hosted --ignore tests/hosted/test_pgbouncer.py $(ARGS)
 
 test-pgbouncer: $(READY) ## test PostgreSQL behind PgBouncer (on the path or in /usr/sbin)
 	@$(PY) -m pytest tests/hosted/test_pgbouncer.py $(ARGS)

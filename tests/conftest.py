@@ -6,7 +6,7 @@ import itertools
 import pytest
 from hypothesis import settings
 
-from tests import schemas
+from tests import sampling, schemas
 from tests.simulations import ff, sim, sim_backend, sim_url, simulating  # noqa: F401 - fixtures
 
 # The time limit of a test is pytest's; one example may be slow on a busy machine.
@@ -27,6 +27,10 @@ def pytest_collection():
         gc.freeze()
         gc.set_threshold(20_000)
         gc.enable()
+
+
+def pytest_collection_modifyitems(items):
+    items[:] = filter(sampling.is_wanted, items)
 
 
 def pytest_runtest_logfinish():

@@ -37,7 +37,16 @@ def test_children_and_costs_are_shown(shell):
         parent = asyncio.run(spend(shell.url))
         shown = " ".join(shell.out("show", parent).split())
         assert "children 3 completed cost with children 60 tokens limits 500 tokens" in shown
-        assert shell.out("budget", "list").split()[-7:] == ["team", "tokens", "60", "-", "1000", "-", "0"]
+        assert shell.out("budget", "list").split()[-8:] == [
+            "team",
+            "tokens",
+            "60",
+            "-",
+            "1000",
+            "-",
+            "0",
+            "-",
+        ]
         assert shell.json("replay", "--kind", "ask", "--yes") == {"count": 0}
         assert "30 tokens" in shell.out("budget", "top", "team")
         top = shell.json("budget", "top", "--limit", "2", "team")["spenders"]

@@ -8,6 +8,9 @@ from flowfabric.testing.conformance import StoreConformance
 from flowfabric.testing.distance import DistantStore
 
 EXACT_INSTANTS = {
+    "test_a_budget_keeps_its_override_and_takes_the_other_declared_values",
+    "test_a_changed_rate_counts_the_admissions_before_it",
+    "test_a_created_flow_goes_after_thirty_idle_days",
     "test_a_failure_is_retried_after_its_delay",
     "test_a_flow_goes_with_its_members_and_its_graph",
     "test_a_flow_has_tags",
@@ -20,6 +23,7 @@ EXACT_INSTANTS = {
     "test_a_staged_edge_that_nobody_applies_is_resolved_in_time",
     "test_a_token_outlives_the_rotation_of_its_key_for_the_grace",
     "test_a_worker_is_on_record_with_all_it_said",
+    "test_a_worker_that_registered_before_the_block_unblocks_it",
     "test_an_idempotency_key_finds_its_execution_as_long_as_it_is_bound",
     "test_claimed_work_shows_its_attempt_and_its_lease",
     "test_no_more_are_admitted_in_a_window_than_may_be",

@@ -29,8 +29,9 @@ def register(book, **fields):
     return book.run(RegisterWorkerArgs(**{**defaults, **fields}))
 
 
-def death_at(book, instant):
-    return book.find(WorkerDeath, f"{IDENTITY}/{instant}")
+def death_of_worker(book):
+    """Its key has the instant of the last heartbeat."""
+    return book.find(WorkerDeath, f"{IDENTITY}/{START_MS}")
 
 
 def revocation(execution_id, **fields):
@@ -54,7 +55,7 @@ def test_a_death_is_owed_told_and_takes_the_worker_off_the_record(book):
     mark = MarkWorkerDeadArgs(**NAMED, reason="power")
     assert book.run(mark, actor="ana") == WorkerMarkedDead()
     assert book.find(WorkerRegistration, IDENTITY) is None
-    assert (death_at(book, START_MS).reason, death_at(book, START_MS).silent_ms) == ("power", None)
+    assert (death_of_worker(book).reason, death_of_worker(book).silent_ms) == ("power", None)
     [event] = [event for event in book.events if event.family is Family.OPERATOR]
     assert (event.name, event.data["actor"], event.data["reason"]) == ("worker_dead", "ana", "power")
 
@@ -62,7 +63,7 @@ def test_a_death_is_owed_told_and_takes_the_worker_off_the_record(book):
 def test_leaving_owes_nothing(book):
     register(book)
     book.run(DeregisterWorkerArgs(**NAMED))
-    assert death_at(book, START_MS) is None
+    assert death_of_worker(book) is None
     assert book.names(Family.OPERATOR) == []
 
 
@@ -78,7 +79,7 @@ def test_who_registers_after_a_silence_is_new_and_the_silent_one_is_dead(book):
     book.advance(TTL_MS)
     assert book.run(HeartbeatWorkerArgs(**NAMED)) == WorkerNotRegistered()
     assert register(book) == WorkerRegistered(next_expiry_ms=book.now + TTL_MS)
-    assert death_at(book, book.now).silent_ms == TTL_MS
+    assert (death_of_worker(book).died_at, death_of_worker(book).silent_ms) == (book.now, TTL_MS)
 
 
 def test_a_lease_of_the_dead_is_revoked_with_the_reason(book):

@@ -138,7 +138,8 @@ async def test_a_replay_during_the_removal_of_a_flow_leaves_nothing_behind(bed):
     await bed.execute(flow.submission("ab"))
     await flow.run(*"ab")
     await bed.advance(1_000)
-    await bed.execute(RemoveFlowArgs(flow_identity=flow_identity(flow.flow_id), retention_ms=1_000))
+    identity, due_at = flow_identity(flow.flow_id), bed.clock.now_ms
+    await bed.execute(RemoveFlowArgs(flow_identity=identity, retention_ms=1_000, members_checked_for=due_at))
     assert (await bed.execute(TrimExecutionArgs(execution_id=flow.ids["b"], retention_ms=1_000))).executions
     await bed.execute(ReplayExecutionArgs(execution_id=flow.ids["a"]))
     await flow.run("a")

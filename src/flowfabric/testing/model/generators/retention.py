@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from flowfabric import errors
 from flowfabric.contracts.executions import CompleteExecutionArgs, CreateExecutionArgs
 from flowfabric.contracts.flows import CreateFlowArgs
@@ -16,7 +18,8 @@ from flowfabric.core.commands import (
     TrimExecutionArgs,
     TrimFlowArgs,
 )
-from flowfabric.core.records import Execution, Flow, key_for
+from flowfabric.core.records import Execution, Flow, FlowProgress, key_for
+from flowfabric.core.rules.retention import flow_due_at
 from flowfabric.stores.base import is_owned
 from flowfabric.testing.model.draw import TERMINAL, Draw, generator
 
@@ -77,7 +80,11 @@ def trim_flow(draw: Draw) -> TrimFlowArgs:
 @generator(RemoveFlowArgs)
 def remove_flow(draw: Draw) -> RemoveFlowArgs:
     """Only the first step, as a process leaves it that ends then."""
-    return RemoveFlowArgs(flow_identity=_flow(draw), retention_ms=_retention_ms(draw))
+    asked = RemoveFlowArgs(flow_identity=_flow(draw), retention_ms=_retention_ms(draw))
+    flow, progress = (draw.world.find(kind, asked.flow_identity) for kind in (Flow, FlowProgress))
+    if isinstance(flow, Flow) and isinstance(progress, FlowProgress):
+        return replace(asked, members_checked_for=flow_due_at(flow, progress, asked))
+    return asked
 
 
 def _retention_ms(draw: Draw) -> int:
