@@ -22,7 +22,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-browser test-failover test-pgbouncer test-stores check format bench docs failovers fuzz faults handlers lower-bounds model overtaking pairs peers races soak lock clean
+.PHONY: help demo test test-browser test-failover test-pgbouncer test-rest check format bench docs failovers fuzz faults handlers lower-bounds model overtaking pairs peers races soak lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
@@ -32,14 +32,14 @@ help: ## show this list
 demo: $(READY) ## run the document review example
 	@$(PY) examples/document_review/demo.py $(ARGS)
 
-test: $(READY) ## run the whole suite, in parallel and in random order
+test: $(READY) ## run the suite, in parallel and in random order
 	@$(PYTEST) $(ARGS)
 
 test-browser: $(READY) ## test the web page in Chromium (on the path, or CHROMIUM=...); pictures go to build/pictures
 	@$(PY) -m pytest tests/browser $(ARGS)
 
-test-stores: $(READY) ## run all of the conformance suite on every store, which make test samples
-	@EVERY_STORE=1 $(PYTEST) tests/conformance $(ARGS)
+test-rest: $(READY) ## run the stores and rows that make test leaves out to stay under ten minutes
+	@REST=1 $(PYTEST) $(ARGS)
 
 test-failover: $(READY) ## test workers while standbys are promoted, Sentinels fail over and servers refuse them
 	@$(PYTEST) tests/failover tests/hosted --ignore tests/hosted/test_pgbouncer.py $(ARGS)

@@ -29,8 +29,9 @@ def pytest_collection():
         gc.enable()
 
 
-def pytest_collection_modifyitems(items):
-    items[:] = filter(sampling.is_wanted, items)
+def pytest_collection_modifyitems(config, items):
+    if config.args_source is config.ArgsSource.TESTPATHS:
+        items[:] = sampling.chosen(items)
 
 
 def pytest_runtest_logfinish():

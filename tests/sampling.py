@@ -1,7 +1,8 @@
-"""Which of several similar stores ``make test`` uses for a test. ``make test-stores`` uses all of them.
+"""The division of the suite into ``make test``, which must stay under ten minutes, and ``make test-rest``.
 
-Stores know no operation from another, so a scenario gains little from a second server of the same kind.
-The protocol's own tests always run on each.
+Stores know no operation from another, so a scenario takes turns between two similar stores. It always runs
+in memory, and the protocol's own tests run on every store. Of the longest tables, every other row waits.
+Naming a file or a folder on the command line runs all of its tests.
 """
 
 import os
@@ -9,23 +10,48 @@ import zlib
 
 from flowfabric.testing.conformance import ProtocolConformance
 
-VALKEYS = ("TestValkey", "TestValkeyCluster")
-LOST_CALL_STORES = ("sqlite", "postgres", "valkey", "valkey-cluster")
+SIMILAR = (
+    ("TestSqliteFile", "TestPostgres"),
+    ("TestValkey", "TestValkeyCluster"),
+    ("sqlite", "postgres"),
+    ("valkey", "cluster"),
+    ("valkey", "valkey-cluster"),
+)
+HALVED = {
+    "test_a_feature_withstands_the_disturbances",
+    "test_an_operation_says_the_same_of_what_others_have_as_of_nothing",
+    "test_every_command_answers_as_the_table_says",
+}
+DEFERRED = {
+    "test_as_many_processes_as_must_win_each_round_on_a_valkey_cluster",
+    "test_random_requests_find_nothing",
+}
 
 
-def is_wanted(item):
-    """Whether this run includes a test."""
-    if os.environ.get("EVERY_STORE") or os.environ.get("ALL_LOST_CALLS"):
-        return True
+def chosen(items):
+    """The tests of this run: those of ``make test`` or, with ``REST=1``, the others."""
+    names = {item.nodeid for item in items}
+    return [item for item in items if _is_deferred(item, names) == bool(os.environ.get("REST"))]
+
+
+def _is_deferred(item, names):
+    name = item.originalname
+    if name in DEFERRED or name in HALVED:
+        return name in DEFERRED or _turn(item.name) == 1
     parameters = getattr(getattr(item, "callspec", None), "params", {})
-    if item.cls is not None and item.cls.__name__ in VALKEYS and item.path.name == "test_valkey.py":
-        return hasattr(ProtocolConformance, item.originalname) or _has_turn(
-            item.cls.__name__, VALKEYS, item.name
-        )
-    if item.path.name.startswith("test_lost_calls") and parameters.get("store") in LOST_CALL_STORES:
-        return _has_turn(parameters["store"], LOST_CALL_STORES, parameters["scenario"].__name__)
-    return True
+    if item.path.parent.name == "conformance" and not hasattr(ProtocolConformance, name):
+        store = getattr(item.cls, "__name__", "")
+        return any(store == pair[1 - _turn(item.name)] for pair in SIMILAR)
+    store = parameters.get("store" if item.path.name.startswith("test_lost_calls") else "sim_backend")
+    for pair in SIMILAR:
+        if store in pair:
+            twins = [
+                item.nodeid.replace(f"[{store}", f"[{one}").replace(f"-{store}]", f"-{one}]") for one in pair
+            ]
+            if twins[0] != twins[1] and names.issuperset(twins):
+                return store != pair[_turn(twins[0])]
+    return False
 
 
-def _has_turn(store, stores, name):
-    return store == stores[zlib.crc32(name.encode()) % len(stores)]
+def _turn(name):
+    return zlib.crc32(name.encode()) % 2

@@ -76,7 +76,7 @@ class DeclarationConformance(StoreSuite):
         await bed.execute(publishing("new", input_schema=TEXT, lane_id="second"))
         await bed.execute(publishing("restarted", input_schema=NUMBER, lane_id="first"))
         assert [await lane_for(bed, payload) for payload in (b"1", b'"a"')] == ["second", "second"]
-        await bed.execute_many([withdrawing(one) for one in ("new", "old", "restarted")])
+        await bed.execute_many([withdrawing(one) for one in ("old", "restarted", "new")])
         [left] = (await bed.execute(ListDeclarationsArgs(namespace=NAMESPACE))).declarations
         assert (left.declaration.lane_id, left.is_served, left.is_current) == ("second", False, True)
 
