@@ -44,10 +44,10 @@ async def test_a_task_that_only_a_cache_miss_starts_renames_no_branch(ff, sim, d
 
 
 class Limiter:
-    """Lets one task pass every 10 ms, by the clock, as the rate limiters of libraries do."""
+    """Lets one task pass in each period, by the clock, as the rate limiters of libraries do."""
 
-    def __init__(self):
-        self.waiting, self.next_at = [], 0.0
+    def __init__(self, period_s):
+        self.waiting, self.next_at, self.period_s = [], 0.0, period_s
 
     async def acquire(self):
         self.waiting.append(future := asyncio.get_running_loop().create_future())
@@ -57,7 +57,7 @@ class Limiter:
 
     def wake(self):
         if time.monotonic() >= self.next_at:
-            self.next_at = time.monotonic() + 0.01
+            self.next_at = time.monotonic() + self.period_s
             self.waiting.pop(0).set_result(None)
         if self.waiting:
             asyncio.get_running_loop().call_later(self.next_at - time.monotonic(), self.wake)
@@ -65,14 +65,15 @@ class Limiter:
     wake.__module__ = "limiters"
 
 
-async def test_the_timers_of_a_rate_limiter_may_differ(ff, sim, did):
+@pytest.mark.parametrize("later_period_s", [0.01, 0.003, 0.04])
+async def test_the_timers_of_a_rate_limiter_may_differ(ff, sim, did, later_period_s):
     @ff.handler
     async def crawl(task: Task):
         async def fetch(page):
             await limiter.acquire()
             await task.step("fetch", did.append, page)
 
-        limiter = Limiter()
+        limiter = Limiter(later_period_s if did else 0.01)
         await asyncio.gather(*map(fetch, range(5)))
         await task.sleep(HOUR)
 

@@ -79,6 +79,8 @@ class ExpectedEvents:
 
     def may_pass_key_on(self, timer: Timer, event: Event) -> bool:
         """Whether a timer with the key of an event may end without effect, and leave the key to the next."""
+        if timer.is_ready and timer.kind not in OWN_KINDS:  # a rate limiter's task waits for this very timer
+            return False
         is_outside = timer.task is not None and self._run.state_of(timer.task) is State.WORK
         return is_outside and not timer.has_duration_of(event)
 
