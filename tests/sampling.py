@@ -1,7 +1,7 @@
 """The division of the suite into ``make test``, which must stay under ten minutes, and ``make test-rest``.
 
-Stores know no operation from another, so a scenario takes turns between two similar stores. It always runs
-in memory, and the protocol's own tests run on every store. Of the longest tables, every other row waits.
+Stores know no operation from another, so a conformance scenario or a simulation takes turns between two
+similar stores. The protocol's own tests run on every store. Of the longest tables, every other row waits.
 Naming a file or a folder on the command line runs all of its tests.
 """
 
@@ -15,16 +15,24 @@ SIMILAR = (
     ("TestValkey", "TestValkeyCluster"),
     ("sqlite", "postgres"),
     ("valkey", "cluster"),
-    ("valkey", "valkey-cluster"),
 )
 HALVED = {
+    "test_a_handler_sees_the_same_in_every_run",
+    "test_a_lost_call_around_limits_leaves_what_no_lost_call_leaves",
+    "test_a_lost_call_around_operators_leaves_what_no_lost_call_leaves",
+    "test_a_lost_call_leaves_what_no_lost_call_leaves",
     "test_a_feature_withstands_the_disturbances",
     "test_an_operation_says_the_same_of_what_others_have_as_of_nothing",
+    "test_an_example_prints_what_it_promises",
     "test_every_command_answers_as_the_table_says",
 }
 DEFERRED = {
     "test_as_many_processes_as_must_win_each_round_on_a_valkey_cluster",
+    "test_as_many_processes_as_must_win_each_round_on_valkey",
+    "test_mypy_in_strict_mode_finds_in_users_code_what_is_wrong_and_nothing_else",
+    "test_nothing_is_lost_when_a_server_and_a_worker_are_killed",
     "test_random_requests_find_nothing",
+    "test_the_document_keeps_the_rules_of_openapi",
 }
 
 
@@ -42,7 +50,7 @@ def _is_deferred(item, names):
     if item.path.parent.name == "conformance" and not hasattr(ProtocolConformance, name):
         store = getattr(item.cls, "__name__", "")
         return any(store == pair[1 - _turn(item.name)] for pair in SIMILAR)
-    store = parameters.get("store" if item.path.name.startswith("test_lost_calls") else "sim_backend")
+    store = parameters.get("sim_backend")
     for pair in SIMILAR:
         if store in pair:
             twins = [
