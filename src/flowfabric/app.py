@@ -403,7 +403,7 @@ class FlowFabric(Registering):
         return open_approvals(partial(send, sender, ("approvals",)), of)
 
     async def declarations(self, kind: str | None = None) -> list[Declaration]:
-        """What workers have published about their handlers, by kind, and the newest of each kind first.
+        """List the handlers' published declarations by kind, the newest of each kind first.
 
         Args:
             kind: only the declarations of this kind; none if no worker has published it.

@@ -1,4 +1,4 @@
-"""What makes it safe to repeat a ``submit_many`` that has failed half-way.
+"""The ids of failed ``submit_many`` calls, which make repeating them safe.
 
 The ids of a failed call are remembered for a while. The same call gets them again, so the engine finds the
 executions that were stored, also those whose reply was lost, and creates only the others.
@@ -49,7 +49,7 @@ class FailedBatches:
             self._batches = [*self._batches, batch][-REMEMBERED_MAX:]
 
     def resume(self, commands: list[CreateExecutionArgs]) -> list[CreateExecutionArgs]:
-        """The commands with their earlier ids, if they repeat a failed call or what was left of it."""
+        """Return the commands with their earlier ids if they repeat a failed call or its unconfirmed part."""
         if not self._batches:
             return commands
         digest, oldest = _digest(commands), time.monotonic() - REMEMBERED_S

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Declaration(msgspec.Struct, frozen=True, kw_only=True):
-    """What a worker has published about one version of a handler. An empty schema allows anything."""
+    """The published declaration of one version of a handler. An empty schema allows anything."""
 
     kind: str
     version: int

@@ -47,7 +47,7 @@ def inside_on_start() -> Iterator[None]:
 
 
 class StartDeclarations:
-    """What an app has declared in ``on_start``. Iterating gives the commands, for its workers to renew."""
+    """An app's declarations from ``on_start``. Iterating gives the commands that its workers renew."""
 
     def __init__(self) -> None:
         self._by_subject: dict[str, Declaration] = {}

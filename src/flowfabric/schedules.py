@@ -80,7 +80,7 @@ class ScheduleView(msgspec.Struct, Generic[R], frozen=True, kw_only=True):
     overrides: tuple[Override, ...] = ()
     """The settings that an operator has changed, with their declared values."""
     warning: str = ""
-    """What is probably a mistake in its cron expression."""
+    """A warning about a probable mistake in its cron expression."""
 
 
 class Schedule:

@@ -301,7 +301,7 @@ class Submissions:
 
 
 def parts_left_open(lane: str | None, priority: int | None) -> tuple[DeclaredPart, ...]:
-    """What a submission by name leaves to the declaration of its kind: all but its explicit options."""
+    """Return the parts that a submission by name takes from its declaration: all but explicit options."""
     return (
         DeclaredPart.INPUT,
         DeclaredPart.POLICY,

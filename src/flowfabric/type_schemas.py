@@ -33,7 +33,7 @@ _JSON_TYPES: Final = {Form.ARRAY: "array", Form.TUPLE: "array", Form.MAPPING: "o
 
 
 def schema_of(kind: Any) -> str:
-    """What a type reads, as a JSON Schema; empty if it reads anything, or if no schema can say it."""
+    """Return a type's JSON Schema; empty if it accepts any value, or has no schema."""
     try:
         hash(kind)
     except TypeError:  # annotations may hold anything
@@ -179,7 +179,7 @@ def _reads_more(shape: Shape, *, forbids_fields: bool) -> bool:
 
 
 def _loosens(subclass: type[Any], base: type[Any]) -> bool:
-    """Whether a subclass, which the reader also tries, may accept what its base refuses."""
+    """Whether a subclass, which the reader also tries, may accept a value that its base refuses."""
 
     def fields(kind: type[Any]) -> list[tuple[str, Any, bool]]:
         return [(field.key, field.shape.kind, field.is_required) for field in shape_of(kind).fields]

@@ -23,7 +23,7 @@ from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
 
 
 class HandlerDeclaration(Value):
-    """What one version of a handler takes, returns and needs. An empty schema allows anything."""
+    """The schemas and options of one version of a handler. An empty schema allows anything."""
 
     kind: Name
     version: Version = 1

@@ -68,7 +68,7 @@ CreateExecutionResult: TypeAlias = ExecutionCreated | ExecutionDuplicate
 
 
 class DeclaredPart(Word):
-    """What a submission leaves to the published declaration of its kind, if there is one."""
+    """A part of a submission that the published declaration of its kind supplies or checks."""
 
     INPUT = "input"
     """The input is checked against the declared schema."""

@@ -47,7 +47,7 @@ DAY_MS = 86_400_000
 RETENTION_MS = DAY_MS
 FAILED_RETENTION_MS = 30 * DAY_MS
 IDLE_FLOW_RETENTION_MS = 30 * DAY_MS
-"""How long a flow of ``create_flow`` that nobody closed is kept at least after its last activity."""
+"""The minimum retention of an unsealed ``create_flow`` flow, counted from its last activity."""
 TALLY_RETENTION_MS = 31 * DAY_MS
 BUDGET_PERIOD_MS_MIN = 1_000
 LEDGERS_JOINED_EVERY_MS = DAY_MS

@@ -24,7 +24,7 @@ class Override(Value):
     setting: str
     value: SettingValue
     declared: SettingValue | None
-    """What applies once the override is removed; None if the setting is not declared."""
+    """The value that applies once the override is removed; None if the setting is not declared."""
     changed_at: TimestampMs
     actor: str = ""
     reason: str = ""
@@ -35,7 +35,7 @@ class Override(Value):
 
 
 class Declarer(Value):
-    """Who sends a declaration. It decides between releases that run side by side."""
+    """The sender of a declaration. It decides between releases that run side by side."""
 
     worker_instance_id: OptionalName = ""
     """The worker that keeps the declaration in force while it is registered; empty for other processes."""

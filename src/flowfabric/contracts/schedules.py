@@ -73,7 +73,7 @@ class ScheduleTiming(Value):
 
     @property
     def warning(self) -> str:
-        """What is probably a mistake in an expression that is valid; empty if nothing is."""
+        """A warning about a valid cron expression that is probably a mistake; empty if there is none."""
         return cron_warning(self.cron)
 
     @property
@@ -158,7 +158,7 @@ class ScheduleInfo(Value):
     omissions: tuple[ScheduleOmission, ...]
     overrides: tuple[Override, ...] = ()
     warning: str = ""
-    """What is probably a mistake in its cron expression."""
+    """A warning about a probable mistake in its cron expression."""
 
 
 class ScheduleUpdated(Outcome, tag="Updated", omit_defaults=True):
@@ -202,7 +202,7 @@ class DeclareScheduleArgs(Command[ScheduleUpdated]):
     delay_ms: DurationMs = 0
     declarer: Declarer = Declarer()
     existing_only: bool = False
-    """Change nothing. The server sets it for who may not create schedules."""
+    """Change nothing. The server sets it for tokens that may not create schedules."""
 
     def validate(self) -> None:
         """Check the timing, and that the submission can be repeated."""

@@ -88,7 +88,7 @@ def payload_misfit(schema: str, payload: bytes | None, encoding: str | None) -> 
 
 
 def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | None:
-    """What is wrong with an input; None if nothing surely is.
+    """Describe how an input violates its schema; None unless it certainly does.
 
     A handler reads an input that is not labelled as JSON by its own type: as text, or as JSON after all.
     """

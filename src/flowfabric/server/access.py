@@ -102,7 +102,7 @@ class TokenEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def principal(self) -> Principal:
-        """Whoever holds this token."""
+        """The name, namespace and roles that this token grants."""
         return Principal(self.name, self.namespace, frozenset(self.roles))
 
     def is_valid(self, now_ms: int) -> bool:
@@ -159,7 +159,7 @@ class Tokens:
         return found[0] if found and len(token) <= TOKEN_CHARS_MAX and found[0].is_valid(now_ms) else None
 
     def principal_of(self, authorization: list[bytes], now_ms: int) -> Principal | None:
-        """Who sent these ``Authorization`` headers; None if it is nobody known."""
+        """Return the principal of these ``Authorization`` headers; None without a valid token."""
         entry = self.entry_of(authorization, now_ms)
         return None if entry is None else entry.principal
 

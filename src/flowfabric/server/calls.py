@@ -139,7 +139,7 @@ class Call:
 
     @property
     def prefix(self) -> str:
-        """What a proxy or a mount puts before the server's own paths, as it stands in a URL."""
+        """The URL-encoded path prefix of a proxy or a mount."""
         return quote(self.request.scope.get("root_path", "").rstrip("/"))
 
     def report(self, error: Exception, what: str, *, log_known: bool = True) -> Problem:
@@ -148,7 +148,7 @@ class Call:
         return report(error, what, log_known=log_known)
 
     async def wait_for(self, work: Coroutine[Any, Any, R]) -> R:
-        """What the work answers, which may wait for something to happen; unless server or token end before.
+        """Await a coroutine that may wait long, unless the server stops or the token ends first.
 
         Raises:
             Refused: too many of the tenant's requests wait, the server is stopping, or the token has ended.

@@ -11,7 +11,7 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """How a server behaves. Every option is on the page about configuration."""
 
     tokens: tuple[TokenEntry, ...] = ()
-    """Who is let in; without any, everybody is."""
+    """The accepted tokens; with none, requests need no token."""
     insecure: bool = False
     """Whether the server may be reached from other machines without tokens; every answer says so."""
     cors_origins: tuple[str, ...] = ()

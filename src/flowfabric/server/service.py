@@ -178,7 +178,7 @@ class Service:
             self._exclusive.remove(what)
 
     async def until_closing(self, work: Coroutine[Any, Any, T], grant: Grant | None = None) -> T:
-        """What the work answers, unless the server or the request's token ends before.
+        """Await a coroutine, unless the server stops or the request's token ends first.
 
         Raises:
             Refused: the server is shutting down, or the token has ended.

@@ -188,7 +188,7 @@ class FlowFabric(Registering):
         return Each(self._portal, self._app.approvals(of=of), is_journalled=True)
 
     def declarations(self, kind: str | None = None) -> list[Declaration]:
-        """What workers have published about their handlers; see ``flowfabric.FlowFabric.declarations``."""
+        """List the handlers' published declarations; see ``flowfabric.FlowFabric.declarations``."""
         return self._portal.call_journalled(lambda: self._app.declarations(kind))
 
     def runs(

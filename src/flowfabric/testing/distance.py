@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.core.indexes import index_rows
@@ -28,15 +29,11 @@ class DistantStore(StoreAround):
     Args:
         inner: the store that keeps the records.
         tick: moves the store's clock; called once for each call.
-
-    Attributes:
-        rewrites: how many commits the rival has made.
     """
 
     def __init__(self, inner: ClockedStore, tick: Callable[[], object]) -> None:
         super().__init__(inner)
-        self.tick = tick
-        self.rewrites = 0
+        self._tick = tick
         self._rewritten: set[Key] = set()
         self._innermost = inner
         """The rival is another process, which the wrappers of a test do not see."""
@@ -48,7 +45,7 @@ class DistantStore(StoreAround):
         return BATCHES_AT_ONCE
 
     async def _travel(self) -> None:
-        self.tick()
+        self._tick()
         await asyncio.sleep(0)
 
     async def now(self) -> int:
@@ -62,11 +59,8 @@ class DistantStore(StoreAround):
             if record is not None and key not in self._rewritten:
                 change = Change(key, version, record, index_rows(record))
                 self._rewritten.add(key)
-                try:
+                with suppress(Conflict):
                     await self._innermost.commit(Commit(loaded.now, [change], [], [], [], [], [], []))
-                except Conflict:
-                    continue
-                self.rewrites += 1
         return loaded
 
     async def commit(self, commit: Commit) -> int | None:

@@ -97,7 +97,7 @@ class Publisher:
 
 
 def declaration_of(handler: Handler[..., Any]) -> HandlerDeclaration:
-    """What a worker publishes about a handler."""
+    """Build the declaration that a worker publishes for a handler."""
     paragraph = inspect.cleandoc(written_function(handler.function).__doc__ or "").partition("\n\n")[0]
     result_schema = schema_of(handler.result_type)
     return HandlerDeclaration(

@@ -68,7 +68,7 @@ class Budget(Record):
 
     @property
     def overrides(self) -> tuple[Override, ...]:
-        """What operators have changed."""
+        """The operators' overrides."""
         return () if self.settings is None else self.settings.overrides
 
     @property

@@ -8,7 +8,7 @@ from flowfabric.contracts.overrides import Override, SettingValue
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """What code has declared and what operators have changed.
+    """The declared values and the operators' overrides.
 
     The record that holds it has the values in force in fields of its own, which is all that claims read.
     """

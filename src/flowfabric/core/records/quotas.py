@@ -62,7 +62,7 @@ class QuotaPolicy(Record):
 
     @property
     def overrides(self) -> tuple[Override, ...]:
-        """What operators have changed."""
+        """The operators' overrides."""
         return () if self.settings is None else self.settings.overrides
 
     @property

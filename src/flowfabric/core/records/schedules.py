@@ -57,7 +57,7 @@ class Schedule(Record):
 
     @property
     def overrides(self) -> tuple[Override, ...]:
-        """What operators have changed."""
+        """The operators' overrides."""
         return () if self.settings is None else self.settings.overrides
 
     @property

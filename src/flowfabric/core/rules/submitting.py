@@ -56,7 +56,7 @@ INLINE_SIZE_MAX: Final = 128
 
 
 def _touched(args: SubmitFlowArgs) -> tuple[Key, ...]:
-    """What it makes, and the declarations, budgets and quota policies of its members, to be loaded together.
+    """The keys to load together: new records, and the members' declarations, budgets and quota policies.
 
     Were it asked for member by member, the rule would run once more for each of them.
     """

@@ -1,4 +1,4 @@
-"""What workers have published about their handlers, in plain JSON."""
+"""The route that lists the handlers' published declarations."""
 
 from __future__ import annotations
 

@@ -80,7 +80,7 @@ async def _connect_to(settings: Settings, link: Link, **arguments: Any) -> Any:
 
 
 async def _examine(connection: Any, *, finds_pooler: bool) -> None:
-    """Ask the database what a pooler's greeting may hide. Without values, these statements are not prepared.
+    """Detect a pooler or a standby by query. The statements have no parameters, so none is prepared.
 
     After a failover an address may still lead to the old primary, now a standby that would answer reads from
     the past. A server says in its greeting what it is, but a pooler repeats the greeting of the first server

@@ -112,7 +112,7 @@ _LOGIN_PHRASES: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], str]
         "has a pooler with no connection left. Raise its limits, or lower `connections` in URLs.",
     ),
 )
-"""What to tell when connecting fails with these words and the SQLSTATE does not name the cause."""
+"""Errors by phrase, for failed logins whose SQLSTATE does not name the cause."""
 
 
 def is_unfinished(fault: BaseException) -> bool:

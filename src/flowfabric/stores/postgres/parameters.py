@@ -46,7 +46,7 @@ _CHOICES: Final = {
     "sslsni": ("1",),
     "target_session_attrs": ("any", "primary", "read-write", "prefer-standby"),
 }
-"""The values that can be honoured. Other values of libpq demand what the driver or the store cannot do."""
+"""The supported values. libpq's other values need features that the driver or the store lacks."""
 _NUMBERS_MAX: Final = {
     "connect_timeout": 2**31 - 1,
     "keepalives_count": 127,

@@ -1,4 +1,4 @@
-"""What a server says about itself, and whether it is the kind of server that the URL promises."""
+"""Parsing a server's ``INFO``, and checking its kind and version against the URL."""
 
 from __future__ import annotations
 

@@ -146,7 +146,7 @@ def _require_fit(place: str, shown: dict[str, str], settings: Settings) -> None:
 
 
 def _level_of(shown: dict[str, str], stated: str | None) -> str:
-    """What a commit survives: the stated level where settings are hidden, unless the others rule it out.
+    """The durability level: the stated one where settings are hidden, unless the others rule it out.
 
     Replicas are shown, but promise nothing more: they may lag behind.
     """

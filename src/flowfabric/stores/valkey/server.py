@@ -21,7 +21,7 @@ R = TypeVar("R")
 
 
 class Use(Enum):
-    """What a connection is used for.
+    """The purpose of a connection.
 
     A server carries out the commands of one connection in their order, and those of several in turn. So a
     large answer does not stand before a commit, nor a commit that waits for replicas before an answer.
@@ -94,7 +94,7 @@ class Server:
             self._listener.close()
 
     def retire(self) -> bool:
-        """Give the connections up as soon as what is in flight has its answer. True if none is left."""
+        """Close the connections once their pending commands are answered. True if none is left."""
         idle = [line.retire() for line in self._lines.values()]  # each of them, also if one is busy
         return all(idle)
 
@@ -139,7 +139,7 @@ class _Line:
             self._connection = None
 
     def retire(self) -> bool:
-        """Give the connection up as soon as what is in flight has its answer. True if there is none."""
+        """Close the connection once its pending commands are answered. True if there is none."""
         if self._connection is not None and not self._connection.closed:
             self._connection.close_when_idle()
         return self._connecting is None and (self._connection is None or self._connection.closed)

@@ -47,7 +47,7 @@ async def lane_for(bed: Bed, payload: bytes) -> str:
 
 
 class DeclarationConformance(StoreSuite):
-    """What declarations need of a store."""
+    """Conformance tests for published declarations."""
 
     async def test_an_input_may_fit_any_served_version_and_gets_the_newest_lane(self, bed: Bed) -> None:
         await bed.execute(publishing("new", version=2, input_schema=TEXT, lane_id="second"))

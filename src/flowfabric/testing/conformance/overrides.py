@@ -61,7 +61,7 @@ async def admit(bed: Bed, key: str | None = None) -> Any:
 
 
 class OverrideConformance(StoreSuite):
-    """What declarations and overrides need of a store."""
+    """Conformance tests for declared values and overrides."""
 
     async def test_a_budget_keeps_its_override_and_takes_the_other_declared_values(self, bed: Bed) -> None:
         first = budget_creation(hard=10, soft=5)
