@@ -1,6 +1,5 @@
 """A cluster whose primaries are killed, replaced and overtaken while work goes on."""
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -22,20 +21,6 @@ from tests.failover.rounds import (
 from tests.valkey import Cluster, Server
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def shared() -> Iterator[Cluster]:
-    made = Cluster(replicas=1)
-    yield made
-    made.remove()
-
-
-@pytest.fixture
-def cluster(shared: Cluster) -> Iterator[Cluster]:
-    """A cluster in which every primary has a replica, whole again after each test."""
-    yield shared
-    shared.heal()
 
 
 def store_on(cluster: Cluster, place: Path, **options: Any) -> ValkeyStore:

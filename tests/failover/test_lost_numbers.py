@@ -4,7 +4,7 @@ The replica is held back, so what was acknowledged last is certainly lost.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
@@ -25,27 +25,13 @@ OpenStore = Callable[..., Awaitable[ValkeyStore]]
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module")
-def shared() -> Iterator[Cluster]:
-    made = Cluster(replicas=1)
-    yield made
-    made.remove()
-
-
 @pytest.fixture
-def replicated(shared: Cluster) -> Iterator[Cluster]:
-    """A cluster in which every primary has a replica, whole again after each test."""
-    yield shared
-    shared.heal()
-
-
-@pytest.fixture
-async def open_store(tmp_path: Path, replicated: Cluster) -> AsyncIterator[OpenStore]:
+async def open_store(tmp_path: Path, cluster: Cluster) -> AsyncIterator[OpenStore]:
     """Opens stores below one prefix, each with connections of its own, as processes have."""
     async with AsyncExitStack() as stack:
 
         async def open_one(**options: Any) -> ValkeyStore:
-            made = replicated.store(tmp_path, **{"shards": SHARDS} | options)
+            made = cluster.store(tmp_path, **{"shards": SHARDS} | options)
             await made.open()
             stack.push_async_callback(made.close)
             return made
@@ -86,13 +72,13 @@ async def logged_by(store: ValkeyStore) -> list[int]:
 
 
 async def test_events_after_a_failover_are_not_taken_for_those_that_it_lost(
-    replicated: Cluster, open_store: OpenStore
+    cluster: Cluster, open_store: OpenStore
 ) -> None:
     store = await open_store()
-    keys = away_from_home(replicated, store)
+    keys = away_from_home(cluster, store)
     await write(store, keys, 1)
     assert await logged_by(store) == [1]
-    with replicated.held_back(replicated.owner_of(keys.state), keys.state + ":filler"):
+    with cluster.held_back(cluster.owner_of(keys.state), keys.state + ":filler"):
         for number in range(2, 6):
             await write(store, keys, number)
         assert await logged_by(store) == [1, 2, 3, 4, 5]
@@ -104,13 +90,13 @@ async def test_events_after_a_failover_are_not_taken_for_those_that_it_lost(
 
 
 async def test_a_reader_ahead_of_a_log_that_was_shortened_gets_what_comes_then(
-    replicated: Cluster, open_store: OpenStore
+    cluster: Cluster, open_store: OpenStore
 ) -> None:
     store = await open_store()
     home = store._shards.home
     await write(store, home, 1)
     kept = await store.last_event()
-    with replicated.held_back(replicated.owner_of(home.state), home.state + ":filler"):
+    with cluster.held_back(cluster.owner_of(home.state), home.state + ":filler"):
         for number in range(2, 6):
             await write(store, home, number)
         place = await store.last_event()
@@ -121,14 +107,14 @@ async def test_a_reader_ahead_of_a_log_that_was_shortened_gets_what_comes_then(
 
 
 async def test_a_version_that_was_lost_never_comes_to_stand_for_something_else(
-    replicated: Cluster, open_store: OpenStore
+    cluster: Cluster, open_store: OpenStore
 ) -> None:
     store = await open_store()
     keys = store._shards.all[1]
     record = counter(1, tag=tagged(1))
     await store.commit(creation(record))
     kept = await version_of(store, record.key)
-    with replicated.held_back(replicated.owner_of(keys.state), keys.state + ":filler"):
+    with cluster.held_back(cluster.owner_of(keys.state), keys.state + ":filler"):
         record.frame_count = 1
         await store.commit(commit(changes=[Change(record.key, kept, record)]))
         lost = await version_of(store, record.key)
@@ -140,12 +126,10 @@ async def test_a_version_that_was_lost_never_comes_to_stand_for_something_else(
         await store.commit(commit(changes=[Change(record.key, lost, record)]))
 
 
-async def test_nothing_repeats_even_if_everything_was_lost(
-    replicated: Cluster, open_store: OpenStore
-) -> None:
+async def test_nothing_repeats_even_if_everything_was_lost(cluster: Cluster, open_store: OpenStore) -> None:
     store = await open_store()
-    keys = away_from_home(replicated, store)
-    with replicated.held_back(replicated.owner_of(keys.state), keys.state + ":filler"):
+    keys = away_from_home(cluster, store)
+    with cluster.held_back(cluster.owner_of(keys.state), keys.state + ":filler"):
         for number in range(1, 4):
             await write(store, keys, number)
         assert await logged_by(store) == [1, 2, 3]
@@ -155,11 +139,11 @@ async def test_nothing_repeats_even_if_everything_was_lost(
 
 
 async def test_an_event_stays_in_its_outbox_until_the_log_is_as_safe(
-    replicated: Cluster, open_store: OpenStore
+    cluster: Cluster, open_store: OpenStore
 ) -> None:
     store = await open_store(replicas=1, timeout_ms=2_000)
-    keys, home = away_from_home(replicated, store), store._shards.home
-    replica = replicated.replica_of(replicated.owner_of(home.state))
+    keys, home = away_from_home(cluster, store), store._shards.home
+    replica = cluster.replica_of(cluster.owner_of(home.state))
     replica.pause()
     try:
         await write(store, keys, 1)
