@@ -101,7 +101,10 @@ async def test_a_reader_ahead_of_a_log_that_was_shortened_gets_what_comes_then(
             await write(store, home, number)
         place = await store.last_event()
         assert place == kept + 4
-    assert await until_reachable(store.last_event) == kept + await store.skipped_events() > place
+    last = await until_reachable(store.last_event)
+    assert last > place
+    # A new log on a server that an earlier test promoted has skipped numbers before its first event, too.
+    assert last - await store.skipped_events() == 1
     await write(store, home, 12)
     assert [one.event for one in await store.read_events(place)] == [event(12)]
 
