@@ -15,16 +15,16 @@ from typing import cast
 
 from bench.scene import CountingStore, Figure, percentile
 from flowfabric import errors
-from flowfabric.budgeting import Budget, budget_creation
+from flowfabric.client.budgets import Budget, budget_creation
 from flowfabric.contracts.budgets import ReportUsageArgs, UsageApplied
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.core.commands import CandidateClaimed, ClaimCandidateArgs
 from flowfabric.engine.engine import Engine
-from flowfabric.minting import new_attempt_id, new_execution_id, new_lease_id
+from flowfabric.engine.ids import new_attempt_id, new_execution_id, new_lease_id
+from flowfabric.stores.urls import store_for
 from flowfabric.testing.clock import ClockedStore
-from flowfabric.urls import store_for
 
 SPENDERS = 100
 REPORTS = 50

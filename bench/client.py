@@ -14,9 +14,9 @@ from typing import cast
 from valkey.asyncio import Valkey
 
 from bench.scene import Figure
+from flowfabric.stores.urls import store_for
 from flowfabric.stores.valkey import ValkeyStore
 from flowfabric.stores.valkey.client import Client
-from flowfabric.urls import store_for
 
 COMMANDS = 20_000
 TOGETHER = 64

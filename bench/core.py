@@ -13,9 +13,9 @@ from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.core.commands import CandidateClaimed, ClaimCandidateArgs
 from flowfabric.core.registry import RULES
 from flowfabric.core.work import Envelope, Work, WorkingSet
-from flowfabric.engine import catalog as _catalog  # noqa: F401 - importing it registers the rules
 from flowfabric.engine.commits import apply_rule, build_commit
-from flowfabric.minting import new_attempt_id, new_execution_id, new_lease_id
+from flowfabric.engine.ids import new_attempt_id, new_execution_id, new_lease_id
+from flowfabric.engine.operations import catalog as _catalog  # noqa: F401 - importing it registers the rules
 
 COMMANDS = 5_000
 NOW = 1_800_000_000_000

@@ -12,9 +12,9 @@ from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.flows import NewEdge, SubmitFlowArgs
 from flowfabric.contracts.ids import ExecutionId
 from flowfabric.contracts.states import PublicState
-from flowfabric.minting import new_execution_id, new_flow_id, new_uuid4
+from flowfabric.engine.ids import new_execution_id, new_flow_id, new_uuid4
+from flowfabric.stores.urls import store_for
 from flowfabric.testing.clock import ClockedStore
-from flowfabric.urls import store_for
 
 FLOWS = 200
 FLOWS_AT_ONCE = 16

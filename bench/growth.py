@@ -26,7 +26,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.core.events import Event
 from flowfabric.core.work import Envelope, Work, WorkingSet
 from flowfabric.engine.commits import build_commit
-from flowfabric.minting import new_execution_id
+from flowfabric.engine.ids import new_execution_id
 from flowfabric.stores.base import Commit
 
 HISTORY = int(os.environ.get("FF_BENCH_HISTORY", "1000000"))

@@ -15,7 +15,7 @@ from flowfabric import FlowFabric
 from flowfabric.contracts.conditions import Single
 from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.suspensions import SuspendExecutionArgs
-from flowfabric.minting import fresh_waitpoint, new_suspension_id
+from flowfabric.engine.ids import fresh_waitpoint, new_suspension_id
 from flowfabric.stores.valkey import ValkeyStore
 
 COUNT = 2_000

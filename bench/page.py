@@ -17,7 +17,7 @@ import httpx
 from flowfabric import Flow, FlowFabric, Task
 from flowfabric.engine.engine import Engine
 from flowfabric.server import ServerOptions, Service, make_app
-from flowfabric.urls import store_for
+from flowfabric.stores.urls import store_for
 
 BATCH = 500
 PAGES = (

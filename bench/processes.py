@@ -21,8 +21,8 @@ import msgspec
 
 from bench.flows import CHAIN, run_chains
 from bench.scene import PAYLOAD, Figure, Scene, descendants, processor_s, running
+from flowfabric.client.runs import Run
 from flowfabric.contracts.states import PublicState
-from flowfabric.run import Run
 
 PROCESSES = (1, 2, 4)
 EXECUTIONS = 4_800

@@ -6,8 +6,8 @@ import time
 from bench import growth
 from bench.scene import Figure
 from flowfabric import FlowFabric
-from flowfabric.engine.scanners.duties import retention_duties
-from flowfabric.engine.scanners.loop import sweep
+from flowfabric.engine.duties.loop import sweep
+from flowfabric.engine.duties.table import retention_duties
 
 EXECUTIONS = 4_000
 

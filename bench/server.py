@@ -21,7 +21,7 @@ from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.contracts.packed import MSGPACK, pack
 from flowfabric.contracts.wire import to_json
-from flowfabric.minting import new_execution_id
+from flowfabric.engine.ids import new_execution_id
 
 CONNECTIONS = 16
 SINGLE = 3_000

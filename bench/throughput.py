@@ -6,8 +6,8 @@ import asyncio
 import time
 
 from bench.scene import CONCURRENCY, PAYLOAD, Figure, Scene, running
+from flowfabric.client.runs import Run
 from flowfabric.contracts.states import PublicState
-from flowfabric.run import Run
 
 EXECUTIONS = 9_600
 SUBMITTERS = 16

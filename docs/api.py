@@ -21,15 +21,15 @@ MODULES = [
 """Every name in the ``__all__`` of these has an entry."""
 
 RETURNED = [
-    "flowfabric.submissions.SubmitOptions",
+    "flowfabric.client.submissions.SubmitOptions",
     "flowfabric.contracts.runs.RunView",
-    "flowfabric.following.Updates",
-    "flowfabric.schedules.ScheduleView",
+    "flowfabric.client.updates.Updates",
+    "flowfabric.client.schedules.ScheduleView",
     "flowfabric.task.reservations.Reservation",
-    "flowfabric.budgeting.Budget",
-    "flowfabric.budgeting.Quota",
-    "flowfabric.transactions.Transaction",
-    "flowfabric.engine.feeds.FeedOptions",
+    "flowfabric.client.budgets.Budget",
+    "flowfabric.client.budgets.Quota",
+    "flowfabric.client.transactions.Transaction",
+    "flowfabric.engine.operations.events.FeedOptions",
     "flowfabric.worker.Worker",
     "flowfabric.worker.WorkerOptions",
     "flowfabric.sync.Each",
@@ -95,7 +95,9 @@ def entry(name: str, value: object) -> Iterator[str]:
 
 
 def definition_of(value: object) -> Definition:
-    return definitions_in(value.__module__)[value.__name__]
+    # `Fatal` and `Retry` name the package as their module.
+    module = "flowfabric.handlers.exceptions" if value.__module__ == "flowfabric" else value.__module__
+    return definitions_in(module)[value.__name__]
 
 
 @cache

@@ -21,12 +21,12 @@ from flowfabric.cli import render_cli_reference
 from flowfabric.contracts.base import Command
 from flowfabric.core.registry import RULES, result_type_of
 from flowfabric.core.state import SITUATIONS, TRANSITIONS
+from flowfabric.engine.duties.table import DUTIES, Duty
 from flowfabric.engine.layers import operation_name
-from flowfabric.engine.operations import OPERATIONS
-from flowfabric.engine.scanners.duties import DUTIES, Duty
+from flowfabric.engine.operations.registry import OPERATIONS
+from flowfabric.observability.gauges import GAUGES
 from flowfabric.observability.metrics import Metrics
-from flowfabric.observability.readings import GAUGES
-from flowfabric.server.access import GIVES
+from flowfabric.server.auth import GIVES
 from flowfabric.server.permissions import NEEDED
 from flowfabric.server.routes import ROUTES
 from flowfabric.settings import COMMON, MUST_SAY, OTHERS, REPLACED, SERVER, WORKER, Setting

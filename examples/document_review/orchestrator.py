@@ -26,7 +26,7 @@ from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.reads import ReadExecutionInfoArgs
 from flowfabric.contracts.signals import DeliverSignalArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.minting import new_signal_id
+from flowfabric.engine.ids import new_signal_id
 
 if TYPE_CHECKING:
     from flowfabric import Run

@@ -8,28 +8,34 @@ What is offered here is loaded when it is asked for first, so that the command l
 
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.loading import load_name
+from flowfabric._moved import install_aliases
+from flowfabric.util.lazy import load_name
 
 if TYPE_CHECKING:
     from flowfabric.app import FlowFabric
-    from flowfabric.approvals import Answer, Approval, ApprovalRequest, Decision, OpenApproval
+    from flowfabric.client.approvals import Answer, Approval, ApprovalRequest, Decision, OpenApproval
+    from flowfabric.client.budgets import Budget, Quota
+    from flowfabric.client.bulk import Runs
+    from flowfabric.client.cron import Cron, Every
+    from flowfabric.client.declarations import Declaration
+    from flowfabric.client.flows import Flow, FlowRun, Member, all_of, any_of, quorum
+    from flowfabric.client.runs import Run
+    from flowfabric.client.schedules import Schedule
+    from flowfabric.client.submissions import SubmitOptions
+    from flowfabric.client.transactions import Transaction
+    from flowfabric.client.updates import Update
     from flowfabric.contracts.policy import ExponentialBackoff, FixedBackoff
-    from flowfabric.declarations import Declaration
-    from flowfabric.dependencies import Depends
     from flowfabric.errors import FlowFabricError, RunCancelled, RunExpired, RunFailed, RunSkipped
-    from flowfabric.flows import Flow, FlowRun, Member, all_of, any_of, quorum
-    from flowfabric.following import Update
-    from flowfabric.outcomes import Fatal, Retry
-    from flowfabric.run import Run
-    from flowfabric.runs import Runs
-    from flowfabric.schedules import Schedule
+    from flowfabric.handlers import Handler
+    from flowfabric.handlers.dependencies import Depends
+    from flowfabric.handlers.exceptions import Fatal, Retry
     from flowfabric.task import PublishedWaitpoint, ReceivedSignal, SignalTimeout, SyncTask, Task
-    from flowfabric.timing import Cron, Every
 
 __all__ = [
     "Answer",
     "Approval",
     "ApprovalRequest",
+    "Budget",
     "Cron",
     "Decision",
     "Declaration",
@@ -42,9 +48,11 @@ __all__ = [
     "FlowFabric",
     "FlowFabricError",
     "FlowRun",
+    "Handler",
     "Member",
     "OpenApproval",
     "PublishedWaitpoint",
+    "Quota",
     "ReceivedSignal",
     "Retry",
     "Run",
@@ -55,28 +63,36 @@ __all__ = [
     "Runs",
     "Schedule",
     "SignalTimeout",
+    "SubmitOptions",
     "SyncTask",
     "Task",
+    "Transaction",
     "Update",
     "all_of",
     "any_of",
     "quorum",
 ]
 
+install_aliases()
+
 if not TYPE_CHECKING:  # or every name would seem to be there
     _HOMES: Final = (
-        "outcomes",
+        "handlers.exceptions",
         "errors",
         "contracts.policy",
-        "approvals",
-        "following",
-        "dependencies",
-        "run",
-        "runs",
-        "flows",
-        "timing",
-        "schedules",
-        "declarations",
+        "client.approvals",
+        "client.budgets",
+        "handlers",
+        "client.updates",
+        "handlers.dependencies",
+        "client.runs",
+        "client.bulk",
+        "client.submissions",
+        "client.flows",
+        "client.transactions",
+        "client.cron",
+        "client.schedules",
+        "client.declarations",
         "app",
         "task",
     )

@@ -20,39 +20,39 @@ from typing import (
     overload,
 )
 
-from flowfabric.approvals import OpenApproval, open_approvals
-from flowfabric.arguments import milliseconds, require
-from flowfabric.budgeting import Amounts, Budget, Quota, budget_creation, quota_creation
+from flowfabric.client.approvals import OpenApproval, open_approvals
+from flowfabric.client.budgets import Amounts, Budget, Quota, budget_creation, quota_creation
+from flowfabric.client.bulk import Runs, execution_filter
+from flowfabric.client.cron import Cron, Every
+from flowfabric.client.declarations import Declaration, declaration_view, read_declarations
+from flowfabric.client.declared_settings import StartDeclarations, inside_on_start
+from flowfabric.client.engines import Engines
+from flowfabric.client.flows import Flow, FlowRun, require_flow
+from flowfabric.client.registry import Registering
+from flowfabric.client.run_calls import Sender, handler_calls, journalled, send
+from flowfabric.client.runs import Run
+from flowfabric.client.schedules import Schedule, Schedules, schedule_creation
+from flowfabric.client.submissions import Submissions, SubmitOptions, require_options_for_many
 from flowfabric.contracts.declarations import DeclarationInfo
 from flowfabric.contracts.durations import parse_duration_ms
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE, Name
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import FAILED_RETENTION_MS, RETENTION_MS, SAFE_INTEGER_MAX
 from flowfabric.contracts.states import LaneState
-from flowfabric.declarations import Declaration, declaration_view, read_declarations
-from flowfabric.declared_settings import StartDeclarations, inside_on_start
-from flowfabric.flows import Flow, FlowRun, require_flow
 from flowfabric.handlers import Handler
-from flowfabric.registering import Registering
-from flowfabric.run import Run
-from flowfabric.run_calls import Sender, handler_calls, journalled, send
-from flowfabric.runs import Runs, execution_filter
-from flowfabric.schedules import Schedule, Schedules, schedule_creation
 from flowfabric.settings import DEFAULT_URL, says_nothing, variable
-from flowfabric.starting import Engines
-from flowfabric.submissions import Submissions, SubmitOptions, require_options_for_many
-from flowfabric.timing import Cron, Every
+from flowfabric.util.arguments import milliseconds, require
 
 if TYPE_CHECKING:
+    from flowfabric.client.transactions import AsyncConnection, PlainConnection, SyncTransaction, Transaction
     from flowfabric.contracts.events import AnyEvent, Family
-    from flowfabric.engine.feeds import Feed, FeedOptions
+    from flowfabric.engine.duties import Scanners
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.engine.layers import Layer
-    from flowfabric.engine.scanners import Scanners
+    from flowfabric.engine.operations.events import Feed, FeedOptions
     from flowfabric.observability.metrics import Metrics
     from flowfabric.observability.tracing import Tracing
     from flowfabric.stores.base import Store
-    from flowfabric.transactions import AsyncConnection, PlainConnection, SyncTransaction, Transaction
     from flowfabric.worker import Worker
 
 P = ParamSpec("P")
@@ -184,12 +184,12 @@ class FlowFabric(Registering):
                     await result
 
     def _is_opened_once(self) -> bool:
-        from flowfabric.urls import is_in_memory
+        from flowfabric.stores.urls import is_in_memory
 
         return self._store is not None or is_in_memory(self.url)
 
     def _scanners_of(self, engine: AnyEngine) -> Scanners | None:
-        from flowfabric.opening import scanners_of
+        from flowfabric.client.connect import scanners_of
 
         return scanners_of(
             engine,
@@ -199,8 +199,8 @@ class FlowFabric(Registering):
         )
 
     async def _started_engine(self) -> AnyEngine:
-        from flowfabric.opening import open_engine
-        from flowfabric.urls import is_server
+        from flowfabric.client.connect import open_engine
+        from flowfabric.stores.urls import is_server
 
         if self._has_retention and self._store is None and is_server(self.url):
             log.warning("how long work is kept is the server's matter: set FF_RETENTION there, not here")
@@ -353,9 +353,9 @@ class FlowFabric(Registering):
         Raises:
             UnusableConnection: this store cannot be reached through such a connection.
         """
+        from flowfabric.client.transactions import SyncTransaction, Transaction, TransactionCore
         from flowfabric.engine.engine import Engine
-        from flowfabric.transactions import SyncTransaction, Transaction, TransactionCore
-        from flowfabric.urls import borrow_store, store_for
+        from flowfabric.stores.urls import borrow_store, store_for
 
         engine = self._engines.find()
         open_store = engine.store if isinstance(engine, Engine) else None

@@ -16,11 +16,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from flowfabric import errors
-from flowfabric.core import audit as checks
-from flowfabric.core.audit import Finding, Held, HeldFlow, Violation, latest_life
-from flowfabric.core.frames import PARTS, stream_key
+from flowfabric.core import invariants as checks
 from flowfabric.core.indexes import WAITPOINTS, IndexRow, index_rows
 from flowfabric.core.inline_graphs import derive
+from flowfabric.core.invariants import Finding, Held, HeldFlow, Violation, latest_life
 from flowfabric.core.records import (
     RECORD_TYPES,
     Admission,
@@ -54,6 +53,7 @@ from flowfabric.core.records import (
     key_for,
     kind_of,
 )
+from flowfabric.core.streams import PARTS, stream_key
 from flowfabric.stores import scan
 
 if TYPE_CHECKING:

@@ -584,7 +584,7 @@ def read_file(path: Path | None) -> dict[str, str]:
     """
     if path is None:
         return {}
-    from flowfabric.textfiles import read_toml  # noqa: PLC0415 - few programs have such a file
+    from flowfabric.util.textfiles import read_toml  # noqa: PLC0415 - few programs have such a file
 
     file = read_toml(path)
     known = {setting.name for setting in EVERYTHING}

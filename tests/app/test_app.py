@@ -354,7 +354,7 @@ async def test_signals_reach_the_waits_for_their_names_whichever_comes_first(app
 
 
 def test_a_creation_has_no_fields_that_submissions_cannot_give() -> None:
-    from flowfabric.submissions import SubmitOptions
+    from flowfabric.client.submissions import SubmitOptions
 
     # What the app gives by itself, and the wire fields that mean nothing here.
     by_the_app = {"namespace", "execution_kind", "input_payload", "payload_encoding", "partition_id", "now"}

@@ -10,7 +10,7 @@ import apsw
 import pytest
 
 from flowfabric import FlowFabric, all_of, any_of, quorum
-from flowfabric.budgeting import budget_creation
+from flowfabric.client.budgets import budget_creation
 from flowfabric.contracts.reads import ListExecutionsArgs
 from flowfabric.errors import InvalidInput
 from flowfabric.sync import FlowFabric as SyncFlowFabric

@@ -16,8 +16,8 @@ from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.policy import ExecutionPolicy, RoutingRequirements
 from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.core.records import Execution
-from flowfabric.engine.listing import load_one
-from flowfabric.minting import new_execution_id, new_signal_id
+from flowfabric.engine.ids import new_execution_id, new_signal_id
+from flowfabric.engine.operations.lists import load_one
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.conformance.lanes import OpenStore

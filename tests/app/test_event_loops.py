@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from flowfabric import FlowFabric
-from flowfabric.engine import ownership
+from flowfabric.engine import event_loop
 from flowfabric.errors import Unavailable
 from tests.server.threaded import served_from_a_thread
 from tests.worker.stage import working
@@ -134,7 +134,7 @@ async def test_an_app_that_was_started_before_a_fork_says_so_and_can_be_started_
 
     async with app:
         with monkeypatch.context() as after_fork:
-            after_fork.setattr(ownership.os, "getpid", lambda: -1)
+            after_fork.setattr(event_loop.os, "getpid", lambda: -1)
             assert await elsewhere(go_on) == "waiting"
 
 
@@ -142,8 +142,8 @@ async def test_whoever_blocks_the_event_loop_that_has_to_answer_is_told(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As in a notebook, where a helper runs coroutines in a thread and waits for that."""
-    monkeypatch.setattr(ownership, "BLOCKED_S", 0.0)
-    monkeypatch.setattr(ownership, "LOOK_S", 0.01)
+    monkeypatch.setattr(event_loop, "BLOCKED_S", 0.0)
+    monkeypatch.setattr(event_loop, "LOOK_S", 0.01)
     async with FlowFabric("memory://") as app:
         with ThreadPoolExecutor(1) as threads:
             submitting = threads.submit(lambda: asyncio.run(app.submit("greet")))

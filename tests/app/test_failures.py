@@ -7,7 +7,7 @@ import pytest
 from flowfabric import Flow, FlowFabric, Task, errors, sync
 from flowfabric import contracts as c
 from flowfabric.audit import audit
-from flowfabric.engine import forks
+from flowfabric.engine.operations import forks
 from flowfabric.testing import simulate
 from tests.simulations import everywhere
 

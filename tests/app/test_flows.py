@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from flowfabric import Fatal, FlowFabric, Member, Task, all_of, any_of, quorum
+from flowfabric.client.flows import Flow
 from flowfabric.contracts.states import PublicState
 from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, IdempotencyConflict, InvalidInput
-from flowfabric.flows import Flow
 from tests.worker.stage import working
 
 
@@ -134,7 +134,7 @@ class TestRunning:
             with pytest.raises(FlowRunFailed) as failure:
                 await run.result(timeout=60)
         assert failure.value.details == {"flow_id": run.flow_id, "failed": "1", "skipped": "1"}
-        assert "'broken' failed: flowfabric.outcomes.Fatal: no such luck" in str(failure.value)
+        assert "'broken' failed: flowfabric.Fatal: no such luck" in str(failure.value)
 
     async def test_a_failed_flow_names_what_stays_skipped_after_a_replay(self, handled: FlowFabric) -> None:
         faults = [Fatal("once")]
@@ -165,7 +165,7 @@ class TestRunning:
                 await run.result(timeout=60)
         words = str(failure.value)
         assert "Of its 6 members, 'part 0' failed: " in words
-        assert words.endswith("'part 2' failed: flowfabric.outcomes.Fatal: no such luck; and 2 more")
+        assert words.endswith("'part 2' failed: flowfabric.Fatal: no such luck; and 2 more")
 
     async def test_a_result_that_takes_too_long_is_not_waited_for(self, handled: FlowFabric) -> None:
         flow = handled.flow("sums")

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from flowfabric import Every, FlowFabric, errors, sync
+from flowfabric.client.declared_settings import Renewals
 from flowfabric.contracts import (
     Declarer,
     DeclareScheduleArgs,
@@ -19,14 +20,13 @@ from flowfabric.contracts.budgets import DeclareBudgetArgs, ResetBudgetArgs
 from flowfabric.contracts.schedules import CatchUp, ChangeScheduleArgs, ScheduleTiming
 from flowfabric.core.records import Budget, Schedule, budget_identity, schedule_identity
 from flowfabric.core.work import Work, WorkingSet
-from flowfabric.declared_settings import Renewals
 from flowfabric.engine.commits import build_commit
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
-from flowfabric.testing.bed import NAMESPACE
 from flowfabric.testing.conformance.budgets import budget_creation, new_budget, status
 from flowfabric.testing.conformance.overrides import BUDGET_ID, limiting
 from flowfabric.testing.conformance.schedules import NAMED, PERIOD_MS, scheduling
+from flowfabric.testing.harness import NAMESPACE
 from tests.simulations import HttpSimulation, on
 
 

@@ -3,14 +3,14 @@
 import pytest
 
 from flowfabric import errors
+from flowfabric.client.runs import Run, _waitpoint_for
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.contracts.suspensions import PendingWaitpointInfo, ReadWaitpointTokenArgs
-from flowfabric.minting import new_waitpoint_id
-from flowfabric.run import Run, _waitpoint_for
+from flowfabric.engine.ids import new_waitpoint_id
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
-from flowfabric.testing.bed import NAMESPACE
 from flowfabric.testing.conformance.situations import bring, seed_key
+from flowfabric.testing.harness import NAMESPACE
 
 EXECUTION = "{fp:7}:00000000-0000-4000-8000-000000000001"
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flowfabric import Cron, Every
-from flowfabric.core.timetable import SPANS_MAX, has_run, times_not_run, with_run
+from flowfabric.core.cron import SPANS_MAX, has_run, times_not_run, with_run
 from flowfabric.errors import InvalidInput
 
 BERLIN, NEW_YORK = "Europe/Berlin", "America/New_York"

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from flowfabric import FlowFabric
 from flowfabric.engine.engine import Engine
 from flowfabric.server import ServerOptions, Service
-from flowfabric.server.access import Role, entry_for
-from flowfabric.server.serving import make_server
+from flowfabric.server.auth import Role, entry_for
+from flowfabric.server.runner import make_server
 from flowfabric.server.settings import read_settings
-from flowfabric.urls import store_for
+from flowfabric.stores.urls import store_for
 from tests.server.shop import Shop
 
 PATIENCE_MS = 30_000

@@ -4,7 +4,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
-from flowfabric.server.access import Role, entry_for
+from flowfabric.server.auth import Role, entry_for
 from tests.browser.site import confirm, link, open_site
 from tests.server.shop import address_of
 

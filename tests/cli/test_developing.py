@@ -8,7 +8,7 @@ import sys
 import httpx
 import pytest
 
-from flowfabric.cli.reloading import source_files
+from flowfabric.cli.reloader import source_files
 from tests.cli.conftest import until
 from tests.ports import free_port
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from flowfabric import errors
-from flowfabric.cli import following
+from flowfabric.cli.verbs import events
 
 
 class Feed:
@@ -28,14 +28,14 @@ class Feed:
 async def test_a_server_that_is_away_is_waited_for_and_told_of_once(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(following, "AGAIN_S", 0)
+    monkeypatch.setattr(events, "AGAIN_S", 0)
     gone = errors.StoreUnreachable("gone.")
     feed = Feed(gone, gone, "event", StopAsyncIteration())
-    assert await following.next_event(feed) == "event"
-    assert await following.next_event(feed) is None
+    assert await events.next_event(feed) == "event"
+    assert await events.next_event(feed) is None
     assert capsys.readouterr().err == "gone. Following goes on when it answers.\n"
 
 
 async def test_what_waiting_cannot_mend_ends_it() -> None:
     with pytest.raises(errors.StoreCorrupt):
-        await following.next_event(Feed(errors.StoreCorrupt()))
+        await events.next_event(Feed(errors.StoreCorrupt()))

@@ -7,10 +7,10 @@ import httpx
 import pytest
 
 from flowfabric.cli.exits import UsageError
-from flowfabric.cli.measuring import exposing, make_metrics
+from flowfabric.cli.telemetry import exposing, make_metrics
+from flowfabric.engine.duties.table import DUTIES
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.scanners.duties import DUTIES
-from flowfabric.observability.exposing import Exposed, exposed_at
+from flowfabric.observability.exporter import Exposed, exposed_at
 from flowfabric.stores.memory import MemoryStore
 
 
@@ -39,7 +39,7 @@ async def test_a_scrape_that_waits_in_vain_is_told_what_is_known(monkeypatch: py
             await asyncio.Event().wait()
             return b""
 
-    monkeypatch.setattr("flowfabric.observability.exposing.READING_S", 0.01)
+    monkeypatch.setattr("flowfabric.observability.exporter.READING_S", 0.01)
     with exposed_at("127.0.0.1:0", Stuck(make_metrics())) as port:
         async with httpx.AsyncClient() as client:
             answer = await client.get(f"http://127.0.0.1:{port}/metrics")

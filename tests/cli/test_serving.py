@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from flowfabric.cli import main
-from flowfabric.engine.scanners.duties import DUTIES
+from flowfabric.engine.duties.table import DUTIES
 
 
 class Served:
@@ -36,8 +36,8 @@ def begun(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         async def stop(self) -> None:
             return None
 
-    monkeypatch.setattr("flowfabric.cli.serving.Scanners", Scanners)
-    monkeypatch.setattr("flowfabric.server.serving.make_server", lambda *_: Served())
+    monkeypatch.setattr("flowfabric.cli.verbs.server.Scanners", Scanners)
+    monkeypatch.setattr("flowfabric.server.runner.make_server", lambda *_: Served())
     return names
 
 

@@ -425,7 +425,7 @@ def test_an_unexpected_failure_is_one_line_too(shell: Shell, monkeypatch: pytest
     def broken(arguments: object) -> int:
         raise ZeroDivisionError("by\nzero")
 
-    monkeypatch.setattr("flowfabric.cli.listing.list_executions", broken)
+    monkeypatch.setattr("flowfabric.cli.verbs.lists.list_executions", broken)
     assert shell.run("list")[0] == 1
     assert shell.err == (
         "error: unexpected ZeroDivisionError: by zero. "
@@ -437,7 +437,7 @@ def test_a_key_pressed_to_interrupt_ends_with_code_130(shell: Shell, monkeypatch
     def interrupted(arguments: object) -> int:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("flowfabric.cli.listing.list_executions", interrupted)
+    monkeypatch.setattr("flowfabric.cli.verbs.lists.list_executions", interrupted)
     assert shell.run("list") == (130, "")
 
 

@@ -13,8 +13,8 @@ from typing import Any
 import httpx
 import pytest
 
-from flowfabric.cli.working import SURVIVES
-from flowfabric.stores.sqlite.medium import IN_MEMORY, file_system_of
+from flowfabric.cli.verbs.worker import SURVIVES
+from flowfabric.stores.sqlite.filesystem import IN_MEMORY, file_system_of
 from tests.cli.conftest import ROOT, Shell, WorkerProcess, until
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]

@@ -13,9 +13,9 @@ from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase, TerminalOutcome, WaitpointState
 from flowfabric.contracts.suspensions import ResumeExecutionArgs, ResumeTrigger
 from flowfabric.core import indexes
-from flowfabric.core.audit import INVARIANTS, Violation, in_namespace, owner_key
 from flowfabric.core.commands import TrimExecutionArgs
 from flowfabric.core.events import Event, Family
+from flowfabric.core.invariants import INVARIANTS, Violation, in_namespace, owner_key
 from flowfabric.core.records import (
     KEYRING_ID,
     Dedup,
@@ -35,9 +35,9 @@ from flowfabric.core.records import (
     key_for,
     worker_identity,
 )
-from flowfabric.core.rules.rollback import CHILDREN_FIRST
+from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
 from flowfabric.core.vocabulary import GrantKind
-from flowfabric.minting import new_execution_id, new_flow_id
+from flowfabric.engine.ids import new_execution_id, new_flow_id
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
 from flowfabric.testing.conformance.scenarios import frame

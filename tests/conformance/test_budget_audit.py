@@ -22,8 +22,8 @@ from flowfabric.core.records import (
 )
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
-from flowfabric.testing.conformance.admission import limited, new_quota
 from flowfabric.testing.conformance.budgets import claim_work, new_budget, spend
+from flowfabric.testing.conformance.quotas import limited, new_quota
 from tests.conformance.test_flow_audit import change, remove
 
 

@@ -25,7 +25,7 @@ from flowfabric.contracts.partitions import (
     fnv1a_64,
     parse_partition_key,
 )
-from flowfabric.minting import new_execution_id, new_flow_id
+from flowfabric.engine.ids import new_execution_id, new_flow_id
 
 CODES = """
 stale_lease lease_expired lease_revoked execution_not_active no_active_lease

@@ -3,9 +3,9 @@
 import pytest
 
 from flowfabric.stores.memory import MemoryStore
-from flowfabric.testing.bed import Bed, SteadyEngine
 from flowfabric.testing.conformance import StoreConformance
 from flowfabric.testing.distance import DistantStore
+from flowfabric.testing.harness import Bed, SteadyEngine
 
 EXACT_INSTANTS = {
     "test_a_budget_keeps_its_override_and_takes_the_other_declared_values",

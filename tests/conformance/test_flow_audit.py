@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from flowfabric.audit import audit
-from flowfabric.core.audit import FLOW_INVARIANTS, INVARIANTS
+from flowfabric.core.invariants import FLOW_INVARIANTS, INVARIANTS
 from flowfabric.core.records import (
     Edge,
     EdgeGroup,

@@ -14,13 +14,13 @@ from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.policy import parse_policy
 from flowfabric.contracts.schedules import SCHEDULE_TAG, SCHEDULED_AT_TAG
 from flowfabric.contracts.wire import from_wire, to_wire
-from flowfabric.core.rules import flows as flow_rules
+from flowfabric.core.rules.flows import members as flow_rules
 from flowfabric.stores.memory import MemoryStore
-from flowfabric.testing.bed import Bed
-from flowfabric.testing.conformance.admission import blocking, new_quota
 from flowfabric.testing.conformance.budgets import budget_creation
 from flowfabric.testing.conformance.flows import graph
+from flowfabric.testing.conformance.quotas import blocking, new_quota
 from flowfabric.testing.conformance.situations import KEY, SECRET_HEX, Place, seed_key, signal, suspension
+from flowfabric.testing.harness import Bed
 from tests.project.tree import ROOT
 
 TESTED = []

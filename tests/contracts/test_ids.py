@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flowfabric import minting
 from flowfabric.contracts import ids, partitions
+from flowfabric.engine import ids as minting
 from flowfabric.errors import InvalidInput
 
 UUID = "11111111-2222-4333-8444-555555555555"

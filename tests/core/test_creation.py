@@ -18,7 +18,7 @@ from flowfabric.core.commands import (
     SettleReservationArgs,
 )
 from flowfabric.core.records import Execution, Payload, Reservation, key_for
-from flowfabric.core.rules.creation import RESERVATION_GRACE_MS, request_digest, reservation_identity
+from flowfabric.core.rules.submissions import RESERVATION_GRACE_MS, request_digest, reservation_identity
 from tests.core.harness import LANE, NAMESPACE, START_MS, new_execution_id
 
 WINDOW_MS = 90_000

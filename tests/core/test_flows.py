@@ -29,7 +29,7 @@ from flowfabric.contracts.ids import flow_partition
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, SUBMIT_BYTES_MAX
 from flowfabric.contracts.wire import from_wire, to_wire
 from flowfabric.core.records import Edge, Flow, flow_identity
-from flowfabric.core.rules.graph import STEPS_LOADED_ALONE
+from flowfabric.core.rules.flows.graph import STEPS_LOADED_ALONE
 from flowfabric.core.state import Situation
 from flowfabric.core.work import WorkingSet
 from tests.core.harness import NAMESPACE, new_execution_id, new_id

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flowfabric.core.frames import (
+from flowfabric.core.streams import (
     POSITION_MAX,
     decode_frame,
     encode_frame,

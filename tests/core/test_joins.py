@@ -13,7 +13,7 @@ from flowfabric.contracts.flows import (
 )
 from flowfabric.contracts.wire import from_wire, to_wire
 from flowfabric.core.records import EdgeGroup, decode_record, encode_record
-from flowfabric.core.rules.joins import open_dependencies, verdict_of
+from flowfabric.core.rules.flows.joins import open_dependencies, verdict_of
 
 PENDING, SATISFIED, IMPOSSIBLE = (
     EdgeGroupState.PENDING,

@@ -12,7 +12,7 @@ from flowfabric.core.indexes import JOURNAL
 from flowfabric.core.journal_pointer import journal_pointer, parse_journal_pointer
 from flowfabric.core.records import JournalRecord, Signal, Suspension, journal_identity
 from flowfabric.core.rules.journal import journal_entry
-from flowfabric.core.rules.transitions import interrupt_attempt, make_runnable, release_lease
+from flowfabric.core.rules.shared.transitions import interrupt_attempt, make_runnable, release_lease
 from flowfabric.core.work import Envelope, Work, WorkingSet
 from flowfabric.errors import ExecutionNotActive, ExecutionNotFound, JournalMismatch, StaleLease
 from tests.core.harness import new_execution_id, new_id

@@ -4,7 +4,7 @@ import pytest
 
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.core.commands import CandidateEnded, ExpireLeaseArgs
-from flowfabric.core.rules.claiming import LOST_ALONE_MAX
+from flowfabric.core.rules.leases.claim import LOST_ALONE_MAX
 from flowfabric.core.state import Situation
 from tests.core import requests
 from tests.core.harness import TTL_MS, Rulebook

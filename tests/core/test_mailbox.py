@@ -179,7 +179,7 @@ def test_only_a_replay_with_its_journal_finds_the_signals_and_their_keys(book, k
 
 
 def test_the_mailbox_is_bounded_and_says_what_to_do(book, monkeypatch):
-    monkeypatch.setattr("flowfabric.core.rules.signalling.SIGNAL_STREAM_LENGTH", 2)
+    monkeypatch.setattr("flowfabric.core.rules.signals.deliver.SIGNAL_STREAM_LENGTH", 2)
     execution_id, fence = book.start()
     for _ in range(2):
         send(book, execution_id)

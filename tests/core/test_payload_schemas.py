@@ -16,10 +16,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flowfabric import Task
+from flowfabric.codec.json_readers import reader_of
+from flowfabric.codec.schemas import stated_schema
+from flowfabric.codec.type_schemas import schema_of
 from flowfabric.core.payload_schemas import STEPS_MAX, payload_misfit
-from flowfabric.json_readers import reader_of
-from flowfabric.signal_schemas import stated_schema
-from flowfabric.type_schemas import schema_of
 
 
 class Payment(msgspec.Struct):

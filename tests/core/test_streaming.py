@@ -14,9 +14,9 @@ from flowfabric.contracts.streams import (
     SummaryMode,
 )
 from flowfabric.core.commands import ExpireLiveFramesArgs
-from flowfabric.core.frames import decode_frame
 from flowfabric.core.records import StreamMeta, StreamSummary
-from flowfabric.core.rules.streaming import SUMMARY_WINDOW
+from flowfabric.core.rules.streams import SUMMARY_WINDOW
+from flowfabric.core.streams import decode_frame
 from flowfabric.core.vocabulary import LeaseState
 from flowfabric.errors import (
     Corruption,

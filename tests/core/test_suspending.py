@@ -33,9 +33,9 @@ from flowfabric.contracts.suspensions import (
     UsePendingWaitpoint,
 )
 from flowfabric.core.records import KEYRING_ID, Dedup, Keyring, Suspension, Waitpoint
-from flowfabric.core.rules.suspending import BLOCKING_REASON_OF, dedup_window_ms
+from flowfabric.core.rules.suspensions.suspend import BLOCKING_REASON_OF, dedup_window_ms
 from flowfabric.core.state import Situation
-from flowfabric.minting import fresh_waitpoint
+from flowfabric.engine.ids import fresh_waitpoint
 from tests.core.harness import Rulebook, new_id
 from tests.core.waits import (
     OTHER_SECRET_HEX,

@@ -31,7 +31,7 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.core.commands import ExpireWaitpointArgs, Settled
 from flowfabric.core.records import JournalRecord, Keyring, journal_identity
 from flowfabric.core.rules.journal import journal_entry
-from flowfabric.core.rules.waitpoints import OPEN_WAITPOINTS_MAX
+from flowfabric.core.rules.suspensions.waitpoints import OPEN_WAITPOINTS_MAX
 from flowfabric.task import PublishedWaitpoint
 from flowfabric.task.step_values import step_value
 from tests.core.harness import Rulebook, new_execution_id, new_id

@@ -15,9 +15,9 @@ from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.core.registry import RULES
 from flowfabric.engine.layers import operation_name
-from flowfabric.engine.operations import operation_for
+from flowfabric.engine.operations.registry import operation_for
 from flowfabric.stores.memory import MemoryStore
-from flowfabric.testing.bed import TTL_MS
+from flowfabric.testing.harness import TTL_MS
 from flowfabric.testing.model import Coverage
 from flowfabric.testing.model.lockstep import Side
 from flowfabric.testing.model.run import STEPS_PER_CASE, Case

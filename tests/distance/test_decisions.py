@@ -16,7 +16,7 @@ from flowfabric.engine.batch import BATCH_LOADS_MAX
 from flowfabric.engine.decisions import FUTILE_LOADS_MAX, LOADS_MAX
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
-from flowfabric.testing.conformance.admission import new_quota
+from flowfabric.testing.conformance.quotas import new_quota
 from flowfabric.testing.stores import RecordingStore
 
 

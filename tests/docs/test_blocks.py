@@ -19,7 +19,7 @@ from types import ModuleType
 import pytest
 
 from flowfabric.cli.parser import parse_arguments
-from flowfabric.flow_documents import read_flow
+from flowfabric.client.flow_documents import read_flow
 from tests.docs.pages import PAGES, blocks, name_of
 from tests.project.tree import ROOT
 

@@ -15,8 +15,8 @@ from docs import build
 from docs.dashboard import PANELS
 from flowfabric.cli.exits import USAGE
 from flowfabric.cli.parser import parse_arguments
+from flowfabric.observability.gauges import GAUGES
 from flowfabric.observability.metrics import Metrics
-from flowfabric.observability.readings import GAUGES
 from flowfabric.server.routes import ROUTES
 from flowfabric.settings import EVERYTHING, OTHERS, read_file, read_values
 from flowfabric.worker import WorkerOptions

@@ -12,8 +12,8 @@ import pytest
 
 from docs import api, build
 from flowfabric import errors
+from flowfabric.engine.duties.table import DUTIES
 from flowfabric.engine.layers import operation_name
-from flowfabric.engine.scanners.duties import DUTIES
 from flowfabric.settings import EVERYTHING, OTHERS, REPLACED
 from flowfabric.testing.conformance.callers import command_types
 from flowfabric.testing.conformance.expectations import table_text

@@ -18,7 +18,6 @@ from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.sqlite import SqliteStore
-from flowfabric.testing.bed import INSTANCE, LANE, NAMESPACE, WORKER
 from flowfabric.testing.clock import ClockedStore
 from flowfabric.testing.conformance.situations import (
     KID,
@@ -27,6 +26,7 @@ from flowfabric.testing.conformance.situations import (
     suspension,
 )
 from flowfabric.testing.faults import disturbed
+from flowfabric.testing.harness import INSTANCE, LANE, NAMESPACE, WORKER
 from tests import schemas, valkey
 
 DELAY_MS = 5_000

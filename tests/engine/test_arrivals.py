@@ -8,8 +8,9 @@ import pytest
 from flowfabric import FlowFabric, errors
 from flowfabric.core.indexes import ELIGIBLE
 from flowfabric.core.records import Payload
-from flowfabric.engine import arrivals, watches
-from flowfabric.stores import notices
+from flowfabric.engine.claims import arrivals
+from flowfabric.engine.notifications import watches
+from flowfabric.stores import notifications
 from flowfabric.stores.base import Taken
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.sqlite import SqliteStore
@@ -81,13 +82,13 @@ async def test_work_of_another_process_is_claimed_without_a_read_of_queues(start
 @pytest.mark.parametrize("kind", SERVERS)
 async def test_more_work_than_a_notice_names_is_found(start, kind, tmp_path):
     ff, client = [await start(SERVERS[kind](str(tmp_path)), works=works) for works in (True, False)]
-    numbers = list(range(3 * notices.NAMED_MAX))
+    numbers = list(range(3 * notifications.NAMED_MAX))
     await client.submit_many("job", numbers)
     assert sorted(await ran(ff, len(numbers))) == numbers
 
 
 async def test_a_process_that_stops_right_after_submitting_still_names_its_work(start, tmp_path, monkeypatch):
-    monkeypatch.setattr("flowfabric.stores.postgres.changes.NOTIFY_MS", 300)
+    monkeypatch.setattr("flowfabric.stores.postgres.notifications.NOTIFY_MS", 300)
     ff, client = [await start(schemas.store(str(tmp_path)), works=works) for works in (True, False)]
     await client.submit("job", 1)
     assert await ran(ff) == [1]
@@ -163,8 +164,8 @@ async def test_what_several_others_have_reserved_is_left_to_them_and_looked_at_a
 
 @pytest.mark.parametrize("notice", ["", "an older program"])
 def test_after_a_notice_without_names_nothing_is_known(notice):
-    heard, work = notices.Notices(), {"{fp:7}:" + "0" * 36: notices.queue_digest("queue")}
-    named = notices.Notices().format(work)
+    heard, work = notifications.Notices(), {"{fp:7}:" + "0" * 36: notifications.queue_digest("queue")}
+    named = notifications.Notices().format(work)
     for one in (named, notice, named):
         heard.hear(one)
     assert heard.pop() is None

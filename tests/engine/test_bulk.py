@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from flowfabric import contracts as c
 from flowfabric import errors
+from flowfabric.client.bulk import complete_bulk
 from flowfabric.contracts import BulkAct, BulkState, PublicState
 from flowfabric.core.rules.bulk import KEPT_MS, NEXT_ROUND_MS, ROUND_MS
-from flowfabric.engine import bulk
-from flowfabric.runs import complete_bulk
+from flowfabric.engine.operations import bulk
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
-from flowfabric.testing.bed import NAMESPACE
+from flowfabric.testing.harness import NAMESPACE
 
 BULK_ID = "0b0b0b0b-0000-4000-8000-000000000001"
 REPLAY = c.StartBulkArgs(

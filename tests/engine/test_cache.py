@@ -14,9 +14,9 @@ from flowfabric.core.records import Execution, JournalRecord, Payload, journal_i
 from flowfabric.engine import cache
 from flowfabric.engine.cache import SMALL_BYTES_MAX, RecordCache
 from flowfabric.stores.base import Change, Commit, Conflict
-from flowfabric.testing.bed import NAMESPACE
 from flowfabric.testing.conformance.budgets import new_budget, reporting, status
 from flowfabric.testing.conformance.situations import bring, seed_key, signal
+from flowfabric.testing.harness import NAMESPACE
 from tests.core.harness import new_execution_id
 
 

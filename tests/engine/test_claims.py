@@ -16,10 +16,11 @@ from flowfabric.contracts.leases import (
 )
 from flowfabric.contracts.policy import ExecutionPolicy, RoutingRequirements
 from flowfabric.contracts.states import LaneState
-from flowfabric.engine import claiming, claims
+from flowfabric.engine.claims import planner
+from flowfabric.engine.operations import leases
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, FaultyStore, RecordingStore
-from flowfabric.testing.bed import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER
+from flowfabric.testing.harness import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER
 
 WORKER_FIELDS: dict[str, Any] = {
     "worker_id": WORKER,
@@ -47,7 +48,7 @@ async def claim_batch(bed, limit):
 
 
 async def test_work_behind_many_granted_executions_is_found(bed):
-    for _ in range(2 * claiming.PAGES_MAX):
+    for _ in range(2 * leases.PAGES_MAX):
         await grant_to_another(bed, await bed.create())
     behind = [await bed.create() for _ in range(3)]
     assert await claim_batch(bed, 1) == behind[:1]
@@ -57,8 +58,8 @@ async def test_work_behind_many_granted_executions_is_found(bed):
 
 
 async def test_work_behind_more_granted_executions_than_one_search_looks_at_is_found_next(bed, monkeypatch):
-    monkeypatch.setattr(claiming, "PAGES_MAX", 2)
-    monkeypatch.setattr(claiming, "PAGE_ROWS", 2)
+    monkeypatch.setattr(leases, "PAGES_MAX", 2)
+    monkeypatch.setattr(leases, "PAGE_ROWS", 2)
     for _ in range(6):
         await grant_to_another(bed, await bed.create())
     behind = [await bed.create() for _ in range(2)]
@@ -88,7 +89,7 @@ async def test_no_more_is_claimed_than_was_asked_for(bed):
 
 
 async def test_work_is_found_behind_more_scopes_than_one_page_has(bed, monkeypatch):
-    monkeypatch.setattr(claims, "SCOPES_PER_READ", 2)
+    monkeypatch.setattr(planner, "SCOPES_PER_READ", 2)
     for number in range(5):
         needs = RoutingRequirements(required_capabilities=(f"can-{number}",))
         await bed.create(policy=ExecutionPolicy(routing_requirements=needs))
@@ -126,7 +127,7 @@ async def test_what_was_claimed_before_a_fault_is_handed_out_and_the_fault_comes
 @pytest.fixture
 async def busy(monkeypatch):
     """An engine that has read ahead, and what still waits."""
-    monkeypatch.setattr(claims, "READ_AHEAD_S", 600)
+    monkeypatch.setattr(planner, "READ_AHEAD_S", 600)
     async with Bed(RecordingStore(MemoryStore())) as bed:
         waiting = [await bed.create() for _ in range(20)]
         assert await claim_batch(bed, 4) + await claim_batch(bed, 1) == waiting[:5]
@@ -167,13 +168,13 @@ async def test_work_of_another_engine_is_found_although_the_queue_was_just_seen_
 
 async def test_a_claim_is_filled_from_more_queues_than_one_read_looks_at(bed):
     """A worker that gets less than it has asked for goes to sleep."""
-    for number in range(claims.SCOPES_MAX + 1):
+    for number in range(planner.SCOPES_MAX + 1):
         await bed.create(execution_kind=f"kind-{number}")
     assert [len(await claim_batch(bed, 4)) for _ in range(3)] == [4, 4, 4]
 
 
 async def test_the_queues_of_a_paused_lane_hide_no_others(bed):
-    for number in range(claims.SCOPES_MAX):
+    for number in range(planner.SCOPES_MAX):
         await bed.create(lane_id="a", execution_kind=f"kind-{number}")
     await bed.execute(SetLaneStateArgs(namespace=NAMESPACE, lane_id="a", state=LaneState.PAUSED))
     waiting = await bed.create(lane_id="b")
@@ -182,8 +183,8 @@ async def test_the_queues_of_a_paused_lane_hide_no_others(bed):
 
 
 async def test_a_claim_that_goes_on_behind_an_earlier_one_also_looks_at_the_head(bed, monkeypatch):
-    monkeypatch.setattr(claiming, "PAGES_MAX", 2)
-    monkeypatch.setattr(claiming, "PAGE_ROWS", 2)
+    monkeypatch.setattr(leases, "PAGES_MAX", 2)
+    monkeypatch.setattr(leases, "PAGE_ROWS", 2)
     for _ in range(3):
         await grant_to_another(bed, await bed.create())
     assert await claim_batch(bed, 1) == []

@@ -22,18 +22,18 @@ from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.contracts.states import BlockingReason, LaneState
 from flowfabric.contracts.suspensions import FreshWaitpoint
 from flowfabric.core.commands import ExpireLeaseArgs
-from flowfabric.core.explaining import UNBLOCK_IT, Facts, explain
+from flowfabric.core.explain import UNBLOCK_IT, Facts, explain
 from flowfabric.core.records import Blocker, Flow, flow_identity
-from flowfabric.core.rules.blocking import KIND_OF_REASON
-from flowfabric.core.rules.transitions import add_blocker
+from flowfabric.core.rules.executions.block import KIND_OF_REASON
+from flowfabric.core.rules.shared.transitions import add_blocker
 from flowfabric.core.vocabulary import BlockerKind
-from flowfabric.engine import explaining
+from flowfabric.engine.operations import explain as explaining
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
-from flowfabric.testing.bed import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER
 from flowfabric.testing.conformance.flows import graph
 from flowfabric.testing.conformance.situations import KEY, SITUATION_STEPS, bring, seed_key, suspension
 from flowfabric.testing.conformance.workers import registering
+from flowfabric.testing.harness import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER
 
 GPU = ExecutionPolicy(routing_requirements=RoutingRequirements(required_capabilities=("big", "gpu")))
 

@@ -8,12 +8,12 @@ import pytest
 from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.contracts.policy import ExecutionPolicy, RoutingRequirements
 from flowfabric.core.indexes import HEAD_START_MS_MAX
-from flowfabric.engine import claims
+from flowfabric.engine.claims import planner
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, RecordingStore
-from flowfabric.testing.bed import INSTANCE, LANE, TTL_MS, WORKER
-from flowfabric.testing.conformance.admission import limited, new_quota
 from flowfabric.testing.conformance.budgets import claim_work
+from flowfabric.testing.conformance.quotas import limited, new_quota
+from flowfabric.testing.harness import INSTANCE, LANE, TTL_MS, WORKER
 
 TICK_MS = 600_000
 BUSY_TICKS = 170
@@ -129,13 +129,13 @@ async def test_a_batch_is_shared_as_single_claims_are(everywhere):
 
 async def test_more_queues_than_one_claim_looks_at_are_all_served(everywhere):
     bed = everywhere
-    queues = 3 * claims.SCOPES_MAX + 5
+    queues = 3 * planner.SCOPES_MAX + 5
     made = {await bed.create(namespace=f"tenant-{number:04}") for number in range(queues)}
     claimed: set[str] = set()
     for _ in range(queues):
         bed.store.index_reads = 0
         claimed.update(await claim(bed, 8))
-        assert bed.store.index_reads <= 2 * (claims.SCOPES_MAX + claims.SCOPES_PER_READ)
+        assert bed.store.index_reads <= 2 * (planner.SCOPES_MAX + planner.SCOPES_PER_READ)
     assert claimed == made
 
 

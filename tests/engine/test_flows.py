@@ -24,15 +24,15 @@ from flowfabric.contracts.ids import flow_partition, quota_policy_id_of
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.records import Edge, Execution, FlowNode, Link, encode_record, flow_identity, key_for
-from flowfabric.core.rules.delivering import PER_DELIVERY
-from flowfabric.core.rules.flows import MEMBERS_SHOWN_MAX
+from flowfabric.core.rules.flows.members import MEMBERS_SHOWN_MAX
+from flowfabric.core.rules.outbox import PER_DELIVERY
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.testing import Bed, ManualClock, RecordingStore
-from flowfabric.testing.bed import NAMESPACE
-from flowfabric.testing.conformance.admission import new_quota
 from flowfabric.testing.conformance.budgets import new_budget
 from flowfabric.testing.conformance.flows import graph
+from flowfabric.testing.conformance.quotas import new_quota
+from flowfabric.testing.harness import NAMESPACE
 
 
 @pytest.fixture

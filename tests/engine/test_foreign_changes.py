@@ -4,8 +4,8 @@ import asyncio
 
 from flowfabric import errors
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.notifier import Notifier
-from flowfabric.engine.topics import claimable_topic, due_topic, execution_topic
+from flowfabric.engine.notifications.notifier import Notifier
+from flowfabric.engine.notifications.topics import claimable_topic, due_topic, execution_topic
 from flowfabric.stores.base import Durability
 from flowfabric.stores.memory import MemoryStore
 
@@ -33,7 +33,7 @@ async def test_a_change_by_another_process_wakes_who_waits() -> None:
 
 
 async def test_the_watch_goes_on_after_an_unexpected_fault(monkeypatch) -> None:
-    monkeypatch.setattr("flowfabric.engine.watches.WATCH_MS", 1)
+    monkeypatch.setattr("flowfabric.engine.notifications.watches.WATCH_MS", 1)
     store = SharedStore()
     looks = 0
 
@@ -52,7 +52,7 @@ async def test_the_watch_goes_on_after_an_unexpected_fault(monkeypatch) -> None:
 
 
 async def test_what_commits_survive_is_asked_for_again(monkeypatch, caplog) -> None:
-    monkeypatch.setattr("flowfabric.engine.watches.ATTEST_S", 0.001)
+    monkeypatch.setattr("flowfabric.engine.notifications.watches.ATTEST_S", 0.001)
     store = WeakenedStore()
     async with Engine(store) as engine:
         assert engine.durability == STRONG

@@ -36,23 +36,13 @@ from flowfabric.core.records import (
     kind_of,
     quota_identity,
 )
-from flowfabric.core.rules.headroom import LOOK_AGAIN_MS
-from flowfabric.core.rules.quotas import ADMISSION_GRACE_MS
+from flowfabric.core.rules.admission import LOOK_AGAIN_MS
+from flowfabric.core.rules.quotas.manage import ADMISSION_GRACE_MS
 from flowfabric.core.state import Situation
-from flowfabric.engine import headroom
+from flowfabric.engine.operations import unblock
 from flowfabric.stores.base import Conflict
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, FaultyStore
-from flowfabric.testing.bed import NAMESPACE
-from flowfabric.testing.conformance.admission import (
-    POLICY_NAME,
-    WINDOW_MS,
-    active,
-    ask,
-    asking_for_work,
-    limited,
-    new_quota,
-)
 from flowfabric.testing.conformance.budgets import (
     attached,
     claim_some,
@@ -64,6 +54,16 @@ from flowfabric.testing.conformance.budgets import (
     sweep_duty,
     tokens_used,
 )
+from flowfabric.testing.conformance.quotas import (
+    POLICY_NAME,
+    WINDOW_MS,
+    active,
+    ask,
+    asking_for_work,
+    limited,
+    new_quota,
+)
+from flowfabric.testing.harness import NAMESPACE
 from flowfabric.testing.stores import RecordingStore, StoreAround
 from tests.conformance.test_flow_audit import change, overwrite
 
@@ -374,7 +374,7 @@ async def test_work_that_cannot_be_cancelled_is_tried_once_in_each_look():
 
 
 async def test_ledgers_of_many_spenders_are_removed_in_one_sweep(bed, monkeypatch):
-    monkeypatch.setattr(headroom, "PAGE", 3)
+    monkeypatch.setattr(unblock, "PAGE", 3)
     budget_id = await new_budget(bed)
     for _ in range(3):
         for _ in range(7):

@@ -30,9 +30,9 @@ from flowfabric.core.state import is_terminal
 from flowfabric.stores.base import Conflict
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
-from flowfabric.testing.bed import INSTANCE, LANE, WORKER
-from flowfabric.testing.conformance.admission import quota_creation
 from flowfabric.testing.conformance.budgets import budget_creation, claim_work, reporting
+from flowfabric.testing.conformance.quotas import quota_creation
+from flowfabric.testing.harness import INSTANCE, LANE, WORKER
 from flowfabric.testing.stores import StoreAround
 
 STEPS = 100

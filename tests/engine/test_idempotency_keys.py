@@ -12,10 +12,10 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.core.commands import ReserveIdempotencyKeyArgs
 from flowfabric.core.policies import idempotency_window_ms
 from flowfabric.core.records import Reservation
-from flowfabric.core.rules.creation import RESERVATION_GRACE_MS, request_digest, reservation_identity
+from flowfabric.core.rules.submissions import RESERVATION_GRACE_MS, request_digest, reservation_identity
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, FaultyStore
-from flowfabric.testing.bed import NAMESPACE
+from flowfabric.testing.harness import NAMESPACE
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.core.commands import RemoveFlowArgs, TrimExecutionArgs
 from flowfabric.core.inline_graphs import derive_all
 from flowfabric.core.records import EdgeGroup, Flow, FlowProgress, flow_identity, key_for, kind_of
-from flowfabric.core.rules import submitting
+from flowfabric.core.rules.flows import submit
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
 from flowfabric.testing.conformance.flows import Graph
@@ -101,7 +101,7 @@ async def random_life(seed):
 async def test_both_forms_give_the_same_answers_records_and_events(seed, monkeypatch):
     began_inline, inline = await random_life(seed)
     assert began_inline
-    monkeypatch.setattr(submitting, "INLINE_SIZE_MAX", 0)
+    monkeypatch.setattr(submit, "INLINE_SIZE_MAX", 0)
     began_inline, stored = await random_life(seed)
     assert not began_inline
     assert inline == stored

@@ -9,13 +9,13 @@ from flowfabric.contracts.ids import budget_id_of, quota_policy_id_of
 from flowfabric.contracts.quotas import CheckAdmissionArgs, ReleaseAdmissionArgs
 from flowfabric.contracts.reads import ListExpiredLeasesArgs
 from flowfabric.core.records import Reservation
-from flowfabric.core.rules.creation import reservation_identity
+from flowfabric.core.rules.submissions import reservation_identity
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
-from flowfabric.testing.bed import NAMESPACE, TTL_MS
-from flowfabric.testing.conformance.admission import POLICY_NAME, quota_creation
 from flowfabric.testing.conformance.budgets import NAME, budget_creation, reporting
+from flowfabric.testing.conformance.quotas import POLICY_NAME, quota_creation
 from flowfabric.testing.conformance.scenarios import frame
+from flowfabric.testing.harness import NAMESPACE, TTL_MS
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from flowfabric.contracts.journal import (
     RecordSleepArgs,
     RecordStepArgs,
 )
-from flowfabric.engine.journal import PAGE_ENTRIES
+from flowfabric.engine.operations.journal import PAGE_ENTRIES
 from flowfabric.errors import ExecutionNotFound
 from tests.core.harness import new_execution_id
 from tests.engine.stage import Stage

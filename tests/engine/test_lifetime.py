@@ -3,10 +3,10 @@
 import copy
 
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.topics import EVENTS
+from flowfabric.engine.notifications.topics import EVENTS
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
-from flowfabric.testing.bed import NAMESPACE
+from flowfabric.testing.harness import NAMESPACE
 
 
 async def test_who_waits_on_an_engine_that_was_started_again_is_not_woken_for_nothing():

@@ -21,14 +21,13 @@ from flowfabric.contracts.states import BlockingReason, PublicState
 from flowfabric.contracts.suspensions import ResumeExecutionArgs, SuspensionReasonCode
 from flowfabric.core.indexes import FOREVER
 from flowfabric.core.records import Blocker
-from flowfabric.core.rules.transitions import add_blocker
+from flowfabric.core.rules.shared.transitions import add_blocker
 from flowfabric.core.vocabulary import BlockerKind
-from flowfabric.engine import listing
+from flowfabric.engine.operations import lists
 from flowfabric.errors import InvalidInput
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.testing import Bed
-from flowfabric.testing.bed import LANE, NAMESPACE, TTL_MS
 from flowfabric.testing.clock import ClockedStore
 from flowfabric.testing.conformance.situations import (
     SITUATION_STEPS,
@@ -38,6 +37,7 @@ from flowfabric.testing.conformance.situations import (
     seed_key,
     suspension,
 )
+from flowfabric.testing.harness import LANE, NAMESPACE, TTL_MS
 
 STORES: dict[str, Callable[[], ClockedStore]] = {
     "memory": MemoryStore,
@@ -206,7 +206,7 @@ class TestSummaries:
                 assert await bed.state(one) is state
 
     async def test_a_rare_lane_is_looked_for_in_bounded_steps(self, bed, monkeypatch):
-        monkeypatch.setattr(listing, "PLACES_PER_CALL", 10)
+        monkeypatch.setattr(lists, "PLACES_PER_CALL", 10)
         wanted = await create_later(bed, 1, lane_id="few")
         await create_later(bed, 25, lane_id="many")
         wanted = [*await create_later(bed, 1, lane_id="few"), *wanted]
@@ -299,7 +299,7 @@ class TestSummaries:
         assert refusal.field == "cursor"
 
     async def test_more_scopes_than_one_reading_has_are_all_read(self, bed, monkeypatch):
-        monkeypatch.setattr(listing, "SCOPES_PER_READ", 2)
+        monkeypatch.setattr(lists, "SCOPES_PER_READ", 2)
         created = [(await create_later(bed, 1, lane_id=f"lane-{number}"))[0] for number in range(5)]
         assert await summaries(bed, public_state=PublicState.WAITING) == [created]
         assert await summaries(bed, public_state=PublicState.WAITING, lane_id="lane-4") == [created[4:]]
@@ -410,7 +410,7 @@ class TestLanes:
         assert await self.lanes(bed, cursor="bb") == [["c"]]
 
     async def test_more_lanes_than_one_reading_has_are_all_found(self, bed, monkeypatch):
-        monkeypatch.setattr(listing, "SCOPES_PER_READ", 2)
+        monkeypatch.setattr(lists, "SCOPES_PER_READ", 2)
         names = [f"lane-{number}" for number in range(5)]
         for name in names:
             await bed.create(lane_id=name)

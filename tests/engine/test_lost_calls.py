@@ -59,7 +59,6 @@ from flowfabric.contracts.suspensions import (
     ResumeTrigger,
     UsePendingWaitpoint,
 )
-from flowfabric.testing.bed import LANE, NAMESPACE, TTL_MS
 from flowfabric.testing.conformance.situations import (
     KEY,
     POLICY,
@@ -68,6 +67,7 @@ from flowfabric.testing.conformance.situations import (
     signal,
     suspension,
 )
+from flowfabric.testing.harness import LANE, NAMESPACE, TTL_MS
 from tests.engine.lost_calls import (
     DELAY_MS,
     STORES,

@@ -42,12 +42,12 @@ from flowfabric.contracts.quotas import (
 )
 from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationClaimed, CompensationLeft
 from flowfabric.contracts.spending import RecordCostArgs, ReserveUsageArgs, SettleUsageArgs
-from flowfabric.core.rules.quotas import ADMISSION_GRACE_MS
-from flowfabric.testing.bed import LANE, TTL_MS
-from flowfabric.testing.conformance.admission import quota_creation
+from flowfabric.core.rules.quotas.manage import ADMISSION_GRACE_MS
 from flowfabric.testing.conformance.budgets import budget_creation, reporting
 from flowfabric.testing.conformance.overrides import BUDGET_ID, QUOTA_ID, limiting
+from flowfabric.testing.conformance.quotas import quota_creation
 from flowfabric.testing.conformance.waiters import waiting_for
+from flowfabric.testing.harness import LANE, TTL_MS
 from tests.engine.lost_calls import (
     STORES,
     claimed,

@@ -22,11 +22,11 @@ from flowfabric.contracts.schedules import (
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.streams import BestEffortMode
 from flowfabric.contracts.workers import DeregisterWorkerArgs
-from flowfabric.testing.bed import INSTANCE, KIND, LANE, NAMESPACE, TTL_MS
 from flowfabric.testing.conformance.declarations import NUMBER, by_name, publishing, withdrawing
 from flowfabric.testing.conformance.schedules import NAMED, PERIOD_MS, scheduling
 from flowfabric.testing.conformance.situations import signal
 from flowfabric.testing.conformance.workers import heartbeat, marking_dead, registering
+from flowfabric.testing.harness import INSTANCE, KIND, LANE, NAMESPACE, TTL_MS
 from tests.engine.lost_calls import (
     STORES,
     claimed,

@@ -6,13 +6,13 @@ import pytest
 
 from flowfabric import errors
 from flowfabric.core import indexes
-from flowfabric.engine import outbox
-from flowfabric.engine.topics import EVENTS, claimable_topic, due_topic, execution_topic
+from flowfabric.engine.notifications.topics import EVENTS, claimable_topic, due_topic, execution_topic
+from flowfabric.engine.operations import outbox
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
-from flowfabric.testing.bed import LANE, NAMESPACE
 from flowfabric.testing.conformance.flows import graph
 from flowfabric.testing.conformance.scenarios import frame
+from flowfabric.testing.harness import LANE, NAMESPACE
 
 
 @pytest.fixture

@@ -14,6 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from flowfabric import Every
+from flowfabric.client.schedules import schedule_creation
 from flowfabric.contracts import schedules
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.blocking import (
@@ -77,18 +78,11 @@ from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.suspensions import CloseWaitpointArgs, ResumeExecutionArgs, SuspendExecutionArgs
 from flowfabric.contracts.workers import MarkWorkerDeadArgs, RegisterWorkerArgs
 from flowfabric.engine.engine import Engine
+from flowfabric.engine.ids import fresh_waitpoint, new_execution_id, new_flow_id, new_suspension_id, new_uuid4
 from flowfabric.engine.layers import operation_name
-from flowfabric.engine.retention import trim_log
+from flowfabric.engine.operations.retention import trim_log
 from flowfabric.errors import EventsTrimmed, ExecutionNotActive
-from flowfabric.minting import (
-    fresh_waitpoint,
-    new_execution_id,
-    new_flow_id,
-    new_suspension_id,
-    new_uuid4,
-)
-from flowfabric.schedules import schedule_creation
-from flowfabric.server.access import Role
+from flowfabric.server.auth import Role
 from flowfabric.server.permissions import NEEDED
 from tests.engine.lost_calls import STORES
 from tests.engine.stage import Stage

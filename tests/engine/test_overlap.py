@@ -15,8 +15,8 @@ from flowfabric.engine.cache import RecordCache
 from flowfabric.stores.base import Conflict
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, RecordingStore
-from flowfabric.testing.bed import LANE, NAMESPACE
 from flowfabric.testing.conformance.flows import graph
+from flowfabric.testing.harness import LANE, NAMESPACE
 
 
 class HeldStore(RecordingStore):

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from flowfabric.core.indexes import scope_of
 from flowfabric.core.records import VERSION_MARK, handler_for
-from flowfabric.engine.reach import QueueMatcher
+from flowfabric.engine.claims.scopes import QueueMatcher
 
 NAMESPACES = ["a", "a!", "ab", "b"]
 LANES = ["x", "x ", "x!", "y", "~"]

@@ -11,13 +11,13 @@ from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.policy import ExecutionPolicy, TimeoutPolicy
 from flowfabric.core import indexes
 from flowfabric.core.indexes import NAMES, RETENTION
+from flowfabric.engine.duties import Scanners
+from flowfabric.engine.duties.loop import sweep
+from flowfabric.engine.duties.table import DUTIES, PAGE, Duty, with_intervals
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.scanners import Scanners
-from flowfabric.engine.scanners.duties import DUTIES, PAGE, Duty, with_intervals
-from flowfabric.engine.scanners.loop import sweep
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, FaultyStore, RecordingStore
-from flowfabric.testing.bed import TTL_MS
+from flowfabric.testing.harness import TTL_MS
 
 PROMOTER = next(duty for duty in DUTIES if duty.index == indexes.DUE_EXECUTION)
 PATIENCE_S = 60
@@ -194,7 +194,7 @@ async def test_with_all_scanners_running_a_lost_lease_is_marked():
 @pytest.mark.realtime
 @pytest.mark.parametrize("fault", [errors.StoreUnreachable, ZeroDivisionError])
 async def test_scanners_go_on_after_the_store_has_failed(monkeypatch, fault):
-    monkeypatch.setattr("flowfabric.engine.scanners.loop.PAUSE_AFTER_FAULT_MS", 1)
+    monkeypatch.setattr("flowfabric.engine.duties.loop.PAUSE_AFTER_FAULT_MS", 1)
     store = FaultyStore(MemoryStore())
     async with Engine(store, namespace="tenant") as engine:
         reads = store.inner.read_index

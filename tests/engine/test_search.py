@@ -8,7 +8,7 @@ from flowfabric import contracts as c
 from flowfabric.contracts import ExecutionFilter as Filter
 from flowfabric.contracts import PublicState
 from flowfabric.core import filters, indexes
-from flowfabric.engine import backfill, counts, search
+from flowfabric.engine.operations import counts, reindex, search
 from flowfabric.errors import InvalidInput
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
@@ -141,11 +141,11 @@ async def test_success_pays_no_row_also_when_it_is_traced(bed):
 
 
 async def test_the_backfill_indexes_what_an_earlier_release_has_stored(bed, monkeypatch):
-    monkeypatch.setattr(backfill, "PAGE", 3)
+    monkeypatch.setattr(reindex, "PAGE", 3)
     ids = [await fail(bed, tags=ACME) for _ in range(6)]
     await as_of_an_earlier_release(bed, ids[:5])
     before = await bed.execute(c.ListFailureReasonsArgs())
-    assert [await backfill.backfill_indexes(bed.engine) for _ in range(2)] == [5, 0]
+    assert [await reindex.backfill_indexes(bed.engine) for _ in range(2)] == [5, 0]
     assert await bed.indexes_of(ids[0]) >= {indexes.TAGGED, indexes.FAILED, indexes.REASONS}
     assert await listed(bed, Filter(tags=ACME)) == ids[::-1]
     assert await bed.execute(c.ListFailureReasonsArgs()) == before

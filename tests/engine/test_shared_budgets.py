@@ -7,12 +7,12 @@ from flowfabric.contracts import DeclaredPart, ExecutionPolicy
 from flowfabric.contracts.budgets import GetBudgetStatusArgs, ResetBudgetArgs, UsageApplied
 from flowfabric.contracts.schedules import DeclareScheduleArgs, DescribeScheduleArgs
 from flowfabric.contracts.spending import ReserveUsageArgs, SettleUsageArgs
-from flowfabric.minting import new_uuid4
+from flowfabric.engine.ids import new_uuid4
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
-from flowfabric.testing.bed import NAMESPACE
 from flowfabric.testing.conformance.budgets import new_budget, reporting, status
 from flowfabric.testing.conformance.schedules import NAMED, PERIOD_MS, scheduling
+from flowfabric.testing.harness import NAMESPACE
 from flowfabric.worker.declarations import Publisher
 
 SHARED = new_uuid4()

@@ -22,7 +22,7 @@ from flowfabric.contracts.streams import (
     TailFramesArgs,
 )
 from flowfabric.core.commands import ExpireLiveFramesArgs
-from flowfabric.core.frames import DURABLE, LIVE, SUMMARY, stream_key
+from flowfabric.core.streams import DURABLE, LIVE, SUMMARY, stream_key
 from flowfabric.errors import ExecutionNotFound, InvalidInput, StreamClosed
 from tests.core.harness import TTL_MS, new_execution_id
 from tests.engine.stage import Stage

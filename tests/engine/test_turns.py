@@ -3,14 +3,14 @@
 import random
 from itertools import pairwise
 
-from flowfabric.engine import claims
 from flowfabric.engine.cache import RecordCache
+from flowfabric.engine.claims import planner
 from flowfabric.stores.memory import MemoryStore
 
 WORKER = ("tenant", ("a", "b"), ())
 
 
-class Turns(claims.ClaimPlanner):
+class Turns(planner.ClaimPlanner):
     def __init__(self):
         super().__init__(MemoryStore(), RecordCache())
 
@@ -71,7 +71,7 @@ def test_one_lane_alone_uses_up_no_turn():
 
 
 def test_what_is_remembered_is_bounded(monkeypatch):
-    monkeypatch.setattr(claims, "REMEMBERED_MAX", 3)
+    monkeypatch.setattr(planner, "REMEMBERED_MAX", 3)
     shared = Turns()
     for number in range(50):
         shared.choose((str(number), (), ()), {f"a-{number}": (0, "x"), f"b-{number}": (1, "y")})

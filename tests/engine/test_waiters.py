@@ -7,9 +7,9 @@ from flowfabric.contracts.executions import CancelExecutionArgs
 from flowfabric.core.state import Situation
 from flowfabric.engine.engine import Engine
 from flowfabric.stores.memory import MemoryStore
-from flowfabric.testing.bed import Bed
 from flowfabric.testing.conformance.lanes import OpenStore
 from flowfabric.testing.conformance.waiters import waiting_for
+from flowfabric.testing.harness import Bed
 from flowfabric.testing.stores import StoreAround
 
 

@@ -8,14 +8,14 @@ from flowfabric.core import indexes
 from flowfabric.core.commands import SettleWorkerDeathArgs
 from flowfabric.core.records import WorkerDeath
 from flowfabric.core.state import Situation
-from flowfabric.engine import workers
-from flowfabric.engine.scanners.duties import DUTIES
-from flowfabric.engine.scanners.loop import sweep
+from flowfabric.engine.duties.loop import sweep
+from flowfabric.engine.duties.table import DUTIES
+from flowfabric.engine.operations import workers
 from flowfabric.errors import InvalidInput
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, RecordingStore
-from flowfabric.testing.bed import NAMESPACE
 from flowfabric.testing.conformance.workers import marking_dead, on_record, registering
+from flowfabric.testing.harness import NAMESPACE
 
 DEATHS = next(duty for duty in DUTIES if duty.index == indexes.DUE_WORKER_DEATH)
 

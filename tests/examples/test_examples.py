@@ -62,7 +62,7 @@ PRINTS = {
         "Booked the car",
         "Cancelled the car in Lisbon",
         "Cancelled the hotel in Lisbon",
-        "No trip: flowfabric.outcomes.Fatal: no seats to Lisbon",
+        "No trip: flowfabric.Fatal: no seats to Lisbon",
     ],
     "shop/demo.py": [
         "lamp: order 200, webhook sent twice [200, 200]",

@@ -32,7 +32,7 @@ from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.engine import Engine
-from flowfabric.minting import new_execution_id, new_uuid4
+from flowfabric.engine.ids import new_execution_id, new_uuid4
 from flowfabric.stores.valkey import ValkeyStore
 from flowfabric.stores.valkey.keys import Keys
 from tests.core.requests import candidate, complete, fail, progress, renew

@@ -12,7 +12,7 @@ import trustme
 
 from flowfabric import FlowFabric, errors
 from flowfabric.stores.base import Change, Conflict
-from flowfabric.urls import apply_migrations, pending_migrations, store_for
+from flowfabric.stores.urls import apply_migrations, pending_migrations, store_for
 from tests import postgres
 from tests.hosted.load import double, patiently, under_load
 from tests.ports import free_port

@@ -8,7 +8,7 @@ import asyncpg
 import pytest
 
 from flowfabric import errors
-from flowfabric.urls import store_for
+from flowfabric.stores.urls import store_for
 from tests import postgres, valkey
 from tests.hosted.load import patiently
 from tests.ports import free_port

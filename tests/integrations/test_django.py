@@ -18,9 +18,9 @@ from django.utils.safestring import mark_safe
 
 from flowfabric import sync
 from flowfabric.codec import Unencodable
+from flowfabric.engine.ids import new_execution_id
 from flowfabric.errors import InvalidInput
 from flowfabric.integrations.django import FlowFabricBackend, backend
-from flowfabric.minting import new_execution_id
 from tests.postgres import PORT, server
 
 tasks = import_module("django.tasks" if django.VERSION >= (6, 0) else "django_tasks")

@@ -8,8 +8,8 @@ import pytest
 from fastapi import Depends, FastAPI, Request
 
 from flowfabric import FlowFabric, FlowFabricError, Run, Task, errors
+from flowfabric.engine.ids import new_execution_id
 from flowfabric.integrations.fastapi import error_response, event_stream, find_run, lifespan
-from flowfabric.minting import new_execution_id
 
 ff = FlowFabric("memory://")
 app = FastAPI(lifespan=lifespan(ff, worker=True), exception_handlers={FlowFabricError: error_response})

@@ -170,7 +170,8 @@ async def test_nothing_of_the_library_is_imported_until_it_is_asked_for() -> Non
     import sys
 
     code = (
-        "import sys, flowfabric, flowfabric.server, flowfabric.cli.serving, flowfabric.cli.working, "
+        "import sys, flowfabric, flowfabric.server, flowfabric.cli.verbs.server, "
+        "flowfabric.cli.verbs.worker, "
         "flowfabric.remote; "
         "sys.exit(any(name.startswith(('prometheus_client', 'opentelemetry')) for name in sys.modules))"
     )

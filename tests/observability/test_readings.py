@@ -8,11 +8,11 @@ from flowfabric import FlowFabric, errors
 from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.core import indexes
+from flowfabric.engine.duties.table import DUTIES
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.scanners.duties import DUTIES
-from flowfabric.observability import readings
+from flowfabric.observability import gauges
+from flowfabric.observability.gauges import GAUGES, Readings, read_store
 from flowfabric.observability.metrics import Metrics, Names
-from flowfabric.observability.readings import GAUGES, Readings, read_store
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.stores import FaultyStore
 
@@ -83,8 +83,8 @@ async def test_every_gauge_is_told(app: FlowFabric) -> None:
 async def test_a_reading_counts_no_further_than_its_limit(
     app: FlowFabric, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(readings, "COUNT_MAX", 4)
-    monkeypatch.setattr(readings, "ROWS_MAX", 6)
+    monkeypatch.setattr(gauges, "COUNT_MAX", 4)
+    monkeypatch.setattr(gauges, "ROWS_MAX", 6)
     await app.submit_many("resize", [None] * 9, lane="a")
     await app.submit_many("resize", [None] * 9, lane="b")
     await app.submit_many("resize", [None] * 9, lane="c")
@@ -96,11 +96,11 @@ async def test_a_reading_counts_no_further_than_its_limit(
 async def test_a_reading_looks_at_no_more_scopes_than_its_limit(
     app: FlowFabric, store: Counted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(readings, "SCOPES_MAX", 5)
+    monkeypatch.setattr(gauges, "SCOPES_MAX", 5)
     for number in range(9):
         await app.submit("resize", lane=f"lane-{number}")
     assert (await read(app))["ff_store_reading_complete",] == 0
-    assert store.reads <= 5 * len(readings.STATES) + 2
+    assert store.reads <= 5 * len(gauges.STATES) + 2
 
 
 async def test_those_who_ask_often_share_a_reading(app: FlowFabric, store: Counted) -> None:
@@ -143,4 +143,4 @@ async def test_a_store_that_fails_leaves_the_other_metrics_alone(app: FlowFabric
 
 
 def test_what_is_counted_by_state_has_the_index_of_that_name() -> None:
-    assert set(readings.STATES.values()) == indexes.PRIMARY - {indexes.TERMINAL}
+    assert set(gauges.STATES.values()) == indexes.PRIMARY - {indexes.TERMINAL}

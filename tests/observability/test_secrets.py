@@ -13,10 +13,10 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs
 from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
+from flowfabric.engine.duties.table import DUTIES
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.scanners.duties import DUTIES
-from flowfabric.minting import new_uuid4
-from flowfabric.observability.exposing import Exposed
+from flowfabric.engine.ids import new_uuid4
+from flowfabric.observability.exporter import Exposed
 from flowfabric.observability.logs import FieldsFilter
 from flowfabric.observability.metrics import Metrics
 from flowfabric.observability.tracing import Tracing

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 
 from flowfabric import Fatal, errors
 from flowfabric.audit import audit
+from flowfabric.client.runs import ENDED
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.core.registry import RULES
-from flowfabric.run import ENDED
 from flowfabric.task.entries import FAILED, beside
 from flowfabric.testing import Simulation, Stuck
-from flowfabric.testing.answers import open_waits
+from flowfabric.testing.simulation.answers import open_waits
 from tests.pairs.handlers import BUDGET, GATE, deployment
 from tests.pairs.ledger import Ledger, Life
 from tests.pairs.world import HOUR, LEFT_RUNNING, NEVER

@@ -1,7 +1,7 @@
 """The outside as handlers see it: services that write every call to the ledger."""
 
-from flowfabric.branching.branches import current_tries
-from flowfabric.testing.crashing import current_worker
+from flowfabric.handlers.branches import current_tries
+from flowfabric.testing.simulation.crashes import current_worker
 from tests.pairs.ledger import Effect, Execution
 
 HOUR = 3_600

@@ -16,7 +16,7 @@ from flowfabric.contracts.reads import (
     ReadExecutionContextArgs,
 )
 from flowfabric.engine.engine import Engine
-from flowfabric.urls import store_for
+from flowfabric.stores.urls import store_for
 from tests.project.tree import ROOT
 
 SOURCES = sorted((ROOT / "src" / "flowfabric").rglob("*.py"))

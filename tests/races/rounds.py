@@ -13,10 +13,10 @@ from flowfabric import errors
 from flowfabric.audit import audit
 from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs
 from flowfabric.engine.engine import Engine
-from flowfabric.minting import new_uuid4
+from flowfabric.engine.ids import new_uuid4
 from flowfabric.stores.base import Store
 from flowfabric.stores.postgres import PostgresStore
-from flowfabric.urls import store_for
+from flowfabric.stores.urls import store_for
 from tests.races.kinds import CONTESTANTS, KINDS, NAMESPACE, Asked, Round
 
 PATIENCE_S = 60

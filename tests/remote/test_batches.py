@@ -10,7 +10,7 @@ from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.packed import MSGPACK, pack, unpack
 from flowfabric.contracts.reads import ServerTimeArgs
-from flowfabric.minting import new_execution_id
+from flowfabric.engine.ids import new_execution_id
 from flowfabric.remote import HttpEngine
 from tests.remote.test_retries import GREETING
 

@@ -4,7 +4,6 @@ from pathlib import Path
 from typing import Any
 
 from flowfabric.stores.memory import MemoryStore
-from flowfabric.testing.bed import Bed
 from flowfabric.testing.clock import ClockedStore
 from flowfabric.testing.conformance import (
     CommandConformance,
@@ -12,6 +11,7 @@ from flowfabric.testing.conformance import (
     FlowConformance,
     ScenarioConformance,
 )
+from flowfabric.testing.harness import Bed
 from tests.remote.bed import RemoteBed
 
 

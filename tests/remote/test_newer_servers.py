@@ -25,8 +25,8 @@ from flowfabric.errors import (
     StoreError,
     Unavailable,
 )
-from flowfabric.remote.newer import read_answer
 from flowfabric.remote.problems import error_of
+from flowfabric.remote.version_skew import read_answer
 
 COMMON = {"cursor": "c", "at_ms": 1, "namespace": "n", "execution_id": "x"}
 COMPLETION = {**COMMON, "type": "Completion", "outcome": "success", "generation": 0}

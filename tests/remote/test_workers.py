@@ -15,7 +15,7 @@ from flowfabric import FlowFabric, Task, errors
 from flowfabric.audit import audit
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.engine import Engine
-from flowfabric.urls import store_for
+from flowfabric.stores.urls import store_for
 from tests import postgres, valkey
 from tests.ports import free_port
 from tests.worker.stage import until, until_state, working

@@ -9,7 +9,7 @@ import pytest
 from flowfabric.engine.engine import Engine
 from flowfabric.errors import InvalidInput
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app, new_token, read_tokens
-from flowfabric.server.access import GIVES, Tokens
+from flowfabric.server.auth import GIVES, Tokens
 from flowfabric.server.permissions import NEEDED, roles_for
 from flowfabric.server.routes import ROUTES, Route
 from flowfabric.server.routes.commands import operations

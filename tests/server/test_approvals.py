@@ -7,9 +7,9 @@ import msgspec
 import pytest
 
 from flowfabric import Task
+from flowfabric.codec.type_schemas import schema_of
 from flowfabric.server import Role, ServerOptions, entry_for
 from flowfabric.server.forms import form_fields, form_payload
-from flowfabric.type_schemas import schema_of
 from tests.server.test_links import PUBLIC, opened
 
 ROLES = {"ada": Role.SIGNAL, "mallory": Role.SIGNAL, "boss": Role.OPERATOR, "reader": Role.READ}

@@ -8,8 +8,8 @@ import httpx
 import msgspec
 import pytest
 
+from flowfabric.client.flow_documents import FlowDocument, build_flow
 from flowfabric.contracts.limits import EDGES_PER_REQUEST_MAX, MEMBERS_PER_REQUEST_MAX
-from flowfabric.flow_documents import FlowDocument, build_flow
 from tests.server.conftest import CREATION
 
 HUGE = (2**63, 2**64, -1, -(2**63) - 1, 1.5)

@@ -3,7 +3,7 @@
 import httpx
 import pytest
 
-from flowfabric.minting import new_uuid4
+from flowfabric.engine.ids import new_uuid4
 
 BUDGET = {
     "scope_type": "flow",

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from flowfabric.contracts.ids import short_execution_id
-from flowfabric.server import changes
+from flowfabric.server.live import changes
 from tests.server import live
 from tests.server.test_views import seen
 

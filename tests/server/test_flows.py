@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from flowfabric.engine.engine import Engine
-from flowfabric.minting import new_execution_id, new_flow_id, new_uuid4
+from flowfabric.engine.ids import new_execution_id, new_flow_id, new_uuid4
 from flowfabric.server import ServerOptions, Service, make_app
 from tests.postgres import server
 from tests.server.conftest import CREATION

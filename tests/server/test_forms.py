@@ -8,8 +8,8 @@ from decimal import Decimal
 import pytest
 
 from flowfabric import Task, errors
+from flowfabric.codec.type_schemas import schema_of
 from flowfabric.server.forms import form_payload
-from flowfabric.type_schemas import schema_of
 from tests.server.test_approvals import held
 from tests.server.test_links import PUBLIC
 

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from flowfabric import errors
+from flowfabric.engine.duties import Scanners
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.scanners import Scanners
 from flowfabric.server import ServerOptions, Service, make_app, readiness
 from flowfabric.stores.base import Durability
 from flowfabric.stores.memory import MemoryStore
@@ -85,7 +85,7 @@ async def test_a_server_whose_duties_have_stalled_is_not_ready(monkeypatch: pyte
         service = Service(engine, ServerOptions(), scanners=scanners)
         assert (await asked(service, "/readyz")).status_code == 200
         begun = time.monotonic()
-        monkeypatch.setattr("flowfabric.engine.scanners.loop.time.monotonic", lambda: begun + 61)
+        monkeypatch.setattr("flowfabric.engine.duties.loop.time.monotonic", lambda: begun + 61)
         answer = await asked(service, "/readyz")
         monkeypatch.undo()
         assert answer.status_code == 503

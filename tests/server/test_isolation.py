@@ -36,7 +36,7 @@ from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.wire import to_wire
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.engine.engine import Engine
-from flowfabric.minting import new_execution_id
+from flowfabric.engine.ids import new_execution_id
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.server.routes import ROUTES, Route
 from flowfabric.server.routes.commands import operations

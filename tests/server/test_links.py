@@ -15,12 +15,12 @@ import msgspec
 import pytest
 
 from flowfabric import FlowFabric, Task
+from flowfabric.client.links import make_link
 from flowfabric.contracts.events import FROM_START, Family, SignalEvent, TailEventsArgs
 from flowfabric.contracts.keyring import RotateWaitpointHmacSecretArgs
 from flowfabric.engine.engine import Engine
+from flowfabric.engine.ids import new_uuid4
 from flowfabric.errors import InvalidInput
-from flowfabric.links import make_link
-from flowfabric.minting import new_uuid4
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.server.routes.links import FILES
 from flowfabric.stores.memory import MemoryStore

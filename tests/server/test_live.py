@@ -13,9 +13,9 @@ from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.engine.engine import Engine
-from flowfabric.minting import new_execution_id
+from flowfabric.engine.ids import new_execution_id
 from flowfabric.server import ServerOptions, Service
-from flowfabric.server.live import ABORT
+from flowfabric.server.live.response import ABORT
 from tests.server.conftest import CREATION, EXECUTION, ID
 from tests.server.live import Follower, Told
 from tests.server.test_executions import claim, complete, create

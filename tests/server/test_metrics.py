@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager
 import httpx
 import pytest
 
+from flowfabric.engine.duties.table import DUTIES
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.scanners.duties import DUTIES
-from flowfabric.observability.exposing import Exposed
+from flowfabric.observability.exporter import Exposed
 from flowfabric.observability.metrics import Metrics
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.stores.memory import MemoryStore

@@ -10,11 +10,11 @@ import pytest
 from flowfabric import FlowFabric, Retry
 from flowfabric.contracts.events import Family, TailEventsArgs
 from flowfabric.engine.engine import Engine
-from flowfabric.minting import new_uuid4
+from flowfabric.engine.ids import new_uuid4
 from flowfabric.server import ServerOptions, Service, make_app
-from flowfabric.server.access import Role, entry_for
+from flowfabric.server.auth import Role, entry_for
 from flowfabric.server.ui.routing import ROUTES
-from flowfabric.urls import store_for
+from flowfabric.stores.urls import store_for
 from tests.server.live import Follower
 from tests.server.shop import LISTS, Shop, address_of, reach
 

@@ -18,7 +18,7 @@ from flowfabric.audit import audit
 from flowfabric.contracts.events import Family
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.engine import Engine
-from flowfabric.urls import store_for
+from flowfabric.stores.urls import store_for
 from tests.ports import free_port
 from tests.server.conftest import CREATION, EXECUTION
 from tests.worker.stage import until

@@ -13,7 +13,7 @@ from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs
 from flowfabric.contracts.packed import JSON, pack
 from flowfabric.contracts.schema import Form
 from flowfabric.engine.engine import Engine
-from flowfabric.server import Role, ServerOptions, Service, access, entry_for, make_app, routes
+from flowfabric.server import Role, ServerOptions, Service, auth, entry_for, make_app, routes
 from flowfabric.server.routes.commands import operations
 from flowfabric.server.routing import EventText
 from flowfabric.server.ui import routing as pages
@@ -280,8 +280,8 @@ def streams(route):
 
 @pytest.mark.parametrize("end", ["removed", "narrowed", "expired"])
 async def test_no_stream_or_long_poll_outlives_its_token(end, monkeypatch) -> None:
-    expiring = msgspec.structs.replace(OWNER, expires_at=access.wall_clock_ms() + HOUR_MS)
-    monkeypatch.setattr(access, "RECHECK_MS", 100 if end == "expired" else HOUR_MS)
+    expiring = msgspec.structs.replace(OWNER, expires_at=auth.wall_clock_ms() + HOUR_MS)
+    monkeypatch.setattr(auth, "RECHECK_MS", 100 if end == "expired" else HOUR_MS)
     async with walking(expiring, STRANGER) as walk, asyncio.timeout(20):
         await walk.sign_in("owner")
         mark = (await walk.client.get("/v1/changes")).json()["mark"]
@@ -301,7 +301,7 @@ async def test_no_stream_or_long_poll_outlives_its_token(end, monkeypatch) -> No
                 await asyncio.sleep(0)
 
         if end == "expired":
-            monkeypatch.setattr(access, "wall_clock_ms", lambda: expiring.expires_at)
+            monkeypatch.setattr(auth, "wall_clock_ms", lambda: expiring.expires_at)
         else:
             narrowed = msgspec.structs.replace(expiring, roles=(Role.SIGNAL,))
             walk.service.tokens.replace([STRANGER, narrowed] if end == "narrowed" else [STRANGER])

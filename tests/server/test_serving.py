@@ -11,7 +11,7 @@ from flowfabric import errors
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.engine.engine import Engine
 from flowfabric.remote import HttpEngine
-from flowfabric.server.serving import Server, make_server
+from flowfabric.server.runner import Server, make_server
 from flowfabric.server.settings import read_settings
 from flowfabric.stores.memory import MemoryStore
 from tests.ports import free_port

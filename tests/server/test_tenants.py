@@ -12,7 +12,7 @@ import pytest
 
 from flowfabric.engine.engine import Engine
 from flowfabric.server import Role, ServerOptions, Service, entry_for
-from flowfabric.server.access import Principal
+from flowfabric.server.auth import Principal
 from flowfabric.server.problems import Refused
 from flowfabric.server.slots import ConcurrencyLimit, Tenant
 from tests.server.live import Follower

@@ -5,8 +5,8 @@ import logging
 
 import pytest
 
-from flowfabric.server import Role, access, entry_for, tokens_file
-from flowfabric.server.access import Grant, Tokens, read_tokens
+from flowfabric.server import Role, auth, entry_for, tokens_file
+from flowfabric.server.auth import Grant, Tokens, read_tokens
 from flowfabric.server.tokens_file import TokensFile
 
 pytestmark = pytest.mark.realtime
@@ -80,8 +80,8 @@ async def test_a_signal_does_not_wait_for_the_next_poll(followed, monkeypatch, c
 
 async def test_a_grant_ends_with_its_session_and_outlasts_other_changes(monkeypatch) -> None:
     tokens, session = Tokens([FIXED]), Grant(FIXED, ends_at=1_000)
-    monkeypatch.setattr(access, "wall_clock_ms", lambda: 999)
+    monkeypatch.setattr(auth, "wall_clock_ms", lambda: 999)
     tokens.replace([entry_for("eve", "eve", [Role.READ], None), FIXED])
     assert tokens.holds(session)
-    monkeypatch.setattr(access, "wall_clock_ms", lambda: 1_000)
+    monkeypatch.setattr(auth, "wall_clock_ms", lambda: 1_000)
     assert (tokens.holds(session), tokens.holds(Grant(FIXED))) == (False, True)

@@ -15,7 +15,7 @@ from flowfabric.contracts.packed import JSON, unpack
 from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.engine.engine import Engine
-from flowfabric.minting import new_flow_id, new_uuid4
+from flowfabric.engine.ids import new_flow_id, new_uuid4
 from flowfabric.server.openapi import openapi_document
 from flowfabric.server.routes import ROUTES
 from tests.server.conftest import EXECUTION, ID

@@ -12,7 +12,7 @@ from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.contracts.suspensions import SuspendExecutionArgs
 from flowfabric.engine.engine import Engine
-from flowfabric.minting import fresh_waitpoint, new_signal_id, new_suspension_id
+from flowfabric.engine.ids import fresh_waitpoint, new_signal_id, new_suspension_id
 from flowfabric.server import ServerOptions, Service
 from tests.server.conftest import EXECUTION, ID
 from tests.server.test_executions import claim, complete, create

@@ -18,7 +18,7 @@ from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
 from flowfabric.engine.engine import Engine
-from flowfabric.minting import new_execution_id, new_flow_id, new_signal_id, new_uuid4
+from flowfabric.engine.ids import new_execution_id, new_flow_id, new_signal_id, new_uuid4
 from flowfabric.server import ServerOptions, Service, make_app
 from tests.engine.lost_calls import STORES
 from tests.server.conftest import CREATION, EXECUTION, ID, SECRET

@@ -7,11 +7,11 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from flowfabric.blocking.portal import Portal
+from flowfabric.client.connect import seed_signing_key
+from flowfabric.client.sync.portal import Portal
+from flowfabric.engine.duties import Scanners
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.scanners import Scanners
-from flowfabric.opening import seed_signing_key
-from flowfabric.server.serving import Server, make_server
+from flowfabric.server.runner import Server, make_server
 from flowfabric.server.settings import read_settings
 from flowfabric.stores.memory import MemoryStore
 from tests.ports import free_port

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from flowfabric import FlowFabric
-from flowfabric.engine.scanners.duties import DUTIES, with_intervals
+from flowfabric.engine.duties.table import DUTIES, with_intervals
 from flowfabric.errors import InvalidInput
 from flowfabric.server.settings import read_settings
 from flowfabric.settings import (

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from flowfabric.errors import InvalidInput
-from flowfabric.textfiles import read_text, read_toml
+from flowfabric.util.textfiles import read_text, read_toml
 
 TEXT = 'name = "Zoë"\n'
 

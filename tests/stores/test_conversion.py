@@ -25,10 +25,10 @@ from flowfabric.stores.sqlite import schema as sqlite_schema
 from flowfabric.stores.valkey import upgrade
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.keys import Shards, row_member
-from flowfabric.testing.bed import TTL_MS, Bed
 from flowfabric.testing.clock import ManualClock
 from flowfabric.testing.conformance.situations import Place, seed_key, suspension
 from flowfabric.testing.dump import all_records, dump
+from flowfabric.testing.harness import TTL_MS, Bed
 from tests import postgres, valkey
 from tests.stores.builders import create
 

@@ -14,7 +14,7 @@ from flowfabric.core.indexes import eligible_scope, index_rows
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import Change, Commit, Conflict, Take
 from flowfabric.stores.postgres import PostgresStore
-from flowfabric.stores.postgres.faults import store_error
+from flowfabric.stores.postgres.errors import store_error
 from tests.postgres import server
 from tests.stores.builders import (
     commit,

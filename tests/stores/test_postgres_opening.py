@@ -14,10 +14,10 @@ import pytest
 from flowfabric import errors
 from flowfabric.stores.clock import StoreClock
 from flowfabric.stores.postgres import PostgresStore, migrate, pending
-from flowfabric.stores.postgres.faults import store_error
-from flowfabric.stores.postgres.opening import attest
+from flowfabric.stores.postgres.errors import store_error
+from flowfabric.stores.postgres.preflight import attest
 from flowfabric.stores.postgres.schema import MIGRATIONS, Migration
-from flowfabric.urls import store_for
+from flowfabric.stores.urls import store_for
 from tests.postgres import Server, schema_of, server
 from tests.stores.builders import counter, creation, record_of, version_of
 

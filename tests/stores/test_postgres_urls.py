@@ -8,10 +8,10 @@ import pytest
 
 from flowfabric.errors import InvalidInput, StoreUnreachable
 from flowfabric.stores.postgres import PostgresStore
-from flowfabric.stores.postgres.opening import warn_of_risks
+from flowfabric.stores.postgres.preflight import warn_of_risks
 from flowfabric.stores.postgres.schema import MIGRATIONS
 from flowfabric.stores.postgres.settings import Settings
-from flowfabric.urls import apply_migrations, pending_migrations, require_store, store_for
+from flowfabric.stores.urls import apply_migrations, pending_migrations, require_store, store_for
 from tests.postgres import schema_of, server
 
 

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from flowfabric.core.indexes import eligible_scope
-from flowfabric.minting import new_execution_id
+from flowfabric.engine.ids import new_execution_id
 from flowfabric.stores.base import SMALL_BYTES_MAX, Take
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.testing import Bed
@@ -77,7 +77,7 @@ async def test_a_commit_stands_if_the_server_refuses_its_take(bed):
 
 @pytest.mark.parametrize("bed", ["sqlite", "postgres", "valkey"], indirect=True)
 async def test_busy_claims_get_all_work_in_order_without_reads_of_their_own(bed, monkeypatch):
-    monkeypatch.setattr("flowfabric.engine.claims.READ_AHEAD_S", 3_600)
+    monkeypatch.setattr("flowfabric.engine.claims.planner.READ_AHEAD_S", 3_600)
     await bed.engine.execute_many([bed.creation() for _ in range(94)])
     queued = [member for _, member in await bed.store.read_index("eligible", bed.scope)]
     monkeypatch.setattr(bed.store, "index_scopes", Mock(wraps=bed.store.index_scopes))

@@ -8,9 +8,9 @@ from flowfabric.core import indexes
 from flowfabric.core.indexes import scope_of
 from flowfabric.core.records import Blocker
 from flowfabric.core.vocabulary import BlockerKind
-from flowfabric.engine.scanners.duties import DUTIES
+from flowfabric.engine.duties.table import DUTIES
+from flowfabric.observability.gauges import GAUGES, read_store
 from flowfabric.observability.metrics import Names
-from flowfabric.observability.readings import GAUGES, read_store
 from tests.stores.builders import commit, counter, create, creation, event, execution, execution_id
 
 

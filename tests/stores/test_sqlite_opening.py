@@ -9,7 +9,8 @@ import msgspec
 import pytest
 
 from flowfabric import errors
-from flowfabric.stores.sqlite import SqliteStore, medium, migrate, opening
+from flowfabric.stores.sqlite import SqliteStore, filesystem, migrate
+from flowfabric.stores.sqlite import preflight as opening
 from flowfabric.stores.sqlite.driver import ApswDriver, Driver, StandardDriver, default_driver
 from flowfabric.stores.sqlite.schema import APPLICATION_ID, MIGRATIONS, Migration, migrate_connection
 from tests.stores.builders import counter, creation, record_of
@@ -42,7 +43,7 @@ class TestDurability:
     async def test_the_level_is_read_back_from_the_settings(
         self, path: str, driver: Driver, synchronous: Any, level: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(medium, "file_system_of", lambda _: "ext4")
+        monkeypatch.setattr(filesystem, "file_system_of", lambda _: "ext4")
         store = SqliteStore(path, synchronous=synchronous, driver=driver)
         durability = await store.open()
         await store.close()
@@ -73,7 +74,7 @@ class TestDurability:
         file_system: str,
         words: str,
     ) -> None:
-        monkeypatch.setattr(medium, "file_system_of", lambda _: file_system)
+        monkeypatch.setattr(filesystem, "file_system_of", lambda _: file_system)
         store = SqliteStore(path)
         assert (await store.open()).level == "D1"
         await store.close()
@@ -88,8 +89,8 @@ class TestDurability:
             "22 28 0:0 / /proc rw - proc proc rw\n"
             f"31 28 {os.major(device)}:{os.minor(device)} / /data rw shared:1 - nfs4 host:/data rw\n"
         )
-        assert medium.file_system_of(path, str(mounts)) == "nfs4"
-        assert medium.file_system_of(path, str(tmp_path / "nowhere")) == medium.UNKNOWN
+        assert filesystem.file_system_of(path, str(mounts)) == "nfs4"
+        assert filesystem.file_system_of(path, str(tmp_path / "nowhere")) == filesystem.UNKNOWN
 
     async def test_a_log_that_cannot_be_emptied_is_told_of(
         self, open_store: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -5,7 +5,7 @@ import pytest
 from flowfabric.errors import InvalidInput, StoreUnreachable
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.sqlite import SqliteStore
-from flowfabric.urls import apply_migrations, pending_migrations, require_store, store_for
+from flowfabric.stores.urls import apply_migrations, pending_migrations, require_store, store_for
 
 
 @pytest.mark.parametrize(

@@ -16,13 +16,13 @@ from flowfabric.audit import audit
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.core.commands import SettleReservationArgs
 from flowfabric.core.records import Keyring, PastAttempt, Reservation, key_for
-from flowfabric.core.rules.creation import RESERVATION_GRACE_MS, reservation_identity
+from flowfabric.core.rules.submissions import RESERVATION_GRACE_MS, reservation_identity
 from flowfabric.engine.engine import Engine
 from flowfabric.stores.base import Change, Commit, Conflict
-from flowfabric.stores.valkey import ValkeyStore, outboxes
+from flowfabric.stores.valkey import ValkeyStore, event_relay
 from flowfabric.stores.valkey.keys import Keys, Shards
-from flowfabric.testing.bed import Bed
 from flowfabric.testing.clock import ManualClock
+from flowfabric.testing.harness import Bed
 from tests.core.requests import candidate, complete, renew
 from tests.stores.builders import (
     commit,
@@ -227,13 +227,13 @@ class TestLog:
         await store.commit(commit(changes=[Change(records[1].key, 0, records[1])], events=[event(2)]))
         assert await store.last_event() == 2
 
-    @pytest.mark.parametrize("at_once", [2, outboxes.CARRIED_AT_ONCE])
+    @pytest.mark.parametrize("at_once", [2, event_relay.CARRIED_AT_ONCE])
     async def test_what_a_process_commits_is_told_in_that_order(
         self, open_store: OpenStore, monkeypatch: pytest.MonkeyPatch, at_once: int
     ) -> None:
         """Whichever shards it is in, and also if much waits to be carried."""
         store = await open_store(shards=SHARDS)
-        monkeypatch.setattr(outboxes, "CARRIED_AT_ONCE", at_once)
+        monkeypatch.setattr(event_relay, "CARRIED_AT_ONCE", at_once)
         await store.last_event()
         assert store._outboxes is not None
         told = [event(number) for number in range(12)]

@@ -16,7 +16,7 @@ from flowfabric.core.records import ExecutionResult, PastAttempt, PendingRelease
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import Change
 from flowfabric.stores.valkey import ValkeyStore
-from flowfabric.stores.valkey.changes import DEAF_AFTER
+from flowfabric.stores.valkey.notifications import DEAF_AFTER
 from flowfabric.stores.valkey.records import frees_memory
 from flowfabric.testing import dump
 from tests.stores.builders import (

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from flowfabric.stores.valkey.library import PARTS, library
-from flowfabric.testing.bed import Bed
+from flowfabric.testing.harness import Bed
 from tests.stores.monitor import monitored
 from tests.valkey import Server, server
 

@@ -13,13 +13,13 @@ from hiredis import ReplyError
 
 from flowfabric import errors
 from flowfabric.stores.clock import StoreClock
+from flowfabric.stores.urls import store_for
 from flowfabric.stores.valkey import Settings, ValkeyStore
 from flowfabric.stores.valkey import library as library_module
 from flowfabric.stores.valkey.client import Client
-from flowfabric.stores.valkey.faults import connection_error, server_error
+from flowfabric.stores.valkey.errors import connection_error, server_error
 from flowfabric.stores.valkey.library import library
-from flowfabric.stores.valkey.opening import attest, warn_of_risks
-from flowfabric.urls import store_for
+from flowfabric.stores.valkey.preflight import attest, warn_of_risks
 from tests.ports import free_port
 from tests.stores.builders import counter, creation, record_of, version_of
 from tests.valkey import Server, server

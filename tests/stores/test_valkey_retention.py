@@ -8,12 +8,12 @@ import pytest
 from flowfabric.contracts.limits import DAY_MS, OPERATOR_LOG_RETENTION_MS
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.stores.valkey import ValkeyStore
-from flowfabric.testing.bed import Bed
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.budgets import new_budget, reporting
 from flowfabric.testing.conformance.retention import ENDED, ended_flow, retire
 from flowfabric.testing.conformance.scenarios import frame
 from flowfabric.testing.conformance.situations import bring, seed_key, signal
+from flowfabric.testing.harness import Bed
 from tests.valkey import cluster, server
 
 EVERYTHING_MS = OPERATOR_LOG_RETENTION_MS + 3 * DAY_MS

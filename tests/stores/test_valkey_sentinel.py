@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from flowfabric import errors
-from flowfabric.urls import pending_migrations, store_for
+from flowfabric.stores.urls import pending_migrations, store_for
 from tests.ports import free_port
 from tests.stores.builders import counter, creation, record_of
 from tests.valkey import Sentinel, Server

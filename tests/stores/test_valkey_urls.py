@@ -6,9 +6,9 @@ from typing import cast
 import pytest
 
 from flowfabric.errors import InvalidInput
+from flowfabric.stores.urls import apply_migrations, pending_migrations, require_store, store_for
 from flowfabric.stores.valkey import Settings, ValkeyStore
 from flowfabric.stores.valkey.library import library
-from flowfabric.urls import apply_migrations, pending_migrations, require_store, store_for
 from tests.valkey import Server, prefix_of
 
 

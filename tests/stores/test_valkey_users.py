@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from flowfabric import errors
+from flowfabric.stores.urls import apply_migrations, pending_migrations
 from flowfabric.stores.valkey import ValkeyStore
 from flowfabric.stores.valkey.library import library
 from flowfabric.testing.conformance import ProtocolConformance
-from flowfabric.urls import apply_migrations, pending_migrations
 from tests.stores.builders import counter, creation
 from tests.valkey import Cluster, Server, prefix_of
 

@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 
 import flowfabric
-from flowfabric import SyncTask, budgeting, errors
+from flowfabric import SyncTask, errors
+from flowfabric.client import budgets
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.sync import Budget, FlowFabric, FlowRun, Quota, Run
@@ -251,8 +252,8 @@ PAIRS = [
     (flowfabric.FlowFabric, FlowFabric),
     (flowfabric.Run, Run),
     (flowfabric.FlowRun, FlowRun),
-    (budgeting.Budget, Budget),
-    (budgeting.Quota, Quota),
+    (budgets.Budget, Budget),
+    (budgets.Quota, Quota),
 ]
 
 

@@ -6,7 +6,8 @@ from datetime import timedelta
 import pytest
 
 from flowfabric import Every, FlowFabric, SignalTimeout, SyncTask, Task, errors, sync
-from flowfabric.testing import Stuck, simulate, simulation
+from flowfabric.testing import Stuck, simulate
+from flowfabric.testing.simulation import runner
 from tests.simulations import START, everywhere, on
 
 DAY = timedelta(days=1)
@@ -173,7 +174,7 @@ async def test_work_that_no_worker_takes_is_stuck_with_its_explanation(ff, sleep
 async def test_instants_that_recur_keep_a_test_alive_for_a_while_only(
     ff, asker, sleeper, sim, *, period, monkeypatch
 ):
-    monkeypatch.setattr(simulation, "RECURRING_JUMPS_MAX", 20)
+    monkeypatch.setattr(runner, "RECURRING_JUMPS_MAX", 20)
     await ff.create_schedule("often", Every(period), sleeper, 1)
     with pytest.raises(Stuck, match=r"'number'.*schedules"):
         await (await ff.submit(asker)).result()

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-import flowfabric.run as run_module
+import flowfabric.client.runs as run_module
 from flowfabric import FlowFabric, Run, errors
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.states import PublicState
-from flowfabric.engine import watches
+from flowfabric.engine.notifications import watches
 from flowfabric.worker import worker
 from tests.transactions.conftest import with_handlers
 from tests.transactions.parties import Party, Place

@@ -12,7 +12,7 @@ from psycopg.rows import dict_row
 from psycopg.types.string import TextBinaryLoader
 
 from flowfabric import FlowFabric, errors
-from flowfabric.stores.postgres import borrowed
+from flowfabric.stores.postgres import transactions
 from tests.postgres import server
 from tests.transactions.parties import SCHEMA, Party, Place, place_for, rows
 
@@ -173,7 +173,7 @@ class TestTransactions:
     async def test_one_that_idles_with_the_stores_lock_is_ended_by_the_server(
         self, through_asyncpg: Place, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(borrowed, "IDLE_MS_MAX", 10)
+        monkeypatch.setattr(transactions, "IDLE_MS_MAX", 10)
         async with through_asyncpg.app() as app:
             forgetful, patient = [await through_asyncpg.party(app) for _ in range(2)]
             await forgetful.begin()

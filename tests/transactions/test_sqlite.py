@@ -12,7 +12,7 @@ import pytest
 from flowfabric import FlowFabric, errors
 from flowfabric.stores.sqlite import SqliteStore, back_up, migrate
 from flowfabric.stores.sqlite.driver import ApswDriver, StandardDriver
-from flowfabric.stores.sqlite.locking import FileLock
+from flowfabric.stores.sqlite.lock import FileLock
 
 PATIENCE_S = 20.0
 

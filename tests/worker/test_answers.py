@@ -12,7 +12,7 @@ from flowfabric.contracts.executions import ReplayExecutionArgs
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.signals import DeliverSignalArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.minting import new_signal_id
+from flowfabric.engine.ids import new_signal_id
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task import Task
 from flowfabric.testing import ManualClock

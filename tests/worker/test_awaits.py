@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from flowfabric.branching.awaits import State, state_of
+from flowfabric.handlers.awaits import State, state_of
 
 
 @pytest.mark.parametrize("wrap", [asyncio.shield, asyncio.gather])

@@ -5,9 +5,9 @@ from datetime import timedelta
 import pytest
 
 from flowfabric import Fatal, RunFailed, Task
+from flowfabric.client.bulk import Runs
 from flowfabric.contracts.bulk import BulkAct, PreviewBulkArgs
 from flowfabric.contracts.filters import ExecutionFilter
-from flowfabric.runs import Runs
 
 HOUR = timedelta(hours=1)
 

@@ -9,7 +9,7 @@ import pytest
 from flowfabric import Fatal, FixedBackoff, FlowFabric, SyncTask, Task, errors
 from flowfabric.audit import audit
 from flowfabric.contracts import AnswerQuestionArgs, DeliverSignalArgs, ListQuestionsArgs, WaitpointToken
-from flowfabric.minting import new_signal_id
+from flowfabric.engine.ids import new_signal_id
 from flowfabric.worker.dry_run import dry_run
 from tests.simulations import everywhere
 

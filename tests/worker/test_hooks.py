@@ -6,7 +6,7 @@ import pytest
 import uvloop
 
 from flowfabric import FlowFabric, Task
-from flowfabric.branching import hooks
+from flowfabric.handlers import hooks
 from flowfabric.testing import simulate
 from tests.project.tree import ROOT
 from tests.worker.reruns import why

@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from flowfabric import Task
-from flowfabric.branching import handler_run
+from flowfabric.handlers import activity
 
 
 async def test_a_step_is_at_work_in_every_turn_of_the_loop_while_it_settles_a_reservation(ff, sim):
@@ -52,7 +52,7 @@ async def ticks():
 async def test_a_task_that_a_step_leaves_behind_goes_on_and_keeps_no_handler(
     ff, sim, monkeypatch, background, has_failed
 ):
-    monkeypatch.setattr(handler_run, "GRACE_S", 0.0)
+    monkeypatch.setattr(activity, "GRACE_S", 0.0)
     left = []
 
     async def serve():

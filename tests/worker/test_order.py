@@ -8,8 +8,8 @@ import threading
 import pytest
 
 from flowfabric import Retry, SyncTask, Task
-from flowfabric.branching.calls import REPEATS_MAX
 from flowfabric.contracts.journal import ListStepsArgs
+from flowfabric.handlers.calls import REPEATS_MAX
 from flowfabric.task import gate_log
 from tests.simulations import everywhere, exact_instants
 from tests.worker.reruns import HOUR, app_of, begin, entries_of, splices_of, why

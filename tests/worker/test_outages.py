@@ -9,17 +9,18 @@ import apsw
 import httpx
 import pytest
 
-from flowfabric import FlowFabric, Task, errors, leased, outages
+from flowfabric import FlowFabric, Task, errors
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.commands import RetryHeldBackArgs
 from flowfabric.engine.outages import current_guard
-from flowfabric.interrupts import LeaseLostInterrupt
+from flowfabric.handlers.interrupts import LeaseLostInterrupt
 from flowfabric.remote import HttpEngine
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.sqlite import SqliteStore
+from flowfabric.task import lease, outages
 from flowfabric.testing.stores import StoreAround
 from tests.worker.stage import until, working
 
@@ -166,7 +167,7 @@ async def test_a_proxys_page_fails_no_work_and_ends_no_worker(page, monkeypatch,
         service = Service(direct.engine, ServerOptions(tokens=(entry_for("t", "t", (Role.ADMIN,), None),)))
         proxy = Proxy(make_app(service))
         engine = HttpEngine("http://localhost", token="t", namespace=direct.namespace, transport=proxy)
-        monkeypatch.setattr("flowfabric.opening.open_engine", lambda *_, **__: started(engine))
+        monkeypatch.setattr("flowfabric.client.connect.open_engine", lambda *_, **__: started(engine))
         async with FlowFabric("http://localhost") as ff:
             _, seen = shop(ff)
             async with working(ff) as worker:
@@ -198,7 +199,7 @@ async def test_a_call_that_alone_keeps_failing_holds_its_execution_back(monkeypa
             return await self.inner.execute(command, **options)
 
     is_damaged = True
-    monkeypatch.setattr(leased, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(lease, "PATIENCE_S", 0.0)
     monkeypatch.setattr(outages, "FIRST_PAUSE_MS", 5)
     async with FlowFabric("memory://", layers=[Damaged]) as ff:
         order, seen = shop(ff)
@@ -230,7 +231,7 @@ async def test_an_outage_takes_a_few_lines_of_the_log(caplog, monkeypatch):
                 raise errors.StoreUnreachable
             return super().__getattribute__(name)
 
-    monkeypatch.setattr("flowfabric.engine.scanners.loop.PAUSE_AFTER_FAULT_MS", 1)
+    monkeypatch.setattr("flowfabric.engine.duties.loop.PAUSE_AFTER_FAULT_MS", 1)
     caplog.set_level(logging.INFO)
     store = Away(MemoryStore())
     async with FlowFabric(store=store) as ff:
@@ -247,7 +248,7 @@ async def test_an_outage_takes_a_few_lines_of_the_log(caplog, monkeypatch):
 async def test_a_step_that_waits_for_its_own_lock_is_held_back_instead_of_blocking_the_store(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(leased, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(lease, "PATIENCE_S", 0.0)
     store = SqliteStore(str(tmp_path / "work.db"), synchronous="NORMAL", busy_timeout_ms=50)
     async with FlowFabric(store=store) as ff:
 

@@ -9,8 +9,8 @@ import anyio
 import pytest
 
 from flowfabric import SyncTask, Task
-from flowfabric.branching.calls import REPEATS_MAX
-from flowfabric.branching.permits import advance_permit
+from flowfabric.handlers.calls import REPEATS_MAX
+from flowfabric.handlers.permits import advance_permit
 from tests.worker.reruns import HOUR, app_of, begin
 from tests.worker.stage import working
 

@@ -5,7 +5,7 @@ from typing import Any
 from flowfabric.contracts.conditions import Single
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.suspensions import FreshWaitpoint
-from flowfabric.minting import new_waitpoint_id
+from flowfabric.engine.ids import new_waitpoint_id
 from flowfabric.task import SyncTask, Task
 from tests.worker.stage import run_once, settled
 

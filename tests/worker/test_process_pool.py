@@ -13,7 +13,7 @@ import time
 import pytest
 
 from flowfabric import RunFailed, SyncTask, Task
-from flowfabric.cli.journal import journal_rows
+from flowfabric.cli.verbs.journal import journal_rows
 from flowfabric.contracts.history import ListAttemptsArgs
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.observability.logs import JsonLines

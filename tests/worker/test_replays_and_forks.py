@@ -5,10 +5,10 @@ from datetime import timedelta
 import pytest
 
 from flowfabric import Task
+from flowfabric.client.submissions import SubmitOptions
 from flowfabric.contracts.policy import ExecutionPolicy, RetryPolicy
 from flowfabric.core.records import Execution
-from flowfabric.engine.listing import load_one
-from flowfabric.submissions import SubmitOptions
+from flowfabric.engine.operations.lists import load_one
 from tests.simulations import exact_instants
 
 HOUR = timedelta(hours=1)

@@ -8,7 +8,7 @@ import pytest
 from flowfabric import Fatal, Task, errors
 from flowfabric.audit import audit
 from flowfabric.contracts.explaining import ExplainExecutionArgs
-from flowfabric.engine import forks
+from flowfabric.engine.operations import forks
 from tests.simulations import everywhere
 
 ENDS = [

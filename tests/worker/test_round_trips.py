@@ -10,7 +10,7 @@ from flowfabric.contracts import DelayExecutionArgs, PublicState
 from flowfabric.contracts.journal import ReadJournalArgs, RecordStepArgs
 from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.core.indexes import JOURNAL
-from flowfabric.engine.journal import READ_AHEAD_ENTRIES
+from flowfabric.engine.operations.journal import READ_AHEAD_ENTRIES
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.stores import StoreAround
 from tests.worker.stage import until_state, work_once, working

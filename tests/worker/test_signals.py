@@ -7,7 +7,7 @@ import pytest
 
 from flowfabric import FlowFabric, Run, Task, errors
 from flowfabric.contracts import CreateExecutionArgs, ExecutionPolicy, SignalAccepted, SignalDuplicate
-from flowfabric.core.rules.creation import request_digest
+from flowfabric.core.rules.submissions import request_digest
 from tests.simulations import everywhere
 
 

@@ -15,7 +15,7 @@ from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.contracts.policy import TimeoutBehavior
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.suspensions import FreshWaitpoint, ListPendingWaitpointsArgs
-from flowfabric.minting import new_waitpoint_id
+from flowfabric.engine.ids import new_waitpoint_id
 from flowfabric.task import SyncTask, Task, waits
 from tests.simulations import exact_instants
 from tests.worker.stage import ended, run_once, settled, until, until_state, working

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from flowfabric.leased import Window
+from flowfabric.task.lease import Window
 
 
 class Calls:

@@ -81,7 +81,7 @@ def run_guarded(carry_out: Callable[[], int]) -> int:
 
 def print_failure(error: Exception, *, subject: str = "") -> None:
     """Say on standard error what went wrong, in one line, and with what where there are several."""
-    from flowfabric.escapes import escape_line
+    from flowfabric.util.escapes import escape_line
 
     named = f"{subject}: " if subject else ""
     code, text = _codes_of(error)[0], str(error)

@@ -18,7 +18,7 @@ from flowfabric.cli.exits import OK, REFUSED, failure_to_wire, print_failure
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.errors import StoreError
-from flowfabric.escapes import escape_json, escape_lines
+from flowfabric.util.escapes import escape_json, escape_lines
 
 if TYPE_CHECKING:
     from argparse import Namespace

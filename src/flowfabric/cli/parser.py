@@ -83,7 +83,7 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Say what is wrong and where to read more, and leave."""
-        from flowfabric.escapes import escape_line
+        from flowfabric.util.escapes import escape_line
 
         print(f"error: {escape_line(message)}. See '{self.prog} --help'. [usage]", file=sys.stderr)
         raise SystemExit(USAGE)
@@ -145,7 +145,7 @@ class _Version(argparse.Action):
         super().__init__(nargs=0, **options)
 
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> NoReturn:
-        from flowfabric.version import installed_version
+        from flowfabric.util.version import installed_version
 
         print(f"{PROGRAM} {installed_version()}")
         raise SystemExit(0)
@@ -170,17 +170,17 @@ def _common_options() -> argparse.ArgumentParser:
 
 
 def _running_verbs(verbs: Any) -> None:
-    verb = _verb(verbs, "init", "write a small app to begin with", "developing:init")
+    verb = _verb(verbs, "init", "write a small app to begin with", "dev:init")
     verb.add("[FILE]", "the new file (app.py)", default="app.py")
 
     summary = "run an app with the web page and a worker that reloads when code changes"
-    verb = _verb(verbs, "dev", summary, "developing:dev")
+    verb = _verb(verbs, "dev", summary, "dev:dev")
     verb.add("[APP]", "a file, or module:attribute (app.py)", default="app.py")
     verb.add("--listen ADDRESS", "where the page is (127.0.0.1:9090, or the next free port)")
     verb.set_defaults(config=None)
 
     summary = "run the handlers of an app until SIGTERM or SIGINT, then drain"
-    verb = _verb(verbs, "worker", summary, "working:work")
+    verb = _verb(verbs, "worker", summary, "worker:work")
     verb.add("APP", "module:attribute of a FlowFabric, such as app:ff")
     verb.add("--lanes NAMES", "lanes to claim from (those of the handlers)", values.names)
     verb.add("--concurrency N", "handlers that run at the same time (16)", values.positive)
@@ -192,11 +192,11 @@ def _running_verbs(verbs: Any) -> None:
     _process_options(verb)
 
     summary = "list the open executions that an app would hold back, and write nothing"
-    verb = _verb(verbs, "check", summary, "checking:check")
+    verb = _verb(verbs, "check", summary, "check:check")
     verb.add("APP", "module:attribute of a FlowFabric, such as app:ff")
     verb.add("--kind KIND", "only executions of this kind")
 
-    verb = _verb(verbs, "submit", "submit work, and wait for its result if asked to", "submitting:submit")
+    verb = _verb(verbs, "submit", "submit work, and wait for its result if asked to", "submissions:submit")
     verb.add("KIND", "the execution kind: a handler's name")
     verb.add("[INPUT]", "JSON text, @file, or - for standard input (null)")
     verb.add("--many FILE", "submit one execution for each line of JSON in FILE (- for standard input)")
@@ -212,60 +212,60 @@ def _running_verbs(verbs: Any) -> None:
 
 
 def _reading_verbs(verbs: Any) -> None:
-    verb = _verb(verbs, "list", "list executions, the newest first", "listing:list_executions")
+    verb = _verb(verbs, "list", "list executions, the newest first", "lists:list_executions")
     _filter_options(verb, by_reason=True)
     _page_options(verb)
 
     summary = "show one execution: state, attempts, waitpoints, timeline, result"
-    verb = _verb(verbs, "show", summary, "showing:show")
+    verb = _verb(verbs, "show", summary, "show:show")
     _id(verb)
 
     summary = "say why one execution does not run, and what would change it"
-    verb = _verb(verbs, "explain", summary, "showing:explain")
+    verb = _verb(verbs, "explain", summary, "show:explain")
     _id(verb)
 
     summary = "print frames as they are written, until the execution ends"
-    verb = _verb(verbs, "tail", summary, "following:tail")
+    verb = _verb(verbs, "tail", summary, "events:tail")
     _id(verb)
     either = verb.add_mutually_exclusive_group()
     either.add_argument("--attempt", type=int, metavar="N", help="only this attempt, counted from 0")
     either.add_argument("--all", action="store_true", help="also the state, the progress and the notes")
 
-    verb = _verb(verbs, "events", "print what happened, in order, and what happens", "following:events")
+    verb = _verb(verbs, "events", "print what happened, in order, and what happens", "events:events")
     verb.add("--family NAMES", f"only these: {', '.join(FAMILIES)} (all)", values.names, default=())
     verb.add("--tag KEY=VALUE", "only executions that had this tag", values.tag)
     _event_options(verb)
 
-    verb = _verb(verbs, "log", "print what operators did, who it was, and why", "following:log")
+    verb = _verb(verbs, "log", "print what operators did, who it was, and why", "events:log")
     _event_options(verb)
 
 
 def _operating_verbs(verbs: Any) -> None:
-    verb = _verb(verbs, "cancel", "cancel executions that have not ended", "operating:operate")
+    verb = _verb(verbs, "cancel", "cancel executions that have not ended", "executions:operate")
     _ids_or_filter(verb)
     verb.add("--reason TEXT", "why, for the record", default="cancelled by an operator")
     verb.add("--no-rollback", "end at once, and run no compensations")
 
-    verb = _verb(verbs, "replay", "run ended executions again", "operating:operate")
+    verb = _verb(verbs, "replay", "run ended executions again", "executions:operate")
     _ids_or_filter(verb, by_reason=True)
     verb.add("--keep-journal", "do not run again what was recorded")
 
-    verb = _verb(verbs, "fork", "submit a copy of an execution that goes on from a step", "operating:fork")
+    verb = _verb(verbs, "fork", "submit a copy of an execution that goes on from a step", "executions:fork")
     _id(verb)
     verb.add("STEP", "the first step that runs again")
     verb.add("--input INPUT", "JSON text, @file, or - (that of the original)")
 
-    verb = _verb(verbs, "pause", "keep executions from being claimed until unpaused", "operating:operate")
+    verb = _verb(verbs, "pause", "keep executions from being claimed until unpaused", "executions:operate")
     _ids_or_filter(verb)
     verb.add("--reason TEXT", "why, for the record", default="paused by an operator")
 
-    verb = _verb(verbs, "unpause", "end the pause of executions", "operating:operate")
+    verb = _verb(verbs, "unpause", "end the pause of executions", "executions:operate")
     _ids_or_filter(verb)
 
 
 def _signal_verbs(verbs: Any) -> None:
     for name, approved in (("approve", True), ("refuse", False)):
-        verb = _verb(verbs, name, f"{name} what an execution waits for", "signalling:approve")
+        verb = _verb(verbs, name, f"{name} what an execution waits for", "signals:approve")
         verb.set_defaults(approved=approved)
         _id(verb)
         verb.add("--signal NAME", "the approval or signal (approval)", default="approval")
@@ -273,19 +273,19 @@ def _signal_verbs(verbs: Any) -> None:
         verb.add("--payload JSON", f"the answer: JSON text, @file or - ({plain})", default=plain)
         verb.add("--as WHO", "who decides (the token's name, else the user's)", dest="identity")
 
-    verb = _verb(verbs, "approvals", "list the approvals that wait for answers", "signalling:list_approvals")
+    verb = _verb(verbs, "approvals", "list the approvals that wait for answers", "signals:list_approvals")
     verb.add("--of PERSON", "only those that wait for this person")
     acts = verb.add_subparsers(
         metavar="[ACT]", parser_class=Parser, help="revoke ID NAME PERSON [--reason TEXT]"
     )
     summary = "take a person out of an approval, with answer and link"
-    verb = _verb(acts, "revoke", summary, "signalling:revoke")
+    verb = _verb(acts, "revoke", summary, "signals:revoke")
     _id(verb)
     verb.add("NAME", "the approval")
     verb.add("PERSON", "who has no more say in it")
     verb.add("--reason TEXT", "why, for the record")
 
-    verb = _verb(verbs, "signal", "send a signal to an execution", "signalling:send_signal")
+    verb = _verb(verbs, "signal", "send a signal to an execution", "signals:send_signal")
     verb.add("ID", "the execution's full id; left out with --key", dest="execution_id")
     # Not [ID]: argparse would then take the id for the name whenever an option follows it.
     verb.add("NAME", "the signal's name").required = False
@@ -301,12 +301,12 @@ def _signal_verbs(verbs: Any) -> None:
     verb.add("--as WHO", "who sends it, for the record", dest="identity")
 
     summary = "print the token of an open waitpoint; whoever has it may signal"
-    verb = _verb(verbs, "token", summary, "signalling:token")
+    verb = _verb(verbs, "token", summary, "signals:token")
     _id(verb)
     verb.add("[WAITPOINT]", "its id (the only one)", values.uuid)
 
     summary = "print the link that answers a waitpoint in a browser, once"
-    verb = _verb(verbs, "link", summary, "signalling:link")
+    verb = _verb(verbs, "link", summary, "signals:link")
     _id(verb)
     verb.add("NAME", "the signal that it sends")
     verb.add("--question TEXT", "what is asked, as the page shows it", str, default="")
@@ -447,7 +447,7 @@ def _store_verbs(verbs: Any) -> None:
     verb.add("--kid NAME", "the new key's id (k1 for the first, else a new name)")
     verb.add("--grace TIME", "old tokens stay valid so long (1d)", values.duration_ms, default=86_400_000)
 
-    verb = _verb(verbs, "server", "serve the store over HTTP", "serving:serve")
+    verb = _verb(verbs, "server", "serve the store over HTTP", "server:serve")
     verb.add("--listen ADDRESS", "where to listen (127.0.0.1:9090)")
     verb.add("--tokens FILE", "the tokens that are let in; see `new-token`")
     verb.add(
@@ -456,7 +456,7 @@ def _store_verbs(verbs: Any) -> None:
     _process_options(verb)
 
     summary = "make a token for the server; it is shown only this once"
-    verb = _verb(verbs, "new-token", summary, "serving:make_token")
+    verb = _verb(verbs, "new-token", summary, "server:make_token")
     verb.add("NAME", "whose it is, for the record")
     verb.add(
         "--role ROLE",
@@ -480,7 +480,7 @@ def _verb(verbs: Any, name: str, summary: str, carried_out_by: str) -> Parser:
         parents=[_common_options()],
         allow_abbrev=False,
     )
-    parser.set_defaults(carried_out_by=f"flowfabric.cli.{carried_out_by}")
+    parser.set_defaults(carried_out_by=f"flowfabric.cli.verbs.{carried_out_by}")
     return parser
 
 

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from msgspec.structs import replace
 
 from flowfabric.cli.exits import INTERRUPTED, OK, invalid_as_usage
+from flowfabric.client.connect import server_engine
 from flowfabric.engine.engine import Engine
-from flowfabric.opening import server_engine
-from flowfabric.urls import is_server, require_store, store_for
+from flowfabric.stores.urls import is_server, require_store, store_for
 
 if TYPE_CHECKING:
     from argparse import Namespace

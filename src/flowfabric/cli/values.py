@@ -191,7 +191,7 @@ def _fault_of(data: bytes) -> tuple[int, str] | None:
     """Return the line, or 0 if it is unknown, and the description of a fault in JSON; None without one."""
     import msgspec
 
-    from flowfabric.json_members import repeated_member
+    from flowfabric.util.json_members import repeated_member
 
     try:
         name = repeated_member(data, msgspec.json.decode(data))
@@ -217,7 +217,7 @@ def _file_bytes(path: str, bytes_max: int | None = None) -> bytes:
         UsageError: it cannot be read, or is no text that says its encoding.
     """
     from flowfabric.errors import InvalidInput
-    from flowfabric.textfiles import decode_text, read_bytes
+    from flowfabric.util.textfiles import decode_text, read_bytes
 
     size = -1 if bytes_max is None else 4 * (bytes_max + 2)  # UTF-32 has four bytes for one, and a mark
     try:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.loading import load_name
+from flowfabric.util.lazy import load_name
 
 if TYPE_CHECKING:
     from flowfabric.contracts.backend import *

@@ -24,11 +24,11 @@ from flowfabric import errors
 from flowfabric.core.commands import ClaimCandidateArgs
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.work import WorkingSet
-from flowfabric.engine import outbox
 from flowfabric.engine.commits import affected_by, build_commit
 from flowfabric.engine.decisions import Request, decide, load, run_rule, try_to_decide
+from flowfabric.engine.notifications.topics import due_topic
+from flowfabric.engine.operations import outbox
 from flowfabric.engine.sizes import BATCH_MAX, batch_size
-from flowfabric.engine.topics import due_topic
 from flowfabric.stores.base import Conflict
 
 if TYPE_CHECKING:
@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Key
     from flowfabric.core.work import Envelope
     from flowfabric.engine.cache import RecordCache
-    from flowfabric.engine.claims import ClaimPlanner
-    from flowfabric.engine.notifier import Notifier
-    from flowfabric.engine.observing import Observer
+    from flowfabric.engine.claims.planner import ClaimPlanner
+    from flowfabric.engine.notifications.notifier import Notifier
+    from flowfabric.engine.observer import Observer
     from flowfabric.stores.base import Commit, Store
 
 CONFLICTS_MAX: Final = 64

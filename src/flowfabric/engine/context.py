@@ -12,9 +12,9 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.core.work import Envelope
     from flowfabric.engine.cache import RecordCache
-    from flowfabric.engine.claims import ClaimPlanner
-    from flowfabric.engine.notifier import Notifier
-    from flowfabric.engine.observing import Observer
+    from flowfabric.engine.claims.planner import ClaimPlanner
+    from flowfabric.engine.notifications.notifier import Notifier
+    from flowfabric.engine.observer import Observer
     from flowfabric.engine.outages import FaultLog
     from flowfabric.engine.tallies import Tallies
     from flowfabric.stores.base import Durability, Store

@@ -21,25 +21,25 @@ from flowfabric.contracts.handles import BackendTag
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.registry import RULES
 from flowfabric.core.work import Envelope
-from flowfabric.engine import catalog as _catalog  # noqa: F401 - importing it registers what can be done
 from flowfabric.engine.batch import Batcher
 from flowfabric.engine.cache import RecordCache
-from flowfabric.engine.claims import ClaimPlanner
-from flowfabric.engine.completions import CompletionWaiters
-from flowfabric.engine.feeds import Subscribing
-from flowfabric.engine.notifier import Notifier
-from flowfabric.engine.operations import operation_for
-from flowfabric.engine.ownership import BaseEngine, OwnerLoop
+from flowfabric.engine.claims.planner import ClaimPlanner
+from flowfabric.engine.event_loop import BaseEngine, OwnerLoop
+from flowfabric.engine.notifications.completions import CompletionWaiters
+from flowfabric.engine.notifications.notifier import Notifier
+from flowfabric.engine.notifications.watches import watch_durability, watch_store
+from flowfabric.engine.operations import catalog as _catalog  # noqa: F401 - importing it registers what can be done
+from flowfabric.engine.operations.events import Subscribing
+from flowfabric.engine.operations.registry import operation_for
 from flowfabric.engine.queries import Queries
 from flowfabric.engine.tallies import Tallies
-from flowfabric.engine.watches import watch_durability, watch_store
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from flowfabric.contracts.base import Command
     from flowfabric.engine.layers import Layer
-    from flowfabric.engine.observing import Observer
+    from flowfabric.engine.observer import Observer
     from flowfabric.stores.base import Commit, Durability, Store
 
 R = TypeVar("R")

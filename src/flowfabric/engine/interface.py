@@ -8,8 +8,8 @@ from flowfabric.engine.layers import EntryPoint
 
 if TYPE_CHECKING:
     from flowfabric.contracts.events import AnyEvent, Family
-    from flowfabric.engine.feeds import Feed, FeedOptions
-    from flowfabric.engine.notifier import Notifier
+    from flowfabric.engine.notifications.notifier import Notifier
+    from flowfabric.engine.operations.events import Feed, FeedOptions
     from flowfabric.engine.outages import FaultLog
     from flowfabric.stores.base import Durability
 

@@ -17,7 +17,7 @@ from flowfabric.core.commands import SaveTallyArgs
 from flowfabric.core.events import Family
 from flowfabric.core.filters import FAILURES
 from flowfabric.core.records import Execution, TallyRow
-from flowfabric.minting import new_uuid4
+from flowfabric.engine.ids import new_uuid4
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -14,9 +14,9 @@ from starlette.responses import Response, StreamingResponse
 
 from flowfabric import errors
 from flowfabric.app import FlowFabric
-from flowfabric.run import Run
+from flowfabric.client.runs import Run
 from flowfabric.server.problems import problem_of
-from flowfabric.sse import END
+from flowfabric.util.sse import END
 
 __all__ = ["error_response", "event_stream", "find_run", "lifespan"]
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from flowfabric import FlowFabric, sync
-    from flowfabric.transactions import SyncTransaction, Transaction
+    from flowfabric.client.transactions import SyncTransaction, Transaction
 
 __all__ = ["within"]
 

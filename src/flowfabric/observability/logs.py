@@ -21,7 +21,7 @@ from datetime import UTC, datetime
 from types import MappingProxyType
 from typing import IO, TYPE_CHECKING, Any, Final
 
-from flowfabric.escapes import escape_json, escape_line, escape_lines
+from flowfabric.util.escapes import escape_json, escape_line, escape_lines
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -33,7 +33,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.limits import TAG_VALUE_CHARS_MAX
 from flowfabric.engine.layers import Traced, outcome_of
-from flowfabric.version import installed_version
+from flowfabric.util.version import installed_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping

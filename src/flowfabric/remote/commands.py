@@ -18,8 +18,8 @@ from flowfabric import errors
 from flowfabric.contracts.packed import MSGPACK, pack
 from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
-from flowfabric.remote.newer import read_answer
 from flowfabric.remote.problems import error_of
+from flowfabric.remote.version_skew import read_answer
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

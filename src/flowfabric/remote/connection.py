@@ -21,8 +21,8 @@ from urllib.parse import urlsplit
 import httpx
 
 from flowfabric import errors
-from flowfabric.addresses import is_loopback
 from flowfabric.remote.problems import RETRYABLE, error_of, error_of_fault, may_succeed_later
+from flowfabric.util.addresses import is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -17,10 +17,10 @@ from flowfabric.contracts.events import TailEventsArgs
 from flowfabric.contracts.flows import CancelFlowArgs
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.streams import TailFramesArgs
-from flowfabric.engine.feeds import Subscribing
+from flowfabric.engine.event_loop import BaseEngine, OwnerLoop
 from flowfabric.engine.layers import BatchOptions, CallOptions
-from flowfabric.engine.notifier import Notifier
-from flowfabric.engine.ownership import BaseEngine, OwnerLoop
+from flowfabric.engine.notifications.notifier import Notifier
+from flowfabric.engine.operations.events import Subscribing
 from flowfabric.remote.commands import Commands, bounds
 from flowfabric.remote.connection import Connection
 from flowfabric.stores.base import Durability

@@ -1,7 +1,7 @@
 """The HTTP server: every operation for other languages, browsers, and workers without a store."""
 
-from flowfabric.server.access import Principal, Role, TokenEntry, Tokens, entry_for, new_token, read_tokens
 from flowfabric.server.app import make_app
+from flowfabric.server.auth import Principal, Role, TokenEntry, Tokens, entry_for, new_token, read_tokens
 from flowfabric.server.options import ServerOptions
 from flowfabric.server.service import Service
 

@@ -21,13 +21,13 @@ from starlette.websockets import WebSocketClose
 
 from flowfabric.contracts.schema import Form
 from flowfabric.errors import Unauthorized
-from flowfabric.server.access import ANYONE, NOBODY, Grant, wall_clock_ms
-from flowfabric.server.calls import GRANT, SLOT, Call
+from flowfabric.server.auth import ANYONE, NOBODY, Grant, wall_clock_ms
 from flowfabric.server.problems import Problem, Refused, problem_of
+from flowfabric.server.request import GRANT, SLOT, Call
 from flowfabric.server.routes import ROUTES
 from flowfabric.server.service import Service
+from flowfabric.server.telemetry import TEMPLATE, Watch
 from flowfabric.server.ui import WebPage
-from flowfabric.server.watching import TEMPLATE, Watch
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

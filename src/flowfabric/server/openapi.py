@@ -9,10 +9,10 @@ from msgspec.structs import replace
 from flowfabric.contracts.packed import JSON, MSGPACK
 from flowfabric.contracts.schema import Form, Schema, Schemas
 from flowfabric.core.registry import result_type_of
-from flowfabric.server.live import EVENT_STREAM
+from flowfabric.server.live.response import EVENT_STREAM
 from flowfabric.server.permissions import roles_for
 from flowfabric.server.routing import PATH_FIELD, ROUTES, EventText, PageText, Parameter, PlainText, Route
-from flowfabric.version import installed_version
+from flowfabric.util.version import installed_version
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

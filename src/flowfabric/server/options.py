@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from flowfabric.server.access import TokenEntry
+from flowfabric.server.auth import TokenEntry
 
 
 class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):

@@ -20,7 +20,7 @@ from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.contracts.schedules import CreateScheduleArgs, DeclareScheduleArgs
 from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.errors import Unauthorized
-from flowfabric.server.access import Principal, Role
+from flowfabric.server.auth import Principal, Role
 
 C = TypeVar("C", bound=Command[Any])
 

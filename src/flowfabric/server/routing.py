@@ -11,7 +11,7 @@ import msgspec
 
 from flowfabric.contracts.schema import Form
 from flowfabric.core.registry import result_type_of
-from flowfabric.server.access import Role
+from flowfabric.server.auth import Role
 
 if TYPE_CHECKING:
     from starlette.responses import Response

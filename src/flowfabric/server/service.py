@@ -7,8 +7,8 @@ import secrets
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
-from flowfabric.engine.topics import EVENTS
-from flowfabric.server.access import Grant, Tokens
+from flowfabric.engine.notifications.topics import EVENTS
+from flowfabric.server.auth import Grant, Tokens
 from flowfabric.server.options import ServerOptions
 from flowfabric.server.problems import access_ended, refused
 from flowfabric.server.readiness import CommitCheck
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterator
     from typing import Any
 
+    from flowfabric.engine.duties import Scanners
     from flowfabric.engine.engine import Engine
-    from flowfabric.engine.notifier import Notifier
-    from flowfabric.engine.scanners import Scanners
-    from flowfabric.observability.exposing import Exposed
+    from flowfabric.engine.notifications.notifier import Notifier
+    from flowfabric.observability.exporter import Exposed
     from flowfabric.observability.tracing import Tracing
-    from flowfabric.server.access import Principal
+    from flowfabric.server.auth import Principal
 
 T = TypeVar("T")
 

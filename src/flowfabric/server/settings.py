@@ -10,12 +10,12 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from flowfabric.addresses import is_loopback
 from flowfabric.errors import InvalidInput
-from flowfabric.server.access import Role, TokenEntry, entry_for, read_tokens
+from flowfabric.server.auth import Role, TokenEntry, entry_for, read_tokens
 from flowfabric.server.options import ServerOptions
 from flowfabric.server.sites import host_name
 from flowfabric.settings import COMMON, DUTIES, SERVER, intervals_of, read_file, read_values
+from flowfabric.util.addresses import is_loopback
 
 SETTINGS: Final = (*COMMON, *SERVER, *DUTIES)
 """Everything that a server can be told."""

@@ -20,7 +20,7 @@ from flowfabric.server.problems import refused
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from flowfabric.server.access import Principal
+    from flowfabric.server.auth import Principal
 
 
 class Tenant(msgspec.Struct, frozen=True):

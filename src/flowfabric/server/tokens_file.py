@@ -8,12 +8,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.errors import InvalidInput
-from flowfabric.server.access import read_tokens
+from flowfabric.server.auth import read_tokens
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from flowfabric.server.access import TokenEntry, Tokens
+    from flowfabric.server.auth import TokenEntry, Tokens
 
 log = logging.getLogger("flowfabric.server")
 

@@ -11,17 +11,17 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
+from flowfabric.client.runs import ENDED
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.signals import SignalAccepted, SignalEffect
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.payload_schemas import VALIDATED
-from flowfabric.engine.topics import execution_topic
-from flowfabric.run import ENDED
+from flowfabric.engine.notifications.topics import execution_topic
 
 if TYPE_CHECKING:
     from flowfabric.contracts.questions import AnswerQuestionArgs
     from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult
-    from flowfabric.server.calls import Call
+    from flowfabric.server.request import Call
 
 VERDICT_S: Final = 3.0
 """How long a form waits for the handler. An answer that is not refused by then counts as received."""

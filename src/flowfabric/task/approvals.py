@@ -18,19 +18,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from flowfabric.approvals import Answer, Approval, ApprovalRequest, Decision
-from flowfabric.arguments import milliseconds, names
-from flowfabric.branching.branches import Branch, active_branch, step_path
+from flowfabric.client.approvals import Answer, Approval, ApprovalRequest, Decision
+from flowfabric.client.links import PUBLIC_URL, make_link
 from flowfabric.codec import Undecodable, decode_accepted, decode_value, require_type
+from flowfabric.codec.schemas import payload_schema
 from flowfabric.contracts.branches import BranchWait
 from flowfabric.contracts.check import check
 from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
 from flowfabric.contracts.suspensions import FreshWaitpoint, Prompt, SuspensionReasonCode
-from flowfabric.links import PUBLIC_URL, make_link
+from flowfabric.handlers.branches import Branch, active_branch, step_path
 from flowfabric.settings import variable
-from flowfabric.signal_schemas import payload_schema
 from flowfabric.task.entries import BEGUN_ANEW, CLOSED, WAITS_AGAIN, beside
 from flowfabric.task.questions import Question, current_round
 from flowfabric.task.signal_waits import note_end, waitpoint_id
@@ -42,13 +41,14 @@ from flowfabric.task.signals import (
 )
 from flowfabric.task.steps import Invoke, run_step
 from flowfabric.task.waits import Wait, enclosing_groups
+from flowfabric.util.arguments import milliseconds, names
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator
     from datetime import timedelta
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.base import Claimed
     from flowfabric.task.journal import JournalCall
 
 log = logging.getLogger("flowfabric.worker")

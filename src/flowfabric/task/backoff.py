@@ -7,7 +7,7 @@ from contextlib import suppress
 from datetime import UTC
 from typing import Final
 
-from flowfabric.outcomes import Retry
+from flowfabric.handlers.exceptions import Retry
 from flowfabric.task.failures import leaves
 
 HINT_MS_MAX: Final = 30 * 24 * 3_600_000

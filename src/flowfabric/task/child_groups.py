@@ -12,8 +12,8 @@ from flowfabric.contracts.children import (
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
+    from flowfabric.client.submissions import Submissions
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.submissions import Submissions
 
 
 class Children:

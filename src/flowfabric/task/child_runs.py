@@ -10,25 +10,25 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from flowfabric.arguments import milliseconds
-from flowfabric.branching.branches import current_branch
+from flowfabric.client.runs import Run
 from flowfabric.contracts.children import CancelChildrenArgs
-from flowfabric.run import Run
+from flowfabric.handlers.branches import current_branch
 from flowfabric.task.children import Group
 from flowfabric.task.deadlines import Deadline
 from flowfabric.task.entries import BEGUN_ANEW, FAILED, beside
 from flowfabric.task.run_calls import JournalledCalls
 from flowfabric.task.step_options import NO_OPTIONS
 from flowfabric.task.steps import run_step
+from flowfabric.util.arguments import milliseconds
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
     from datetime import timedelta
 
+    from flowfabric.client.submissions import SubmitOptions
     from flowfabric.contracts.runs import RunView
     from flowfabric.handlers import Handler
-    from flowfabric.submissions import SubmitOptions
-    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.base import Claimed
     from flowfabric.task.entries import Place
 
 T = TypeVar("T")

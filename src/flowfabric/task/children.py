@@ -15,8 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.arguments import refusal
-from flowfabric.branching.branches import current_lineage, is_inside_step
+from flowfabric.client.runs import result_of
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.children import (
     CancelChildrenArgs,
@@ -28,19 +27,20 @@ from flowfabric.contracts.children import (
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
 from flowfabric.contracts.states import PublicState
-from flowfabric.run import result_of
+from flowfabric.handlers.branches import current_lineage, is_inside_step
 from flowfabric.task.entries import beside
 from flowfabric.task.fingerprints import fingerprint_of_inputs, is_reordered
 from flowfabric.task.waits import Wait
+from flowfabric.util.arguments import refusal
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Coroutine, Iterable, Sequence
 
+    from flowfabric.client.submissions import SubmitOptions
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.runs import RunView
     from flowfabric.handlers import Handler
-    from flowfabric.submissions import SubmitOptions
-    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.base import Claimed
     from flowfabric.task.deadlines import Deadline
     from flowfabric.task.journal import JournalCall
 

@@ -6,13 +6,9 @@ import asyncio
 import functools
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from flowfabric.branching.awaits import Join
-from flowfabric.branching.branches import (
-    CancelScope,
-    Member,
-    current_scopes,
-)
 from flowfabric.contracts.journal import CompensationState
+from flowfabric.handlers.awaits import Join
+from flowfabric.handlers.branches import CancelScope, Member, current_scopes
 from flowfabric.task.entries import Place
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from flowfabric.task.exceptions import StepFailure, failure_of
 from flowfabric.task.signal_waits import TIMEOUT
 
 if TYPE_CHECKING:
-    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.base import Claimed
     from flowfabric.task.journal import JournalCall
 
 

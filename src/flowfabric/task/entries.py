@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.branching.branches import journal_name, recording
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.journal import (
     JournalEntry,
@@ -13,12 +12,13 @@ from flowfabric.contracts.journal import (
     RecordSleepArgs,
     RecordStepArgs,
 )
+from flowfabric.handlers.branches import journal_name, recording
 from flowfabric.task.step_values import step_bytes, step_value
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from flowfabric.leased import LeasedEngine
+    from flowfabric.task.lease import LeasedEngine
 
 Place = tuple[str, int]
 """The name of an entry in the journal, and its ordinal."""

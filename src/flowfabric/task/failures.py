@@ -11,15 +11,15 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from flowfabric.branching.calls import next_tick
 from flowfabric.errors import BudgetExceeded
-from flowfabric.outcomes import Retry
+from flowfabric.handlers.calls import next_tick
+from flowfabric.handlers.exceptions import Retry
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Sequence
 
-    from flowfabric.branching.branches import Branch
-    from flowfabric.branching.calls import Timer
+    from flowfabric.handlers.branches import Branch
+    from flowfabric.handlers.calls import Timer
     from flowfabric.task.entries import Place
     from flowfabric.task.exceptions import StepFailure
 

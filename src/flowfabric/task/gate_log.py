@@ -7,8 +7,8 @@ import hashlib
 import logging
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from flowfabric.branching.order import Change, Order
 from flowfabric.core.order import ORDER, Event, Splice, decode_splice, encode_splice
+from flowfabric.handlers.order import Change, Order
 from flowfabric.task.entries import BEGUN_ANEW, Entries, Place, beside
 from flowfabric.task.exceptions import StepFailure
 from flowfabric.task.failures import Cleanup, Failure, retried_failures, retried_timers
@@ -16,8 +16,8 @@ from flowfabric.task.failures import Cleanup, Failure, retried_failures, retried
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from flowfabric.branching.calls import Timer
-    from flowfabric.branching.gate import Gate
+    from flowfabric.handlers.calls import Timer
+    from flowfabric.handlers.gate import Gate
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -20,23 +20,23 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric import arguments
-from flowfabric.branching.awaits import Join
-from flowfabric.branching.branches import Member, begin_member, journal_name
-from flowfabric.branching.calls import LAST
-from flowfabric.branching.handler_run import GRACE_S
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.core.order import Flag
 from flowfabric.handlers import Handler
-from flowfabric.interrupts import Interrupt
+from flowfabric.handlers.activity import GRACE_S
+from flowfabric.handlers.awaits import Join
+from flowfabric.handlers.branches import Member, begin_member, journal_name
+from flowfabric.handlers.calls import LAST
+from flowfabric.handlers.interrupts import Interrupt
 from flowfabric.task.children import cancel_children_of, map_children
 from flowfabric.task.entries import BEGUN_ANEW, CLOSED, FAILED, Place, beside, label_of
 from flowfabric.task.exceptions import StepFailure
 from flowfabric.task.failures import Failure
 from flowfabric.task.steps import Invoke, run_step
+from flowfabric.util import arguments
 
 if TYPE_CHECKING:
-    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.base import Claimed
     from flowfabric.task.journal import JournalCall
 
 Start = Callable[[], Awaitable[Any]]

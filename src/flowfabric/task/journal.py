@@ -18,13 +18,13 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Self
 
 from flowfabric import errors
-from flowfabric.branching.awaits import Join
-from flowfabric.branching.branches import NOBODY, Branch, Member, Try, active_branch, journal_name
-from flowfabric.branching.calls import Call, current_call, engine_code, next_tick, shortened
-from flowfabric.branching.gate import Gate
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.core.order import Flag
-from flowfabric.interrupts import Interrupt, LeaseLostInterrupt
+from flowfabric.handlers.awaits import Join
+from flowfabric.handlers.branches import NOBODY, Branch, Member, Try, active_branch, journal_name
+from flowfabric.handlers.calls import Call, current_call, engine_code, next_tick, shortened
+from flowfabric.handlers.gate import Gate
+from flowfabric.handlers.interrupts import Interrupt, LeaseLostInterrupt
 from flowfabric.task.compensations import Compensations, park
 from flowfabric.task.entries import BEGUN_ANEW, FAILED, Entries, Place, beside, label_of
 from flowfabric.task.exceptions import StepFailure, error_of, failure_of
@@ -38,10 +38,10 @@ from flowfabric.task.versions import JournalGuard
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from flowfabric.branching.branches import BranchingRun
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.leased import LeasedEngine
+    from flowfabric.handlers.branches import BranchingRun
     from flowfabric.task.deployment import Deployment
+    from flowfabric.task.lease import LeasedEngine
 
 
 class Journal(Entries):

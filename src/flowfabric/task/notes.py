@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from flowfabric.branching.branches import is_inside_step
 from flowfabric.codec import encode_value
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.core.merge_patch import patch_document
+from flowfabric.handlers.branches import is_inside_step
 
 if TYPE_CHECKING:
-    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.base import Claimed
 
 
 async def write_notes(task: Claimed, notes: dict[str, Any]) -> None:

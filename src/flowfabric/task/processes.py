@@ -27,9 +27,9 @@ from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 
-from flowfabric.branching.threads import run_in_thread
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.journal import ProcessUsage
+from flowfabric.handlers.threads import run_in_thread
 from flowfabric.observability.process_logs import LogContext, SentRecord
 from flowfabric.task.exceptions import StepFailure, error_of, failure_of, summary
 

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from flowfabric.branching.branches import current_tries
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.suspensions import Choice, Prompt
 from flowfabric.core.order import is_order_entry
+from flowfabric.handlers.branches import current_tries
 from flowfabric.task.entries import WAITS_AGAIN, Place, beside
 from flowfabric.task.signals import PLACES_OF_ONE_WAIT
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.base import Claimed
     from flowfabric.task.journal import Journal, JournalCall
 
 log = logging.getLogger("flowfabric.worker")

@@ -20,9 +20,6 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import msgspec
 
 from flowfabric import errors
-from flowfabric.arguments import amounts as checked_amounts
-from flowfabric.arguments import refusal, require
-from flowfabric.branching.branches import current_branch, current_caller, current_tries, is_inside_step
 from flowfabric.contracts.branches import HeadroomWait
 from flowfabric.contracts.budgets import OnHardLimit
 from flowfabric.contracts.check import check
@@ -30,13 +27,16 @@ from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.journal import JournalKind, RecordStepArgs
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.spending import OverLimit, ReserveUsageArgs, SettleUsageArgs
-from flowfabric.minting import new_uuid4
+from flowfabric.engine.ids import new_uuid4
+from flowfabric.handlers.branches import current_branch, current_caller, current_tries, is_inside_step
 from flowfabric.task.entries import beside, label_of
 from flowfabric.task.reserved_blocks import enclosing_reservations
 from flowfabric.task.step_values import step_bytes
+from flowfabric.util.arguments import amounts as checked_amounts
+from flowfabric.util.arguments import refusal, require
 
 if TYPE_CHECKING:
-    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.base import Claimed
 
 Amounts = dict[str, int]
 

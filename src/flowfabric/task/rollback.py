@@ -14,21 +14,21 @@ import inspect
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric import arguments
-from flowfabric.branching.branches import begin_member, is_inside_step, recording
-from flowfabric.branching.calls import engine_code
-from flowfabric.branching.threads import run_branch_in_thread, uninterrupted
 from flowfabric.contracts.journal import CompensationState, JournalKind
 from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationLeft
+from flowfabric.handlers.branches import begin_member, is_inside_step, recording
+from flowfabric.handlers.calls import engine_code
+from flowfabric.handlers.threads import run_branch_in_thread, uninterrupted
 from flowfabric.task.compensations import Compensation
 from flowfabric.task.entries import Place, beside
 from flowfabric.task.exceptions import summary
 from flowfabric.task.steps import require_recordable, run_step
+from flowfabric.util import arguments
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.base import Claimed
     from flowfabric.task.gate_log import GateLog
 
 

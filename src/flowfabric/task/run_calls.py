@@ -20,19 +20,19 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import msgspec
 
 from flowfabric import errors
-from flowfabric.branching.awaits import has_other_work
-from flowfabric.branching.branches import NOBODY, Branch, BranchCoroutine
-from flowfabric.branching.calls import current_call, engine_code
-from flowfabric.branching.threads import CallingThread
+from flowfabric.client.run_calls import Awaited, CallName, Ended, Open, Sender
 from flowfabric.codec import BYTES
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.words import unknown_words_kept
+from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.outages import may_pass
-from flowfabric.engine.ownership import running_loop
-from flowfabric.interrupts import LeaseLostInterrupt, freeze_thread
-from flowfabric.run_calls import Awaited, CallName, Ended, Open, Sender
+from flowfabric.handlers.awaits import has_other_work
+from flowfabric.handlers.branches import NOBODY, Branch, BranchCoroutine
+from flowfabric.handlers.calls import current_call, engine_code
+from flowfabric.handlers.interrupts import LeaseLostInterrupt, freeze_thread
+from flowfabric.handlers.threads import CallingThread
 from flowfabric.task.deadlines import Deadline
 from flowfabric.task.entries import Place, beside
 from flowfabric.task.fingerprints import digest_of
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.base import Claimed
     from flowfabric.task.journal import JournalCall
 
 T = TypeVar("T")

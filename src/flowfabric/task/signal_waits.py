@@ -19,8 +19,6 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.branching.branches import current_members
-from flowfabric.branching.calls import AFTER_SIGNALS
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.branches import BranchWait
 from flowfabric.contracts.conditions import ByName, ResumeCondition, Single
@@ -35,7 +33,9 @@ from flowfabric.contracts.suspensions import (
     validate_suspend,
 )
 from flowfabric.core.journal_pointer import first_wait_id, journal_pointer
-from flowfabric.minting import new_suspension_id
+from flowfabric.engine.ids import new_suspension_id
+from flowfabric.handlers.branches import current_members
+from flowfabric.handlers.calls import AFTER_SIGNALS
 from flowfabric.task.entries import WAITS_AGAIN, Place, beside
 from flowfabric.task.questions import Question, current_round
 from flowfabric.task.signals import (
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.signals import ResumeSignal
     from flowfabric.contracts.suspensions import Prompt, SuspensionReasonCode, UnreadableSignal
-    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.base import Claimed
     from flowfabric.task.journal import JournalCall
     from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal
 

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from flowfabric.arguments import names
 from flowfabric.codec import Undecodable, decode_accepted, decode_value
+from flowfabric.codec.json_form import write_json
+from flowfabric.codec.schemas import payload_schema, stated_schema
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
 from flowfabric.contracts.suspensions import (
     Choice,
@@ -18,8 +19,7 @@ from flowfabric.contracts.suspensions import (
     UsePendingWaitpoint,
 )
 from flowfabric.core.payload_schemas import payload_misfit
-from flowfabric.json_form import write_json
-from flowfabric.signal_schemas import payload_schema, stated_schema
+from flowfabric.util.arguments import names
 
 if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry

@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
-from flowfabric import arguments
 from flowfabric.contracts.policy import Backoff, ExponentialBackoff, FixedBackoff
+from flowfabric.util import arguments
 
 DEFAULT_BACKOFF: Final = ExponentialBackoff()
 

@@ -13,9 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from flowfabric.codec import Undecodable, Unencodable, decode_result, encode_result, require_size
-from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
-from flowfabric.handlers import Handler
-from flowfabric.type_hints import (
+from flowfabric.codec.type_hints import (
     Scope,
     annotations_of,
     function_scope,
@@ -27,6 +25,8 @@ from flowfabric.type_hints import (
     substitute,
     without_metadata,
 )
+from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
+from flowfabric.handlers import Handler
 
 if TYPE_CHECKING:
     from collections.abc import Callable

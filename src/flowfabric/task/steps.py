@@ -17,10 +17,6 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
-from flowfabric.branching.branches import Branch, Try, active_branch, current_tries, step_path
-from flowfabric.branching.calls import current_call
-from flowfabric.branching.gate import Gate
-from flowfabric.branching.threads import run_branch_in_thread
 from flowfabric.codec import Undecodable, Unencodable, require_result_type
 from flowfabric.contracts.check import check
 from flowfabric.contracts.journal import (
@@ -32,7 +28,11 @@ from flowfabric.contracts.journal import (
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.core.journal_pointer import TRY
 from flowfabric.core.policies import retry_delay_ms
-from flowfabric.outcomes import Fatal, is_marked_final
+from flowfabric.handlers.branches import Branch, Try, active_branch, current_tries, step_path
+from flowfabric.handlers.calls import current_call
+from flowfabric.handlers.exceptions import Fatal, is_marked_final
+from flowfabric.handlers.gate import Gate
+from flowfabric.handlers.threads import run_branch_in_thread
 from flowfabric.task.backoff import hint_ms
 from flowfabric.task.entries import Place, beside
 from flowfabric.task.exceptions import summary
@@ -42,7 +42,7 @@ from flowfabric.task.journal import JournalCall, waits_label
 from flowfabric.task.step_values import return_type
 
 if TYPE_CHECKING:
-    from flowfabric.task.claimed import Claimed
+    from flowfabric.task.base import Claimed
 
 Invoke = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Calls a step's function in another thread than that of the event loop."""

@@ -11,8 +11,10 @@ from collections.abc import Awaitable, Coroutine
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
-from flowfabric.approvals import Approval, ApprovalRequest, Decision
+from flowfabric.client.approvals import Approval, ApprovalRequest, Decision
+from flowfabric.client.links import make_link
 from flowfabric.codec import Undecodable, decode_result, encode_value, require_type
+from flowfabric.codec.schemas import payload_schema
 from flowfabric.contracts.budgets import (
     UsageAlreadyApplied,
     UsageApplied,
@@ -34,12 +36,10 @@ from flowfabric.contracts.suspensions import (
     SuspensionReasonCode,
     UsePendingWaitpoint,
 )
-from flowfabric.links import make_link
-from flowfabric.minting import new_waitpoint_id
-from flowfabric.signal_schemas import payload_schema
+from flowfabric.engine.ids import new_waitpoint_id
 from flowfabric.task import child_runs, children, groups, rollback, signal_waits, usage
 from flowfabric.task.approvals import ApprovalWait
-from flowfabric.task.claimed import Claimed
+from flowfabric.task.base import Claimed
 from flowfabric.task.entries import Place
 from flowfabric.task.notes import write_notes
 from flowfabric.task.reservations import Reservation
@@ -50,9 +50,9 @@ from flowfabric.task.steps import run_step
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
+    from flowfabric.client.runs import Run
+    from flowfabric.client.submissions import SubmitOptions
     from flowfabric.handlers import Handler
-    from flowfabric.run import Run
-    from flowfabric.submissions import SubmitOptions
 
 P = ParamSpec("P")
 T = TypeVar("T")

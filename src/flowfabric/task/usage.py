@@ -6,7 +6,6 @@ import functools
 from typing import Any, Final
 
 from flowfabric import errors
-from flowfabric.branching.branches import is_inside_step
 from flowfabric.contracts.budgets import (
     OnHardLimit,
     ReportUsageArgs,
@@ -18,7 +17,8 @@ from flowfabric.contracts.budgets import (
 )
 from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.spending import OverLimit, RecordCostArgs
-from flowfabric.task.claimed import Claimed
+from flowfabric.handlers.branches import is_inside_step
+from flowfabric.task.base import Claimed
 from flowfabric.task.entries import beside
 from flowfabric.task.reservations import current_step, exceeded
 from flowfabric.task.reserved_blocks import reservations_around

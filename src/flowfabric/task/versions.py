@@ -17,11 +17,11 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.branching.awaits import State
-from flowfabric.branching.branches import Member
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.core.order import is_order_entry
+from flowfabric.handlers.awaits import State
+from flowfabric.handlers.branches import Member
 from flowfabric.task.entries import BEGUN_ANEW, FAILED, WAITS_AGAIN, label_of
 from flowfabric.task.signals import PLACES_OF_ONE_WAIT
 from flowfabric.task.step_values import step_value
@@ -29,9 +29,9 @@ from flowfabric.task.step_values import step_value
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from flowfabric.branching.branches import Branch
-    from flowfabric.branching.gate import Gate
     from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.handlers.branches import Branch
+    from flowfabric.handlers.gate import Gate
     from flowfabric.task.entries import Entries, Place
 
 log = logging.getLogger("flowfabric.worker")

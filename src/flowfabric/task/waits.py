@@ -18,9 +18,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from flowfabric.branching.awaits import Join, State
-from flowfabric.branching.branches import Member, Try, current_scopes
-from flowfabric.branching.calls import ENGINE, SLEEP, Timer, current_call
 from flowfabric.contracts.branches import (
     BranchesAnswered,
     BranchWait,
@@ -36,9 +33,12 @@ from flowfabric.contracts.suspensions import (
     SuspendExecutionArgs,
     SuspensionReasonCode,
 )
-from flowfabric.engine.topics import execution_topic
-from flowfabric.interrupts import ExecutionSuspendedInterrupt, Interrupt
-from flowfabric.minting import new_suspension_id
+from flowfabric.engine.ids import new_suspension_id
+from flowfabric.engine.notifications.topics import execution_topic
+from flowfabric.handlers.awaits import Join, State
+from flowfabric.handlers.branches import Member, Try, current_scopes
+from flowfabric.handlers.calls import ENGINE, SLEEP, Timer, current_call
+from flowfabric.handlers.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.task.journal import JournalCall, waits_label
 
 if TYPE_CHECKING:

@@ -5,11 +5,11 @@
 ``flowfabric.testing.conformance`` holds the suite that every store has to pass.
 """
 
-from flowfabric.testing.bed import Bed, EngineHarness
 from flowfabric.testing.clock import ManualClock
-from flowfabric.testing.crash_points import Crash, crash_at_each_step
 from flowfabric.testing.dump import differences, dump
-from flowfabric.testing.simulation import Simulation, Stuck, SyncSimulation, simulate
+from flowfabric.testing.harness import Bed, EngineHarness
+from flowfabric.testing.simulation.crash_points import Crash, crash_at_each_step
+from flowfabric.testing.simulation.runner import Simulation, Stuck, SyncSimulation, simulate
 from flowfabric.testing.stores import FaultyStore, RecordingStore, StoreAround
 
 __all__ = [

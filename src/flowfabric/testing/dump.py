@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from flowfabric.core.frames import stream_keys
 from flowfabric.core.records import Execution, Key, Record, StreamMeta
+from flowfabric.core.streams import stream_keys
 from flowfabric.stores.scan import all_events, all_frames, all_rows, key_pages
 
 if TYPE_CHECKING:

@@ -18,8 +18,8 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.memory import MemoryStore
-from flowfabric.testing.bed import EngineHarness
 from flowfabric.testing.dump import differences, dump
+from flowfabric.testing.harness import EngineHarness
 from flowfabric.testing.stores import StoreAround
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ import pytest_asyncio
 from flowfabric import sync
 from flowfabric.app import FlowFabric
 from flowfabric.engine.engine import Engine
+from flowfabric.stores.urls import store_for
 from flowfabric.testing.clock import ClockedStore, ManualClock
-from flowfabric.testing.simulation import Simulation, SyncSimulation, simulate
-from flowfabric.urls import store_for
+from flowfabric.testing.simulation.runner import Simulation, SyncSimulation, simulate
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

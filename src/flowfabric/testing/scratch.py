@@ -11,7 +11,7 @@ from typing import Any
 from urllib.parse import parse_qsl, quote, urlencode
 
 from flowfabric.errors import StoreError, StoreUnusable
-from flowfabric.urls import POSTGRES_SCHEMES, address_of, is_in_memory, is_server, store_for
+from flowfabric.stores.urls import POSTGRES_SCHEMES, address_of, is_in_memory, is_server, store_for
 
 
 @asynccontextmanager
@@ -58,7 +58,7 @@ async def _drop_schema(settings: Any) -> None:
 
 
 async def _delete_keys(settings: Any) -> None:
-    from flowfabric.stores.valkey.servers import Servers  # noqa: PLC0415 - an extra
+    from flowfabric.stores.valkey.cluster import Servers  # noqa: PLC0415 - an extra
 
     servers = Servers(settings)
     try:

@@ -8,6 +8,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
+from flowfabric.codec.type_schemas import input_schema, schema_of
 from flowfabric.contracts.declarations import (
     DeclarationPublished,
     HandlerDeclaration,
@@ -15,9 +16,8 @@ from flowfabric.contracts.declarations import (
     WithdrawDeclarationArgs,
 )
 from flowfabric.contracts.limits import JSON_CHARS_MAX, TEXT_CHARS_MAX
-from flowfabric.core.rules.creation import clamp_priority
-from flowfabric.dependencies import written_function
-from flowfabric.type_schemas import input_schema, schema_of
+from flowfabric.core.rules.submissions import clamp_priority
+from flowfabric.handlers.dependencies import written_function
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -10,9 +10,6 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
-from flowfabric.branching.awaits import Join
-from flowfabric.branching.branches import current_branch
-from flowfabric.branching.handler_run import HandlerRun
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
@@ -24,7 +21,10 @@ from flowfabric.contracts.journal import JournalPage, ReadJournalArgs
 from flowfabric.contracts.leases import ReadNextClaimArgs, RenewLeaseArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.errors import StaleLease
-from flowfabric.outages import Outage
+from flowfabric.handlers.activity import HandlerRun
+from flowfabric.handlers.awaits import Join
+from flowfabric.handlers.branches import current_branch
+from flowfabric.task.outages import Outage
 from flowfabric.worker.heartbeat import HeldLease
 from flowfabric.worker.runner import Runner
 from flowfabric.worker.slots import Slots

@@ -8,10 +8,11 @@ import traceback
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
+from flowfabric._moved import MOVED
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX, TRACEBACK_BYTES_MAX
-from flowfabric.interrupts import HeldBackInterrupt
-from flowfabric.outcomes import Fatal, Retry, is_marked_final
+from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final
+from flowfabric.handlers.interrupts import HeldBackInterrupt
 from flowfabric.task.processes import RemoteTraceback
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ def _is_named(error: BaseException, name: str, classes: tuple[type[Exception], .
     if meant := tuple(kind for kind in classes if kind.__name__ == name):
         return isinstance(error, meant)
     module, _, class_name = name.rpartition(".")
-    exported = getattr(sys.modules.get(module), "__dict__", {}).get(class_name)
+    exported = getattr(sys.modules.get(MOVED.get(module, module)), "__dict__", {}).get(class_name)
     return any(kind is exported or kind.__name__ == name for kind in type(error).__mro__)
 
 

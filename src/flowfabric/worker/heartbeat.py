@@ -16,14 +16,14 @@ from flowfabric import errors
 from flowfabric.contracts.executions import ExpireReason
 from flowfabric.contracts.leases import LeaseRenewed, ReportStopArgs
 from flowfabric.engine.outages import is_outage
-from flowfabric.leased import Lease
+from flowfabric.task.lease import Lease
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.engine.interface import AnyEngine
-    from flowfabric.outages import Outage
+    from flowfabric.task.outages import Outage
 
 log = logging.getLogger("flowfabric.worker")
 

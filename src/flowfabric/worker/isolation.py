@@ -14,10 +14,10 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary, WeakSet
 
-from flowfabric.core.rules.transitions import SUSPECT_LOSSES
+from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 
 if TYPE_CHECKING:
-    from flowfabric.leased import Lease
+    from flowfabric.task.lease import Lease
     from flowfabric.worker.slots import Slots
 
 ALONE_S: Final = 60.0

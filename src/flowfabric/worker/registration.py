@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from flowfabric.client.declared_settings import Declaration, Renewals
 from flowfabric.contracts.workers import DeregisterWorkerArgs, HeartbeatWorkerArgs, WorkerNotRegistered
-from flowfabric.declared_settings import Declaration, Renewals
 from flowfabric.worker.declarations import Publisher
 
 if TYPE_CHECKING:

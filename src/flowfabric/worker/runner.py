@@ -14,10 +14,7 @@ from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 from flowfabric import errors
-from flowfabric.branching import hooks
-from flowfabric.branching.branches import BranchingRun, own_branch
-from flowfabric.branching.handler_run import STEPS_S
-from flowfabric.branching.threads import HandlerThread, run_in_thread
+from flowfabric.client.submissions import Submissions
 from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_value, require_size
 from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
@@ -33,20 +30,24 @@ from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import JOURNAL_FORMAT, JournalEntry, ReadJournalArgs
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.rollback import BeginRollbackArgs
-from flowfabric.core.rules.transitions import SUSPECT_LOSSES
+from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 from flowfabric.engine.outages import current_guard
-from flowfabric.interrupts import HeldBackInterrupt, Interrupt
-from flowfabric.leased import LEASE_LOST, LeasedEngine
+from flowfabric.handlers import hooks
+from flowfabric.handlers.activity import STEPS_S
+from flowfabric.handlers.branches import BranchingRun, own_branch
+from flowfabric.handlers.interrupts import HeldBackInterrupt, Interrupt
+from flowfabric.handlers.threads import HandlerThread, run_in_thread
 from flowfabric.observability.logs import bind
-from flowfabric.submissions import Submissions
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.backoff import timed_retry, wait_ms_of
 from flowfabric.task.deployment import Deployment, StepTracing
 from flowfabric.task.failures import is_out_of_budget
+from flowfabric.task.lease import LEASE_LOST, LeasedEngine
 from flowfabric.task.processes import ProcessPool
 from flowfabric.task.rollback import roll_back
 from flowfabric.task.run_calls import JournalledCalls
 from flowfabric.task.steps import call_in_process
+from flowfabric.worker.dependencies import Providers
 from flowfabric.worker.failures import (
     category_of,
     describe,
@@ -57,7 +58,6 @@ from flowfabric.worker.failures import (
 )
 from flowfabric.worker.heartbeat import HeldLease, Stop
 from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here
-from flowfabric.worker.providers import Providers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.handlers import Handler
-    from flowfabric.outages import Outage
+    from flowfabric.task.outages import Outage
     from flowfabric.worker.slots import Slot
 
 log = logging.getLogger("flowfabric.worker")

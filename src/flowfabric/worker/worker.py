@@ -24,26 +24,26 @@ from flowfabric.contracts.check import check
 from flowfabric.contracts.leases import ClaimBatchArgs, LeaseTtlMs
 from flowfabric.contracts.limits import CLAIM_BATCH_MAX, WORKER_TTL_MS
 from flowfabric.contracts.workers import RegisterWorkerArgs
-from flowfabric.engine.ownership import running_loop
-from flowfabric.engine.reach import QueueMatcher
-from flowfabric.engine.topics import claimable_topic
-from flowfabric.minting import new_uuid4
-from flowfabric.outages import Outage
+from flowfabric.engine.claims.scopes import QueueMatcher
+from flowfabric.engine.event_loop import running_loop
+from flowfabric.engine.ids import new_uuid4
+from flowfabric.engine.notifications.topics import claimable_topic
+from flowfabric.task.outages import Outage
 from flowfabric.worker.heartbeat import Heartbeat, HeldLease, Stop
 from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.registration import Registration, release_of
 from flowfabric.worker.runner import Runner, RunTracing
 from flowfabric.worker.slots import Slot, Slots
-from flowfabric.worker.stopping import report_when_stopped
+from flowfabric.worker.stopped import report_when_stopped
 from flowfabric.worker.watchdog import OpenEngine, Watchdog
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from typing import Any
 
-    from flowfabric.declared_settings import Declaration
+    from flowfabric.client.declared_settings import Declaration
     from flowfabric.engine.interface import AnyEngine
-    from flowfabric.engine.notifier import Subscription
+    from flowfabric.engine.notifications.notifier import Subscription
     from flowfabric.handlers import Handler
 
 log = logging.getLogger("flowfabric.worker")

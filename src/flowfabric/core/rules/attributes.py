@@ -21,10 +21,10 @@ from flowfabric.contracts.limits import TAGS_MAX
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.records import in_order
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.acting import log_act
-from flowfabric.core.rules.creation import clamp_priority
-from flowfabric.core.rules.fencing import fenced
-from flowfabric.core.rules.transitions import publish_tags
+from flowfabric.core.rules.shared.fencing import fenced
+from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.transitions import publish_tags
+from flowfabric.core.rules.submissions import clamp_priority
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work

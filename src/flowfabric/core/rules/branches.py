@@ -64,23 +64,12 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.budgets import counts_for, fits, fits_once_settled
-from flowfabric.core.rules.fencing import fenced
+from flowfabric.core.rules.budgets.manage import counts_for, fits, fits_once_settled
+from flowfabric.core.rules.executions.delay import WAITING_CHILDREN, give_lease_up
 from flowfabric.core.rules.journal import GIVEN_UP, journal_entry, journal_wait
-from flowfabric.core.rules.mailbox import find_mailbox
-from flowfabric.core.rules.pausing import WAITING_CHILDREN, give_lease_up
-from flowfabric.core.rules.payloads import put_aside
-from flowfabric.core.rules.resuming import RESUMED, TIMED_OUT, resume
-from flowfabric.core.rules.suspending import (
-    BLOCKING_REASON_OF,
-    apply_early_signals,
-    open_fresh,
-    require_fitting_keys,
-    suspension_deadline,
-    unreadable_signal,
-    use_pending,
-)
-from flowfabric.core.rules.transitions import (
+from flowfabric.core.rules.shared.fencing import fenced
+from flowfabric.core.rules.shared.mailbox import find_mailbox
+from flowfabric.core.rules.shared.transitions import (
     close_waitpoints,
     forget_awaited,
     forget_losses,
@@ -89,7 +78,18 @@ from flowfabric.core.rules.transitions import (
     remove_blocker,
     suspend_attempt,
 )
-from flowfabric.core.rules.waitpoints import ask_at, find_waitpoint, open_again, open_waitpoints
+from flowfabric.core.rules.suspensions.payloads import put_aside
+from flowfabric.core.rules.suspensions.resume import RESUMED, TIMED_OUT, resume
+from flowfabric.core.rules.suspensions.suspend import (
+    BLOCKING_REASON_OF,
+    apply_early_signals,
+    open_fresh,
+    require_fitting_keys,
+    suspension_deadline,
+    unreadable_signal,
+    use_pending,
+)
+from flowfabric.core.rules.suspensions.waitpoints import ask_at, find_waitpoint, open_again, open_waitpoints
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind
 

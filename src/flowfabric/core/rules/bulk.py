@@ -13,7 +13,7 @@ from flowfabric.core.commands import SaveBulkArgs
 from flowfabric.core.projection import project
 from flowfabric.core.records import Bulk, Key, key_for, spread_identity
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.acting import log_act
+from flowfabric.core.rules.shared.operator_log import log_act
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work

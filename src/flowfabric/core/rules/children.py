@@ -58,14 +58,13 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.branches import child_group, wake
-from flowfabric.core.rules.creation import add_execution
 from flowfabric.core.rules.declarations import with_declaration
-from flowfabric.core.rules.ending import cancel
-from flowfabric.core.rules.fencing import fenced
+from flowfabric.core.rules.executions.cancel import cancel
+from flowfabric.core.rules.executions.read import read_run
 from flowfabric.core.rules.journal import journal_once
-from flowfabric.core.rules.reading import read_run
-from flowfabric.core.rules.replaying import replay_execution
-from flowfabric.core.rules.transitions import (
+from flowfabric.core.rules.replays import replay_execution
+from flowfabric.core.rules.shared.fencing import fenced
+from flowfabric.core.rules.shared.transitions import (
     add_blocker,
     cancel_children,
     forget_losses,
@@ -73,6 +72,7 @@ from flowfabric.core.rules.transitions import (
     publish,
     remove_blocker,
 )
+from flowfabric.core.rules.submissions import add_execution
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind
 

@@ -40,7 +40,7 @@ from flowfabric.core.records import (
     worker_identity,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.acting import log_act
+from flowfabric.core.rules.shared.operator_log import log_act
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -15,12 +15,17 @@ from flowfabric.core.commands import CopyJournalArgs
 from flowfabric.core.policies import renewed_deadline
 from flowfabric.core.records import Execution, JournalRecord, Key, Notes, Payload, key_for
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.acting import log_act
-from flowfabric.core.rules.creation import create_execution
-from flowfabric.core.rules.ending import cancel
+from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.notes import notes_of
-from flowfabric.core.rules.shared_compensations import share_compensations
-from flowfabric.core.rules.transitions import add_blocker, mark_transition, pause_blocker, remove_blocker
+from flowfabric.core.rules.rollback.forks import share_compensations
+from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.transitions import (
+    add_blocker,
+    mark_transition,
+    pause_blocker,
+    remove_blocker,
+)
+from flowfabric.core.rules.submissions import create_execution
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -36,10 +36,10 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.child_rollbacks import report_compensations
-from flowfabric.core.rules.fencing import check_lease, fenced, is_stopping
-from flowfabric.core.rules.mailbox import buffered_signal, find_mailbox, hold_answer, keep_unused
-from flowfabric.core.rules.transitions import close_waitpoints, forget_losses
+from flowfabric.core.rules.rollback.children import report_compensations
+from flowfabric.core.rules.shared.fencing import check_lease, fenced, is_stopping
+from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, hold_answer, keep_unused
+from flowfabric.core.rules.shared.transitions import close_waitpoints, forget_losses
 
 if TYPE_CHECKING:
     from flowfabric.contracts.keyring import WaitpointToken

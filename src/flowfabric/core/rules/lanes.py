@@ -25,8 +25,8 @@ from flowfabric.contracts.states import BlockingReason, LaneState, LifecyclePhas
 from flowfabric.core.projection import project
 from flowfabric.core.records import Blocker, Execution, Key, Lane, key_for, lane_identity
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.acting import log_act
-from flowfabric.core.rules.transitions import add_blocker
+from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.transitions import add_blocker
 from flowfabric.core.vocabulary import BlockerKind
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from flowfabric.contracts.notes import NotesDocument, NotesWritten, ReadNotesArg
 from flowfabric.core.merge_patch import EMPTY_DOCUMENT, patch_document
 from flowfabric.core.records import Execution, Key, Notes, key_for
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.fencing import fenced
 from flowfabric.core.rules.journal import journal_once
+from flowfabric.core.rules.shared.fencing import fenced
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work

@@ -27,7 +27,6 @@ from flowfabric.core.commands import (
     RemoveFlowArgs,
     RetentionSettled,
 )
-from flowfabric.core.frames import PARTS, stream_key
 from flowfabric.core.records import (
     Execution,
     Flow,
@@ -39,8 +38,9 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.transitions import publish_tags
+from flowfabric.core.rules.shared.transitions import publish_tags
 from flowfabric.core.state import is_terminal
+from flowfabric.core.streams import PARTS, stream_key
 from flowfabric.core.work import Trim
 
 if TYPE_CHECKING:

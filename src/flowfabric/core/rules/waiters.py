@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from flowfabric.core.commands import FlagAwaitedArgs, Settled, SettleWaitersArgs, WakeWaiterArgs
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.branches import EXECUTIONS, ended_executions, wake
-from flowfabric.core.rules.reading import find
+from flowfabric.core.rules.executions.read import find
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Execution

@@ -40,10 +40,10 @@ from flowfabric.core.commands import (
 )
 from flowfabric.core.records import WorkerDeath, WorkerRegistration, key_for, worker_identity
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.acting import log_act
-from flowfabric.core.rules.fencing import has_lapsed
-from flowfabric.core.rules.reading import find
-from flowfabric.core.rules.transitions import lapse_lease
+from flowfabric.core.rules.executions.read import find
+from flowfabric.core.rules.shared.fencing import has_lapsed
+from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.transitions import lapse_lease
 from flowfabric.core.vocabulary import LeaseState
 
 if TYPE_CHECKING:

@@ -19,7 +19,8 @@ from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from flowfabric import errors
-from flowfabric.branching.calls import engine_code
+from flowfabric.client.runs import ENDED, decoded_result
+from flowfabric.client.submissions import SubmitOptions, require_options
 from flowfabric.codec import JSON, decode_value, encode_value
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs
@@ -27,9 +28,8 @@ from flowfabric.contracts.history import ListAttemptsArgs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ReadExecutionContextArgs, ReadExecutionInfoArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.minting import new_execution_id
-from flowfabric.run import ENDED, decoded_result
-from flowfabric.submissions import SubmitOptions, require_options
+from flowfabric.engine.ids import new_execution_id
+from flowfabric.handlers.calls import engine_code
 from flowfabric.sync import FlowFabric
 from flowfabric.task import SyncTask
 

@@ -21,8 +21,8 @@ from typing import Any, Final
 from pydantic_ai import RunContext
 from pydantic_ai.messages import ModelResponse
 
-from flowfabric.branching.branches import framework_branch
-from flowfabric.engine.ownership import running_loop
+from flowfabric.engine.event_loop import running_loop
+from flowfabric.handlers.branches import framework_branch
 from flowfabric.task import Task
 
 

@@ -25,9 +25,11 @@ from pydantic_ai.durable_exec import (
 from pydantic_ai.output import OutputContext
 from pydantic_ai.toolsets import AbstractToolset, WrapperToolset
 
-from flowfabric.branching.awaits import Join
-from flowfabric.branching.calls import engine_code
-from flowfabric.branching.handler_run import GRACE_S
+from flowfabric.handlers.activity import GRACE_S
+from flowfabric.handlers.awaits import Join
+from flowfabric.handlers.calls import engine_code
+from flowfabric.handlers.exceptions import Fatal
+from flowfabric.handlers.interrupts import Interrupt
 from flowfabric.integrations.pydantic_ai.approvals import wait_for_approvals
 from flowfabric.integrations.pydantic_ai.context import (
     AgentContext,
@@ -40,8 +42,6 @@ from flowfabric.integrations.pydantic_ai.context import (
 from flowfabric.integrations.pydantic_ai.external_events import SignalWaiter
 from flowfabric.integrations.pydantic_ai.output import needs_step, process_in_step
 from flowfabric.integrations.pydantic_ai.steps import StepBackend, marking_final_errors
-from flowfabric.interrupts import Interrupt
-from flowfabric.outcomes import Fatal
 from flowfabric.task import SyncTask, Task
 
 T = TypeVar("T")

@@ -15,12 +15,12 @@ from pydantic_ai.external_events import ExternalEventError, ExternalEventWaiter
 from pydantic_core import to_json
 
 from flowfabric import errors
+from flowfabric.client.run_calls import Sender, journalled
 from flowfabric.codec import JSON
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult
 from flowfabric.integrations.pydantic_ai.context import current_context
-from flowfabric.run_calls import Sender, journalled
 from flowfabric.task.signals import SignalTimeout
 
 if TYPE_CHECKING:

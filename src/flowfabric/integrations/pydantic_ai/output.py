@@ -19,10 +19,10 @@ from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.output import OutputContext
 
 from flowfabric.codec import Undecodable, Unencodable, require_result_type
+from flowfabric.codec.roundtrip import is_equal
+from flowfabric.handlers.exceptions import mark_final
 from flowfabric.integrations.pydantic_ai.context import current_context, tool_call_branch, using
 from flowfabric.integrations.pydantic_ai.steps import marking_final_errors
-from flowfabric.outcomes import mark_final
-from flowfabric.roundtrip import is_equal
 from flowfabric.task.step_values import return_type, step_bytes, value_from_bytes
 
 log = logging.getLogger("flowfabric.worker")

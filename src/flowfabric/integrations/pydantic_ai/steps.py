@@ -30,8 +30,8 @@ from pydantic_ai.exceptions import (
     UserError,
 )
 
+from flowfabric.handlers.exceptions import mark_final
 from flowfabric.integrations.pydantic_ai.context import agent_branch, current_context, tool_call_branch, using
-from flowfabric.outcomes import mark_final
 from flowfabric.task import Task
 
 P = TypeVar("P")

@@ -8,8 +8,8 @@ from typing import Any, Final
 from pydantic_ai import RunContext
 from pydantic_ai.messages import AgentStreamEvent, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 
-from flowfabric.branching.branches import is_inside_step
 from flowfabric.contracts.limits import FRAME_BYTES_MAX
+from flowfabric.handlers.branches import is_inside_step
 from flowfabric.integrations.pydantic_ai.context import find_context
 from flowfabric.task import Task
 

@@ -13,15 +13,15 @@ from flowfabric import errors
 from flowfabric.audit import AuditReport, audit
 from flowfabric.contracts.keyring import RotateWaitpointHmacSecretAllArgs
 from flowfabric.contracts.reads import ServerTimeArgs
-from flowfabric.server.access import Role
-from flowfabric.server.calls import JSON
+from flowfabric.server.auth import Role
 from flowfabric.server.problems import refused
 from flowfabric.server.readiness import PATIENCE_S
+from flowfabric.server.request import JSON
 from flowfabric.server.routing import PlainText, plain_route, route
-from flowfabric.version import installed_version
+from flowfabric.util.version import installed_version
 
 if TYPE_CHECKING:
-    from flowfabric.server.calls import Call
+    from flowfabric.server.request import Call
 
 ROTATION_S: Final = 120
 

@@ -7,22 +7,22 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from starlette.responses import Response
 
-from flowfabric.approvals import OpenApproval, open_approval
+from flowfabric.client.approvals import OpenApproval, open_approval
 from flowfabric.contracts.limits import QUESTIONS_PAGE, QUESTIONS_PAGE_MAX
 from flowfabric.contracts.packed import JSON, unpack
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, RevokeAnswerArgs
 from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.contracts.signals import SendSignalArgs
-from flowfabric.minting import new_signal_id
-from flowfabric.server.access import Role
-from flowfabric.server.calls import read_as
+from flowfabric.engine.ids import new_signal_id
+from flowfabric.server.auth import Role
 from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import refused
+from flowfabric.server.request import read_as
 from flowfabric.server.routes.links import Received, received
 from flowfabric.server.routing import CURSOR, SIGNAL_BODY_BYTES, plain_route, text, whole_number
 
 if TYPE_CHECKING:
-    from flowfabric.server.calls import Call
+    from flowfabric.server.request import Call
 
 
 class ApprovalsPage(msgspec.Struct):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import asdict
 
-from flowfabric.budgeting import limits_change
+from flowfabric.client.budgets import limits_change
 from flowfabric.contracts.budgets import (
     AmountByDimension,
     BudgetCreated,
@@ -30,15 +30,15 @@ from flowfabric.contracts.quotas import (
     QuotaPolicyCreated,
     RemoveQuotaOverridesArgs,
 )
-from flowfabric.server.access import Role
-from flowfabric.server.calls import read_as
+from flowfabric.server.auth import Role
 from flowfabric.server.problems import refused
+from flowfabric.server.request import read_as
 from flowfabric.server.routing import plain_route, route
 
 if TYPE_CHECKING:
     from starlette.responses import Response
 
-    from flowfabric.server.calls import Call
+    from flowfabric.server.request import Call
 
 BUDGET = "/v1/budgets/{budget_id}"
 QUOTA = "/v1/quotas/{quota_policy_id}"

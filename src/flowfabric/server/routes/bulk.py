@@ -20,15 +20,15 @@ from flowfabric.contracts.bulk import (
 from flowfabric.contracts.check import check
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import Text, TimestampMs
-from flowfabric.minting import new_uuid4
-from flowfabric.server.access import Role
+from flowfabric.engine.ids import new_uuid4
+from flowfabric.server.auth import Role
 from flowfabric.server.routes.views import answered, made, view
 from flowfabric.server.routing import plain_route, text
 
 if TYPE_CHECKING:
     from starlette.responses import Response
 
-    from flowfabric.server.calls import Call
+    from flowfabric.server.request import Call
 
 
 class BulkDocument(msgspec.Struct, forbid_unknown_fields=True):

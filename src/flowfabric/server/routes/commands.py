@@ -24,10 +24,10 @@ from flowfabric.contracts.leases import ClaimBatchArgs, ClaimBatchResult
 from flowfabric.contracts.packed import JSON, MSGPACK, pack
 from flowfabric.contracts.streams import TailFramesArgs
 from flowfabric.engine.layers import operation_name
-from flowfabric.engine.topics import EVENTS
-from flowfabric.server.access import Role
-from flowfabric.server.changes import ChangeSource
-from flowfabric.server.live import EVENT_STREAM
+from flowfabric.engine.notifications.topics import EVENTS
+from flowfabric.server.auth import Role
+from flowfabric.server.live.changes import ChangeSource
+from flowfabric.server.live.response import EVENT_STREAM
 from flowfabric.server.permissions import as_principal, roles_for
 from flowfabric.server.problems import Refused, refused
 from flowfabric.server.routes.live import followed
@@ -36,7 +36,7 @@ from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, route, text,
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterable
 
-    from flowfabric.server.calls import Call
+    from flowfabric.server.request import Call
 
 
 R = TypeVar("R")

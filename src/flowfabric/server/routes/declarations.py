@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 import msgspec
 from starlette.responses import Response
 
+from flowfabric.client.declarations import Declaration, declaration_view
 from flowfabric.contracts.declarations import ListDeclarationsArgs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
-from flowfabric.declarations import Declaration, declaration_view
-from flowfabric.server.access import Role
+from flowfabric.server.auth import Role
 from flowfabric.server.routing import CURSOR, plain_route, text, whole_number
 
 if TYPE_CHECKING:
-    from flowfabric.server.calls import Call
+    from flowfabric.server.request import Call
 
 
 class DeclarationList(msgspec.Struct):

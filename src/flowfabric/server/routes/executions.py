@@ -42,13 +42,13 @@ from flowfabric.contracts.suspensions import (
     ReadWaitpointTokenArgs,
 )
 from flowfabric.contracts.wire import reclaim_grant_to_wire
-from flowfabric.server.access import Role
-from flowfabric.server.calls import NO_STORE
+from flowfabric.server.auth import Role
 from flowfabric.server.problems import refused
+from flowfabric.server.request import NO_STORE
 from flowfabric.server.routing import EXECUTION_BODY_BYTES, SIGNAL_BODY_BYTES, route, text, whole_number
 
 if TYPE_CHECKING:
-    from flowfabric.server.calls import Call
+    from flowfabric.server.request import Call
 
 EXECUTION = "/v1/executions/{execution_id}"
 

@@ -16,14 +16,14 @@ from flowfabric.contracts.flows import (
     ReplayFlowArgs,
     StageDependencyEdgeArgs,
 )
-from flowfabric.server.access import Role
+from flowfabric.server.auth import Role
 from flowfabric.server.problems import refused
 from flowfabric.server.routing import route, text
 
 if TYPE_CHECKING:
     from starlette.responses import Response
 
-    from flowfabric.server.calls import Call
+    from flowfabric.server.request import Call
 
 FLOW = "/v1/flows/{flow_id}"
 

@@ -28,15 +28,15 @@ from flowfabric.contracts.suspensions import (
     ReadWaitpointTokenArgs,
 )
 from flowfabric.core.tokens import personal_token
-from flowfabric.minting import new_signal_id
-from flowfabric.server.calls import NO_STORE
+from flowfabric.engine.ids import new_signal_id
 from flowfabric.server.forms import FormField, form_fields, form_payload
 from flowfabric.server.problems import refused
+from flowfabric.server.request import NO_STORE
 from flowfabric.server.routing import PageText, plain_route, route
 from flowfabric.server.verdicts import has_validators, send_answer
 
 if TYPE_CHECKING:
-    from flowfabric.server.calls import Call
+    from flowfabric.server.request import Call
 
 PAGE_HEADERS: Final = {
     "Content-Security-Policy": (

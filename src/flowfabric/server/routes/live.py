@@ -8,27 +8,22 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from flowfabric import errors
+from flowfabric.client.updates import ExecutionPlace
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.events import FROM_NOW, FROM_START, Family, TailEventsArgs
 from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
-from flowfabric.following import ExecutionPlace
-from flowfabric.server.access import Role
-from flowfabric.server.live import LiveResponse
+from flowfabric.server.auth import Role
+from flowfabric.server.live.response import LiveResponse
+from flowfabric.server.live.sources import EventSource, ExecutionSource, FlowSource, FrameSource
 from flowfabric.server.routes.streams import attempt_index_of
 from flowfabric.server.routing import Answer, EventText, Parameter, plain_route, text
-from flowfabric.server.sources import (
-    EventSource,
-    ExecutionSource,
-    FlowSource,
-    FrameSource,
-)
-from flowfabric.sse import END
+from flowfabric.util.sse import END
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from flowfabric.server.calls import Call
-    from flowfabric.server.live import Source
+    from flowfabric.server.live.response import Source
+    from flowfabric.server.request import Call
 
 FAMILIES = Parameter(
     "the kinds of events, separated by commas; all of them when absent",

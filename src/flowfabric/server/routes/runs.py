@@ -15,6 +15,9 @@ import msgspec
 from starlette.responses import Response
 
 from flowfabric import errors
+from flowfabric.client.flow_documents import FlowDocument, build_flow
+from flowfabric.client.runs import ENDED, SAFETY_POLL_MS
+from flowfabric.client.submissions import Submissions, SubmitOptions
 from flowfabric.codec import JSON, Unencodable
 from flowfabric.contracts.check import check
 from flowfabric.contracts.declarations import HandlerDeclaration, ListDeclarationsArgs
@@ -26,18 +29,15 @@ from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.payload_marks import without_class_tags
 from flowfabric.core.rules.declarations import require_fitting_input
-from flowfabric.engine.topics import ended_topic
-from flowfabric.flow_documents import FlowDocument, build_flow
-from flowfabric.run import ENDED, SAFETY_POLL_MS
-from flowfabric.server.access import Role
+from flowfabric.engine.notifications.topics import ended_topic
+from flowfabric.server.auth import Role
 from flowfabric.server.problems import Refused
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, whole_number
-from flowfabric.submissions import Submissions, SubmitOptions
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from flowfabric.server.calls import Call
+    from flowfabric.server.request import Call
 
 WAIT_MS_MAX: Final = 30_000
 RUNS_MAX: Final = 1_000

@@ -28,7 +28,7 @@ from flowfabric.contracts.schedules import (
 )
 from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
-from flowfabric.server.access import Role
+from flowfabric.server.auth import Role
 from flowfabric.server.routes.budgets import OverrideRemoval
 from flowfabric.server.routes.runs import submission_of
 from flowfabric.server.routing import (
@@ -40,7 +40,7 @@ from flowfabric.server.routing import (
 )
 
 if TYPE_CHECKING:
-    from flowfabric.server.calls import Call
+    from flowfabric.server.request import Call
 
 
 SCHEDULE: Final = "/v1/schedules/{name}"

@@ -9,16 +9,16 @@ from flowfabric.contracts.cursors import StreamCursor
 from flowfabric.contracts.limits import TAIL_BLOCK_MS_MAX, U32_MAX
 from flowfabric.contracts.streams import ReadFramesArgs, StreamFrames, TailFramesArgs
 from flowfabric.contracts.wire import to_wire
-from flowfabric.server.access import Role
-from flowfabric.server.calls import unreadable, whole
+from flowfabric.server.auth import Role
 from flowfabric.server.problems import refused
+from flowfabric.server.request import unreadable, whole
 from flowfabric.server.routes.executions import EXECUTION
 from flowfabric.server.routing import route, text, whole_number
 
 if TYPE_CHECKING:
     from starlette.responses import Response
 
-    from flowfabric.server.calls import Call
+    from flowfabric.server.request import Call
 
 STREAM = f"{EXECUTION}/attempts/{{attempt_index}}/stream"
 ROWS_MAX = 1_000

@@ -59,7 +59,7 @@ from flowfabric.contracts.tallies import ReadTalliesArgs
 from flowfabric.contracts.workers import ListWorkersArgs
 from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
-from flowfabric.server.access import Role
+from flowfabric.server.auth import Role
 from flowfabric.server.permissions import roles_for
 from flowfabric.server.problems import refused
 from flowfabric.server.routes.live import LOG_QUERY, log_asked
@@ -67,7 +67,7 @@ from flowfabric.server.routing import CURSOR, PATH_FIELD, Parameter, plain_route
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
-    from flowfabric.server.calls import Call
+    from flowfabric.server.request import Call
 
 T = TypeVar("T")
 

@@ -14,10 +14,12 @@ from starlette.routing import Route as StarletteRoute
 from starlette.routing import Router
 
 from flowfabric.contracts.reads import ServerTimeArgs
-from flowfabric.server.access import ANYONE, NOBODY
-from flowfabric.server.calls import GRANT, NO_STORE, SLOT
+from flowfabric.server.auth import ANYONE, NOBODY
 from flowfabric.server.problems import refused
+from flowfabric.server.request import GRANT, NO_STORE, SLOT
+from flowfabric.server.telemetry import TEMPLATE
 from flowfabric.server.ui.assets import serve_asset
+from flowfabric.server.ui.request import Visit
 from flowfabric.server.ui.routing import ROUTES, describe_error, route
 from flowfabric.server.ui.sessions import (
     SESSION_COOKIE,
@@ -25,8 +27,6 @@ from flowfabric.server.ui.sessions import (
     grant_of,
     open_session,
 )
-from flowfabric.server.ui.visit import Visit
-from flowfabric.server.watching import TEMPLATE
 
 if TYPE_CHECKING:
     from starlette.requests import Request

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from flowfabric.budgeting import limits_change
+from flowfabric.client.budgets import limits_change
 from flowfabric.contracts.budgets import GetBudgetStatusArgs, RemoveBudgetOverridesArgs
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.quotas import ListQuotaPoliciesArgs, QuotaPoliciesPage
 from flowfabric.contracts.spending import BudgetsPage, ListBudgetsArgs, ListTopSpendersArgs
-from flowfabric.server.calls import whole
 from flowfabric.server.problems import refused
+from flowfabric.server.request import whole
 from flowfabric.server.ui.overrides import removal_dialog
+from flowfabric.server.ui.request import Said, Visit
 from flowfabric.server.ui.routing import Context, Dialog, action, page
-from flowfabric.server.ui.visit import Said, Visit
 
 BUDGETS_SHOWN: Final = 25
 

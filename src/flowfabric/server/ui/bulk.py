@@ -14,13 +14,13 @@ from flowfabric.contracts.bulk import (
     StopBulkArgs,
 )
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
-from flowfabric.minting import new_uuid4
-from flowfabric.server.calls import whole
+from flowfabric.engine.ids import new_uuid4
 from flowfabric.server.problems import refused
+from flowfabric.server.request import whole
 from flowfabric.server.ui.executions import FILTERS, filter_of
 from flowfabric.server.ui.formats import number
+from flowfabric.server.ui.request import Said, Visit
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
-from flowfabric.server.ui.visit import Said, Visit
 
 
 @action("replay", "start_bulk", query=(*FILTERS, "as_of"), fields={**JOURNAL, "at_once": ()})

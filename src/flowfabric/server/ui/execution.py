@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from flowfabric.client.runs import ENDED
 from flowfabric.contracts.children import ChildrenPage, ListChildrenArgs
 from flowfabric.contracts.cursors import BEGINNING
 from flowfabric.contracts.events import (
@@ -24,14 +25,13 @@ from flowfabric.contracts.reads import DescribeExecutionArgs, ReadExecutionConte
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.run import ENDED
 from flowfabric.server.ui.formats import look
 from flowfabric.server.ui.inbox import fields_of
 from flowfabric.server.ui.lanes import NEEDS_SOMEBODY
 from flowfabric.server.ui.live import FRAMES_AT_ONCE, is_renewal, output_text, read_frames
+from flowfabric.server.ui.request import Said, Visit
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
 from flowfabric.server.ui.timeline import Bar, timeline
-from flowfabric.server.ui.visit import Said, Visit
 
 STEPS_SHOWN: Final = 100
 EVENTS_READ: Final = 500

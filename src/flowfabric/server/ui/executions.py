@@ -16,8 +16,8 @@ from flowfabric.contracts.reads import ListExecutionSummariesArgs, ListLanesArgs
 from flowfabric.server.routes.views import made
 from flowfabric.server.ui.formats import STATES, total
 from flowfabric.server.ui.lanes import WORKERS
+from flowfabric.server.ui.request import LANES_MAX, Visit
 from flowfabric.server.ui.routing import Context, page, route
-from flowfabric.server.ui.visit import LANES_MAX, Visit
 
 FILTERS: Final = (
     "state",

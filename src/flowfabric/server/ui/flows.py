@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from graphlib import TopologicalSorter
 from typing import Final, NamedTuple
 
+from flowfabric.client.runs import ENDED
 from flowfabric.contracts.flows import (
     CancelFlowArgs,
     DescribeFlowArgs,
@@ -16,10 +17,9 @@ from flowfabric.contracts.flows import (
     ReadFlowGraphArgs,
     ReplayFlowArgs,
 )
-from flowfabric.run import ENDED
 from flowfabric.server.ui.formats import STATES, look, number
+from flowfabric.server.ui.request import Said, Visit
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
-from flowfabric.server.ui.visit import Said, Visit
 
 BOXES_MAX: Final = 60
 """A graph with more is drawn with one box for each kind in a layer."""

@@ -9,8 +9,8 @@ from starlette.responses import Response
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, QuestionInfo
 from flowfabric.server.forms import FormField, form_fields, form_payload
 from flowfabric.server.problems import refused
+from flowfabric.server.ui.request import Said, Visit
 from flowfabric.server.ui.routing import Context, page, route
-from flowfabric.server.ui.visit import Said, Visit
 from flowfabric.server.verdicts import send_answer
 
 FIELD: Final = "answer."

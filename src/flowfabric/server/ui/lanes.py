@@ -15,8 +15,8 @@ from flowfabric.contracts.tallies import ReadTalliesArgs, TallyGrouping
 from flowfabric.contracts.workers import ListWorkersArgs
 from flowfabric.server.problems import refused
 from flowfabric.server.ui.charts import bars_of
+from flowfabric.server.ui.request import LANES_MAX, Said, Visit
 from flowfabric.server.ui.routing import Context, Dialog, action, page
-from flowfabric.server.ui.visit import LANES_MAX, Said, Visit
 
 OPEN_WORK: Final = CountStatesArgs(filter=ExecutionFilter(open=True))
 WORKERS: Final = ListWorkersArgs(limit=200)

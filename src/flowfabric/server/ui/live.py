@@ -18,9 +18,9 @@ from flowfabric import errors
 from flowfabric.contracts.cursors import StreamCursor
 from flowfabric.contracts.events import FROM_NOW, AnyEvent, Family, LeaseChange, LeaseEvent, TailEventsArgs
 from flowfabric.contracts.streams import FRAMES_REMOVED, StreamFrame, TailFramesArgs
-from flowfabric.engine.topics import EVENTS, execution_topic, journal_topic
-from flowfabric.server.ui.visit import Visit
-from flowfabric.sse import Message
+from flowfabric.engine.notifications.topics import EVENTS, execution_topic, journal_topic
+from flowfabric.server.ui.request import Visit
+from flowfabric.util.sse import Message
 
 Probe: TypeAlias = Callable[[Visit], Awaitable[object]]
 

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from flowfabric.server.ui.request import Said, Visit
 from flowfabric.server.ui.routing import Dialog
-from flowfabric.server.ui.visit import Said, Visit
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

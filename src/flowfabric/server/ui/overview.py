@@ -12,8 +12,8 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.tallies import ReadTalliesArgs
 from flowfabric.server.ui.charts import MINUTE_MS, bars_of
 from flowfabric.server.ui.lanes import OPEN_WORK, WORKERS, live_workers, standstills
+from flowfabric.server.ui.request import Visit
 from flowfabric.server.ui.routing import RECENT, Context, page
-from flowfabric.server.ui.visit import Visit
 
 BARS_MAX: Final = 100
 BAR_MINUTES: Final = (1, 5, 15, 60, 120, 720)

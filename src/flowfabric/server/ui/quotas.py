@@ -11,11 +11,11 @@ from flowfabric.contracts.quotas import (
     ReadQuotaPolicyLimitsArgs,
     RemoveQuotaOverridesArgs,
 )
-from flowfabric.server.calls import whole
 from flowfabric.server.problems import refused
+from flowfabric.server.request import whole
 from flowfabric.server.ui.overrides import removal_dialog
+from flowfabric.server.ui.request import Said, Visit
 from flowfabric.server.ui.routing import Dialog, action
-from flowfabric.server.ui.visit import Said, Visit
 
 LIMITS: Final = {
     "max_concurrent": "Executions at once",

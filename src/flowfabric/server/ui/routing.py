@@ -17,7 +17,7 @@ from flowfabric.server.routes.live import followed
 from flowfabric.server.routing import BODY_BYTES, Route, text
 from flowfabric.server.ui.formats import total
 from flowfabric.server.ui.live import PageSource, Probe, position_of
-from flowfabric.server.ui.visit import Said, Visit
+from flowfabric.server.ui.request import Said, Visit
 
 Context: TypeAlias = dict[str, Any]
 View: TypeAlias = Callable[[Visit], Awaitable[Response]]

@@ -12,8 +12,8 @@ from flowfabric.contracts.schedules import (
     TriggerScheduleArgs,
 )
 from flowfabric.server.ui.overrides import removal_dialog
+from flowfabric.server.ui.request import Said, Visit
 from flowfabric.server.ui.routing import Context, Dialog, action, page
-from flowfabric.server.ui.visit import Said, Visit
 
 
 @page("schedule", "schedule", "describe_schedule", query=("name",))

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.records import KEYRING_ID, Keyring, SigningKey, key_for
 from flowfabric.core.tokens import current_key, verifies
-from flowfabric.server.access import Grant, TokenEntry, wall_clock_ms
+from flowfabric.server.auth import Grant, TokenEntry, wall_clock_ms
 
 if TYPE_CHECKING:
     from starlette.requests import Request

@@ -19,7 +19,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.postgres.dialer import PoolerFound, connect
-from flowfabric.stores.postgres.faults import FAULTS, store_error
+from flowfabric.stores.postgres.errors import FAULTS, store_error
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 import asyncpg
 
 from flowfabric import errors
-from flowfabric.stores.postgres.faults import FAULTS, decisive_fault, login_error
+from flowfabric.stores.postgres.errors import FAULTS, decisive_fault, login_error
 from flowfabric.stores.postgres.parameters import SYSTEM, TLS_FILES
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import asyncio
 import re
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.stores.postgres.textual import values_as_text
+from flowfabric.stores.postgres.json_rows import values_as_text
 
 if TYPE_CHECKING:
     from flowfabric.stores.postgres.connections import Connections

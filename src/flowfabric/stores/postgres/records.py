@@ -34,7 +34,7 @@ from flowfabric.stores.keys import (
     stored_suffix,
 )
 from flowfabric.stores.log import Rewrite
-from flowfabric.stores.postgres.textual import values_as_text
+from flowfabric.stores.postgres.json_rows import values_as_text
 from flowfabric.stores.tables import TABLES, index_source, table_of, writes_of
 
 if TYPE_CHECKING:

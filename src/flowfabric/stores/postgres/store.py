@@ -26,18 +26,18 @@ from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned, take
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
-from flowfabric.stores.notices import NewWork, new_work
+from flowfabric.stores.notifications import NewWork, new_work
 from flowfabric.stores.postgres import records
-from flowfabric.stores.postgres.borrowed import BorrowedDatabase
-from flowfabric.stores.postgres.changes import Changes
-from flowfabric.stores.postgres.clients import client_of
+from flowfabric.stores.postgres.adapters import client_of
 from flowfabric.stores.postgres.connections import Connections, quoted
-from flowfabric.stores.postgres.faults import is_unfinished
+from flowfabric.stores.postgres.errors import is_unfinished
 from flowfabric.stores.postgres.merged_reads import MergedReads
-from flowfabric.stores.postgres.opening import LEVELS, attest, warn_of_risks
+from flowfabric.stores.postgres.notifications import Changes
+from flowfabric.stores.postgres.preflight import LEVELS, attest, warn_of_risks
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import migrate_schema
 from flowfabric.stores.postgres.settings import CONNECTIONS_MAX, TIMEOUT_MS, Settings
+from flowfabric.stores.postgres.transactions import BorrowedDatabase
 from flowfabric.stores.tables import by_table
 
 if TYPE_CHECKING:

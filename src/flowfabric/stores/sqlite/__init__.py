@@ -1,7 +1,7 @@
 """The store in one SQLite file."""
 
 from flowfabric.stores.sqlite.backup import back_up
-from flowfabric.stores.sqlite.opening import migrate, pending
+from flowfabric.stores.sqlite.preflight import migrate, pending
 from flowfabric.stores.sqlite.store import SqliteStore, Statistics
 
 __all__ = ["SqliteStore", "Statistics", "back_up", "migrate", "pending"]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
 from flowfabric.stores.sqlite.driver import default_driver
-from flowfabric.stores.sqlite.locking import FileLock
+from flowfabric.stores.sqlite.lock import FileLock
 from flowfabric.stores.sqlite.schema import check_ownership, rows_patiently
 
 if TYPE_CHECKING:

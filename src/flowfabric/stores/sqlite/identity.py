@@ -22,7 +22,7 @@ from flowfabric.stores.sqlite.schema import rows_patiently
 
 if TYPE_CHECKING:
     from flowfabric.stores.sqlite.driver import Connection, Driver
-    from flowfabric.stores.sqlite.locking import FileLock
+    from flowfabric.stores.sqlite.lock import FileLock
 
 SCHEMA_CHANGES_MAX: Final = 2**16
 """Numbers of schemas that are nearer than this belong to the same file."""

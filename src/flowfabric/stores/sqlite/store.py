@@ -30,9 +30,9 @@ from flowfabric.stores.base import Conflict, Loaded, Take, Taken
 from flowfabric.stores.clock import StoreClock
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.sqlite import queues, records
-from flowfabric.stores.sqlite.borrowed import BorrowedFile, borrowed_file
 from flowfabric.stores.sqlite.driver import MEMORY, Busy, default_driver
-from flowfabric.stores.sqlite.opening import OpenFile, Settings
+from flowfabric.stores.sqlite.preflight import OpenFile, Settings
+from flowfabric.stores.sqlite.transactions import BorrowedFile, borrowed_file
 from flowfabric.stores.tables import writes_of
 
 if TYPE_CHECKING:

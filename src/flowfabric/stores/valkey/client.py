@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 from hiredis import ReplyError
 
 from flowfabric import errors
-from flowfabric.stores.valkey.faults import (
+from flowfabric.stores.valkey.cluster import Servers
+from flowfabric.stores.valkey.errors import (
     FUNCTION_MISSING,
     LIBRARY_EXISTS,
     NOT_ALLOWED,
@@ -24,7 +25,6 @@ from flowfabric.stores.valkey.faults import (
 )
 from flowfabric.stores.valkey.library import library
 from flowfabric.stores.valkey.server import Server, Use
-from flowfabric.stores.valkey.servers import Servers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -15,7 +15,7 @@ import msgspec
 from hiredis import ReplyError
 
 from flowfabric import errors
-from flowfabric.stores.valkey.faults import checked
+from flowfabric.stores.valkey.errors import checked
 from flowfabric.stores.valkey.server import Address, Server
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from flowfabric import errors
-from flowfabric.stores.valkey.dialling import connect
-from flowfabric.stores.valkey.faults import checked, connection_error, denies_writes
+from flowfabric.stores.valkey.connect import connect
+from flowfabric.stores.valkey.errors import checked, connection_error, denies_writes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

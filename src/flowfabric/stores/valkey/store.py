@@ -26,15 +26,15 @@ from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned, take
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
-from flowfabric.stores.notices import NewWork, new_work
+from flowfabric.stores.notifications import NewWork, new_work
 from flowfabric.stores.valkey import queues, records
-from flowfabric.stores.valkey.changes import Changes
 from flowfabric.stores.valkey.client import Client
-from flowfabric.stores.valkey.confirming import require_confirmed, waiting
+from flowfabric.stores.valkey.event_relay import Outboxes
 from flowfabric.stores.valkey.keys import Shards, row_of, row_range, scope_range, scopes_range, text_range
 from flowfabric.stores.valkey.library import library, list_scopes
-from flowfabric.stores.valkey.opening import LEVEL_UNLESS_STATED, attest, prepare, warn_of_risks
-from flowfabric.stores.valkey.outboxes import Outboxes
+from flowfabric.stores.valkey.notifications import Changes
+from flowfabric.stores.valkey.preflight import LEVEL_UNLESS_STATED, attest, prepare, warn_of_risks
+from flowfabric.stores.valkey.replication import require_confirmed, waiting
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence

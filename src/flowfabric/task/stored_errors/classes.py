@@ -13,6 +13,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
+from flowfabric._moved import MOVED
 from flowfabric.task.stored_errors import imports
 from flowfabric.task.stored_errors.placeholders import HoldBack, NotStored
 from flowfabric.task.stored_errors.records import ClassName, StoredClass
@@ -101,6 +102,7 @@ class ClassFinder:
     def _candidates(self, name: ClassName, stored: StoredClass) -> list[type]:
         """The existing classes that a name may mean. None exist while their module is not imported."""
         module, qualname, lookup = name
+        module = MOVED.get(module, module)
         if module not in sys.modules and _is_main(module):
             module = "__main__"
         if module not in sys.modules:

@@ -13,14 +13,14 @@ is stored with what the memory store holds after the same commands, and audits a
 import pytest
 
 pytest.register_assert_rewrite(
-    "flowfabric.testing.conformance.admission",
+    "flowfabric.testing.conformance.quotas",
     "flowfabric.testing.conformance.budgets",
     "flowfabric.testing.conformance.protocol",
     "flowfabric.testing.conformance.commands",
     "flowfabric.testing.conformance.declarations",
-    "flowfabric.testing.conformance.feeds",
+    "flowfabric.testing.conformance.events",
     "flowfabric.testing.conformance.fences",
-    "flowfabric.testing.conformance.flow_news",
+    "flowfabric.testing.conformance.outbox",
     "flowfabric.testing.conformance.flows",
     "flowfabric.testing.conformance.lanes",
     "flowfabric.testing.conformance.model",
@@ -29,28 +29,28 @@ pytest.register_assert_rewrite(
     "flowfabric.testing.conformance.route_blockers",
     "flowfabric.testing.conformance.scenarios",
     "flowfabric.testing.conformance.schedules",
-    "flowfabric.testing.conformance.stopping",
+    "flowfabric.testing.conformance.stopped_handlers",
     "flowfabric.testing.conformance.waiters",
     "flowfabric.testing.conformance.workers",
 )
 
-from flowfabric.testing.conformance.admission import AdmissionConformance  # noqa: E402 - rewritten first
 from flowfabric.testing.conformance.budgets import BudgetConformance  # noqa: E402
 from flowfabric.testing.conformance.commands import CommandConformance  # noqa: E402
 from flowfabric.testing.conformance.declarations import DeclarationConformance  # noqa: E402
-from flowfabric.testing.conformance.feeds import FeedConformance  # noqa: E402
+from flowfabric.testing.conformance.events import FeedConformance  # noqa: E402
 from flowfabric.testing.conformance.fences import FenceConformance  # noqa: E402
-from flowfabric.testing.conformance.flow_news import FlowNewsConformance  # noqa: E402
 from flowfabric.testing.conformance.flows import FlowConformance  # noqa: E402
 from flowfabric.testing.conformance.lanes import LaneConformance  # noqa: E402
 from flowfabric.testing.conformance.model import ModelConformance  # noqa: E402
+from flowfabric.testing.conformance.outbox import FlowNewsConformance  # noqa: E402
 from flowfabric.testing.conformance.overrides import OverrideConformance  # noqa: E402
 from flowfabric.testing.conformance.protocol import ProtocolConformance  # noqa: E402
+from flowfabric.testing.conformance.quotas import AdmissionConformance  # noqa: E402 - rewritten first
 from flowfabric.testing.conformance.retention import RetentionConformance  # noqa: E402
 from flowfabric.testing.conformance.route_blockers import RouteBlockerConformance  # noqa: E402
 from flowfabric.testing.conformance.scenarios import ScenarioConformance  # noqa: E402
 from flowfabric.testing.conformance.schedules import ScheduleConformance  # noqa: E402
-from flowfabric.testing.conformance.stopping import StoppingConformance  # noqa: E402
+from flowfabric.testing.conformance.stopped_handlers import StoppingConformance  # noqa: E402
 from flowfabric.testing.conformance.waiters import WaiterConformance  # noqa: E402
 from flowfabric.testing.conformance.workers import DeathConformance, WorkerConformance  # noqa: E402
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-from flowfabric.testing.bed import Bed
 from flowfabric.testing.clock import ManualClock
+from flowfabric.testing.harness import Bed
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

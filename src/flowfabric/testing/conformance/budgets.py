@@ -40,10 +40,10 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.core.events import Family
 from flowfabric.core.records import FORGOTTEN, Budget, BudgetLedger, budget_identity, ledger_identity
 from flowfabric.core.state import Situation, blocking_detail, blocking_reason
-from flowfabric.engine.scanners.duties import DUTIES
-from flowfabric.engine.scanners.loop import sweep
-from flowfabric.testing.bed import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER, Bed
+from flowfabric.engine.duties.loop import sweep
+from flowfabric.engine.duties.table import DUTIES
 from flowfabric.testing.conformance.base import StoreSuite
+from flowfabric.testing.harness import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER, Bed
 from flowfabric.testing.stores import RecordingStore
 
 if TYPE_CHECKING:

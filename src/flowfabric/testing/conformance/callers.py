@@ -24,16 +24,16 @@ from flowfabric.contracts.suspensions import FreshWaitpoint
 from flowfabric.core.records import Execution
 from flowfabric.core.registry import RULES
 from flowfabric.engine.layers import operation_name
-from flowfabric.engine.operations import OPERATIONS
-from flowfabric.testing.bed import INSTANCE, KIND, LANE, NAMESPACE, TTL_MS, WORKER
+from flowfabric.engine.operations.registry import OPERATIONS
 from flowfabric.testing.conformance.situations import KEY, KID
+from flowfabric.testing.harness import INSTANCE, KIND, LANE, NAMESPACE, TTL_MS, WORKER
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from flowfabric.contracts.base import Command
-    from flowfabric.testing.bed import Bed
     from flowfabric.testing.conformance.situations import Place
+    from flowfabric.testing.harness import Bed
 
 CommandType: TypeAlias = "type[Command[Any]]"
 

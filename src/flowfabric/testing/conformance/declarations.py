@@ -15,10 +15,10 @@ from flowfabric.contracts.declarations import (
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart, ExecutionDuplicate
 from flowfabric.contracts.limits import WORKER_TTL_MS
 from flowfabric.engine.engine import Engine
-from flowfabric.testing.bed import INSTANCE, KIND, NAMESPACE, Bed
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.lanes import OpenStore
 from flowfabric.testing.conformance.workers import registering
+from flowfabric.testing.harness import INSTANCE, KIND, NAMESPACE, Bed
 
 NUMBER, TEXT = '{"type":"integer"}', '{"type":"string"}'
 

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
 from flowfabric.stores.memory import MemoryStore
-from flowfabric.testing.bed import Bed
 from flowfabric.testing.conformance.callers import build, callers_of, command_types
 from flowfabric.testing.conformance.situations import SITUATION_STEPS, Place, bring, seed_key
+from flowfabric.testing.harness import Bed
 from flowfabric.testing.stores import RecordingStore
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from flowfabric.testing.conformance.situations import bring, seed_key
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
-    from flowfabric.testing.bed import Bed
+    from flowfabric.testing.harness import Bed
 
 FENCED: Final = tuple(
     name

@@ -68,10 +68,10 @@ from flowfabric.contracts.reads import ReadExecutionInfoArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.events import Family
 from flowfabric.core.records import EdgeGroup, Message
-from flowfabric.core.rules.joins import STAGED_GRACE_MS
-from flowfabric.testing.bed import NAMESPACE, Bed
+from flowfabric.core.rules.flows.joins import STAGED_GRACE_MS
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.situations import Place, seed_key, suspension
+from flowfabric.testing.harness import NAMESPACE, Bed
 
 if TYPE_CHECKING:
     from flowfabric.contracts.ids import EdgeId, ExecutionId, FlowId

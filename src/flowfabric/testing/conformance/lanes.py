@@ -24,11 +24,11 @@ from flowfabric.contracts.states import EligibilityState, LaneState, PublicState
 from flowfabric.core.indexes import HEAD_START_MS_MAX
 from flowfabric.core.records import Execution, Lane, kind_of
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.topics import claimable_topic
+from flowfabric.engine.notifications.topics import claimable_topic
 from flowfabric.stores.base import Durability
-from flowfabric.testing.bed import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER, Bed
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.situations import plant
+from flowfabric.testing.harness import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER, Bed
 from flowfabric.testing.stores import RecordingStore, StoreAround
 
 if TYPE_CHECKING:

@@ -32,14 +32,14 @@ from flowfabric.contracts.schedules import (
     RemoveScheduleOverridesArgs,
     ScheduleTiming,
 )
-from flowfabric.testing.bed import NAMESPACE
-from flowfabric.testing.conformance.admission import POLICY_NAME, WINDOW_MS, quota_creation
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.budgets import NAME, budget_creation, new_budget, spend, status
+from flowfabric.testing.conformance.quotas import POLICY_NAME, WINDOW_MS, quota_creation
 from flowfabric.testing.conformance.schedules import NAMED
+from flowfabric.testing.harness import NAMESPACE
 
 if TYPE_CHECKING:
-    from flowfabric.testing.bed import Bed
+    from flowfabric.testing.harness import Bed
 
 BUDGET_ID = budget_id_of(NAMESPACE, NAME)
 QUOTA_ID = quota_policy_id_of(NAMESPACE, POLICY_NAME)

@@ -17,15 +17,15 @@ from flowfabric.contracts.policy import ExecutionPolicy, StreamPolicy
 from flowfabric.contracts.reads import DescribeExecutionArgs
 from flowfabric.contracts.retention import RetentionTrimmed, TrimRetentionArgs
 from flowfabric.core.commands import RemoveExecutionArgs, TrimExecutionArgs
-from flowfabric.core.frames import PARTS
 from flowfabric.core.records import Execution, StreamMeta
 from flowfabric.core.rules import retention as rules
-from flowfabric.engine import retention as engine
-from flowfabric.testing.bed import Bed
+from flowfabric.core.streams import PARTS
+from flowfabric.engine.operations import retention as engine
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.flows import Graph
 from flowfabric.testing.conformance.scenarios import frame
 from flowfabric.testing.conformance.situations import SITUATION_STEPS, bring, seed_key, signal
+from flowfabric.testing.harness import Bed
 from flowfabric.testing.stores import RecordingStore, StoreAround
 
 if TYPE_CHECKING:

@@ -9,12 +9,12 @@ from msgspec.structs import replace
 from flowfabric.contracts.blocking import PauseExecutionArgs, UnblockExecutionArgs, UnpauseExecutionArgs
 from flowfabric.contracts.policy import ExecutionPolicy, RoutingRequirements
 from flowfabric.contracts.reads import DescribeExecutionArgs, ReadExecutionInfoArgs
-from flowfabric.core.rules.blocking import ROUTE_CHECK_MS
+from flowfabric.core.rules.executions.block import ROUTE_CHECK_MS
 from flowfabric.core.state import Situation
-from flowfabric.testing.bed import Bed
-from flowfabric.testing.conformance.admission import route_blocking
 from flowfabric.testing.conformance.base import StoreSuite
+from flowfabric.testing.conformance.quotas import route_blocking
 from flowfabric.testing.conformance.workers import registering
+from flowfabric.testing.harness import Bed
 
 NEEDED: Final = frozenset({"gpu", "eu"})
 POLICY: Final = ExecutionPolicy(routing_requirements=RoutingRequirements(required_capabilities=("eu", "gpu")))

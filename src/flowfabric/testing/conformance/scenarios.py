@@ -56,9 +56,8 @@ from flowfabric.contracts.streams import (
 from flowfabric.contracts.suspensions import SuspendAlreadySatisfied
 from flowfabric.core.events import Family
 from flowfabric.core.records import Execution, Payload
-from flowfabric.core.rules.transitions import LOSS_PAUSE_MS
-from flowfabric.engine.topics import EVENTS
-from flowfabric.testing.bed import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER, Bed
+from flowfabric.core.rules.shared.transitions import LOSS_PAUSE_MS
+from flowfabric.engine.notifications.topics import EVENTS
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.callers import (
     ANYONE,
@@ -70,6 +69,7 @@ from flowfabric.testing.conformance.callers import (
     command_types,
 )
 from flowfabric.testing.conformance.situations import KEY, POLICY, Place, bring, seed_key, signal, suspension
+from flowfabric.testing.harness import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER, Bed
 from flowfabric.testing.stores import RecordingStore
 
 if TYPE_CHECKING:

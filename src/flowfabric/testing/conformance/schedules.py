@@ -17,9 +17,9 @@ from flowfabric.core.commands import TickScheduleArgs
 from flowfabric.core.indexes import CREATED
 from flowfabric.core.records import schedule_identity
 from flowfabric.engine.engine import Engine
-from flowfabric.testing.bed import NAMESPACE, Bed
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.lanes import OpenStore
+from flowfabric.testing.harness import NAMESPACE, Bed
 
 PERIOD_MS = 10_000
 NAMED = {"namespace": NAMESPACE, "name": "sweep"}

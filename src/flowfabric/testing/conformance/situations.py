@@ -37,15 +37,15 @@ from flowfabric.contracts.states import BlockingReason, TerminalOutcome
 from flowfabric.contracts.suspensions import FreshWaitpoint, SuspendExecutionArgs
 from flowfabric.core.commands import ExpireLeaseArgs
 from flowfabric.core.records import Blocker, Execution
-from flowfabric.core.rules.transitions import add_blocker, end_execution
+from flowfabric.core.rules.shared.transitions import add_blocker, end_execution
 from flowfabric.core.state import Situation
 from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.core.work import Envelope, Work, WorkingSet
 from flowfabric.engine.commits import build_commit
-from flowfabric.testing.bed import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER
+from flowfabric.testing.harness import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER
 
 if TYPE_CHECKING:
-    from flowfabric.testing.bed import Bed
+    from flowfabric.testing.harness import Bed
 
 KID: Final = "k1"
 SECRET_HEX: Final = "ab" * 32

@@ -11,7 +11,7 @@ from flowfabric.contracts.explaining import ExplainExecutionArgs, WaitingReason
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.core.records import Execution
 from flowfabric.core.state import Situation
-from flowfabric.engine import waiters
+from flowfabric.engine.operations import waiters
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.callers import branch_wait
 from flowfabric.testing.conformance.flows import Graph
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     import pytest
 
     from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.testing.bed import Bed
+    from flowfabric.testing.harness import Bed
 
 
 def waiting_for(bed: Bed, claim: ClaimedWork, *executions: str, **fields: Any) -> SuspendBranchesArgs:

@@ -20,8 +20,8 @@ from flowfabric.contracts.workers import (
 )
 from flowfabric.core import indexes
 from flowfabric.core.state import Situation
-from flowfabric.testing.bed import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER, Bed
 from flowfabric.testing.conformance.base import StoreSuite
+from flowfabric.testing.harness import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER, Bed
 
 OTHER = "other"
 

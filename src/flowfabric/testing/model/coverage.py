@@ -15,7 +15,7 @@ from flowfabric import errors
 from flowfabric.core.registry import RULES
 from flowfabric.core.state import TRANSITIONS, Situation
 from flowfabric.engine.layers import operation_name
-from flowfabric.engine.operations import OPERATIONS
+from flowfabric.engine.operations.registry import OPERATIONS
 from flowfabric.testing.model.draw import GENERATORS
 
 if TYPE_CHECKING:

@@ -49,7 +49,7 @@ from flowfabric.core.records import (
 from flowfabric.core.state import Situation, situation_of
 from flowfabric.core.tokens import waitpoint_mac
 from flowfabric.core.vocabulary import LeaseState
-from flowfabric.testing.bed import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER
+from flowfabric.testing.harness import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER
 from flowfabric.testing.model.steps import Pass
 
 if TYPE_CHECKING:

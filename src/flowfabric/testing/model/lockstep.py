@@ -17,16 +17,17 @@ from uuid import UUID
 
 import msgspec
 
-from flowfabric import errors, minting
+from flowfabric import errors
 from flowfabric.contracts.backend import BackendCapabilities
 from flowfabric.core.records import Record
 from flowfabric.core.registry import RULES
-from flowfabric.engine.operations import operation_for
+from flowfabric.engine import ids
+from flowfabric.engine.operations.registry import operation_for
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.scan import read_all
-from flowfabric.testing.bed import NAMESPACE, EngineHarness
 from flowfabric.testing.dump import differences, dump
 from flowfabric.testing.faults import unnumbered
+from flowfabric.testing.harness import NAMESPACE, EngineHarness
 from flowfabric.testing.model.steps import Pass, Restart, Send, Step, Together, sends_of
 from flowfabric.testing.stores import RecordingStore
 
@@ -263,7 +264,7 @@ def same_ids(seed: int) -> Iterator[None]:
     """Let everything that is minted meanwhile follow from a number."""
     random = Random(seed)
     supply = SimpleNamespace(pop=lambda: str(UUID(bytes=random.randbytes(16), version=4)))
-    with mock.patch.object(minting, "_unused", supply):
+    with mock.patch.object(ids, "_unused", supply):
         yield
 
 

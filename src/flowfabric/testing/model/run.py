@@ -15,14 +15,14 @@ from flowfabric.contracts.check import check
 from flowfabric.core.records import Execution, Flow, flow_identity
 from flowfabric.core.registry import RULES
 from flowfabric.engine.layers import operation_name
-from flowfabric.engine.operations import operation_for
+from flowfabric.engine.operations.registry import operation_for
 from flowfabric.errors import InvalidInput
-from flowfabric.testing.bed import NAMESPACE, TTL_MS
+from flowfabric.testing.harness import NAMESPACE, TTL_MS
 from flowfabric.testing.model import generators as _generators  # noqa: F401 - registers them
 from flowfabric.testing.model.coverage import Coverage
-from flowfabric.testing.model.disturbing import disturb
 from flowfabric.testing.model.draw import GENERATORS, OTHER_NAMESPACE, Draw, Generator, Lacking
 from flowfabric.testing.model.lockstep import Divergence, Lockstep
+from flowfabric.testing.model.mutations import disturb
 from flowfabric.testing.model.steps import Pass, Restart, Send, Step, Together, sends_of, write_program
 from flowfabric.testing.model.world import World
 

@@ -5,7 +5,6 @@ from flowfabric.testing.model.generators import (
     children,
     declarations,
     executions,
-    feeds,
     flows,
     lanes,
     leases,
@@ -16,12 +15,13 @@ from flowfabric.testing.model.generators import (
     rollback,
     schedules,
     search,
-    spending,
     streams,
     waiters,
-    waiting,
     workers,
 )
+from flowfabric.testing.model.generators import events as feeds
+from flowfabric.testing.model.generators import reservations as spending
+from flowfabric.testing.model.generators import suspensions as waiting
 
 __all__ = [
     "budgets",

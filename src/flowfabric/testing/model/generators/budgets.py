@@ -71,10 +71,10 @@ from flowfabric.core.records import (
     budget_identity,
     quota_identity,
 )
-from flowfabric.core.rules.blocking import KIND_OF_REASON, route_blocker
-from flowfabric.core.rules.quotas import has_concurrency_room
+from flowfabric.core.rules.executions.block import KIND_OF_REASON, route_blocker
+from flowfabric.core.rules.quotas.manage import has_concurrency_room
 from flowfabric.core.state import Situation, is_eligible
-from flowfabric.testing.bed import LANE, NAMESPACE, TTL_MS
+from flowfabric.testing.harness import LANE, NAMESPACE, TTL_MS
 from flowfabric.testing.model.draw import Draw, generator
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from flowfabric.contracts.declarations import (
     WithdrawDeclarationArgs,
 )
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
-from flowfabric.testing.bed import LANE, NAMESPACE
+from flowfabric.testing.harness import LANE, NAMESPACE
 from flowfabric.testing.model.draw import WORKERS, Draw, generator
 
 KIND: Final = "declared"

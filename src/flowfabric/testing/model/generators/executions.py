@@ -40,7 +40,7 @@ from flowfabric.contracts.policy import (
 from flowfabric.core.commands import ReserveIdempotencyKeyArgs, RetryHeldBackArgs, SettleReservationArgs
 from flowfabric.core.records import Execution, Reservation
 from flowfabric.core.state import Situation
-from flowfabric.testing.bed import NAMESPACE, TTL_MS
+from flowfabric.testing.harness import NAMESPACE, TTL_MS
 from flowfabric.testing.model.draw import CAPABILITY, OTHER_NAMESPACE, Draw, generator
 from flowfabric.testing.model.steps import Pass
 

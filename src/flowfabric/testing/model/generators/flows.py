@@ -56,7 +56,7 @@ from flowfabric.core.records import (
     flow_identity,
 )
 from flowfabric.core.state import Situation
-from flowfabric.testing.bed import NAMESPACE
+from flowfabric.testing.harness import NAMESPACE
 from flowfabric.testing.model.draw import PARTITION, Draw, generator
 
 JOINS: Final[tuple[EdgeDependencyPolicy, ...]] = (

@@ -10,7 +10,7 @@ from flowfabric.contracts.lanes import DescribeLaneArgs, SetLaneStateArgs
 from flowfabric.contracts.states import LaneState
 from flowfabric.core.records import Lane
 from flowfabric.core.rules.lanes import TAKES_NO_WORK
-from flowfabric.testing.bed import NAMESPACE
+from flowfabric.testing.harness import NAMESPACE
 from flowfabric.testing.model.draw import Draw, generator
 
 ASIDE: Final = "aside"

@@ -24,7 +24,7 @@ from flowfabric.core.commands import ClaimCandidateArgs, EndReclaimGraceArgs, Ex
 from flowfabric.core.records import Execution, Grant
 from flowfabric.core.state import Situation
 from flowfabric.core.vocabulary import Continuation, GrantKind
-from flowfabric.testing.bed import LANE, TTL_MS
+from flowfabric.testing.harness import LANE, TTL_MS
 from flowfabric.testing.model.draw import CAPABILITY, Draw, generator, lease_of
 from flowfabric.testing.model.steps import Pass
 

@@ -15,7 +15,7 @@ from flowfabric.contracts.quotas import (
 )
 from flowfabric.core.commands import SettleQuotaKeysArgs, UpdateQuotaKeyArgs, UpdateQuotaKeysArgs
 from flowfabric.core.records import QuotaPolicy, WorkerRegistration
-from flowfabric.testing.bed import NAMESPACE
+from flowfabric.testing.harness import NAMESPACE
 from flowfabric.testing.model.draw import Draw, generator
 from flowfabric.testing.model.generators.budgets import budget_of, create_budget, quota_of
 

@@ -16,7 +16,7 @@ from flowfabric.contracts.questions import (
 from flowfabric.contracts.suspensions import FreshWaitpoint
 from flowfabric.core.questions import open_question
 from flowfabric.core.records import Waitpoint
-from flowfabric.testing.bed import TTL_MS
+from flowfabric.testing.harness import TTL_MS
 from flowfabric.testing.model.draw import Draw, generator, is_held
 
 PEOPLE: Final = ("ada", "bob", "eve")

@@ -30,7 +30,7 @@ from flowfabric.contracts.reads import (
 from flowfabric.contracts.runs import FindRunArgs, ReadRunArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.records import Reservation
-from flowfabric.testing.bed import LANE
+from flowfabric.testing.harness import LANE
 from flowfabric.testing.model.draw import PARTITION, Draw, generator
 
 

@@ -17,9 +17,9 @@ from flowfabric.contracts.journal import CompensationState, RecordStepArgs
 from flowfabric.contracts.rollback import BeginRollbackArgs, ClaimCompensationArgs
 from flowfabric.core.commands import ClaimCandidateArgs
 from flowfabric.core.records import CompensatingChildren
-from flowfabric.core.rules.fencing import is_stopping
+from flowfabric.core.rules.shared.fencing import is_stopping
 from flowfabric.core.state import Situation
-from flowfabric.testing.bed import TTL_MS
+from flowfabric.testing.harness import TTL_MS
 from flowfabric.testing.model.draw import Draw, generator
 
 

@@ -22,7 +22,7 @@ from flowfabric.contracts.schedules import (
 )
 from flowfabric.core.commands import TickScheduleArgs
 from flowfabric.core.records import Schedule
-from flowfabric.testing.bed import NAMESPACE
+from flowfabric.testing.harness import NAMESPACE
 from flowfabric.testing.model.draw import Draw, generator
 from flowfabric.testing.model.generators.overrides import declarer
 

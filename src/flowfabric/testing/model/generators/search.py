@@ -32,7 +32,7 @@ from flowfabric.core.commands import (
 )
 from flowfabric.core.records import Bulk, JournalRecord, Tally, TallyRow
 from flowfabric.stores.base import split_tag
-from flowfabric.testing.bed import LANE, NAMESPACE
+from flowfabric.testing.harness import LANE, NAMESPACE
 from flowfabric.testing.model.draw import Draw, generator
 
 

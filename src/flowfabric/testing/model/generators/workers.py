@@ -19,7 +19,7 @@ from flowfabric.core.commands import (
     SettleWorkerDeathArgs,
 )
 from flowfabric.core.records import WorkerDeath, WorkerRegistration, worker_identity
-from flowfabric.testing.bed import LANE, NAMESPACE, TTL_MS
+from flowfabric.testing.harness import LANE, NAMESPACE, TTL_MS
 from flowfabric.testing.model.draw import WORKERS, Draw, generator
 
 WORKER_TTL_MS = 2 * TTL_MS

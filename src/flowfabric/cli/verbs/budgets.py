@@ -1,0 +1,231 @@
+"""``budget`` and ``quota``: what work may spend, and how much of it may run."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from msgspec.structs import asdict
+
+from flowfabric.cli.exits import UsageError
+from flowfabric.cli.options import given_options
+from flowfabric.cli.output import (
+    field_lines,
+    iso_times,
+    print_each,
+    print_result,
+    shown_age,
+    table,
+)
+from flowfabric.cli.session import execute, open_engine, pages, run
+from flowfabric.cli.verbs.overrides import overridden_settings, override_fields, print_removed
+from flowfabric.client.budgets import Budget, Quota, budget_creation, quota_creation
+from flowfabric.contracts.budgets import BudgetCreated, ResetBudgetArgs
+from flowfabric.contracts.quotas import ListQuotaPoliciesArgs, QuotaPolicyCreated, QuotaPolicyLimits
+from flowfabric.contracts.spending import BudgetSummary, ListBudgetsArgs, ListTopSpendersArgs
+from flowfabric.contracts.wire import to_wire
+from flowfabric.core.instants import shown_time
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+    from collections.abc import Callable, Coroutine
+
+    from flowfabric.contracts.budgets import BudgetStatus
+
+Action: TypeAlias = "Callable[[Namespace], Coroutine[Any, Any, int]]"
+
+DIMENSION_HEADERS: Final = ("DIMENSION", "USED", "SOFT", "HARD", "RESERVED")
+
+
+def manage_budget(arguments: Namespace) -> int:
+    """Carry out ``budget``."""
+    actions: dict[str, Action] = {
+        "create": _create,
+        "show": _show,
+        "limit": _limit,
+        "reset": _reset,
+        "list": _list,
+        "top": _top,
+        "remove-overrides": partial(_remove_overrides, Budget),
+    }
+    if arguments.name is None and arguments.action != "list":
+        raise UsageError(f"name the budget: flowfabric budget {arguments.action} NAME")
+    return run(actions[arguments.action](arguments))
+
+
+async def _create(arguments: Namespace) -> int:
+    creation = budget_creation(
+        arguments.name,
+        arguments.namespace,
+        hard=dict(arguments.hard),
+        soft=dict(arguments.soft),
+        on_hard_limit=arguments.on_hard_limit,
+        enforcement_mode="advisory" if arguments.advisory else "strict",
+        reset_interval_ms=arguments.reset_every or 0,
+    )
+    outcome = await execute(arguments, creation, create=True)
+    done = "was created" if isinstance(outcome, BudgetCreated) else "existed before"
+    return print_result(arguments, outcome, f"budget {arguments.name} {done}")
+
+
+async def _show(arguments: Namespace) -> int:
+    async with open_engine(arguments) as engine:
+        status = await Budget(engine, arguments.namespace, arguments.name).status()
+        closed = shown_age(status.closed_at, await engine.now())
+    fields = [
+        ("name", status.name or status.budget_id),
+        ("id", status.budget_id),
+        ("enforcement", f"{status.enforcement_mode}, {status.on_hard_limit} at a hard limit"),
+        ("headroom", f"none since {closed}" if closed else "yes"),
+        ("breaches", f"{status.breach_count} hard, {status.soft_breach_count} soft"),
+        ("next reset", shown_time(status.next_reset_at) or "none"),
+        *override_fields(status.overrides),
+    ]
+    dimensions = table(DIMENSION_HEADERS, _dimension_rows(status), flexible=0)
+    return print_result(arguments, status, *field_lines(fields), *dimensions)
+
+
+def _dimension_rows(status: BudgetStatus | BudgetSummary) -> list[list[str]]:
+    names = sorted({*status.usage, *status.hard_limits, *status.soft_limits})
+    limits = (status.soft_limits, status.hard_limits, status.reserved)
+    return [
+        [name, str(status.usage.get(name, 0)), *(str(known.get(name) or "-") for known in limits)]
+        for name in names
+    ]
+
+
+async def _list(arguments: Namespace) -> int:
+    async with open_engine(arguments) as engine:
+        budgets = [one async for page in pages(engine, ListBudgetsArgs(), "after") for one in page.budgets]
+    budgets.sort(key=lambda budget: budget.name)
+    documents = [asdict(budget) | iso_times(budget, "closed_at", "next_reset_at") for budget in budgets]
+    rows = [
+        [
+            budget.name or budget.budget_id,
+            *row,
+            str(budget.waiting),
+            overridden_settings([one for one in budget.overrides if one.setting.partition(".")[2] == row[0]]),
+        ]
+        for budget in budgets
+        for row in _dimension_rows(budget) or [["-"] * len(DIMENSION_HEADERS)]
+    ]
+    lines = table(["BUDGET", *DIMENSION_HEADERS, "WAITING", "OVERRIDES"], rows, flexible=0)
+    return print_each(arguments, documents, *lines)
+
+
+async def _top(arguments: Namespace) -> int:
+    async with open_engine(arguments) as engine:
+        budget_id = Budget(engine, arguments.namespace, arguments.name).budget_id
+        top = await engine.execute(
+            ListTopSpendersArgs(budget_id=budget_id, dimension=arguments.dimension, limit=arguments.limit)
+        )
+    unit = top.dimension
+    rows = [[one.spender, one.execution_kind, f"{one.spent.get(unit, 0)} {unit}"] for one in top.spenders]
+    return print_result(arguments, top, *table(["SPENDER", "KIND", "SPENT"], rows, flexible=1))
+
+
+async def _limit(arguments: Namespace) -> int:
+    async with open_engine(arguments) as engine:
+        budget = Budget(engine, arguments.namespace, arguments.name)
+        await budget.change_limits(
+            hard=dict(arguments.hard), soft=dict(arguments.soft), reason=arguments.reason
+        )
+        status = await budget.status()
+    return print_result(arguments, status, f"the limits of {arguments.name} hold from now on")
+
+
+async def _remove_overrides(kind: type[Budget | Quota], arguments: Namespace) -> int:
+    async with open_engine(arguments) as engine:
+        subject = kind(engine, arguments.namespace, arguments.name)
+        return print_removed(
+            arguments, await subject.remove_overrides(*arguments.setting, reason=arguments.reason)
+        )
+
+
+async def _reset(arguments: Namespace) -> int:
+    async with open_engine(arguments) as engine:
+        budget = Budget(engine, arguments.namespace, arguments.name)
+        outcome = await engine.execute(ResetBudgetArgs(budget_id=budget.budget_id))
+    return print_result(arguments, outcome, f"a new period of {arguments.name} has begun")
+
+
+def manage_quota(arguments: Namespace) -> int:
+    """Carry out ``quota``."""
+    actions: dict[str, Action] = {
+        "create": _create_quota,
+        "list": _list_quotas,
+        "show": _show_quota,
+        "limit": _limit_quota,
+        "remove-overrides": partial(_remove_overrides, Quota),
+    }
+    if arguments.name is None and arguments.action != "list":
+        raise UsageError(f"name the quota policy: flowfabric quota {arguments.action} NAME")
+    return run(actions[arguments.action](arguments))
+
+
+async def _create_quota(arguments: Namespace) -> int:
+    creation = quota_creation(
+        arguments.name,
+        arguments.namespace,
+        window_ms=arguments.per,
+        max_requests=arguments.requests,
+        max_concurrent=arguments.concurrent,
+    )
+    outcome = await execute(arguments, creation, create=True)
+    done = "was created" if isinstance(outcome, QuotaPolicyCreated) else "existed before"
+    return print_result(arguments, outcome, f"quota policy {arguments.name} {done}")
+
+
+async def _limit_quota(arguments: Namespace) -> int:
+    if not (given := given_options(arguments) & {"--per", "--requests", "--concurrent"}):
+        raise UsageError("say which limit to change: --requests, --per or --concurrent")
+    async with open_engine(arguments) as engine:
+        quota = Quota(engine, arguments.namespace, arguments.name)
+        await quota.change_limits(
+            per=arguments.per / 1_000 if "--per" in given else None,
+            max_requests=arguments.requests if "--requests" in given else None,
+            max_concurrent=arguments.concurrent if "--concurrent" in given else None,
+            reason=arguments.reason,
+        )
+        limits = await quota.limits()
+    return print_result(arguments, limits, f"the limits of {arguments.name} hold from now on")
+
+
+async def _list_quotas(arguments: Namespace) -> int:
+    async with open_engine(arguments) as engine:
+        quotas = [
+            one async for page in pages(engine, ListQuotaPoliciesArgs(), "cursor") for one in page.quotas
+        ]
+    rows = [
+        [
+            one.name or one.quota_policy_id,
+            _rate(one),
+            one.max_concurrent or "no limit",
+            overridden_settings(one.overrides),
+        ]
+        for one in quotas
+    ]
+    lines = table(["QUOTA", "RATE", "AT ONCE", "OVERRIDES"], rows, flexible=0) if rows else []
+    return print_each(arguments, quotas, *lines, note="" if rows else "there are no quota policies")
+
+
+def _rate(limits: QuotaPolicyLimits) -> str:
+    requests = limits.max_requests_per_window
+    return f"{requests} in {limits.window_seconds} s" if requests else "no limit"
+
+
+async def _show_quota(arguments: Namespace) -> int:
+    async with open_engine(arguments) as engine:
+        quota = Quota(engine, arguments.namespace, arguments.name)
+        limits, keys = await quota.limits(), await quota.busiest_keys()
+    fields = [
+        ("name", limits.name or limits.quota_policy_id),
+        ("id", limits.quota_policy_id),
+        ("rate", _rate(limits)),
+        ("at once", limits.max_concurrent or "no limit"),
+        ("active", limits.active),
+        *override_fields(limits.overrides),
+    ]
+    rows = [[one.key, one.active, one.waiting, one.begun] for one in keys]
+    busiest = table(["KEY", "ACTIVE", "WAITING", "BEGUN"], rows, flexible=0) if rows else []
+    return print_result(arguments, {**to_wire(limits), "busiest_keys": keys}, *field_lines(fields), *busiest)

@@ -1,0 +1,92 @@
+"""``check``: which open executions would an app hold back?"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from collections import Counter
+from contextlib import contextmanager, redirect_stdout
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.cli.exits import OK, REFUSED
+from flowfabric.cli.output import print_note, print_result, printable
+from flowfabric.cli.session import open_engine, pages, run
+from flowfabric.cli.verbs.worker import load_app
+from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.reads import ListExecutionSummariesArgs
+from flowfabric.errors import ExecutionNotFound
+from flowfabric.worker.dry_run import Finding, dry_run
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+    from collections.abc import Iterator
+
+    from flowfabric.app import FlowFabric
+    from flowfabric.contracts.reads import ExecutionSummary
+    from flowfabric.engine.interface import AnyEngine
+
+AT_ONCE: Final = 16
+
+
+def check(arguments: Namespace) -> int:
+    """Carry out ``check``. The app is not started, since starting writes."""
+    app = load_app(arguments.app)
+    arguments.url = arguments.url_given or app.url
+    arguments.namespace = arguments.namespace_given or app.namespace
+    return run(_check_all(app, arguments))
+
+
+async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
+    checked = held_back = unchecked = 0
+    other_kinds: Counter[str] = Counter()
+    places = asyncio.Semaphore(AT_ONCE)
+
+    async def check_one(engine: AnyEngine, row: ExecutionSummary) -> Finding | None:
+        try:
+            async with places:
+                return await dry_run(engine, app.handlers, arguments.namespace, row.execution_id)
+        except ExecutionNotFound:  # it has ended and was removed meanwhile
+            return None
+
+    async with open_engine(arguments) as engine:
+        wanted = ExecutionFilter(open=True, kind=arguments.kind)
+        async for page in pages(engine, ListExecutionSummariesArgs(filter=wanted)):
+            rows = [row for row in page.executions if row.execution_kind in app.handlers]
+            other_kinds.update(
+                row.execution_kind for row in page.executions if row.execution_kind not in app.handlers
+            )
+            with _quiet_handlers():
+                findings = await asyncio.gather(*(check_one(engine, row) for row in rows))
+            for row, finding in zip(rows, findings, strict=True):
+                if finding is None:
+                    continue
+                held_back += finding.held_back
+                unchecked += not finding.held_back
+                line = printable(f"{row.execution_id}  {row.execution_kind}: {finding.reason}")
+                if finding.held_back:
+                    named = {"execution_id": row.execution_id, "kind": row.execution_kind}
+                    print_result(arguments, named | {"reason": finding.reason}, line)
+                else:
+                    print_note(f"not checked: {line}")
+            checked += len(rows)
+    for kind, count in sorted(other_kinds.items()):
+        print_note(f"not checked: {count} of kind {kind!r}, for which this app has no handler")
+    print_note(f"{checked - unchecked} open executions checked, {held_back} would be held back")
+    return REFUSED if held_back else OK
+
+
+@contextmanager
+def _quiet_handlers() -> Iterator[None]:
+    """Keep what handlers print out of the result, and leave out what a worker would say it has done."""
+
+    def is_about_the_code(record: logging.LogRecord) -> bool:
+        return record.module != "runner"
+
+    log = logging.getLogger("flowfabric.worker")
+    log.addFilter(is_about_the_code)
+    try:
+        with redirect_stdout(sys.stderr):
+            yield
+    finally:
+        log.removeFilter(is_about_the_code)

@@ -1,0 +1,165 @@
+"""``init``: write a first app. ``dev``: run an app with the web page and a worker that reloads."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.cli.exits import REFUSED, UsageError
+from flowfabric.cli.output import print_result
+from flowfabric.cli.reloader import ReloadingWorker, import_app_module
+from flowfabric.cli.session import run_until_stopped, stop_on_signals
+from flowfabric.cli.verbs.server import settings_of
+from flowfabric.client.connect import seed_signing_key
+from flowfabric.client.registry import Registering
+from flowfabric.engine.duties import Scanners
+from flowfabric.engine.duties.table import duties
+from flowfabric.engine.engine import Engine
+from flowfabric.stores.urls import is_in_memory, is_server, store_for
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+    from types import ModuleType
+
+    from flowfabric.server.settings import Settings
+
+PORTS_TRIED: Final = 20
+
+FIRST_APP: Final = '''\
+"""A first FlowFabric app. Edit it while `flowfabric dev` runs: the worker reloads."""
+
+from flowfabric import FlowFabric, Task
+
+ff = FlowFabric()  # stores its work in flowfabric.db; set FF_URL for another store
+
+
+def write_greeting(name: str) -> str:
+    return f"Hello, {name}!"
+
+
+@ff.handler(retries=3)
+async def greet(task: Task, name: str) -> str:
+    # The result of a step is recorded, so a retry or a restart does not run it again.
+    greeting = await task.step("write", write_greeting, name)
+    # The question appears in the inbox of the web page. No worker is held while it waits.
+    decision = await task.wait_for_approval(question=f"Send {greeting!r}?")
+    return greeting if decision.approved else "Not sent."
+'''
+
+
+def init(arguments: Namespace) -> int:
+    """Carry out ``init``. A file that exists is never overwritten."""
+    path = Path(arguments.file)
+    if path.suffix != ".py" or not path.stem.isidentifier() or path.stem == "flowfabric":
+        raise UsageError(f"{path.name!r} could not be imported as an app. Choose a name such as app.py.")
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("x", encoding="utf-8") as file:
+            file.write(FIRST_APP)
+    except OSError as error:
+        raise UsageError(f"{path} was not written: {error.strerror}. Name another file.") from error
+    text = f"Wrote {path}. Start it, and submit work from a second terminal:\n\n"
+    text += f"  flowfabric dev {path}\n  flowfabric submit greet '\"Ada\"'"
+    return print_result(arguments, {"file": str(path)}, text)
+
+
+def dev(arguments: Namespace) -> int:
+    """Carry out ``dev``. The server lives in this process, so the page stays up while the code is broken."""
+    from flowfabric.observability.logs import configure_logging
+
+    settings = settings_of(arguments)
+    configure_logging(settings.log_format, "warning")
+    folder, module_name, attribute = _locate(arguments.app)
+    module = import_app_module(folder, module_name)
+    if module is None:
+        return REFUSED
+    attribute = _name_of_app(module, attribute)
+    url = arguments.url_given or getattr(module, attribute).url
+    if is_server(url):
+        raise UsageError("the app uses a server, and `dev` starts its own. Name a store with --url.")
+    with ExitStack() as stack:
+        if is_in_memory(url):  # two processes cannot share it
+            url = f"sqlite:///{stack.enter_context(TemporaryDirectory(prefix='flowfabric-'))}/dev.db"
+        listener = stack.enter_context(_listen(settings, PORTS_TRIED if arguments.listen is None else 1))
+        host = f"[{settings.host}]" if ":" in settings.host else settings.host
+        address = f"http://{host}:{listener.getsockname()[1]}"
+        options = ["--url", url]
+        if arguments.namespace_given:
+            options += ["--namespace", arguments.namespace_given]
+        defaults = {"FF_PUBLIC_URL": address, "FF_LOG_LEVEL": "warning", "PYTHONUNBUFFERED": "1"}
+        worker = ReloadingWorker(folder, f"{module_name}:{attribute}", options, {**defaults, **os.environ})
+        text = f"FlowFabric is running {worker.app} at {address}/ (Ctrl-C stops it)"
+        announce = partial(print_result, arguments, {"started": {"address": f"{address}/"}}, text)
+        return run_until_stopped(_serve(url, settings, listener, worker, announce))
+
+
+def _locate(app: str) -> tuple[Path, str, str]:
+    """The folder to import from, the module and the attribute of ``file.py[:name]`` or ``module[:name]``."""
+    target, _, attribute = app.partition(":")
+    if not target.endswith(".py"):
+        return Path.cwd(), target, attribute
+    path = Path(target).absolute()
+    if not path.is_file():
+        raise UsageError(f"there is no file {target}. `flowfabric init {target}` writes a first app.")
+    folder = next(parent for parent in path.parents if not (parent / "__init__.py").exists())
+    return folder, ".".join(path.relative_to(folder).with_suffix("").parts), attribute
+
+
+def _name_of_app(module: ModuleType, attribute: str) -> str:
+
+    apps = {
+        id(value): name
+        for name, value in vars(module).items()
+        if isinstance(value, Registering) and attribute in ("", name)
+    }
+    match list(apps.values()):
+        case [name]:
+            return name
+        case []:
+            raise UsageError(f"{module.__name__} has no app. Add `{attribute or 'ff'} = FlowFabric()` to it.")
+        case names:
+            choices = " or ".join(f"{module.__name__}:{name}" for name in names)
+            raise UsageError(f"{module.__name__} has several apps. Name one: {choices}.")
+
+
+def _listen(settings: Settings, tries: int) -> socket.socket:
+    """A socket on the configured port, or on the first free one of those behind it."""
+    family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
+    for port in range(settings.port, settings.port + tries):
+        try:
+            return socket.create_server((settings.host, port), family=family)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise UsageError(f"cannot listen: {error.strerror}. Try another --listen.") from error
+    raise UsageError(f"port {settings.port} is in use. Name another one with --listen.")
+
+
+async def _serve(
+    url: str,
+    settings: Settings,
+    listener: socket.socket,
+    worker: ReloadingWorker,
+    announce: Callable[[], int],
+) -> None:
+    from flowfabric.server.runner import make_server
+
+    async with Engine(store_for(url)) as engine:
+        await seed_signing_key(engine)
+        # Only the worker removes old work: it knows for how long the app wants it kept.
+        scanners = Scanners(engine, duties(retention_ms=None))
+        server = make_server(engine, settings, scanners)
+        stop_on_signals(server.stop)
+        announce()
+        scanners.start()
+        try:
+            async with worker.running():
+                await server.serve([listener])
+        finally:
+            await scanners.stop()

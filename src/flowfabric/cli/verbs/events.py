@@ -1,0 +1,151 @@
+"""``events``: what happened, and what happens; ``log``: what operators did; ``tail``: what a run writes."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from flowfabric.cli.exits import OK, UsageError
+from flowfabric.cli.output import print_each, print_note, print_result, printable, shown_payload
+from flowfabric.cli.session import open_engine
+from flowfabric.client.runs import Run
+from flowfabric.client.updates import Update
+from flowfabric.contracts.events import (
+    FROM_NOW,
+    FROM_START,
+    CompletionEvent,
+    Family,
+    HistoryEvent,
+    LeaseEvent,
+    SignalEvent,
+    TagEvent,
+    TailEventsArgs,
+    family_of,
+)
+from flowfabric.core.instants import shown_time
+from flowfabric.errors import StoreError
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+    from collections.abc import AsyncIterator
+
+    from flowfabric.contracts.events import AnyEvent
+
+
+AGAIN_S: Final = 1.0
+"""How long a store or server that is away is left alone."""
+
+
+async def log(arguments: Namespace) -> int:
+    """Carry out ``log``: the events of one family, with the same options."""
+    arguments.family, arguments.tag = (Family.OPERATOR,), None
+    return await events(arguments)
+
+
+async def events(arguments: Namespace) -> int:
+    """Carry out ``events``."""
+    try:
+        families = frozenset(map(Family, arguments.family or Family))
+    except ValueError as error:
+        raise UsageError(f"{error}. Name some of: {', '.join(sorted(Family))}.") from error
+    only = {"execution_id": arguments.execution, "tag": arguments.tag}
+    async with open_engine(arguments, everywhere=arguments.everywhere) as engine:
+        if arguments.follow:
+            feed = engine.subscribe(*families, after=arguments.cursor or FROM_NOW, **only)
+            while (event := await next_event(feed)) is not None:
+                print_result(arguments, event, event_line(event))
+            return OK
+        before, cursor = "", arguments.cursor or FROM_START
+        while cursor != before:  # it stays the same at the end of the log
+            page = await engine.execute(TailEventsArgs(families=families, after=cursor, **only))
+            print_each(arguments, page.events, *map(event_line, page.events))
+            before, cursor = cursor, page.next_cursor
+    return print_each(arguments, [], note=f"continue with --cursor {cursor}")
+
+
+async def next_event(feed: AsyncIterator[AnyEvent]) -> AnyEvent | None:
+    """The next event, however long its store or server is away; None when the feed is over."""
+    told = ""
+    while True:
+        try:
+            return await anext(feed)
+        except StopAsyncIteration:
+            return None
+        except StoreError as fault:
+            if not fault.retryable:
+                raise
+            if str(fault) != told:
+                told = str(fault)
+                print_note(f"{told} Following goes on when it answers.")
+        await asyncio.sleep(AGAIN_S)
+
+
+def event_line(event: AnyEvent) -> str:
+    """When, what, about which execution, and the details that tell most."""
+    name, details = format_event(event)
+    subject, shown = event.execution_id or event.flow_id or "-", shown_details(details)
+    return printable(f"{shown_time(event.at_ms)}  {family_of(event)} {name}  {subject}  {shown}").rstrip()
+
+
+def shown_details(details: dict[str, Any]) -> str:
+    """The details of an event that say something."""
+    return " ".join(f"{key}={value}" for key, value in details.items() if value not in (None, ""))
+
+
+def format_event(event: AnyEvent) -> tuple[str, dict[str, Any]]:
+    """What happened, in a word, and the details that tell most."""
+    match event:
+        case CompletionEvent():
+            return event.outcome, {"reason": event.failure_reason}
+        case LeaseEvent():
+            worker = event.worker_instance_id
+            return event.change, {
+                "epoch": event.lease_epoch,
+                "worker": worker,
+                "reason": event.reason,
+            }
+        case SignalEvent():
+            return event.effect, {"name": event.signal_name, "from": event.source_identity}
+        case TagEvent():
+            return event.change, dict(event.changed)
+        case HistoryEvent():
+            return event.name, dict(event.data)
+
+
+async def tail(arguments: Namespace) -> int:
+    """Carry out ``tail``."""
+    async with open_engine(arguments) as engine:
+        followed = Run[Any](lambda: engine, arguments.execution_id, arguments.namespace)
+        await followed.view()
+        if arguments.all:
+            async for update in followed.follow():
+                print_result(arguments, msgspec.to_builtins(update), _update_line(update))
+            return OK
+        async for frame in followed.stream(arguments.attempt):
+            at, kind = shown_time(int(frame.id.partition("-")[0])), frame.fields.get("frame_type", "")
+            print_result(
+                arguments, frame, printable(f"{at}  {kind}  {shown_payload(frame.payload)}").rstrip()
+            )
+    return OK
+
+
+def _update_line(update: Update) -> str:
+    content = update.content
+    match update.name:
+        case "frame":
+            parts = [content["type"], _as_text(content["payload"])]
+        case "progress":
+            parts = [content["percent"] is not None and f"{content['percent']}%", content["message"]]
+        case "note":
+            parts = [f"{name}={_as_text(value)}" for name, value in content.items()]
+        case _:
+            parts = [content["state"], content["failure_reason"] or content["cancellation_reason"]]
+    return printable(f"{update.name:<8}  {'  '.join(filter(None, parts))}")
+
+
+def _as_text(value: Any) -> str:
+    if isinstance(value, str):
+        return value
+    return shown_payload(value if isinstance(value, bytes) else msgspec.json.encode(value))

@@ -1,0 +1,159 @@
+"""``cancel``, ``replay``, ``pause`` and ``unpause``, for some ids or all that fit a filter; and ``fork``."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.cli.exits import OK, REFUSED, UsageError
+from flowfabric.cli.output import print_note, print_refusal, print_result, printable
+from flowfabric.cli.session import execute, open_engine, pages, run
+from flowfabric.cli.values import json_payload
+from flowfabric.cli.verbs.lists import filter_of
+from flowfabric.client.bulk import complete_bulk
+from flowfabric.contracts.blocking import (
+    ExecutionPaused,
+    ExecutionUnpaused,
+    PauseExecutionArgs,
+    UnpauseExecutionArgs,
+)
+from flowfabric.contracts.bulk import (
+    BulkAct,
+    BulkState,
+    BulkView,
+    PreviewBulkArgs,
+    StartBulkArgs,
+    StopBulkArgs,
+)
+from flowfabric.contracts.executions import CancelExecutionArgs, ExecutionCancelled, ReplayExecutionArgs
+from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.forks import ForkExecutionArgs
+from flowfabric.contracts.states import PublicState
+from flowfabric.core.instants import shown_time
+from flowfabric.engine.ids import new_uuid4
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+    from collections.abc import Callable
+
+    from flowfabric.contracts.base import Command
+
+ACTS: Final[dict[str, tuple[Callable[..., Command[Any]], str, str]]] = {
+    BulkAct.REPLAY: (ReplayExecutionArgs, "Run them again?", "replayed"),
+    BulkAct.CANCEL: (CancelExecutionArgs, "Cancel them?", "cancelled"),
+    BulkAct.PAUSE: (PauseExecutionArgs, "Pause them?", "paused"),
+    BulkAct.UNPAUSE: (UnpauseExecutionArgs, "Let them go on?", "unpaused"),
+}
+"""The command of each act, what is asked before it, and what is said after it."""
+
+
+async def fork(arguments: Namespace) -> int:
+    """Carry out ``fork``."""
+    data = None if arguments.input is None else json_payload(arguments.input, "the input")
+    command = ForkExecutionArgs(
+        execution_id=arguments.execution_id, step=arguments.step, input_payload=data, payload_encoding="json"
+    )
+    forked = await execute(arguments, command)
+    return print_result(arguments, forked, forked.execution_id)
+
+
+def operate(arguments: Namespace) -> int:
+    """Carry out ``cancel``, ``replay``, ``pause`` and ``unpause``."""
+    ids, wanted = arguments.execution_ids, filter_of(arguments)
+    fields = {name: getattr(arguments, name) for name in ("reason", "keep_journal") if name in arguments}
+    if getattr(arguments, "no_rollback", False):
+        if not ids:
+            raise UsageError("--no-rollback takes ids: what it leaves in place has to be undone by hand.")
+        fields["rollback"] = False
+    if bool(ids) == (wanted != ExecutionFilter()):
+        raise UsageError(f"{arguments.verb} takes either ids or a filter, such as --kind invoice.")
+    kind, _, _ = ACTS[arguments.verb]
+    commands = [kind(execution_id=execution_id, **fields) for execution_id in ids]
+    return run(_execute_each(arguments, commands)) if commands else _act_on_filter(arguments, wanted)
+
+
+async def _execute_each(arguments: Namespace, commands: list[Command[Any]]) -> int:
+    async with open_engine(arguments) as engine:
+        answers = await engine.execute_many(commands)
+    code = OK
+    for execution_id, answer in zip(arguments.execution_ids, answers, strict=True):
+        if isinstance(answer, Exception):
+            code = print_refusal(arguments, answer, execution_id)
+        else:
+            print_result(arguments, answer, _sentence(execution_id, answer))
+    return code
+
+
+def _act_on_filter(arguments: Namespace, wanted: ExecutionFilter) -> int:
+    """Count, ask, and act on what was counted: nothing that ends or is submitted while somebody thinks."""
+    request, count, oldest_at = run(_prepare(arguments, wanted))
+    _, question, done = ACTS[request.act]
+    meant = f"{_executions(count)}, the oldest of {shown_time(oldest_at)}."
+    if count and not arguments.yes and not _is_confirmed(meant, question):
+        return REFUSED
+    bulk = run(_complete(arguments, request)) if count else None
+    count = 0 if bulk is None else bulk.done
+    print_result(arguments, {"count": count}, f"{done} {_executions(count)}")
+    if bulk is None or not (bulk.refused or bulk.state is BulkState.STOPPED):
+        return OK
+    for refusal in bulk.refusals:
+        print_note(printable(f"{refusal.execution_id}: {refusal.message} [{refusal.code}]"))
+    print_note(f"bulk action {bulk.bulk_id} is {bulk.state}; {bulk.refused} refused")
+    return REFUSED
+
+
+async def _prepare(arguments: Namespace, wanted: ExecutionFilter) -> tuple[StartBulkArgs, int, int]:
+    """The bulk action, how many executions it would act on, and the time of the oldest."""
+    async with open_engine(arguments) as engine:
+        now = await engine.now()
+        request = StartBulkArgs(
+            bulk_id=new_uuid4(),
+            namespace=arguments.namespace,
+            act=BulkAct(arguments.verb),
+            filter=wanted.at(now),
+            keep_journal=getattr(arguments, "keep_journal", False),
+            reason=getattr(arguments, "reason", ""),
+            as_of=now,
+        )
+        parts = [
+            part async for part in pages(engine, PreviewBulkArgs(act=request.act, filter=request.filter))
+        ]
+    if children := sum(part.children_left_out for part in parts):
+        print_note(f"Attached children are replayed through their parents; left out: {children}.")
+    return request, sum(part.count for part in parts), min(part.oldest_at or now for part in parts)
+
+
+async def _complete(arguments: Namespace, request: StartBulkArgs) -> BulkView:
+    async with open_engine(arguments) as engine:
+        try:
+            return await complete_bulk(engine, request)
+        except asyncio.CancelledError:
+            # Ctrl-C means stop, and the workers would else finish it.
+            await engine.execute(StopBulkArgs(bulk_id=request.bulk_id, reason="interrupted"))
+            raise
+
+
+def _is_confirmed(meant: str, question: str) -> bool:
+    if sys.stdin is None or not sys.stdin.isatty():
+        print_note(f"{meant} Nobody is at the terminal, so nothing was changed. Add --yes to go ahead.")
+        return False
+    print(f"{meant} {question} [y/N] ", end="", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
+
+
+def _executions(count: int) -> str:
+    return "1 execution" if count == 1 else f"{count} executions"
+
+
+def _sentence(execution_id: str, answer: Any) -> str:
+    match answer:
+        case ExecutionCancelled(public_state=PublicState.CANCELLED, cancelled_from=before):
+            return f"cancelled {execution_id}" + (f", which was {before}" if before else "")
+        case ExecutionCancelled():
+            return f"{execution_id} is rolling back, and ends after that"
+        case ExecutionPaused():
+            return f"paused {execution_id}, which is {answer.public_state}"
+        case ExecutionUnpaused():
+            return f"unpaused {execution_id}, which is {answer.public_state}"
+    return f"replayed {execution_id}, which is {answer.public_state} now"

@@ -1,0 +1,186 @@
+"""``flow``: submit a flow from a file, list flows, look at one, cancel it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from flowfabric.cli.exits import OK, REFUSED, UsageError
+from flowfabric.cli.output import (
+    field_lines,
+    print_note,
+    print_page,
+    print_result,
+    shown_age,
+    table,
+    table_lines,
+)
+from flowfabric.cli.session import execute, open_engine, read_with_time, run
+from flowfabric.cli.values import json_payload
+from flowfabric.client.flow_documents import read_flow
+from flowfabric.client.flows import FAILURES_TOLD, FlowRun
+from flowfabric.client.submissions import Submissions
+from flowfabric.contracts.flows import (
+    AnyOfEdges,
+    CancelFlowArgs,
+    EdgeGroupSnapshot,
+    FlowCancellationPolicy,
+    FlowMemberInfo,
+    IncomingEdges,
+    ListEdgesArgs,
+    ListFlowMembersArgs,
+    ListFlowsArgs,
+    PartiallyCancelled,
+    QuorumOfEdges,
+)
+from flowfabric.contracts.limits import SUBMIT_BYTES_MAX
+from flowfabric.core.instants import shown_time
+from flowfabric.errors import FlowNotFound
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from flowfabric.engine.interface import AnyEngine
+
+
+MEMBERS_DRAWN_MAX: Final = 200
+"""How many members ``flow show`` draws; ``flow members`` lists all."""
+
+
+def manage_flows(arguments: Namespace) -> int:
+    """Carry out ``flow``."""
+    if arguments.action == "list":
+        if arguments.subject is not None:
+            raise UsageError("'flow list' takes neither a file nor an id")
+        return run(_list(arguments))
+    if arguments.subject is None:
+        wanted = "a file, or -" if arguments.action == "submit" else "the flow's id"
+        raise UsageError(f"'flow {arguments.action}' needs {wanted}")
+    return run(_ACTIONS[arguments.action](arguments))
+
+
+async def _submit(arguments: Namespace) -> int:
+    path = arguments.subject
+    # A document has indentation and escapes besides what is submitted.
+    data = json_payload(path if path == "-" else f"@{path}", "the flow", 4 * SUBMIT_BYTES_MAX)
+    try:
+        flow = read_flow(data, creator="cli")
+    except ValueError as error:
+        raise UsageError(f"{path} has no flow: {error}. Nothing was submitted.") from error
+    async with open_engine(arguments, create=True) as engine:
+        submissions = Submissions({}, arguments.namespace)
+        command, ids = await flow.command(engine, submissions, arguments.idempotency_key)
+        submitted = flow.run(lambda: engine, submissions, await engine.execute(command), ids)
+    document = {"flow_id": submitted.flow_id, "duplicate": submitted.duplicate, "members": ids}
+    note = "this was submitted before; here is the id of the first submission" if submitted.duplicate else ""
+    return print_result(arguments, document, submitted.flow_id, note=note)
+
+
+async def _list(arguments: Namespace) -> int:
+    page, now = await read_with_time(arguments, ListFlowsArgs(cursor=arguments.cursor, limit=arguments.limit))
+    rows = []
+    for flow in page.flows:
+        ended, created = f"{flow.ended_count}/{flow.node_count}", shown_age(flow.created_at, now)
+        rows.append([flow.flow_id, flow.public_flow_state, flow.flow_kind, ended, created])
+    lines = table(["FLOW", "STATE", "KIND", "ENDED", "CREATED"], rows, flexible=2)
+    return print_page(arguments, page, lines, page.next_cursor)
+
+
+async def _show(arguments: Namespace) -> int:
+    flow_id = arguments.subject
+    async with open_engine(arguments) as engine:
+        view = await FlowRun(lambda: engine, arguments.namespace, flow_id).view()
+        page = await _page(engine, flow_id, None, MEMBERS_DRAWN_MAX)
+        upstreams: dict[str, list[str]] = {member.execution_id: [] for member in page.members}
+        for joining in (member.execution_id for member in page.members if member.join is not None):
+            incoming = ListEdgesArgs(flow_id=flow_id, direction=IncomingEdges(to_node=joining))
+            upstreams[joining] = [one.upstream_execution_id for one in (await engine.execute(incoming)).edges]
+    failed = [one for one in page.members if one.public_state in ("failed", "expired")][:FAILURES_TOLD]
+    fields = [
+        ("flow", view.flow_id),
+        ("kind", view.flow_kind),
+        ("state", view.public_flow_state),
+        ("members", f"{view.node_count}, {view.edge_count} edges"),
+        ("ended", ", ".join(f"{count} {word}" for word, count in sorted(view.outcomes.items()))),
+        ("created", shown_time(view.created_at)),
+        ("cancelled", shown_time(view.cancelled_at)),
+        ("because", view.cancel_reason),
+        *(("failed", f"#{one.position} {one.execution_kind}: {one.failure_reason}") for one in failed),
+    ]
+    members = [{**msgspec.to_builtins(one), "after": upstreams[one.execution_id]} for one in page.members]
+    lines = [*field_lines(fields), "", *_graph_lines(page.members, upstreams)]
+    note = "" if page.next_cursor is None else f"there are more members: flowfabric flow members {flow_id}"
+    return print_result(arguments, {"flow": view, "members": members}, *lines, note=note)
+
+
+def _graph_lines(members: tuple[FlowMemberInfo, ...], upstreams: dict[str, list[str]]) -> list[str]:
+    """The graph as text: a line for each member, indented behind what it comes after."""
+    numbers = {member.execution_id: f"#{member.position}" for member in members}
+    depths: dict[str, int] = {}
+    rows = []
+    for member in members:
+        above = upstreams[member.execution_id]
+        # One that was added before what it comes after stands at the depth that is known so far.
+        depth = depths[member.execution_id] = max((depths.get(one, 0) + 1 for one in above), default=0)
+        names = " ".join(numbers[one] for one in above if one in numbers)
+        after = "" if member.join is None else f"{names}: {shown_join(member.join)}"
+        rows.append([f"{'  ' * depth}#{member.position} {member.execution_kind}", member.public_state, after])
+    return table_lines(["MEMBER", "STATE", "AFTER"], rows, flexible=2, width=None)
+
+
+async def _members(arguments: Namespace) -> int:
+    cursor = arguments.cursor
+    if cursor and not cursor.isdecimal():
+        raise UsageError(f"{cursor!r} is no cursor of members; write the number that the page before gave.")
+    async with open_engine(arguments) as engine:
+        page = await _page(engine, arguments.subject, cursor and int(cursor), arguments.limit)
+    rows = [
+        [one.position, one.execution_id, one.public_state, one.execution_kind, shown_join(one.join)]
+        for one in page.members
+    ]
+    lines = table(["#", "EXECUTION", "STATE", "KIND", "JOIN"], rows, flexible=3)
+    return print_page(arguments, page, lines, page.next_cursor)
+
+
+async def _page(engine: AnyEngine, flow_id: Any, cursor: int | None, limit: int) -> Any:
+    page = await engine.execute(ListFlowMembersArgs(flow_id=flow_id, cursor=cursor, limit=limit))
+    if page is None:
+        raise FlowNotFound(flow_id=flow_id)
+    return page
+
+
+def shown_join(join: EdgeGroupSnapshot | None) -> str:
+    """A join in words: what it needs, and how far it is."""
+    if join is None:
+        return ""
+    match join.policy:
+        case AnyOfEdges():
+            needs = f"any of {join.total_deps}"
+        case QuorumOfEdges(k=k):
+            needs = f"{k} of {join.total_deps}"
+        case _:
+            needs = f"all of {join.total_deps}"
+    return f"{needs} ({join.satisfied_count} succeeded, {join.group_state})"
+
+
+async def _cancel(arguments: Namespace) -> int:
+    command = CancelFlowArgs(
+        flow_id=arguments.subject,
+        reason=arguments.reason,
+        cancellation_policy=FlowCancellationPolicy(arguments.policy),
+        wait=True,
+    )
+    answer = await execute(arguments, command)
+    print_result(
+        arguments,
+        answer,
+        f"cancelled {arguments.subject} with its {len(answer.member_execution_ids)} members",
+    )
+    if isinstance(answer, PartiallyCancelled):
+        print_note(f"{len(answer.failed_member_execution_ids)} members could not be cancelled yet")
+        return REFUSED
+    return OK
+
+
+_ACTIONS: Final = {"submit": _submit, "show": _show, "members": _members, "cancel": _cancel}

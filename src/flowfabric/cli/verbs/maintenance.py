@@ -1,0 +1,112 @@
+"""``audit``, ``retention``, ``migrate`` and ``backup``: looking after a store."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from flowfabric.app import failed_retention_ms_of, retention_ms_of
+from flowfabric.audit import AuditReport, audit
+from flowfabric.cli.exits import OK, REFUSED, UsageError, invalid_as_usage
+from flowfabric.cli.output import (
+    end_progress,
+    field_lines,
+    print_progress,
+    print_result,
+    table,
+)
+from flowfabric.cli.session import execute, open_engine
+from flowfabric.contracts.retention import TrimRetentionArgs
+from flowfabric.stores.urls import apply_migrations, back_up_store, is_server, pending_migrations, store_for
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+AUDIT: Final = "/v1/admin/audit"
+
+
+async def run_audit(arguments: Namespace) -> int:
+    """Carry out ``audit``."""
+    async with open_engine(arguments, everywhere=arguments.everywhere) as engine:
+        if is_server(arguments.url):
+            # Only the server reaches the store; its library may be absent where no server is named.
+            from flowfabric.remote import HttpEngine
+
+            assert isinstance(engine, HttpEngine)
+            report = msgspec.json.decode(await engine.ask(AUDIT), type=AuditReport)
+        else:
+            try:
+                report = await audit(
+                    engine,
+                    namespace=None if arguments.everywhere else arguments.namespace,
+                    progress=lambda rows, records: print_progress(
+                        f"checked {rows:,} index rows and {records:,} records"
+                    ),
+                )
+            finally:
+                end_progress()
+    lines = field_lines((f"checked {name}", count) for name, count in sorted(report.checked.items()))
+    rows = [[violation.invariant, violation.subject, violation.detail] for violation in report.violations]
+    lines += table(["INVARIANT", "SUBJECT", "DETAIL"], rows) if rows else ["no invariant is violated"]
+    note = "" if report.complete else "there are more violations than are shown"
+    print_result(arguments, report, *lines, note=note)
+    return REFUSED if report.violations else OK
+
+
+async def trim(arguments: Namespace) -> int:
+    """Carry out ``retention``."""
+    kept_ms = failed_ms = arguments.older_than
+    if kept_ms is None:
+        kept_ms, failed_ms = configured_retention_ms()
+    if kept_ms is None:
+        raise UsageError("FF_RETENTION is off. Say --older-than to remove something all the same.")
+    command = TrimRetentionArgs(retention_ms=kept_ms, failed_retention_ms=failed_ms, limit=arguments.limit)
+    trimmed = await execute(arguments, command, everywhere=True)
+    lines = field_lines((name, getattr(trimmed, name)) for name in ("executions", "flows", "events"))
+    note = "There may be more; run it again." if trimmed.more else ""
+    return print_result(arguments, trimmed, *lines, note=note)
+
+
+def configured_retention_ms() -> tuple[int | None, int]:
+    """What the environment says, for what has ended and for what has failed.
+
+    Raises:
+        UsageError: it cannot be read.
+    """
+    try:
+        return retention_ms_of(None), failed_retention_ms_of()
+    except ValueError as error:
+        raise UsageError(f"FF_RETENTION or FF_FAILED_RETENTION: {error}.") from error
+
+
+def migrate(arguments: Namespace) -> int:
+    """Carry out ``migrate``."""
+    with invalid_as_usage():
+        found = pending_migrations(arguments.url) if arguments.check else apply_migrations(arguments.url)
+    word = "pending" if arguments.check else "applied"
+    lines = [f"{word}: {name}" for name in found] or ["the schema is up to date"]
+    print_result(arguments, {word: list(found)}, *lines)
+    return REFUSED if arguments.check and found else OK
+
+
+def back_up(arguments: Namespace) -> int:
+    """Carry out ``backup``."""
+    with invalid_as_usage():
+        store_for(arguments.url)
+    try:
+        back_up_store(arguments.url, arguments.file, _print_copied)
+    finally:
+        end_progress()
+    size = Path(arguments.file).stat().st_size
+    return print_result(
+        arguments,
+        {"file": arguments.file, "bytes": size},
+        f"{arguments.file}: {size} bytes, complete and checked",
+    )
+
+
+def _print_copied(left: int, pages: int) -> None:
+    done = 100 * (pages - left) // max(pages, 1)
+    print_progress(f"copied {done} %" if left else "checking the copy")

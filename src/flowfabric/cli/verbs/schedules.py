@@ -1,0 +1,204 @@
+"""``schedule``: create schedules, look at them, and operate them."""
+
+from __future__ import annotations
+
+import warnings
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from flowfabric.cli.exits import OK, UsageError, invalid_as_usage
+from flowfabric.cli.options import given_options
+from flowfabric.cli.output import (
+    field_lines,
+    print_each,
+    print_json,
+    print_note,
+    print_result,
+    printable,
+    table,
+)
+from flowfabric.cli.session import execute, open_engine, run
+from flowfabric.cli.values import json_payload
+from flowfabric.cli.verbs.overrides import overridden_settings, override_fields, print_removed
+from flowfabric.client.cron import Cron, Every
+from flowfabric.client.schedules import Schedule, all_schedules, schedule_creation, view_of
+from flowfabric.client.submissions import Submissions, SubmitOptions
+from flowfabric.contracts.schedules import DeleteScheduleArgs, DescribeScheduleArgs, ScheduleTiming
+from flowfabric.errors import ScheduleNotFound
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from flowfabric.client.schedules import ScheduleView
+
+_TIMING_OPTIONS: Final = frozenset({"--tz", "--overlap", "--catch-up", "--jitter"})
+
+
+def manage_schedules(arguments: Namespace) -> int:
+    """Carry out ``schedule``."""
+    action = arguments.action
+    if (arguments.name is None) != (action == "list"):
+        wanted = {"list": "no name", "next": "a cron expression in quotes"}.get(action, "a schedule's name")
+        raise UsageError(f"schedule {action} takes {wanted}.")
+    if arguments.first is not None and action not in ("create", "backfill"):
+        raise UsageError(f"schedule {action} takes one argument; put it in quotes if it has spaces.")
+    if action == "next":
+        after = _instant(arguments.after) if arguments.after else datetime.now(UTC)
+        for moment in _when(arguments, arguments.name).upcoming(arguments.count, after=after):
+            (print_json if arguments.json else print)(moment.isoformat())
+    else:
+        run({"list": _list, "show": _show, "create": _create}.get(action, _operate)(arguments))
+    return OK
+
+
+async def _list(arguments: Namespace) -> None:
+    async with open_engine(arguments) as engine:
+        views = [view_of(info, str) async for info in all_schedules(engine, arguments.namespace)]
+    rows = [
+        [
+            one.name,
+            one.kind,
+            one.when,
+            _next(one),
+            one.missed,
+            one.skipped,
+            overridden_settings(one.overrides),
+        ]
+        for one in views
+    ]
+    lines = (
+        table(["NAME", "KIND", "WHEN", "NEXT", "MISSED", "SKIPPED", "OVERRIDES"], rows, flexible=1)
+        if rows
+        else []
+    )
+    print_each(arguments, msgspec.to_builtins(views), *lines, note="" if rows else "there are no schedules")
+
+
+async def _show(arguments: Namespace) -> None:
+    info = await execute(arguments, DescribeScheduleArgs(namespace=arguments.namespace, name=arguments.name))
+    view = view_of(info, str)
+    fields = [
+        ("name", view.name + (" (declared in code)" if view.declared else "")),
+        ("kind", view.kind),
+        ("when", view.when),
+        ("options", f"overlap {view.overlap}, catch up {view.catch_up}, jitter {view.jitter:g}s"),
+        *override_fields(view.overrides),
+        *([("warning", view.warning)] if view.warning else []),
+        ("next", _next(view)),
+        *(("", str(moment)) for moment in view.upcoming[1:]),
+        ("last run", view.last_run or "none"),
+        ("not run", f"{view.queued} queued, {view.missed} missed, {view.skipped} skipped"),
+        *(
+            (one.what, f"{one.count} from {one.first_at} to {one.last_at}: {one.reason}")
+            for one in view.omissions
+        ),
+    ]
+    print_result(arguments, msgspec.to_builtins(view), *field_lines(fields))
+
+
+async def _create(arguments: Namespace) -> None:
+    if arguments.first is None:
+        raise UsageError("write: schedule create NAME KIND [INPUT] --cron EXPRESSION.")
+    when = _when(arguments, arguments.cron)
+    value = msgspec.json.decode(json_payload(arguments.second or "null", "the input"))
+    options = SubmitOptions(
+        lane=arguments.lane,
+        priority=arguments.priority,
+        tags=dict(arguments.tag),
+        quota_key=arguments.quota_key,
+    )
+    async with open_engine(arguments, create=True) as engine:
+        creation = await schedule_creation(
+            engine,
+            arguments.namespace,
+            arguments.name,
+            when,
+            handler=arguments.first,
+            value=value,
+            options=options,
+        )
+        created = (await engine.execute(creation)).changed
+    _report(arguments, "was created" if created else "existed before", created=created)
+
+
+async def _operate(arguments: Namespace) -> None:
+    namespace, name, reason = arguments.namespace, arguments.name, arguments.reason
+    async with open_engine(arguments) as engine:
+        schedule = Schedule(lambda: engine, Submissions({}, namespace), name)
+        match arguments.action:
+            case "pause":
+                await schedule.pause(reason)
+                _report(arguments, "is paused", paused=True)
+            case "resume":
+                await schedule.resume(reason)
+                _report(arguments, "goes on", paused=False)
+            case "change":
+                current = await engine.execute(DescribeScheduleArgs(namespace=namespace, name=name))
+                when = _when(arguments, arguments.cron, current.timing)
+                await schedule.change(when, reason)
+                _report(arguments, f"runs {when.timing} from now on", when=str(when.timing))
+            case "remove-overrides":
+                print_removed(arguments, await schedule.remove_overrides(*arguments.setting, reason=reason))
+            case "trigger":
+                execution_id = (await schedule.trigger(reason)).execution_id
+                _report(arguments, f"has submitted {execution_id}", execution_id=execution_id)
+            case "backfill":
+                if arguments.first is None:
+                    raise UsageError("write: schedule backfill NAME START [END].")
+                end = _instant(arguments.second) if arguments.second else datetime.now(UTC)
+                count = await schedule.backfill(_instant(arguments.first), end, reason)
+                _report(arguments, f"has queued {count} of its times", count=count)
+            case "delete":
+                deletion = DeleteScheduleArgs(namespace=namespace, name=name, reason=reason)
+                if not (await engine.execute(deletion)).changed:
+                    raise ScheduleNotFound(name=name)
+                _report(arguments, "was deleted", deleted=True)
+
+
+def _when(
+    arguments: Namespace, expression: str | None, current: ScheduleTiming | None = None
+) -> Cron | Every:
+    """The timing that the arguments describe. Options that are not given are those of ``current``."""
+    given, every_ms = given_options(arguments), arguments.every
+    if current is not None and expression is None and every_ms is None and given & _TIMING_OPTIONS:
+        expression, every_ms = current.cron or None, current.every_ms or None
+    current = current or ScheduleTiming()
+    if (expression is None) == (every_ms is None) or (every_ms and arguments.tz):
+        raise UsageError('say when it runs: either --cron "0 8 * * *", with or without --tz, or --every 6h.')
+    options: dict[str, Any] = {
+        "overlap": arguments.overlap if "--overlap" in given else str(current.overlap),
+        "catch_up": arguments.catch_up if "--catch-up" in given else str(current.catch_up),
+        "jitter": (arguments.jitter if "--jitter" in given else current.jitter_ms) / 1_000,
+    }
+    with invalid_as_usage():
+        if expression is None:
+            return Every(every_ms / 1_000, **options)
+        with warnings.catch_warnings(action="ignore"):  # Python would print it with a line of this file
+            cron = Cron(expression, tz=arguments.tz or current.tz, **options)
+    if warning := cron.timing.warning:
+        print_note(f"warning: {warning}")
+    return cron
+
+
+def _instant(text: str) -> datetime:
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        moment = None
+    if moment is None or moment.tzinfo is None:
+        raise UsageError(f"{text!r} is no time with a zone; write one like 2027-03-01T00:00+01:00.")
+    return moment
+
+
+def _next(view: ScheduleView[str]) -> str:
+    if view.paused:
+        return f"paused: {view.pause_reason}" if view.pause_reason else "paused"
+    return str(view.next_at or "never")
+
+
+def _report(arguments: Namespace, done: str, **fields: Any) -> None:
+    print_result(
+        arguments, {"name": arguments.name, **fields}, printable(f"schedule {arguments.name} {done}")
+    )

@@ -1,0 +1,256 @@
+"""``show``: one execution from all sides; ``explain``: the one reason why it does not run."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+from msgspec.structs import asdict
+
+from flowfabric import errors
+from flowfabric.cli.output import (
+    field_lines,
+    print_result,
+    printable,
+    shown_age,
+    shown_payload,
+    table,
+)
+from flowfabric.cli.session import execute, open_engine, pages
+from flowfabric.cli.values import decoded_json
+from flowfabric.cli.verbs.events import format_event, shown_details
+from flowfabric.cli.verbs.journal import JOURNAL_HEADERS, journal_rows
+from flowfabric.cli.verbs.submissions import run_to_wire
+from flowfabric.contracts.base import Command
+from flowfabric.contracts.children import ListChildrenArgs
+from flowfabric.contracts.events import ListEventsArgs, family_of
+from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
+from flowfabric.contracts.history import AttemptInfo, ListAttemptsArgs
+from flowfabric.contracts.journal import JournalEntry, ReadJournalArgs
+from flowfabric.contracts.limits import PAGE_ROWS_MAX
+from flowfabric.contracts.notes import ReadNotesArgs
+from flowfabric.contracts.reads import (
+    DescribeExecutionArgs,
+    ExecutionInfo,
+    ExecutionSnapshot,
+    ReadExecutionContextArgs,
+    ReadExecutionInfoArgs,
+)
+from flowfabric.contracts.runs import ReadRunArgs, RunView
+from flowfabric.contracts.spending import Cost, ReadCostArgs
+from flowfabric.contracts.states import PublicState
+from flowfabric.contracts.suspensions import KeptSignal, ListPendingWaitpointsArgs, PendingWaitpointInfo
+from flowfabric.core.instants import shown_time
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from flowfabric.contracts.events import AnyEvent
+    from flowfabric.engine.interface import AnyEngine
+
+T = TypeVar("T")
+
+ATTEMPTS_SHOWN: Final = 20
+EVENTS_SHOWN: Final = 20
+EVENTS_READ_MAX: Final = 10_000
+RESULT_CHARS: Final = 2_000
+DETAIL_CHARS: Final = 100
+ENTRY_FIELDS: Final = (
+    "name",
+    "ordinal",
+    "kind",
+    "recorded_at",
+    "wake_at",
+    "timed_out",
+    "started_at",
+    "failed_try",
+    "compensation",
+    "process",
+)
+"""What is shown of a journal entry. Not its value: a step may have returned a waitpoint's token."""
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that is shown of one execution, under the names of ``--json``."""
+
+    execution: ExecutionInfo
+    snapshot: ExecutionSnapshot
+    run: RunView
+    input: bytes
+    explanation: Explanation
+    parent_id: str | None
+    children: Counter[str]
+    cost: Cost
+    attempts: tuple[AttemptInfo, ...]
+    waitpoints: tuple[PendingWaitpointInfo, ...]
+    mailbox: tuple[KeptSignal, ...]
+    notes: bytes
+    journal: tuple[JournalEntry, ...]
+    timeline: list[dict[str, Any]]
+
+
+async def explain(arguments: Namespace) -> int:
+    """Carry out ``explain``."""
+    found = await execute(arguments, ExplainExecutionArgs(execution_id=arguments.execution_id))
+    if found is None:
+        raise errors.ExecutionNotFound(arguments.execution_id)
+    advice = [f"What would change it: {found.would_change_it}"] if found.would_change_it else []
+    return print_result(arguments, found, *map(printable, [found.sentence, *advice]))
+
+
+async def show(arguments: Namespace) -> int:
+    """Carry out ``show``."""
+    async with open_engine(arguments) as engine:
+        report, now = await _read(engine, arguments.execution_id), await engine.now()
+    document = asdict(report) | {
+        "run": run_to_wire(report.run),
+        "input": decoded_json(report.input, None),
+        "required_capabilities": list(report.snapshot.required_capabilities),
+        "notes": msgspec.json.decode(report.notes),
+        "journal": [{name: getattr(entry, name) for name in ENTRY_FIELDS} for entry in report.journal],
+    }
+    why = filter(None, [report.explanation.sentence, report.explanation.would_change_it])
+    lines = [*field_lines(_fields(report, now)), "", *map(printable, why)]
+    for title, headers, rows in _tables(report):
+        lines += ["", title, *table(headers, rows)] if rows else []
+    lines += ["", "input", shown_payload(report.input, RESULT_CHARS)]
+    failed = [attempt for attempt in report.attempts if attempt.failure_traceback]
+    if failed and report.run.public_state is not PublicState.COMPLETED:
+        lines += ["", f"traceback of attempt {failed[-1].attempt_index}"]
+        lines += map(printable, failed[-1].failure_traceback.splitlines())
+    if report.run.result is not None:
+        lines += ["", "result", shown_payload(report.run.result, RESULT_CHARS)]
+    return print_result(arguments, document, *lines)
+
+
+async def _read(engine: AnyEngine, execution_id: str) -> Report:
+    async def read(kind: Callable[..., Command[T | None]], **fields: Any) -> T:
+        found = await engine.execute(kind(execution_id=execution_id, **fields))
+        if found is None:
+            raise errors.ExecutionNotFound(execution_id)
+        return found
+
+    snapshot, waitpoints = await read(DescribeExecutionArgs), await read(ListPendingWaitpointsArgs)
+    left_out = snapshot.total_attempt_count - ATTEMPTS_SHOWN
+    after = left_out - 1 if left_out > 0 else None
+    attempts = await read(ListAttemptsArgs, cursor=after, limit=ATTEMPTS_SHOWN, with_tracebacks=True)
+
+    children: Counter[str] = Counter()
+    async for family in pages(engine, ListChildrenArgs(execution_id=execution_id, limit=500), "after"):
+        children.update(str(child.public_state) for child in family.children)
+
+    events: list[AnyEvent] = []
+    async for page in pages(engine, ListEventsArgs(execution_id=execution_id, limit=PAGE_ROWS_MAX)):
+        events += page.events
+        if len(events) >= EVENTS_READ_MAX:  # the log can only be read forwards
+            break
+    timeline = [
+        {"cursor": event.cursor, "family": family_of(event), "name": name, "at_ms": event.at_ms, "data": data}
+        for event in events[-EVENTS_SHOWN:]
+        for name, data in [format_event(event)]
+    ]
+    return Report(
+        execution=await read(ReadExecutionInfoArgs),
+        snapshot=snapshot,
+        run=await read(ReadRunArgs),
+        input=(await read(ReadExecutionContextArgs)).input_payload,
+        explanation=await read(ExplainExecutionArgs),
+        parent_id=family.parent_id,
+        children=children,
+        cost=await read(ReadCostArgs),
+        attempts=attempts.attempts,
+        waitpoints=waitpoints.entries,
+        mailbox=waitpoints.mailbox,
+        notes=(await read(ReadNotesArgs)).document,
+        journal=(await read(ReadJournalArgs)).entries,
+        timeline=timeline,
+    )
+
+
+def _fields(report: Report, now: int) -> list[tuple[str, object]]:
+    info, view, vector = report.execution, report.run, report.execution.state_vector
+    lease = report.snapshot.current_lease
+    holder = lease and f"{lease.worker_instance_id}, ends {shown_age(lease.expires_at, now)}"
+    percent = "" if view.progress_pct is None else f"{view.progress_pct}% "
+    stage = "rolling back" if view.completed_at is None else "rolled back"
+    return [
+        ("execution", info.execution_id),
+        ("kind", info.execution_kind),
+        ("state", vector.public_state),
+        ("phase", vector.lifecycle_phase),
+        ("ownership", vector.ownership_state),
+        ("eligibility", vector.eligibility_state),
+        ("blocking reason", vector.blocking_reason),
+        ("attempt state", vector.attempt_state),
+        ("outcome", vector.terminal_outcome),
+        ("lane", info.lane_id),
+        ("namespace", info.namespace),
+        ("priority", info.priority),
+        ("capabilities", ", ".join(report.snapshot.required_capabilities)),
+        ("tags", ", ".join(f"{key}={value}" for key, value in sorted(report.snapshot.tags.items()))),
+        ("parent", report.parent_id),
+        ("children", _counted(report.children)),
+        ("cost", _counted(report.cost.own)),
+        ("cost with children", _counted(report.cost.tree) if report.children else ""),
+        ("limits", _counted(report.cost.limits)),
+        ("created", shown_time(info.created_at)),
+        ("started", shown_time(info.started_at)),
+        ("ended", shown_time(info.completed_at)),
+        ("lease", lease and f"epoch {lease.lease_epoch}, {holder}"),
+        ("notes", shown_payload(report.notes, RESULT_CHARS) if view.notes_version else ""),
+        ("progress", percent + (view.progress_message or "")),
+        ("failure", _failure(view)),
+        ("failed in step", view.failure_step),
+        ("cancelled because", view.cancellation_reason),
+        ("rollback", view.rollback and f"{stage}: {view.rollback.done} of {view.rollback.total}"),
+    ]
+
+
+def _tables(report: Report) -> list[tuple[str, list[str], list[list[str]]]]:
+    """The title, the headers and the rows of each table."""
+    attempts = [
+        [
+            str(one.attempt_index),
+            one.attempt_type,
+            one.attempt_state,
+            shown_time(one.started_at),
+            shown_time(one.ended_at),
+            one.worker_instance_id,
+            _failure(one),
+        ]
+        for one in report.attempts
+    ]
+    waitpoints = [
+        [
+            one.waitpoint_id,
+            one.waitpoint_key,
+            one.state,
+            ", ".join(one.required_signal_names) or "any",
+            f"{one.token_kid}:{one.token_fingerprint}…",
+        ]
+        for one in report.waitpoints
+    ]
+    signals = [[kept.signal_id, kept.signal_name, kept.source_identity] for kept in report.mailbox]
+    costs = [[step, _counted(spent)] for step, spent in report.cost.steps.items() if spent]
+    events = [
+        [shown_time(one["at_ms"]), one["family"], one["name"], shown_details(one["data"])[:DETAIL_CHARS]]
+        for one in report.timeline
+    ]
+    return [
+        ("attempts", ["#", "TYPE", "STATE", "STARTED", "ENDED", "WORKER", "FAILURE"], attempts),
+        ("open waitpoints", ["WAITPOINT", "KEY", "STATE", "SIGNALS", "TOKEN"], waitpoints),
+        ("signals that nothing has waited for", ["SIGNAL", "NAME", "FROM"], signals),
+        ("journal", JOURNAL_HEADERS, journal_rows(report.journal)),
+        ("cost of steps", ["STEP", "COST"], costs),
+        ("timeline", ["AT", "FAMILY", "EVENT", "DETAIL"], events),
+    ]
+
+
+def _failure(ended: RunView | AttemptInfo) -> str:
+    return " ".join(filter(None, (ended.failure_category, ended.failure_reason)))
+
+
+def _counted(amounts: dict[str, int]) -> str:
+    return ", ".join(f"{amount} {name}" for name, amount in sorted(amounts.items()))

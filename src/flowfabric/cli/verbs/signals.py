@@ -1,0 +1,250 @@
+"""``approve``, ``refuse``, ``approvals``, ``signal``, ``token`` and ``link``: answering what waits.
+
+Without a token the server looks one up, which is for operators: whoever can open the store may
+do that. With a token nothing is looked up, so a wrong one is refused like anyone else's.
+"""
+
+from __future__ import annotations
+
+from argparse import ArgumentTypeError
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from flowfabric import errors
+from flowfabric.cli import values
+from flowfabric.cli.exits import UsageError, invalid_as_usage
+from flowfabric.cli.output import print_each, print_note, print_result, printable, table
+from flowfabric.cli.session import execute, open_engine, run, user_name
+from flowfabric.cli.values import json_payload
+from flowfabric.client.approvals import open_approvals
+from flowfabric.client.runs import Run
+from flowfabric.contracts.ids import ExecutionId, WaitpointId
+from flowfabric.contracts.keyring import WaitpointToken
+from flowfabric.contracts.questions import AnswerQuestionArgs, RevokeAnswerArgs
+from flowfabric.contracts.reads import DescribeExecutionArgs
+from flowfabric.contracts.runs import FindRunArgs
+from flowfabric.contracts.signals import (
+    DeliverApprovalSignalArgs,
+    DeliverSignalArgs,
+    SendSignalArgs,
+    SignalDuplicate,
+    SignalEffect,
+)
+from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWaitpointTokenArgs
+from flowfabric.engine.ids import new_signal_id
+from flowfabric.settings import variable
+from flowfabric.stores.urls import is_server
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from flowfabric.contracts.signals import DeliverSignalResult
+    from flowfabric.contracts.suspensions import PendingWaitpointInfo
+    from flowfabric.engine.interface import AnyEngine
+
+EFFECTS: Final = {
+    SignalEffect.RESUME_CONDITION_SATISFIED: "the execution goes on",
+    SignalEffect.APPENDED_TO_WAITPOINT: "recorded; the execution waits for more",
+    SignalEffect.NO_OP: "recorded; it changed nothing",
+    SignalEffect.SIGNAL_IGNORED_NOT_IN_CONDITION: "ignored: the execution does not wait for it",
+    SignalEffect.SIGNAL_IGNORED_MATCHER_FAILED: "ignored: the execution waits for another signal",
+    SignalEffect.APPENDED_TO_WAITPOINT_DUPLICATE: "this source has signalled before; it counts once",
+    SignalEffect.BUFFERED_FOR_PENDING_WAITPOINT: "kept until the execution waits for it",
+}
+
+
+def approve(arguments: Namespace) -> int:
+    """Carry out ``approve`` and ``refuse``."""
+    given = json_payload(arguments.payload, "the payload")
+    fields = msgspec.json.decode(given)
+    if isinstance(fields, dict):
+        fields = {"approved": arguments.approved, **fields}
+        if fields["approved"] and not arguments.approved:
+            raise UsageError("the payload of a refusal says that it is approved. Leave that field out.")
+    answer = msgspec.json.encode(fields)
+    return run(_approve(arguments, answer, given if arguments.approved else answer))
+
+
+async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
+    """Answer the question of that name; where none is open, send ``payload`` to a plain wait."""
+    has_token = is_server(arguments.url) and variable("FF_TOKEN")
+    by = arguments.identity or ("" if has_token else user_name())
+    async with open_engine(arguments) as engine:
+        with suppress(errors.WaitpointNotFound, errors.ExecutionNotActive):
+            answering = AnswerQuestionArgs(
+                execution_id=arguments.execution_id, name=arguments.signal, by=by, payload=answer
+            )
+            return _report(arguments, await engine.execute(answering))
+        snapshot = await engine.execute(DescribeExecutionArgs(execution_id=arguments.execution_id))
+        if snapshot is None:
+            raise errors.ExecutionNotFound(arguments.execution_id)
+        waitpoint = await find_waitpoint(engine, arguments.execution_id, arguments.signal)
+        outcome = await engine.execute(
+            DeliverApprovalSignalArgs(
+                execution_id=arguments.execution_id,
+                lane_id=snapshot.lane_id,
+                waitpoint_id=waitpoint.waitpoint_id,
+                signal_name=arguments.signal,
+                idempotency_suffix=waitpoint.waitpoint_id,
+                source_identity=arguments.identity or user_name(),
+                payload=payload,
+                payload_encoding="json",
+            )
+        )
+    return _report(arguments, outcome)
+
+
+async def send_signal(arguments: Namespace) -> int:
+    """Carry out ``signal``."""
+    if (arguments.key is None) == (arguments.name is None):
+        raise UsageError("name one execution and the signal: signal ID NAME, or signal --key KEY NAME.")
+    if arguments.token is not None and arguments.waitpoint is None:
+        raise UsageError(
+            "--token needs --waitpoint: a token does not say which waitpoint it is for. Add --waitpoint ID."
+        )
+    payload = None if arguments.payload is None else json_payload(arguments.payload, "the payload")
+    try:
+        execution_id = None if arguments.key else values.execution_id(arguments.execution_id)
+    except ArgumentTypeError as error:
+        raise UsageError(f"{error}. For an idempotency key, add --key.") from error
+    said: dict[str, Any] = {
+        "signal_id": new_signal_id(),
+        "signal_name": arguments.name or arguments.execution_id,  # with --key the only word is the name
+        "signal_category": "",
+        "source_type": "operator" if arguments.token is None else "external",
+        "source_identity": arguments.identity or user_name(),
+        "payload": payload,
+        "payload_encoding": None if payload is None else "json",
+        "idempotency_key": arguments.idempotency_key,
+    }
+    async with open_engine(arguments) as engine:
+        said["execution_id"] = execution_id or await engine.execute(
+            FindRunArgs(namespace=arguments.namespace, idempotency_key=arguments.key)
+        )
+        if arguments.waitpoint is None:
+            outcome = await engine.execute(SendSignalArgs(**said))
+        else:
+            if arguments.token is None:
+                held = await read_token(engine, said["execution_id"], arguments.waitpoint)
+            else:
+                held = WaitpointToken(arguments.token)
+            outcome = await engine.execute(
+                DeliverSignalArgs(**said, waitpoint_id=arguments.waitpoint, waitpoint_token=held)
+            )
+    return _report(arguments, outcome)
+
+
+async def token(arguments: Namespace) -> int:
+    """Carry out ``token``."""
+    async with open_engine(arguments) as engine:
+        waitpoint_id = arguments.waitpoint
+        if waitpoint_id is None:
+            waitpoint_id = (await find_waitpoint(engine, arguments.execution_id, None)).waitpoint_id
+        held = await read_token(engine, arguments.execution_id, waitpoint_id)
+    told = {"execution_id": arguments.execution_id, "waitpoint_id": waitpoint_id, "waitpoint_token": held}
+    return print_result(arguments, told, held.value)
+
+
+async def link(arguments: Namespace) -> int:
+    """Carry out ``link``."""
+    async with open_engine(arguments) as engine:
+        waiting = Run[object](lambda: engine, arguments.execution_id, arguments.namespace)
+        with invalid_as_usage():
+            made = await waiting.waitpoint_link(
+                arguments.name,
+                question=arguments.question,
+                choices=dict(arguments.choices),
+                person=arguments.person,
+                public_url=arguments.public_url or (arguments.url if is_server(arguments.url) else None),
+            )
+    return print_result(arguments, {"execution_id": arguments.execution_id, "link": made}, made)
+
+
+async def find_waitpoint(
+    engine: AnyEngine, execution_id: ExecutionId, signal_name: str | None
+) -> PendingWaitpointInfo:
+    """The open waitpoint that takes this signal; one that asks for it by name is preferred.
+
+    Raises:
+        WaitpointNotFound: no open waitpoint takes it.
+        UsageError: several do, and none asks for it by name.
+    """
+    page = await engine.execute(ListPendingWaitpointsArgs(execution_id=execution_id))
+    by_name = [entry for entry in page.entries if signal_name in entry.required_signal_names]
+    by_key = [entry for entry in page.entries if not by_name and entry.waitpoint_key == signal_name]
+    any_name = [entry for entry in page.entries if signal_name is None or not entry.required_signal_names]
+    found = by_name or by_key or any_name
+    if not found:
+        names = {
+            name for entry in page.entries for name in entry.required_signal_names or [entry.waitpoint_key]
+        }
+        raise errors.WaitpointNotFound(
+            f"It waits for {', '.join(map(repr, sorted(names)))}. "
+            "Name one of these; approve and refuse take --signal."
+            if names
+            else "It waits for no signal or approval. `flowfabric explain` says what it does.",
+            execution_id=execution_id,
+            signal_name=signal_name or "any",
+        )
+    if len(found) > 1:
+        known = ", ".join(f"{entry.waitpoint_id} ({entry.waitpoint_key})" for entry in found)
+        raise UsageError(f"several waitpoints of {execution_id} are open; name one of them: {known}.")
+    return found[0]
+
+
+async def read_token(
+    engine: AnyEngine, execution_id: ExecutionId, waitpoint_id: WaitpointId
+) -> WaitpointToken:
+    """The token of an open waitpoint.
+
+    Raises:
+        WaitpointNotFound: it is closed, or there is none.
+    """
+    held = await engine.execute(ReadWaitpointTokenArgs(execution_id=execution_id, waitpoint_id=waitpoint_id))
+    if held is None:
+        raise errors.WaitpointNotFound(execution_id=execution_id, waitpoint_id=waitpoint_id)
+    return held
+
+
+def _report(arguments: Namespace, outcome: DeliverSignalResult) -> int:
+    if isinstance(outcome, SignalDuplicate):
+        note, signal_id = "this signal was received before; nothing was changed", outcome.existing_signal_id
+    else:
+        note, signal_id = EFFECTS[outcome.effect], outcome.signal_id
+    if not arguments.json:
+        print_note(note)
+    return print_result(arguments, outcome, signal_id)
+
+
+async def list_approvals(arguments: Namespace) -> int:
+    """Carry out ``approvals``."""
+    async with open_engine(arguments) as engine:
+        execute = partial(engine.execute, namespace=arguments.namespace)
+        found = [one async for one in open_approvals(execute, arguments.of)]
+    if not found:
+        return print_each(arguments, [], note="no approval waits for an answer")
+    rows = [
+        [
+            one.execution_id,
+            one.name,
+            f"{len(one.answers)} of {one.quorum}",
+            ", ".join(one.missing) if one.of else "anybody",
+            "" if one.deadline is None else f"{one.deadline:%Y-%m-%d %H:%M} UTC",
+            one.question,
+        ]
+        for one in found
+    ]
+    lines = table(["EXECUTION", "NAME", "APPROVED", "MISSING", "DEADLINE", "QUESTION"], rows)
+    return print_each(arguments, msgspec.to_builtins(found), *lines)
+
+
+async def revoke(arguments: Namespace) -> int:
+    """Carry out ``approvals revoke``."""
+    named = {"execution_id": arguments.execution_id, "name": arguments.name, "person": arguments.person}
+    await execute(arguments, RevokeAnswerArgs(**named, reason=arguments.reason or ""))
+    return print_result(
+        arguments, named, printable(f"{arguments.person} has no more say in {arguments.name!r}")
+    )

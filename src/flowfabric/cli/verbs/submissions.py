@@ -1,0 +1,149 @@
+"""``submit``: one execution, or one for each line of a file."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from flowfabric.cli.exits import OK, REFUSED, UsageError
+from flowfabric.cli.options import given_options
+from flowfabric.cli.output import (
+    end_progress,
+    field_lines,
+    print_note,
+    print_progress,
+    print_refusal,
+    print_result,
+    shown_payload,
+)
+from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.values import decoded_json, json_lines, json_payload
+from flowfabric.client.runs import Run
+from flowfabric.client.submissions import parts_left_open
+from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
+from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.states import PublicState
+from flowfabric.contracts.wire import to_wire
+from flowfabric.engine.ids import new_execution_id
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from flowfabric.contracts.runs import RunView
+    from flowfabric.engine.interface import AnyEngine
+
+BATCH: Final = 500
+
+
+def submit(arguments: Namespace) -> int:
+    """Carry out ``submit``."""
+    if arguments.timeout is not None and not arguments.wait:
+        raise UsageError("--timeout belongs to --wait. Add --wait, or leave --timeout out.")
+    if arguments.key_window is not None and arguments.idempotency_key is None:
+        raise UsageError("--key-window belongs to --idempotency-key. Add that, or leave --key-window out.")
+    if arguments.many is None:
+        return run(_submit_one(arguments))
+    if arguments.input is not None or arguments.idempotency_key is not None:
+        raise UsageError(
+            "--many takes its inputs from the file, and no idempotency key. Leave the other out."
+        )
+    return run(_submit_many(arguments, json_lines(arguments.many)))
+
+
+async def _submit_one(arguments: Namespace) -> int:
+    payload = json_payload("null" if arguments.input is None else arguments.input, "the input")
+    async with open_engine(arguments, create=True) as engine:
+        [command] = await _creations(engine, arguments, [payload])
+        outcome = await engine.execute(command)
+        if arguments.wait:
+            if not arguments.json:
+                print_note(f"submitted {outcome.execution_id}, waiting for its end")
+            return await _wait(engine, arguments, outcome.execution_id)
+    if isinstance(outcome, ExecutionDuplicate) and not arguments.json:
+        print_note("this was submitted before; here is the id of the first submission")
+    return print_result(arguments, outcome, outcome.execution_id)
+
+
+async def _submit_many(arguments: Namespace, payloads: list[bytes]) -> int:
+    """Submit in batches; each line that is refused is reported, and the others go on."""
+    codes: list[int] = []
+    if not payloads:
+        print_note("there is nothing to submit: no line has anything in it")
+    async with open_engine(arguments, create=True) as engine:
+        submitted: list[str] = []
+        for start in range(0, len(payloads), BATCH):
+            commands = await _creations(engine, arguments, payloads[start : start + BATCH])
+            for outcome in await engine.execute_many(commands):
+                if isinstance(outcome, Exception):
+                    codes.append(print_refusal(arguments, outcome))
+                    continue
+                submitted.append(outcome.execution_id)
+                if not arguments.wait:  # else its end is what is printed
+                    print_result(arguments, outcome, outcome.execution_id)
+            print_progress(f"submitted {len(submitted)} of {len(payloads)}")
+        end_progress()
+        if arguments.wait:
+            codes.append(await _wait(engine, arguments, *submitted))
+    return max(codes, default=OK)
+
+
+async def _creations(
+    engine: AnyEngine, arguments: Namespace, payloads: list[bytes]
+) -> list[CreateExecutionArgs]:
+    """The commands for some inputs. They differ in nothing but the id and the input."""
+    delay_ms, window_ms, quota_key = arguments.delay, arguments.key_window, arguments.quota_key
+    first = CreateExecutionArgs(
+        execution_id=new_execution_id(),
+        namespace=arguments.namespace,
+        lane_id=arguments.lane,
+        execution_kind=arguments.kind,
+        input_payload=b"",
+        payload_encoding="json",
+        priority=arguments.priority,
+        creator_identity="cli",
+        idempotency_key=arguments.idempotency_key,
+        tags=dict(arguments.tag),
+        policy=None if window_ms is None else ExecutionPolicy(dedup_window_ms=window_ms),
+        quota_key=quota_key,
+        delay_until=None if delay_ms is None else await engine.now() + delay_ms,
+        declared_parts=parts_left_open(
+            arguments.lane if "--lane" in given_options(arguments) else None,
+            arguments.priority if "--priority" in given_options(arguments) else None,
+        ),
+    )
+    return [
+        replace(first, execution_id=new_execution_id(quota_key=quota_key), input_payload=payload)
+        for payload in payloads
+    ]
+
+
+async def _wait(engine: AnyEngine, arguments: Namespace, *execution_ids: str) -> int:
+    """Wait for the end of each execution, and print how it ended.
+
+    Raises:
+        TimeoutError: the time given was over before the next one ended; they go on.
+    """
+    code, timeout_s = OK, None if arguments.timeout is None else arguments.timeout / 1_000
+    for execution_id in execution_ids:
+        try:
+            async with asyncio.timeout(timeout_s):
+                view = await Run[Any](lambda: engine, execution_id, arguments.namespace).wait()
+        except TimeoutError as error:
+            raise TimeoutError(
+                f"{execution_id} has not ended in the time given; it goes on. "
+                f"Look with: flowfabric show '{execution_id}'"
+            ) from error
+        lines = [shown_payload(view.result)]
+        if view.public_state is not PublicState.COMPLETED:
+            reasons = [("because", view.failure_reason), ("because", view.cancellation_reason)]
+            lines = field_lines([("execution", execution_id), ("ended", view.public_state), *reasons])
+            code = REFUSED
+        print_result(arguments, run_to_wire(view), *lines)
+    return code
+
+
+def run_to_wire(view: RunView) -> dict[str, Any]:
+    """How an execution stands, with a JSON result decoded beside its bytes."""
+    return {**to_wire(view), "result_json": decoded_json(view.result, view.result_encoding)}

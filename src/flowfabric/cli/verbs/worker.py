@@ -1,0 +1,162 @@
+"""``worker``: run an app's handlers until told to stop."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import os
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.app import FlowFabric
+from flowfabric.cli.exits import INTERRUPTED, OK, UsageError
+from flowfabric.cli.output import print_json
+from flowfabric.cli.session import run_until_stopped, stop_on_signals
+from flowfabric.cli.settings import warn_of_unread_variables, worker_settings
+from flowfabric.cli.telemetry import exposing, make_metrics, make_tracing
+from flowfabric.engine.duties.table import DUTIES
+from flowfabric.engine.engine import Engine
+from flowfabric.observability.logs import configure_logging
+from flowfabric.stores.base import Durability
+from flowfabric.stores.urls import address_of
+from flowfabric.sync import FlowFabric as BlockingFlowFabric
+from flowfabric.sync import async_app_of
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+
+SURVIVES: Final = {
+    "D0": "nothing survives this process",
+    "D1": "survives a killed process",
+    "D2": "survives power loss",
+    "D3": "survives the loss of this host",
+}
+
+THREADS: Final = "flowfabric-handler"
+"""How the names of the threads begin in which handlers and their steps run."""
+THREADS_PATIENCE_S: Final = 1.0
+
+log = logging.getLogger("flowfabric.cli")
+
+
+def work(arguments: Namespace) -> int:
+    """Carry out ``worker``."""
+    settings = worker_settings(arguments)
+    configure_logging(settings["log_format"], settings["log_level"])
+    warn_of_unread_variables()
+    app = load_app(arguments.app)
+    gc.freeze()  # what was imported stays, so the garbage collector need not walk over it
+    if arguments.url_given:
+        app.url = arguments.url_given
+    if arguments.namespace_given:
+        app.namespace = arguments.namespace_given
+    return run_until_stopped(_serve(app, arguments, settings))
+
+
+def _leave_hung_threads_behind(code: int) -> None:
+    """End the process if a handler hangs in a thread, which nothing can end from outside.
+
+    Everything else is closed by now. Without this the interpreter would wait for the thread.
+    """
+    deadline = time.monotonic() + THREADS_PATIENCE_S
+    threads = [thread for thread in threading.enumerate() if thread.name.startswith(THREADS)]
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
+    hung = [thread.name for thread in threads if thread.is_alive()]
+    if hung:
+        log.warning("leaving although handlers hang in %d thread(s)", len(hung))
+        logging.shutdown()
+        sys.stdout.flush()
+        os._exit(code)
+
+
+def load_app(name: str) -> FlowFabric:
+    """Import the FlowFabric that ``module:attribute`` names; the current folder is searched first.
+
+    Raises:
+        UsageError: there is none. What the module itself raises passes through.
+    """
+    module_name, separator, attribute = name.partition(":")
+    if not (module_name and separator and attribute):
+        raise UsageError(f"{name!r} does not name an app; write module:attribute, such as app:ff.")
+    if (folder := str(os.getcwd())) not in sys.path:  # noqa: PTH109 - sys.path holds text
+        sys.path.insert(0, folder)
+    try:
+        module = import_module(module_name)
+    except ModuleNotFoundError as error:
+        if error.name is None or not f"{module_name}.".startswith(f"{error.name}."):
+            raise
+        raise UsageError(
+            f"there is no module {error.name!r} here. Run this in its folder, or set PYTHONPATH."
+        ) from error
+    app = getattr(module, attribute, None)
+    if isinstance(app, BlockingFlowFabric):
+        return async_app_of(app)
+    if not isinstance(app, FlowFabric):
+        raise UsageError(
+            f"{attribute!r} in module {module_name!r} is {type(app).__name__}, not a FlowFabric."
+        )
+    return app
+
+
+async def _serve(app: FlowFabric, arguments: Namespace, settings: dict[str, Any]) -> None:
+    steps = ThreadPoolExecutor(thread_name_prefix=f"{THREADS}-step")
+    asyncio.get_running_loop().set_default_executor(steps)
+    code = INTERRUPTED
+    listen = settings["metrics_listen"]
+    if listen and app.metrics is None:
+        app.metrics = make_metrics()
+    if settings["traces"] and app.tracing is None:
+        app.tracing = make_tracing()
+    try:
+        async with app:
+            engine = app.engine if isinstance(app.engine, Engine) else None
+            with exposing(app.metrics, engine, DUTIES, listen):
+                await _run_worker(app, settings, as_json=arguments.json)
+        code = OK
+    finally:
+        steps.shutdown(wait=False, cancel_futures=True)
+        _leave_hung_threads_behind(code)
+
+
+async def _run_worker(app: FlowFabric, settings: dict[str, Any], *, as_json: bool) -> None:
+    """Run a worker with the options that were set. It says where it works, and what survives there."""
+    options = {name: settings[name] for name in ("lanes", "concurrency", "processes", "worker_id")} | {
+        "capabilities": frozenset(settings["capabilities"] or ()),
+        "lease_ttl_ms": settings["lease_ttl"],
+        "drain_timeout_s": settings["drain_timeout"] and settings["drain_timeout"] / 1_000,
+    }
+    worker = app.worker(**{name: value for name, value in options.items() if value is not None})
+    stopped = stop_on_signals(worker.stop)
+    lanes, concurrency, handlers = worker.options.lanes, worker.options.concurrency, sorted(app.handlers)
+    log.info(
+        "worker %s on %s; namespace %s, lanes %s, concurrency %d; handlers: %s",
+        worker.instance_id,
+        shown_store(app.engine.durability, app.url),
+        app.namespace,
+        ",".join(lanes),
+        concurrency,
+        ", ".join(handlers) or "none",
+    )
+    who = {"worker_instance_id": worker.instance_id}
+    if as_json:
+        what = {"namespace": app.namespace, "lanes": lanes, "concurrency": concurrency, "handlers": handlers}
+        print_json({"started": {**who, **what, "durability": app.engine.durability}})
+    await worker.run()
+    log.info("worker %s stopped%s", worker.instance_id, f" by {stopped[0].name}" if stopped else "")
+    if as_json:
+        print_json({"stopped": who})
+
+
+def shown_store(durability: Durability | None, url: str) -> str:
+    """Which store is open, and what an acknowledged command survives there."""
+    assert durability is not None
+    where = durability.settings.get("path") or address_of(url)
+    survives = SURVIVES.get(durability.level, "more than this version knows")
+    return f"{durability.store} {where}, durability {durability.level} ({survives})"

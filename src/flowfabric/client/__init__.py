@@ -1,0 +1,1 @@
+"""The submitter's API: runs, flows, schedules, budgets and transactions."""

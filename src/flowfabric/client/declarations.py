@@ -1,0 +1,87 @@
+"""Declarations as programs read them."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric.contracts.declarations import DeclarationInfo, ListDeclarationsArgs
+from flowfabric.contracts.policy import ExecutionPolicy
+
+if TYPE_CHECKING:
+    from flowfabric.client.run_calls import Sender
+
+
+class Declaration(msgspec.Struct, frozen=True, kw_only=True):
+    """The published declaration of one version of a handler. An empty schema allows anything."""
+
+    kind: str
+    version: int
+    description: str
+    """The first paragraph of the handler's docstring."""
+    input_schema: dict[str, Any]
+    """A JSON Schema. Only the worker checks the parts that are marked with ``x-unchecked``."""
+    input_is_optional: bool
+    """Whether the handler also runs without an input."""
+    result_schema: dict[str, Any]
+    signal_schemas: dict[str, dict[str, Any]] | None
+    """The declared signals by name; None if the handler does not declare its signals."""
+    lane: str
+    priority: int
+    capabilities: list[str]
+    policy: ExecutionPolicy | None
+    """Retries, timeouts, budgets, quota and limits."""
+    published_at: datetime
+    is_served: bool
+    """Whether a worker has this handler. A worker that was killed counts until another one notices."""
+    is_current: bool
+    """Whether submissions by name get their lane, priority and policy from it."""
+
+
+async def read_declarations(sender: Sender, kind: str | None) -> list[DeclarationInfo]:
+    """All declarations of the sender's namespace, or those of one kind."""
+    found: list[DeclarationInfo] = []
+    cursor = None
+    while True:
+        page = await sender.execute(
+            ListDeclarationsArgs(namespace=sender.namespace, kind=kind, cursor=cursor)
+        )
+        found += page.declarations
+        if (cursor := page.next_cursor) is None:
+            return found
+
+
+def declaration_view(info: DeclarationInfo) -> Declaration:
+    """A stored declaration, with its schemas decoded."""
+    declared = info.declaration
+    policy = declared.policy or ExecutionPolicy()
+    signals, rest = policy.signal_schemas, replace(policy, signal_schemas=None, routing_requirements=None)
+    return Declaration(
+        kind=declared.kind,
+        version=declared.version,
+        description=declared.description,
+        input_schema=_decoded(declared.input_schema),
+        input_is_optional=declared.input_is_optional,
+        result_schema=_decoded(declared.result_schema),
+        signal_schemas=None if signals is None else {name: _decoded(text) for name, text in signals.items()},
+        lane=declared.lane_id,
+        priority=declared.priority,
+        capabilities=list(policy.required_capabilities),
+        policy=None if rest == ExecutionPolicy() else rest,
+        published_at=datetime.fromtimestamp(info.published_at / 1_000, UTC),
+        is_served=info.is_served,
+        is_current=info.is_current,
+    )
+
+
+def _decoded(schema: str) -> dict[str, Any]:
+    """A schema that another client has written badly must not make the whole list unreadable."""
+    try:
+        found = json.loads(schema)
+    except (ValueError, RecursionError):
+        return {}
+    return found if isinstance(found, dict) else {}

@@ -1,0 +1,166 @@
+"""Runs, flows, budgets and quota policies for code that blocks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypeVar, overload
+
+from flowfabric.client.budgets import Budget as AsyncBudget
+from flowfabric.client.budgets import Quota as AsyncQuota
+from flowfabric.client.bulk import Runs as AsyncRuns
+from flowfabric.client.flows import FlowRun as AsyncFlowRun
+from flowfabric.client.runs import Run as AsyncRun
+from flowfabric.client.sync.portal import Each, Twin, blocking, journalled
+from flowfabric.client.updates import Update
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from datetime import timedelta
+
+    from flowfabric.client.flows import Member
+    from flowfabric.client.sync.portal import Portal
+    from flowfabric.client.updates import Updates as AsyncUpdates
+    from flowfabric.contracts.flows import FlowMemberInfo
+    from flowfabric.contracts.runs import RunView
+    from flowfabric.contracts.streams import StreamFrame
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class Run(Twin[AsyncRun[T]]):
+    """One execution, by its id; see ``flowfabric.Run``."""
+
+    def __init__(self, portal: Portal, run: AsyncRun[T]) -> None:
+        super().__init__(portal, run)
+        self.duplicate = run.duplicate
+
+    view = journalled(AsyncRun.view)
+    state = journalled(AsyncRun.state)
+    wait = journalled(AsyncRun.wait)
+    cancel = journalled(AsyncRun.cancel)
+    replay = journalled(AsyncRun.replay)
+    signal = journalled(AsyncRun.signal)
+    approve = journalled(AsyncRun.approve)
+    refuse = journalled(AsyncRun.refuse)
+    revoke = journalled(AsyncRun.revoke)
+    waitpoint_link = journalled(AsyncRun.waitpoint_link)
+    notes = journalled(AsyncRun.notes)
+    summary = journalled(AsyncRun.summary)
+
+    @property
+    def execution_id(self) -> str:
+        """The id of the execution. A run that was named by its key has it after its first call."""
+        return self._inner.execution_id
+
+    def result(self, timeout: timedelta | float | None = None) -> T:
+        """Wait for the end and return the handler's result.
+
+        Raises:
+            TimeoutError: the time was over first.
+            RunFailed, RunCancelled, RunExpired, RunSkipped: it ended otherwise.
+        """
+        return self._portal.call_journalled(lambda: self._inner.result(timeout))
+
+    def result_of(self, view: RunView) -> T:
+        """The handler's result, once the execution has ended."""
+        return self._inner.result_of(view)
+
+    def fork(self, step: str, *, input: Any = None) -> Run[T]:  # noqa: A002 - as in submit
+        """Submit another run that goes on from a step; see ``flowfabric.Run.fork``."""
+        return Run(self._portal, self._portal.call_journalled(lambda: self._inner.fork(step, input=input)))
+
+    def follow(self, after: str | None = None) -> Updates:
+        """State, progress, notes and frames until the run has ended; see ``flowfabric.Run.follow``."""
+        return Updates(self._portal, self._inner.follow(after))
+
+    def stream(self, attempt: int | None = None) -> Each[StreamFrame]:
+        """Frames as they are written; ends by itself when the stream is closed."""
+        return Each(self._portal, self._inner.stream(attempt))
+
+
+class Runs(Twin[AsyncRuns]):
+    """The runs that fit a filter; see ``flowfabric.Runs``."""
+
+    count = journalled(AsyncRuns.count)
+    replay = journalled(AsyncRuns.replay)
+    cancel = journalled(AsyncRuns.cancel)
+
+    def __iter__(self) -> Iterator[Run[Any]]:
+        with Each(self._portal, aiter(self._inner), is_journalled=True) as runs:
+            for run in runs:
+                yield Run(self._portal, run)
+
+
+class Updates(Each[Update]):
+    """What ``Run.follow`` returns: an iterator of ``Update``, which ends with the run."""
+
+    def __init__(self, portal: Portal, updates: AsyncUpdates) -> None:
+        super().__init__(portal, updates)
+        self._updates = updates
+
+    def as_sse(self) -> Each[str]:
+        """The same as server-sent events, for a streaming response."""
+        return Each(self._portal, self._updates.as_sse())
+
+
+class FlowRun(Twin[AsyncFlowRun]):
+    """One submitted flow, by its id; see ``flowfabric.FlowRun``."""
+
+    def __init__(self, portal: Portal, run: AsyncFlowRun) -> None:
+        super().__init__(portal, run)
+        self.flow_id = run.flow_id
+        self.duplicate = run.duplicate
+
+    view = journalled(AsyncFlowRun.view)
+    state = journalled(AsyncFlowRun.state)
+    wait = journalled(AsyncFlowRun.wait)
+    result = journalled(AsyncFlowRun.result)
+    cancel = journalled(AsyncFlowRun.cancel)
+
+    @overload
+    def member(self, member: Member[R]) -> Run[R]: ...
+
+    @overload
+    def member(self, member: str) -> Run[Any]: ...
+
+    def member(self, member: Member[Any] | str) -> Run[Any]:
+        """The run of a member, by its name.
+
+        Raises:
+            LookupError: the flow has no such member, or was submitted elsewhere.
+        """
+        return Run(self._portal, self._inner.member(member))
+
+    def members(self) -> Each[FlowMemberInfo]:
+        """The members with their states and joins, in the order in which they were added."""
+        return Each(self._portal, self._inner.members(), is_journalled=True)
+
+
+class Budget(Twin[AsyncBudget]):
+    """A budget of the app's namespace, by its name."""
+
+    def __init__(self, portal: Portal, budget: AsyncBudget) -> None:
+        super().__init__(portal, budget)
+        self.name = budget.name
+        self.budget_id = budget.budget_id
+
+    status = blocking(AsyncBudget.status)
+    report = blocking(AsyncBudget.report)
+    release = blocking(AsyncBudget.release)
+    reset = blocking(AsyncBudget.reset)
+    change_limits = blocking(AsyncBudget.change_limits)
+    remove_overrides = blocking(AsyncBudget.remove_overrides)
+
+
+class Quota(Twin[AsyncQuota]):
+    """A quota policy of the app's namespace, by its name."""
+
+    def __init__(self, portal: Portal, quota: AsyncQuota) -> None:
+        super().__init__(portal, quota)
+        self.name = quota.name
+        self.quota_policy_id = quota.quota_policy_id
+
+    limits = blocking(AsyncQuota.limits)
+    change_limits = blocking(AsyncQuota.change_limits)
+    remove_overrides = blocking(AsyncQuota.remove_overrides)
+    busiest_keys = blocking(AsyncQuota.busiest_keys)

@@ -1,0 +1,306 @@
+"""Following a run: its state, progress, notes and frames, for Python and for the server's live route.
+
+Nothing is kept for a reader. Its cursor is a place in the store, so it can go on in any process.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import time
+from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
+
+import msgspec
+
+from flowfabric import errors
+from flowfabric.codec import JSON, Undecodable, decode_value
+from flowfabric.contracts.cursors import BEGINNING, StreamCursor
+from flowfabric.contracts.events import FROM_START
+from flowfabric.contracts.notes import ReadNotesArgs
+from flowfabric.contracts.runs import ReadRunArgs, RunView
+from flowfabric.contracts.streams import FRAMES_REMOVED, StreamFrame, TailFramesArgs
+from flowfabric.engine.notifications.topics import execution_topic
+from flowfabric.handlers.branches import waiting_for_others
+from flowfabric.util.sse import END, Message, encoded, heartbeat
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable
+
+    from flowfabric.contracts.base import Command
+    from flowfabric.engine.interface import AnyEngine
+
+R = TypeVar("R")
+
+FRAME_ROWS: Final = 16
+"""Frames may be large, and a reader holds as many of them in memory as one page has."""
+LOOK_MS: Final = 2_000
+"""How often a reader looks even if nothing woke it."""
+HEARTBEAT_S: Final = 15
+"""Proxies close connections that are silent for long."""
+
+
+class Update(msgspec.Struct, frozen=True):
+    """One thing that has happened to a run."""
+
+    name: str
+    """``state``, ``progress``, ``note``, ``frame``, and at last ``ended``."""
+    content: dict[str, Any]
+    cursor: str
+    """Pass it to ``follow(after=...)`` to go on behind this update."""
+
+
+class Updates:
+    """What ``Run.follow`` returns: an async iterator of ``Update``, which ends with the run."""
+
+    def __init__(
+        self,
+        engine: Callable[[], AnyEngine],
+        namespace: str,
+        find: Callable[[], Awaitable[str]],
+        after: str | None,
+    ) -> None:
+        self._engine = engine
+        self._namespace = namespace
+        self._find = find
+        self._after = after or FROM_START
+        self._place = ExecutionPlace.parse(FROM_START if after == END else self._after)
+        self._updates = self._read_updates()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Update:
+        return await anext(self._updates)
+
+    async def aclose(self) -> None:
+        """Stop following."""
+        await self._updates.aclose()
+
+    async def as_sse(self) -> AsyncGenerator[str, None]:
+        """The same as server-sent events, with the fields of the server's live route.
+
+        A response has begun by the time this runs, so a refusal becomes a last event named ``error``.
+        """
+        cursor, sent_at = self._after, time.monotonic()
+        try:
+            async with aclosing(self._read_messages()) as messages:
+                async for message in messages:
+                    if message is None and time.monotonic() - sent_at < HEARTBEAT_S:
+                        continue
+                    cursor, sent_at = message.place if message else cursor, time.monotonic()
+                    yield (encoded([message]) if message else heartbeat(cursor)).decode()
+        except errors.NotFound as error:
+            yield encoded([Message("error", {"code": error.code, "message": error.message}, cursor)]).decode()
+
+    async def _read_updates(self) -> AsyncGenerator[Update, None]:
+        async with aclosing(self._read_messages()) as messages:
+            async for message in messages:
+                if message is not None:
+                    yield Update(message.name, _content_of(message), message.place)
+
+    async def _read_messages(self) -> AsyncGenerator[Message | None, None]:
+        """All messages, and None whenever the reader has caught up."""
+        if self._after == END:
+            return
+        execution_id = await self._find()
+        source = RunSource(self._execute, execution_id, self._place)
+        # A newcomer begins each attempt at its oldest frame that is kept. Anybody else would have a gap.
+        is_newcomer, attempt_begun = self._after == FROM_START, None
+        with self._engine().notifier.subscribe(execution_topic(execution_id)) as changes:
+            while not source.over:
+                messages = await source.read()
+                for message in messages:
+                    if message.name == "frame" and message.content["fields"]["mode"] == "durable":
+                        fields, attempt = message.content["fields"], message.content["attempt_index"]
+                        if (fields["frame_type"], fields["source"]) == (FRAMES_REMOVED, "engine"):
+                            if is_newcomer and attempt != attempt_begun:
+                                continue
+                            raise errors.EventsTrimmed(
+                                "Frames were removed before they were read. Follow without a cursor, "
+                                "or keep more of them with @ff.handler(max_frames=...)."
+                            )
+                        attempt_begun = attempt
+                    yield message
+                if not messages:
+                    is_newcomer = False
+                    yield None
+                    async with waiting_for_others():
+                        await changes.wait(LOOK_MS)
+
+    async def _execute(self, command: Command[R]) -> R:
+        return await self._engine().execute(command, namespace=self._namespace)
+
+
+def _content_of(message: Message) -> dict[str, Any]:
+    """A message of the live route with the names that a handler uses, and with its payload decoded."""
+    content: dict[str, Any] = message.content
+    match message.name:
+        case "progress":
+            return {"percent": content["progress_pct"], "message": content["progress_message"]}
+        case "frame":
+            fields = content["fields"]
+            return {
+                "type": fields["frame_type"],
+                "payload": _payload_of(fields),
+                "attempt": content["attempt_index"],
+            }
+        case "state" | "ended":
+            return {"state": content["public_state"], **content}
+        case _:
+            return content
+
+
+def _payload_of(fields: dict[str, str]) -> Any:
+    if "payload" not in fields:
+        return base64.b64decode(fields["payload_base64"])
+    if fields["encoding"] == JSON:
+        with suppress(Undecodable):  # another client may have mislabelled it
+            return decode_value(fields["payload"].encode(), JSON)
+    return fields["payload"] if fields["encoding"] == "utf8" else fields["payload"].encode()
+
+
+_PLACE: Final = re.compile(r"([0-9a-f]*|start)\.(\d{1,9})\.(\d{1,18}-\d{1,18})(?:\.(\d{1,18}))?")
+
+
+class ExecutionPlace(msgspec.Struct):
+    """A place in an execution's life: in the log, in the frames of one of its attempts, and in its journal.
+
+    >>> str(ExecutionPlace.parse("0200.1.1700-0"))
+    '0200.1.1700-0'
+    """
+
+    events: str
+    attempt_index: int = 0
+    frames: str = BEGINNING.value
+    steps_since: int = 0
+
+    @classmethod
+    def parse(cls, text: str) -> ExecutionPlace:
+        """The place that a client sends back.
+
+        Raises:
+            InvalidEventCursor: it is none.
+        """
+        if text == FROM_START:
+            return cls(FROM_START)
+        found = _PLACE.fullmatch(text)
+        if found is None:
+            raise errors.InvalidEventCursor(
+                field="cursor", value=repr(text[:64]), rule="a place that this stream has told"
+            )
+        return cls(found[1], int(found[2]), found[3], int(found[4] or 0))
+
+    def __str__(self) -> str:
+        steps = f".{self.steps_since}" if self.steps_since else ""
+        return f"{self.events}.{self.attempt_index}.{self.frames}{steps}"
+
+
+class Execute(Protocol):
+    """Carries out commands with the rights of the reader."""
+
+    async def __call__(self, command: Command[R]) -> R:
+        """Carry out one command."""
+
+
+class RunSource:
+    """Reads what is new about an execution. It is over when that has ended and all frames were read."""
+
+    def __init__(self, execute: Execute, execution_id: str, place: ExecutionPlace) -> None:
+        self._execute = execute
+        self._execution_id = execution_id
+        self._place = place
+        self._state: Any = None
+        self._progress: Any = None
+        self._notes: dict[str, Any] = {}
+        self._notes_version = (0, 0)
+        self.over = False
+
+    @property
+    def place(self) -> str:
+        """Where to go on behind everything that was read."""
+        return str(self._place)
+
+    async def read(self) -> list[Message]:
+        """The next messages, without waiting. The state is read first, so an end comes after all before it.
+
+        Raises:
+            ExecutionNotFound: there is no such execution.
+        """
+        view = await self._execute(ReadRunArgs(execution_id=self._execution_id))
+        notes = await self._changed_notes(view)
+        history = await self._history(view)
+        messages = list(history)
+        state, progress = _state_of(view), _progress_of(view)
+        if notes:
+            messages.append(Message("note", notes, self.place))
+        if progress != self._progress and progress is not None:
+            messages.append(Message("progress", progress, self.place))
+        if state != self._state:
+            messages.append(Message("state", state, self.place))
+        self._state, self._progress = state, progress
+        if view.completed_at is not None and not history:
+            self.over = True
+            messages.append(Message("ended", state, END))
+        return messages
+
+    async def _changed_notes(self, view: RunView) -> dict[str, Any]:
+        """The notes with new values, and None for those that are gone."""
+        before, version = self._notes, (view.generation, view.notes_version)
+        if version == self._notes_version:
+            return {}
+        notes = await self._execute(ReadNotesArgs(execution_id=self._execution_id))
+        self._notes, self._notes_version = msgspec.json.decode(notes.document), version
+        return {
+            name: self._notes.get(name)
+            for name in before | self._notes
+            if self._notes.get(name) != before.get(name)
+        }
+
+    async def _history(self, view: RunView) -> list[Message]:
+        """The next frames, of the next attempt if this one's stream is closed."""
+        place = self._place
+        while True:
+            page = await self._execute(
+                TailFramesArgs(
+                    execution_id=self._execution_id,
+                    attempt_index=place.attempt_index,
+                    after=StreamCursor(place.frames),
+                    count_limit=FRAME_ROWS,
+                )
+            )
+            if page.frames or not page.is_closed or place.attempt_index + 1 >= view.total_attempt_count:
+                break
+            place.attempt_index, place.frames = place.attempt_index + 1, BEGINNING.value
+        messages = []
+        for frame in page.frames:
+            place.frames = frame.id
+            messages.append(frame_message(frame, place.attempt_index, self.place))
+        return messages
+
+
+def _state_of(view: RunView) -> dict[str, Any]:
+    return {
+        "execution_id": view.execution_id,
+        "public_state": view.public_state,
+        "current_attempt_index": view.current_attempt_index,
+        "total_attempt_count": view.total_attempt_count,
+        "generation": view.generation,
+        "failure_reason": view.failure_reason,
+        "failure_category": view.failure_category,
+        "cancellation_reason": view.cancellation_reason,
+        "completed_at": view.completed_at,
+    }
+
+
+def _progress_of(view: RunView) -> dict[str, Any] | None:
+    if view.progress_pct is None and view.progress_message is None:
+        return None
+    return {"progress_pct": view.progress_pct, "progress_message": view.progress_message}
+
+
+def frame_message(frame: StreamFrame, attempt_index: int, place: str) -> Message:
+    """A frame as live routes send it."""
+    from flowfabric.contracts.wire import to_wire  # noqa: PLC0415 - it loads most contracts
+
+    return Message("frame", {**to_wire(frame), "attempt_index": attempt_index}, place)

@@ -1,0 +1,392 @@
+"""The JSON form of Python values: writing any value, and parsing JSON without a type.
+
+JSON cannot express NaN and the infinities. A value that contains one is written and parsed as Python's own
+``json`` module does it.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+import json
+import re
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
+from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from datetime import datetime, time
+from operator import attrgetter
+from typing import Any, Final
+
+import msgspec
+
+from flowfabric.codec.json_scalars import plain_scalar
+from flowfabric.codec.type_hints import name_of
+
+_CONSTANTS: Final = re.compile(rb"NaN|Infinity")
+_STRING_OR_CONSTANT: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"|(NaN|-?Infinity)')
+_QUOTED_CONSTANT: Final = re.compile(rb'\[\t"(NaN|-?Infinity)"\t\]')
+_FLOAT: Final = 0xCB
+"""The byte before a float in msgpack. A search for one byte costs next to nothing."""
+_NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
+"""The beginning of a float in msgpack whose exponent is all ones: of NaN and the infinities."""
+
+_ATOMS: Final = frozenset({str, int, float, bool, type(None)})
+_TIMES: Final = (datetime, time)
+_FEW: Final = 8
+
+_encode: Final = msgspec.json.Encoder().encode
+_decode: Final = msgspec.json.Decoder().decode
+
+
+def write_json(value: Any, *, with_subclasses: bool = False) -> bytes:
+    """Write any value.
+
+    Args:
+        value: what is to be written.
+        with_subclasses: write all fields of a model inside a Pydantic model. By default Pydantic writes only
+            those of the class that the outer model's annotation names.
+
+    Raises:
+        TypeError, ValueError, ArithmeticError, RecursionError: it has no JSON form.
+    """
+    hook = functools.partial(_write_inner, with_subclasses=True) if with_subclasses else _write_inner
+    if is_model(value):
+        data: bytes = value.model_dump_json(**_dump_options(with_subclasses=with_subclasses)).encode()
+    else:
+        data = msgspec.json.encode(value, enc_hook=hook)
+    return _with_constants(data, value, hook) if data.find(b"null") >= 0 else data
+
+
+def write_fieldwise(value: Any) -> bytes:
+    """Write a value with its Pydantic models as if they were dataclasses: their bytes become base64.
+
+    Raises:
+        TypeError, ValueError, ArithmeticError, RecursionError: it has no JSON form.
+    """
+
+    def hook(part: Any) -> Any:
+        kind: Any = type(part)
+        if not is_model(part) or has_serializers(kind):  # they may hide what must not be stored
+            return _write_inner(part)
+        if is_root_model(kind):
+            return part.root
+        keys = (field_keys(kind) or {}).items()
+        written = (one for one in keys if one[0] in vars(part) and not kind.model_fields[one[0]].exclude)
+        return {key: vars(part)[name] for name, key in written} | (part.model_extra or {})
+
+    return _with_constants(msgspec.json.encode(value, enc_hook=hook), value, hook)
+
+
+def write_without_models(value: Any) -> bytes | None:
+    """Write a value that msgspec knows entirely, and so contains no Pydantic model; None for any other."""
+    try:
+        data = _encode(value)
+    except TypeError:
+        return None
+    return _with_constants(data, value, None) if data.find(b"null") >= 0 else data
+
+
+def expanded(value: Any) -> Any:
+    """Return a copy in which msgspec and Pydantic can write every part; the value itself if they can already.
+
+    A key that is ``None``, a tuple, a set or a record becomes its JSON as text. An attrs instance with
+    private fields, which msgspec leaves out, becomes a dict.
+
+    Raises:
+        TypeError, ValueError, ArithmeticError, RecursionError: a key has no JSON form.
+    """
+    kind: Any = type(value)
+    if kind in _ATOMS:
+        return value
+    if (fields := fields_of(value)) is not None:
+        parts = {name: expanded(part) for name, part in fields.items()}
+        if has_private_fields(kind):
+            return {name: part for name, part in parts.items() if name[0] != "_" or _has_form(part)}
+        return with_fields(value, {name: part for name, part in parts.items() if part is not fields[name]})
+    if isinstance(value, Mapping):
+        old = [part for item in value.items() for part in item]
+        keys = (write_json(expanded(key)).decode() if is_json_key(key) else key for key in value)
+        new = [part for item in zip(keys, map(expanded, value.values()), strict=True) for part in item]
+    elif is_sequence(value) or isinstance(value, AbstractSet):
+        old = list(value)
+        new = list(map(expanded, old))
+    else:
+        return value
+    if all(one is other for one, other in zip(old, new, strict=True)):
+        return value
+    return dict(zip(new[::2], new[1::2], strict=True)) if isinstance(value, Mapping) else new
+
+
+def is_json_key(key: Any) -> bool:
+    """Whether a key has no text of its own, so that its JSON is its text."""
+    return key is None or isinstance(key, (bool, tuple, frozenset)) or fields_of(key) is not None
+
+
+def _has_form(value: Any) -> bool:
+    with suppress(TypeError, ValueError):
+        return bool(write_json(value))
+    return False
+
+
+def _with_constants(data: bytes, value: Any, hook: Callable[[Any], Any] | None) -> bytes:
+    """Write a value again if a ``null`` stands for a float. Looking at every part in Python takes longer."""
+    try:
+        packed = msgspec.msgpack.encode(value, enc_hook=hook)
+        if _FLOAT not in packed or _NOT_FINITE.search(packed) is None:
+            return data
+    except OverflowError:  # an integer of more than 64 bits
+        pass
+    return _dumps(msgspec.to_builtins(value, str_keys=True, enc_hook=hook))
+
+
+def _write_inner(value: Any, *, with_subclasses: bool = False) -> Any:
+    """Convert what msgspec does not know into something that it does."""
+    if is_model(value):
+        return value.model_dump(mode="json", **_dump_options(with_subclasses=with_subclasses))
+    if (plain := plain_scalar(value)) is not NotImplemented:
+        return plain
+    if isinstance(value, Mapping):
+        return dict(value)
+    if isinstance(value, (deque, range, ValuesView, AbstractSet)):
+        return list(value)
+    numpy = sys.modules.get("numpy")
+    if numpy is not None and isinstance(value, numpy.ndarray) and value.dtype.kind in "biufU":
+        return value.tolist()
+    raise TypeError(
+        f"{name_of(type(value))} has no JSON form; use a dataclass, a msgspec struct or plain values"
+    )
+
+
+def _dump_options(*, with_subclasses: bool) -> dict[str, Any]:
+    """Pydantic warns of a model that was built without validation. Reading it back is the better test."""
+    options = {"warnings": False, "fallback": _write_inner}
+    return {**options, "serialize_as_any": True} if with_subclasses else options
+
+
+def _dumps(plain: Any) -> bytes:
+    return json.dumps(plain, ensure_ascii=False, separators=(",", ":")).encode()
+
+
+def parse_json(data: bytes) -> Any:
+    """Parse JSON into plain data.
+
+    Raises:
+        ValueError, RecursionError: it is not JSON.
+    """
+    try:
+        return _decode(data)
+    except msgspec.DecodeError as error:
+        return parse_constants(data, error)
+
+
+def parse_constants(data: bytes, error: msgspec.DecodeError) -> Any:
+    """Parse a document that msgspec refused because it contains NaN or an infinity; else raise the error."""
+    if isinstance(error, msgspec.ValidationError) or _CONSTANTS.search(data) is None:
+        raise error
+    return json.loads(data)
+
+
+def split_object(data: bytes) -> dict[str, bytes]:
+    """Return the members of a JSON object, each still as JSON.
+
+    Raises:
+        ValueError: it is not an object.
+    """
+    try:
+        members = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
+    except msgspec.DecodeError:
+        members = msgspec.json.decode(_quote_constants(data), type=dict[str, msgspec.Raw])
+        return {key: _QUOTED_CONSTANT.sub(rb"\1", bytes(part)) for key, part in members.items()}
+    return {key: bytes(part) for key, part in members.items()}
+
+
+def split_array(data: bytes) -> list[bytes]:
+    """Return the items of a JSON array, each still as JSON.
+
+    Raises:
+        ValueError: it is not an array.
+    """
+    try:
+        return list(map(bytes, msgspec.json.decode(data, type=list[msgspec.Raw])))
+    except msgspec.DecodeError:
+        items = msgspec.json.decode(_quote_constants(data), type=list[msgspec.Raw])
+        return [_QUOTED_CONSTANT.sub(rb"\1", bytes(item)) for item in items]
+
+
+def _quote_constants(data: bytes) -> bytes:
+    """Hide NaN and the infinities from msgspec. Parsing and writing the parts would drop their marks."""
+    if data.lstrip()[:1] not in (b"[", b"{"):
+        return data
+    return _STRING_OR_CONSTANT.sub(lambda found: b'[\t"%s"\t]' % found[1] if found[1] else found[0], data)
+
+
+def is_pydantic(kind: Any) -> bool:
+    """Whether this is a Pydantic model class."""
+    return isinstance(kind, type) and hasattr(kind, "model_validate_json")
+
+
+def has_serializers(kind: Any) -> bool:
+    """Whether a Pydantic model class writes any of its fields in a way of its own."""
+    methods = kind.__pydantic_decorators__
+    metadata = (type(one).__name__ for field in kind.model_fields.values() for one in field.metadata)
+    is_annotated = any(name.endswith("Serializer") for name in metadata)
+    return bool(
+        methods.field_serializers
+        or methods.model_serializers
+        or kind.model_config.get("json_encoders")
+        or is_annotated
+    )
+
+
+def is_model(value: Any) -> bool:
+    """Whether this is an instance of a Pydantic model."""
+    return hasattr(value, "__pydantic_fields_set__") and is_pydantic(type(value))
+
+
+@functools.lru_cache(1_024)
+def is_root_model(kind: Any) -> bool:
+    """Whether this is a Pydantic model class that is written as its only field, ``root``."""
+    return bool(getattr(kind, "__pydantic_root_model__", False))
+
+
+@functools.lru_cache(1_024)
+def field_keys(kind: Any) -> dict[str, str] | None:
+    """Return the JSON key of each field of a record class by the field's name; None for any other class.
+
+    Record classes are Pydantic models, msgspec structs, dataclasses and attrs classes.
+    """
+    if is_pydantic(kind):
+        by_alias = kind.model_config.get("serialize_by_alias")
+        fields = kind.model_fields.items()
+        return {name: (by_alias and field.serialization_alias) or name for name, field in fields}
+    if issubclass(kind, msgspec.Struct):
+        return dict(zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True))
+    if dataclasses.is_dataclass(kind):
+        return {field.name: field.name for field in dataclasses.fields(kind)}
+    if hasattr(kind, "__attrs_attrs__"):
+        return {field.name: field.name for field in kind.__attrs_attrs__}
+    return None
+
+
+def fields_of(value: Any) -> dict[str, Any] | None:
+    """Return the fields of a record by name; None for a value that is not written field by field."""
+    kind: Any = type(value)
+    if (keys := field_keys(kind)) is None:
+        return None
+    if is_model(value):
+        own = vars(value)  # reading a deprecated field as an attribute would warn
+        return {name: own.get(name) for name in keys} | (value.model_extra or {})
+    return {name: getattr(value, name, None) for name in keys}
+
+
+def with_fields(record: Any, fields: dict[str, Any]) -> Any:
+    """Return a copy of a record with other values in these fields, without running its validators."""
+    if not fields:
+        return record
+    record = copy.copy(record)
+    setter = msgspec.structs.force_setattr if isinstance(record, msgspec.Struct) else object.__setattr__
+    for name, part in fields.items():
+        if is_model(record) and name in (record.model_extra or ()):
+            record.model_extra[name] = part
+        else:
+            setter(record, name, part)
+    return record
+
+
+@functools.lru_cache(1_024)
+def has_private_fields(kind: Any) -> bool:
+    """Whether this is an attrs class with fields that msgspec does not write."""
+    return any(field.name.startswith("_") for field in getattr(kind, "__attrs_attrs__", ()))
+
+
+def zone_class() -> Any:
+    """Return ``ZoneInfo``, or None if the program has not imported it. The import takes long."""
+    return getattr(sys.modules.get("zoneinfo"), "ZoneInfo", None)
+
+
+def has_zone(value: Any) -> bool:
+    """Whether a value contains a time with a ``ZoneInfo``, of which JSON keeps only the offset."""
+    if (zone := zone_class()) is None:
+        return False
+    parts, seen = [value], set()
+    for part in parts:
+        kind: Any = type(part)
+        if kind in _ATOMS:
+            continue
+        if isinstance(part, _TIMES):
+            if type(part.tzinfo) is zone:
+                return True
+        elif id(part) not in seen:  # a field that is not written may refer back
+            seen.add(id(part))
+            if (read_fields := _field_getter(kind)) is not None:
+                parts += read_fields(part)
+            elif kind is list and len(part) > _FEW:
+                parts += _possibly_zoned(part)
+            elif kind is list or is_sequence(part) or isinstance(part, AbstractSet):
+                parts += part
+            elif isinstance(part, Mapping):
+                parts += (*part, *part.values())
+    return False
+
+
+def _possibly_zoned(items: list[Any]) -> list[Any]:
+    """The parts of a long list that may contain a zone. Rows of one class are examined column by column."""
+    kinds: set[Any] = set(map(type, items))
+    names = field_keys(kinds.pop()) if len(kinds) == 1 and not is_model(items[0]) else None
+    try:
+        columns = [list(map(attrgetter(name), items)) for name in names] if names else [items]
+    except AttributeError:  # a field was never set
+        return items
+    found = []
+    for column in columns:
+        kinds = set(map(type, column))
+        zones = map(type, map(attrgetter("tzinfo"), column))
+        is_plain = kinds == {datetime} and zone_class() not in set(zones)
+        if not (is_plain or kinds <= _ATOMS):
+            found += column
+    return found
+
+
+@functools.lru_cache(1_024)
+def _field_getter(kind: Any) -> Callable[[Any], Iterable[Any]] | None:
+    """The fastest way to the values of a record's fields; None for any other class."""
+    if field_keys(kind) is None:
+        return None
+    if issubclass(kind, msgspec.Struct):
+        return msgspec.structs.astuple
+    if is_pydantic(kind) or not any(getattr(base, "__slots__", ()) for base in kind.__mro__):
+        return lambda record: getattr(record, "__dict__", {}).values()
+    return lambda record: (fields_of(record) or {}).values()
+
+
+def records_in(value: Any) -> Iterator[Any]:
+    """Yield every record in a value."""
+    parts = [value]
+    for part in parts:
+        kind: Any = type(part)
+        if kind in _ATOMS:
+            continue
+        if (names := field_keys(kind)) is not None:
+            yield part
+            parts += vars(part).values() if is_model(part) else [getattr(part, name, None) for name in names]
+        elif isinstance(part, Mapping):
+            parts += part.values()
+        elif is_sequence(part) or isinstance(part, AbstractSet):
+            parts += part
+
+
+def is_sequence(value: Any) -> bool:
+    """Whether a value is written as a JSON array, and read back in the same order."""
+    return isinstance(value, Sequence) and not isinstance(value, (str, bytes, bytearray, memoryview))
+
+
+def why(error: Exception) -> str:
+    """Say what is wrong, without the values that were wrong: they may be secret."""
+    details = getattr(error, "errors", None)
+    if not callable(details):
+        return str(error)
+    found = details(include_input=False, include_url=False, include_context=False)
+    return "; ".join(f"{'.'.join(map(str, one['loc'])) or 'value'}: {one['msg']}" for one in found)

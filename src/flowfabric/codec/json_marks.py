@@ -1,0 +1,122 @@
+"""Adding marks to the JSON of a value, and applying them to the value that was read.
+
+``core.payload_marks`` defines the marks.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Set as AbstractSet
+from typing import Any, Final
+
+import msgspec
+
+from flowfabric.codec.json_form import (
+    field_keys,
+    fields_of,
+    is_model,
+    is_root_model,
+    is_sequence,
+    parse_json,
+    records_in,
+)
+from flowfabric.core.payload_marks import CLASS_KEY, UNSET, without_class_tags
+
+_TOKENS: Final = re.compile(rb'("[^"\\]*+(?:\\.[^"\\]*+)*+")(:?)|\{(\})?|\}')
+"""A string, with its colon if it is a key; or the beginning or end of an object."""
+
+
+def add_marks(data: bytes, value: Any, is_tagged: Callable[[Any], bool] | None = None) -> bytes:
+    """Mark the unset fields of every Pydantic model in a value. All other bytes stay as they are.
+
+    Args:
+        data: the JSON of the value.
+        value: the value.
+        is_tagged: says which records get a key that names their class; called for outer records first.
+    """
+    if is_tagged is None and not any(map(_unset_keys, records_in(value))):
+        return data
+    repeats = []
+
+    def members(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        found = dict(pairs)
+        repeats.append(len(found) < len(pairs))
+        return found
+
+    parsed = json.loads(data, object_pairs_hook=members)
+    if any(repeats):  # objects are counted below, and parsing has dropped some
+        return data
+    records = (record for record, _ in _objects(value, parsed, in_sets=True))
+    unset_keys: list[set[str]] = []
+
+    def mark(token: re.Match[bytes]) -> bytes:
+        text, colon, closed = token.groups()
+        if text:
+            is_unset = colon and unset_keys[-1] and parse_json(text) in unset_keys[-1]
+            return text + UNSET + colon if is_unset else token[0]
+        if token[0] == b"}":
+            unset_keys.pop()
+            return token[0]
+        record = next(records)
+        if not closed:
+            unset_keys.append(_unset_keys(record))
+        if record is None or is_tagged is None or not is_tagged(record):
+            return token[0]
+        return b"{" + CLASS_KEY + b":" + msgspec.json.encode(type(record).__qualname__) + (closed or b",")
+
+    return _TOKENS.sub(mark, data)
+
+
+def restore_unset(value: Any, data: bytes) -> None:
+    """Remove the fields that a document marks as unset from ``model_fields_set`` of its models."""
+    # A parser drops whitespace, so the mark is moved into the key.
+    parsed = parse_json(without_class_tags(data).replace(b'"' + UNSET + b":", rb'\u0000":'))
+    for record, members in _objects(value, parsed, in_sets=False):
+        if is_model(record):
+            unset = {name for name, key in _model_keys(record).items() if f"{key}\0" in members}
+            record.model_fields_set.difference_update(unset)
+
+
+def _unset_keys(record: Any) -> set[str]:
+    if not is_model(record):
+        return set()
+    given = record.model_fields_set
+    return {key for name, key in _model_keys(record).items() if name not in given}
+
+
+def _model_keys(model: Any) -> dict[str, str]:
+    kind: Any = type(model)
+    return {name: name for name in model.model_extra or ()} | (field_keys(kind) or {})
+
+
+def _objects(value: Any, parsed: Any, *, in_sets: bool) -> Iterator[tuple[Any, dict[str, Any]]]:
+    """Yield every object of a parsed document in order, with the record that it stands for or None.
+
+    A set has the order of its JSON only in the process that wrote it, so ``in_sets`` is for writing.
+    """
+    kind: Any = type(value)
+    if is_root_model(kind):
+        yield from _objects(value.root, parsed, in_sets=in_sets)
+        return
+    parts: list[Any] = []
+    if isinstance(parsed, dict):
+        if (fields := fields_of(value)) is not None:
+            keys = field_keys(kind) or {}
+            by_key = {keys.get(name, name): part for name, part in fields.items()}
+            parts = [by_key.get(key.removesuffix("\0")) for key in parsed]
+        elif isinstance(value, Mapping):
+            is_by_key = all(key in value for key in parsed)
+            parts = [value[key] for key in parsed] if is_by_key else list(value.values())
+        yield (None if fields is None else value), parsed
+        items = list(parsed.values())
+    elif isinstance(parsed, list):
+        if is_sequence(value) or (in_sets and isinstance(value, AbstractSet)):
+            parts = list(value)
+        items = parsed
+    else:
+        return
+    for index, item in enumerate(items):
+        if isinstance(item, (dict, list)):
+            yield from _objects(parts[index] if len(parts) == len(items) else None, item, in_sets=in_sets)

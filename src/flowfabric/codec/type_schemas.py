@@ -1,0 +1,201 @@
+"""The JSON Schema of a Python type, which lets the engine check a value without that type.
+
+A schema describes its type as closely as it can, for forms and documentation. Keywords mark where the type's
+reader differs from it: ``x-unchecked`` where it may accept more, ``x-validated`` if it may accept less.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from types import NoneType
+from typing import Any, Final, Literal
+from uuid import UUID
+
+import msgspec
+
+from flowfabric.codec.json_form import is_pydantic
+from flowfabric.codec.json_readers import reader_of
+from flowfabric.codec.type_hints import name_of, union_members
+from flowfabric.codec.type_shapes import UNTYPED, Form, Shape, shape_of, subclasses_of
+from flowfabric.contracts.limits import JSON_CHARS_MAX
+from flowfabric.core.payload_schemas import COERCING, UNCHECKED, VALIDATED, unchecked_keywords
+
+_CHECKED_SCALARS: Final = (
+    str, int, float, bool, None, NoneType, Literal, date, datetime, time, timedelta, Decimal, UUID,
+)  # fmt: skip
+"""Types for which the engine's check is as strict as their reader."""
+_TIME_FORMATS: Final = {datetime: "date-time", time: "time"}
+_JSON_TYPES: Final = {Form.ARRAY: "array", Form.TUPLE: "array", Form.MAPPING: "object", Form.SCALAR: "string"}
+
+
+def schema_of(kind: Any) -> str:
+    """Return a type's JSON Schema; empty if it accepts any value, or has no schema."""
+    try:
+        hash(kind)
+    except TypeError:  # annotations may hold anything
+        return _make_schema(kind)
+    return _cached_schema(kind)
+
+
+def input_schema(kind: Any) -> str:
+    """The schema of a handler's input. It refuses nothing that the type or one of its subclasses reads."""
+    if not (text := schema_of(kind)):
+        return ""
+    try:
+        is_certain = not _reads_more(shape_of(kind), forbids_fields='"additionalProperties":false' in text)
+    except Exception:  # noqa: BLE001 - such as a name that is not defined yet; the worker still checks
+        is_certain = False
+    if not is_certain:
+        text = msgspec.json.encode({**msgspec.json.decode(text), UNCHECKED: True}).decode()
+    return text if len(text) <= JSON_CHARS_MAX else ""
+
+
+def _make_schema(kind: Any) -> str:
+    if any(member in (bytes, *UNTYPED) for member in union_members(kind)):
+        return ""
+    try:
+        schema = _model_schema(kind) if is_pydantic(kind) else _msgspec_schema(kind)
+        if _may_refuse_more(shape_of(kind), schema):
+            schema[VALIDATED] = True
+        return msgspec.json.encode(schema).decode()
+    except Exception:  # noqa: BLE001 - whatever a model's own schema raises, it is checked when it is read
+        return ""
+
+
+_cached_schema = functools.lru_cache(1_024)(_make_schema)
+
+
+def _model_schema(kind: Any) -> dict[str, Any]:
+    from flowfabric.codec.model_schemas import model_schema  # noqa: PLC0415 - it imports Pydantic
+
+    return model_schema(kind)
+
+
+def _msgspec_schema(kind: Any) -> dict[str, Any]:
+    """The schema that msgspec makes, with the Pydantic models in it, and corrected where it is inexact."""
+    definitions: dict[str, Any] = {}
+    top: dict[str, Any] = {}
+
+    def describe(inner: Any) -> dict[str, Any]:
+        if not is_pydantic(inner):
+            return {"title": name_of(inner)}
+        made = _model_schema(inner)
+        top[COERCING] = made.pop(COERCING)
+        for name, part in made.pop("$defs", {}).items():
+            if definitions.setdefault(name, part) != part:
+                top[UNCHECKED] = True  # two classes have one name
+        return made
+
+    # A union is described member by member, since msgspec refuses one of several classes without tags.
+    members = shape_of(kind).members
+    is_mixed = sum(one.form in (Form.RECORD, Form.TYPED_DICT) for one in members) > 1
+    is_mixed = is_mixed and not all(_tag_field(one) for one in members if one.form is Form.RECORD)
+    shapes = members if is_mixed else (shape_of(kind),)
+    options, own = msgspec.json.schema_components([one.kind for one in shapes], schema_hook=describe)
+    for shape, option in zip(shapes, options, strict=True):
+        _correct(shape, option, own, set())
+    if any(definitions.setdefault(name, part) != part for name, part in own.items()):
+        top[UNCHECKED] = True
+    schema = {"anyOf": list(options)} if is_mixed else options[0]
+    return {**schema, **({"$defs": definitions} if definitions else {}), **top}
+
+
+def _correct(shape: Shape, part: Any, definitions: dict[str, Any], seen: set[str]) -> None:
+    """Name the format of times without a required zone, and let a tag be absent outside of a union."""
+    if not isinstance(part, dict) or is_pydantic(shape.origin) or "discriminator" in part:
+        return
+    if shape.form is Form.UNION:
+        for option in part.get("anyOf", (part,)):
+            for member in _members_meant(shape, option, definitions):
+                _correct(member, option, definitions, seen)
+    elif "$ref" in part:
+        if (name := part["$ref"].rpartition("/")[2]) not in seen:
+            seen.add(name)
+            _correct(shape, definitions.get(name), definitions, seen)
+    elif shape.form is Form.SCALAR:
+        if shape.origin in _TIME_FORMATS:
+            part["format"] = _TIME_FORMATS[shape.origin]
+    elif shape.arguments:
+        _correct(
+            shape.arguments[-1], part.get("items") or part.get("additionalProperties"), definitions, seen
+        )
+    else:
+        if _tag_field(shape) in part.get("required", ()):
+            part["required"].remove(_tag_field(shape))
+        for field in shape.fields:
+            _correct(field.shape, part.get("properties", {}).get(field.key), definitions, seen)
+
+
+def _members_meant(union: Shape, option: dict[str, Any], definitions: dict[str, Any]) -> list[Shape]:
+    """The members that one option of a union's schema describes. msgspec allows one for each JSON type."""
+    title = definitions.get(option.get("$ref", "").rpartition("/")[2], {}).get("title")
+    return [
+        member
+        for member in union.members
+        if title == name_of(member.origin) or _JSON_TYPES.get(member.form, "") == option.get("type")
+    ]
+
+
+def _tag_field(shape: Shape) -> str | None:
+    return getattr(getattr(shape.origin, "__struct_config__", None), "tag_field", None)
+
+
+def _may_refuse_more(shape: Shape, schema: dict[str, Any]) -> bool:
+    """Whether the type has validators, or rules that the engine does not check."""
+    for part in shape.reachable(into_models=False):
+        kind = part.origin
+        if part.form is Form.SCALAR and kind not in _CHECKED_SCALARS and not _is_enum(kind):
+            return True
+        if is_pydantic(kind) or hasattr(kind, "__post_init__") or hasattr(kind, "__attrs_attrs__"):
+            return True
+        if _tag_field(part) or (part.form is Form.MAPPING and part.arguments[0].bare not in (str, Any)):
+            return True
+    return bool(unchecked_keywords(schema)) or shape.needs_pydantic()
+
+
+def _is_enum(kind: Any) -> bool:
+    return inspect.isclass(kind) and issubclass(kind, Enum)
+
+
+def _reads_more(shape: Shape, *, forbids_fields: bool) -> bool:
+    """Whether the reader of a type may accept a value that its schema refuses."""
+    if any(member.bare in (bytearray, memoryview) for member in shape.members):
+        return True
+    for part in shape.reachable(into_models=False):
+        kind = part.origin
+        if _is_enum(kind) and any("_missing_" in vars(one) for one in kind.__mro__ if one is not Enum):
+            return True
+        if reader_of(part.kind).adapter is not None:  # Pydantic reads it, and msgspec has described it
+            return True
+    return any(
+        forbids_fields or _loosens(subclass, record)
+        for record in shape.records
+        for subclass in subclasses_of(record)
+    )
+
+
+def _loosens(subclass: type[Any], base: type[Any]) -> bool:
+    """Whether a subclass, which the reader also tries, may accept a value that its base refuses."""
+
+    def fields(kind: type[Any]) -> list[tuple[str, Any, bool]]:
+        return [(field.key, field.shape.kind, field.is_required) for field in shape_of(kind).fields]
+
+    def settings(kind: Any) -> tuple[object, ...]:
+        if not is_pydantic(kind):
+            config = getattr(kind, "__struct_config__", None)
+            return (config.tag, config.array_like) if config else ()
+        decorators = kind.__pydantic_decorators__
+        validators = (*decorators.field_validators.values(), *decorators.model_validators.values())
+        own = [getattr(one.func, "__func__", one.func) for one in validators]
+        return (
+            kind.model_config,
+            own,
+            [kind.model_fields[name].validation_alias for name in base.model_fields],
+        )
+
+    inherited = fields(subclass)
+    return any(field not in inherited for field in fields(base)) or settings(subclass) != settings(base)

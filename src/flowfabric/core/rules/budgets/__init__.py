@@ -1,0 +1,1 @@
+"""Rules for budgets: their settings, usage reports, reservations and costs."""

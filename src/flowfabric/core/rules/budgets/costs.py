@@ -1,0 +1,131 @@
+"""What executions cost, and their own limits.
+
+The rule this module keeps: an amount counts for its execution and for all its ancestors in one commit, which
+is possible because they share a partition. So a limit bounds a whole tree, wherever its members run.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.limits import CHILD_DEPTH_MAX, USAGE_DEDUP_MS
+from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.spending import (
+    Cost,
+    OverLimit,
+    ReadCostArgs,
+    RecordCostArgs,
+    RecordCostResult,
+    UsageCounted,
+)
+from flowfabric.core.records import Execution, ExecutionCost, Key, key_for
+from flowfabric.core.registry import execution_subject, no_subject, rule
+from flowfabric.core.rules.budgets.manage import require_dimensions
+from flowfabric.core.rules.budgets.usage import APPLIED, Deltas, added, without_zeros
+from flowfabric.core.rules.shared.fencing import check_lease, spends_for_rollback
+from flowfabric.core.rules.shared.idempotency import content_digest, recall, remember
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+STEPS_MAX: Final = 200
+"""For how many steps of one execution the cost is kept apart."""
+
+
+def _cost_keys(args: RecordCostArgs | ReadCostArgs) -> tuple[Key, ...]:
+    return key_for(ExecutionCost, args.execution_id), execution_subject(args)
+
+
+@rule(RecordCostArgs, subject=no_subject, reads=_cost_keys)
+def record_cost(work: Work, args: RecordCostArgs) -> RecordCostResult:
+    """Count what was spent already, and say whether a limit is passed.
+
+    Raises:
+        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
+        InvalidInput: a sum is above 2**53-1, or there are too many dimensions.
+    """
+    execution = work.execution(args.execution_id, unchecked=True)
+    check_lease(work, execution, args.fence)
+    scope, key = f"{args.execution_id}/cost", content_digest((args.dedup_key, args.amounts)).hex()
+    costs = costs_up_from(work, args.execution_id)
+    if recall(work, scope, key) is None:
+        remember(work, scope, key, APPLIED, USAGE_DEDUP_MS)
+        add_cost(costs, args.amounts, args.step)
+    else:
+        work.discard()
+    return passed_limit(execution, costs, {}) or UsageCounted()
+
+
+@rule(ReadCostArgs, reads=_cost_keys, query=True)
+def read_cost(work: Work, args: ReadCostArgs) -> Cost:
+    """What an execution and its tree have cost."""
+    limits = work.execution(args.execution_id).limits
+    cost = work.read(ExecutionCost, args.execution_id)
+    return (
+        Cost(limits=limits)
+        if cost is None
+        else Cost(own=cost.own, tree=cost.tree, limits=cost.limits, steps=cost.steps)
+    )
+
+
+def costs_up_from(work: Work, execution_id: str) -> list[ExecutionCost]:
+    """The costs of an execution and of its ancestors, as copies that may be changed."""
+    costs: list[ExecutionCost] = []
+    following: str | None = execution_id
+    while following is not None and len(costs) <= CHILD_DEPTH_MAX:
+        cost = work.read(ExecutionCost, following)
+        if cost is None:
+            execution = work.read(Execution, following)
+            if execution is None or execution.removing_since is not None:
+                break
+            cost = ExecutionCost(
+                execution_id=following,
+                namespace=execution.namespace,
+                parent_id=execution.parent_id,
+                limits=execution.limits,
+            )
+        if costs and cost.namespace != costs[0].namespace:  # the parent is gone, and another has its id
+            break
+        costs.append(work.edit(cost))
+        following = cost.parent_id
+    return costs
+
+
+def add_cost(costs: list[ExecutionCost], deltas: Deltas, step: str) -> None:
+    """Count amounts for the first of ``costs_up_from``, and in the trees of all."""
+    own = costs[0]
+    own.own = without_zeros(added(own.own, deltas))
+    if step in own.steps or (step and len(own.steps) < STEPS_MAX):
+        own.steps = {**own.steps, step: without_zeros(added(own.steps.get(step, {}), deltas))}
+    for cost in costs:
+        cost.tree = without_zeros(added(cost.tree, deltas))
+
+
+def passed_limit(spender: Execution, costs: list[ExecutionCost], more: Deltas) -> OverLimit | None:
+    """The nearest limit that is passed with so much more; None if there is none.
+
+    The limits of an execution that is rolled back, and of its ancestors, do not bound its compensations.
+    """
+    if spends_for_rollback(spender):
+        link = None if spender.rollback else spender.parent
+        costs = costs[: 0 if link is None else link.compensation_depth]
+    for cost in costs:
+        for dimension, limit in cost.limits.items():
+            used = cost.tree.get(dimension, 0)
+            if used + more.get(dimension, 0) > limit:
+                return OverLimit(
+                    name=cost.execution_id, dimension=dimension, current_usage=used, hard_limit=limit
+                )
+    return None
+
+
+def change_limits(work: Work, execution: Execution, limits: Deltas) -> None:
+    """Set the limits that are named; the others stay. ``execution`` is a copy."""
+    limits = {**execution.limits, **limits}
+    require_dimensions(limits)
+    execution.policy = replace(execution.policy or ExecutionPolicy(), limits=limits)
+    cost = work.read(ExecutionCost, execution.execution_id)
+    if cost is not None:
+        work.edit(cost).limits = limits

@@ -1,0 +1,301 @@
+"""Reserving before a paid call, and settling after it.
+
+The rules this module keeps:
+
+- A reservation counts as usage from the commit that checks it against the limit. Settling corrects the
+  amount. So a worker that dies in between leaves the whole amount counted, and no duty has to keep the limit.
+- A reservation stands in the ledger of the period in which it was made, and never changes another one.
+- A budget cancels work only for what is spent. A reservation that others are in the way of waits for them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.budgets import OnHardLimit
+from flowfabric.contracts.limits import DAY_MS
+from flowfabric.contracts.spending import (
+    OverLimit,
+    ReserveUsageArgs,
+    ReserveUsageResult,
+    SettleUsageArgs,
+    SettleUsageResult,
+    UsageCounted,
+    UsageSettled,
+)
+from flowfabric.core.commands import LapseReservationsArgs, Settled
+from flowfabric.core.records import (
+    Budget,
+    BudgetLedger,
+    BudgetUsage,
+    Execution,
+    ExecutionCost,
+    Key,
+    UsageReservation,
+    budget_identity,
+    key_for,
+    ledger_identity,
+)
+from flowfabric.core.registry import execution_subject, no_subject, rule
+from flowfabric.core.rules.budgets.costs import add_cost, costs_up_from, passed_limit
+from flowfabric.core.rules.budgets.manage import (
+    budget_of,
+    close_budget,
+    exhausted_dimension,
+    find_budget,
+    fits,
+    fits_once_settled,
+    open_or_close,
+    the_budget,
+    the_usage,
+)
+from flowfabric.core.rules.budgets.usage import (
+    Deltas,
+    Report,
+    added,
+    judge,
+    known_amounts,
+    ledger_of,
+    negated,
+    note_refusal,
+    refuse,
+    without_zeros,
+)
+from flowfabric.core.rules.shared.fencing import check_lease, has_lapsed, spends_for_rollback
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+RESERVATIONS_MAX: Final = 1_000
+"""How many reservations one run of a handler may hold in one account."""
+UNSETTLED_KEPT: Final = 32
+"""How many reservations of earlier leases can still be settled by a worker that was only slow."""
+RECHECK_MS_MIN: Final = 60_000
+"""The shortest pause between two checks of a waiting execution's reservations. It grows with the wait."""
+
+
+def _account_keys(args: ReserveUsageArgs | SettleUsageArgs) -> tuple[Key, ...]:
+    if args.budget_id is None:
+        return (key_for(ExecutionCost, args.execution_id),)
+    identity = budget_identity(args.budget_id)
+    return key_for(BudgetUsage, identity), key_for(Budget, identity)
+
+
+@rule(
+    ReserveUsageArgs, subject=no_subject, reads=lambda args: (*_account_keys(args), execution_subject(args))
+)
+def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
+    """Count amounts if they fit. While any hard limit of the account is passed, nothing fits.
+
+    What a rollback reserves is counted whether or not it fits.
+
+    Raises:
+        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
+        BudgetNotFound: there is no such budget.
+        InvalidInput: a sum is above 2**53-1, or there are too many dimensions or reservations.
+    """
+    execution = work.execution(args.execution_id, unchecked=True)
+    lease, attempt = check_lease(work, execution, args.fence)
+    reservation = UsageReservation(
+        reservation_id=args.reservation_id,
+        amounts=args.amounts,
+        lease_epoch=lease.epoch,
+        known_dimensions_only=args.known_dimensions_only,
+        step=args.step,
+        attempt_index=attempt.attempt_index if args.is_lasting else None,
+    )
+    if args.budget_id is None:
+        costs = costs_up_from(work, args.execution_id)
+        answer: ReserveUsageResult | None = None
+        if _find(costs[0], args.reservation_id) is not None:
+            answer = UsageCounted()
+        elif not args.is_forced:
+            answer = passed_limit(execution, costs, args.amounts)
+        if answer is not None:
+            work.discard()
+            return answer
+        add_cost(costs, args.amounts, args.step)
+        _hold(costs[0], reservation)
+        return UsageCounted()
+
+    budget = budget_of(work, execution, args.budget_id)
+    if _find(_current_ledger(work, budget, args.execution_id), args.reservation_id):
+        return UsageCounted()
+    amounts = known_amounts(budget, args.amounts) if args.known_dimensions_only else args.amounts
+    usage = work.edit(the_usage(work, budget))
+    lacking = [
+        name for name in budget.hard_limits if not fits(budget, usage.usage, name, amounts.get(name, 0))
+    ]
+    if lacking and amounts and not (args.is_forced or spends_for_rollback(execution)):
+        return _refuse(work, Report(budget, args.execution_id, amounts), usage, lacking, args.own_amounts)
+    ledger = ledger_of(work, budget, args.execution_id)
+    _lapse(usage, ledger, _still_open(work, execution, ledger))
+    _hold(ledger, replace(reservation, amounts=amounts))
+    ledger.lease_expires_at = lease.expires_at
+    usage.reserved = without_zeros(added(usage.reserved, amounts))
+    _change_usage(work, budget, usage, ledger, amounts)
+    return UsageCounted()
+
+
+@rule(SettleUsageArgs, subject=no_subject, reads=_account_keys)
+def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
+    """Count what was spent in full, and free the rest. A reservation that is over changes nothing.
+
+    Raises:
+        BudgetNotFound: there is no such budget.
+        InvalidInput: a sum is above 2**53-1, or there are too many dimensions.
+    """
+    if args.budget_id is None:
+        cost = work.read(ExecutionCost, args.execution_id)
+        reservation = _find(cost, args.reservation_id)
+        if cost is not None and reservation is not None and work.envelope.namespace in (None, cost.namespace):
+            costs = costs_up_from(work, args.execution_id)
+            add_cost(costs, added(args.spent, negated(reservation.amounts)), reservation.step)
+            _drop(costs[0], reservation)
+        return UsageSettled()
+
+    budget = find_budget(work, args.budget_id)
+    if budget is None:  # it may be attached from outside the caller's namespace
+        spender = work.read_unchecked(Execution, args.execution_id)
+        if spender is None or work.envelope.namespace != spender.namespace:
+            raise errors.BudgetNotFound(budget_id=args.budget_id)
+        budget = budget_of(work, spender, args.budget_id)
+    reservation = _find(_current_ledger(work, budget, args.execution_id), args.reservation_id)
+    if reservation is None:
+        return UsageSettled()
+    spent = known_amounts(budget, args.spent) if reservation.known_dimensions_only else args.spent
+    usage, ledger = work.edit(the_usage(work, budget)), ledger_of(work, budget, args.execution_id)
+    settled_before = added(usage.usage, negated(usage.reserved))
+    if not reservation.has_lapsed:
+        usage.reserved = without_zeros(added(usage.reserved, negated(reservation.amounts)))
+    _drop(ledger, reservation)
+    _change_usage(work, budget, usage, ledger, added(spent, negated(reservation.amounts)))
+    if spent:
+        settled = added(usage.usage, negated(usage.reserved))
+        judge(work, Report(budget, args.execution_id, spent), usage, settled_before, settled)
+        _wake_refused(work, budget, usage)
+    return UsageSettled()
+
+
+@rule(LapseReservationsArgs, subject=no_subject, reads=lambda args: (key_for(BudgetLedger, args.ledger_id),))
+def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
+    """Mark the reservations of ended leases and attempts as spent. The usage stays as it is."""
+    ledger = work.read(BudgetLedger, args.ledger_id)
+    if ledger is None or not ledger.open_reservations:
+        return Settled(action="gone")
+    budget, execution = the_budget(work, ledger.budget_id), work.read_unchecked(Execution, ledger.spender)
+    ledger = work.edit(ledger)
+    if ledger.period != budget.period:
+        ledger.reservations = ()
+        return Settled(action="lapsed")
+    kept = _still_open(work, execution, ledger)
+    if kept and execution is not None:
+        pause_ms = min(max(work.now - execution.last_transition_at, RECHECK_MS_MIN), DAY_MS)
+        ledger.lease_expires_at = execution.lease.expires_at if execution.lease else work.now + pause_ms
+    if len(kept) == len(ledger.open_reservations):
+        return Settled(action="kept")
+    usage = work.edit(the_usage(work, budget))
+    _lapse(usage, ledger, kept)
+    _wake_refused(work, budget, usage)
+    return Settled(action="lapsed")
+
+
+def _refuse(work: Work, report: Report, usage: BudgetUsage, lacking: list[str], own: Deltas) -> OverLimit:
+    """Do what the budget says about amounts that do not fit. What can never fit is only denied."""
+    budget = report.budget
+    too_large = [name for name in lacking if report.deltas.get(name, 0) > budget.hard_limits[name]]
+    needed = added(report.deltas, own)
+    spent = [name for name in lacking if not fits_once_settled(budget, usage, name, needed.get(name, 0))]
+    dimension = (too_large or spent or lacking)[0]
+    action = OnHardLimit.DENY if too_large else budget.on_hard_limit
+    if action is OnHardLimit.CANCEL and not spent:
+        action = OnHardLimit.PAUSE
+    (refuse if action is OnHardLimit.CANCEL else note_refusal)(work, report, usage, dimension)
+    amount = report.deltas.get(dimension, 0)
+    if action is OnHardLimit.PAUSE and amount > budget.largest_wanted.get(dimension, -1):
+        work.edit(budget).largest_wanted = {**budget.largest_wanted, dimension: amount}
+    return OverLimit(
+        name=budget.name or budget.budget_id,
+        dimension=dimension,
+        current_usage=usage.usage.get(dimension, 0),
+        hard_limit=budget.hard_limits[dimension],
+        on_hard_limit=action,
+    )
+
+
+def _wake_refused(work: Work, budget: Budget, usage: BudgetUsage) -> None:
+    """Wake the waiters of a budget that cancels, if so much is spent by now that one may never fit."""
+    if budget.on_hard_limit is OnHardLimit.CANCEL and not all(
+        fits_once_settled(budget, usage, name, amount) for name, amount in budget.largest_wanted.items()
+    ):
+        budget = work.edit(budget)
+        budget.waking_at = work.now
+        budget.turn += 1
+
+
+def _change_usage(
+    work: Work, budget: Budget, usage: BudgetUsage, ledger: BudgetLedger, deltas: Deltas
+) -> None:
+    """Change usage and ledger, both copies. The budget, on which claims rest, is written only if need be."""
+    may_be_awaited = budget.closed_at is not None or not all(
+        fits(budget, usage.usage, name, amount) for name, amount in budget.largest_wanted.items()
+    )
+    usage.usage, ledger.spent = added(usage.usage, deltas), added(ledger.spent, deltas)
+    usage.revision += 1
+    if may_be_awaited and any(delta < 0 for delta in deltas.values()):
+        open_or_close(work, work.edit(budget), usage)
+    elif budget.closed_at is None and (exhausted := exhausted_dimension(budget, usage.usage)):
+        close_budget(work, work.edit(budget), exhausted)
+
+
+def _current_ledger(work: Work, budget: Budget, spender: str) -> BudgetLedger | None:
+    return work.read(BudgetLedger, ledger_identity(budget.budget_id, budget.period, spender))
+
+
+def _find(account: BudgetLedger | ExecutionCost | None, reservation_id: str) -> UsageReservation | None:
+    held = () if account is None else account.reservations
+    return next((one for one in held if one.reservation_id == reservation_id), None)
+
+
+def _hold(account: BudgetLedger | ExecutionCost, reservation: UsageReservation) -> None:
+    own = [one for one in account.reservations if one.lease_epoch == reservation.lease_epoch]
+    earlier = [one for one in account.reservations if one.lease_epoch != reservation.lease_epoch]
+    lasting = [one for one in earlier if one.is_lasting][-RESERVATIONS_MAX:]
+    unsettled = [one for one in earlier if not one.is_lasting][-UNSETTLED_KEPT:]
+    if len(own) >= RESERVATIONS_MAX:
+        advice = f"at most {RESERVATIONS_MAX} at a time in one handler; give task.map a concurrency"
+        raise errors.InvalidInput(field="reservations", value=len(own) + 1, rule=advice)
+    account.reservations = (*lasting, *unsettled, *own, reservation)
+
+
+def _drop(account: BudgetLedger | ExecutionCost, reservation: UsageReservation) -> None:
+    account.reservations = tuple(
+        one for one in account.reservations if one.reservation_id != reservation.reservation_id
+    )
+
+
+def _still_open(work: Work, execution: Execution | None, ledger: BudgetLedger) -> set[str]:
+    """The ids of the open reservations whose lease holds, or, for lasting ones, whose attempt goes on."""
+    if execution is None or has_lapsed(work, execution):
+        return set()
+    lease, attempt = execution.lease, execution.attempt
+    if attempt is None or attempt.ended_at is not None:
+        return set()
+    return {
+        one.reservation_id
+        for one in ledger.open_reservations
+        if one.attempt_index == attempt.attempt_index or (lease and one.lease_epoch == lease.epoch)
+    }
+
+
+def _lapse(usage: BudgetUsage, ledger: BudgetLedger, kept: set[str]) -> None:
+    """Show all reservations but some as spent. Both records are copies."""
+    for one in ledger.open_reservations:
+        if one.reservation_id not in kept:
+            usage.reserved = without_zeros(added(usage.reserved, negated(one.amounts)))
+    ledger.reservations = tuple(
+        one if one.reservation_id in kept else replace(one, has_lapsed=True) for one in ledger.reservations
+    )

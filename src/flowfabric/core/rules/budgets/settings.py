@@ -1,0 +1,249 @@
+"""The settings of a budget: creating and declaring it, changing its limits, and removing overrides."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from flowfabric import errors
+from flowfabric.contracts.budgets import (
+    BudgetCreated,
+    BudgetExists,
+    BudgetLimitsChanged,
+    ChangeBudgetLimitsArgs,
+    CreateBudgetArgs,
+    CreateBudgetResult,
+    DeclareBudgetArgs,
+    EnforcementMode,
+    OnHardLimit,
+    OnSoftLimit,
+    RemoveBudgetOverridesArgs,
+)
+from flowfabric.contracts.ids import budget_id_of
+from flowfabric.contracts.limits import LEDGERS_JOINED_EVERY_MS
+from flowfabric.contracts.overrides import Declared, OverridesRemoved
+from flowfabric.core.records import Budget, BudgetUsage, Settings, budget_identity
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.budgets.manage import (
+    budget_subject,
+    log_budget_act,
+    next_reset_at,
+    open_or_close,
+    require_dimensions,
+    the_budget,
+    the_usage,
+    usage_keys,
+)
+from flowfabric.core.rules.shared import overrides
+from flowfabric.core.rules.shared.names import owner_of, require_unreserved
+from flowfabric.core.rules.shared.operator_log import not_declared, spelled
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.overrides import SettingValue
+    from flowfabric.core.work import Work
+
+HARD: Final = "hard."
+SOFT: Final = "soft."
+"""The settings of a dimension are ``hard.<dimension>`` and ``soft.<dimension>``."""
+
+
+@rule(CreateBudgetArgs, subject=budget_subject, reads=usage_keys)
+def create_budget(work: Work, args: CreateBudgetArgs) -> CreateBudgetResult:
+    """Create a budget. One that exists with the same declared values stays as it is, with its overrides.
+
+    Raises:
+        InvalidInput: the namespace is not the caller's, or the id is not the one of the name.
+        BudgetConflict: the id belongs to a budget with another definition.
+    """
+    namespace, existing = _find_own(work, args)
+    values = _declared_values(args)
+    if existing is not None:
+        if _settings_of(existing).declared != values:
+            raise errors.BudgetConflict(budget_id=args.budget_id, name=args.name)
+        return BudgetExists(budget_id=args.budget_id)
+    if args.existing_only:
+        raise not_declared("budget", args.name)
+    require_unreserved(work, args.namespace, args.name, "budget_id", args.budget_id)
+    budget = Budget(
+        budget_id=args.budget_id,
+        namespace=namespace,
+        name=args.name,
+        created_at=work.now,
+        last_updated_at=work.now,
+        waking_at=work.now,  # work may wait for it to exist
+        joining_at=work.now + LEDGERS_JOINED_EVERY_MS,
+    )
+    _store(work, budget, overrides.new_settings(values, overrides.digest_of(values)))
+    work.add(budget)
+    work.add(BudgetUsage(budget_id=args.budget_id, namespace=namespace))
+    log_budget_act(work, budget, "budget_created", new=spelled(budget.hard_limits))
+    return BudgetCreated(budget_id=args.budget_id)
+
+
+@rule(
+    DeclareBudgetArgs,
+    subject=lambda args: budget_subject(args.budget),
+    reads=lambda args: usage_keys(args.budget),
+    idempotent=False,
+)
+def declare_budget(work: Work, args: DeclareBudgetArgs) -> Declared:
+    """Create a budget, or apply its newly declared values. Usage and overrides stay.
+
+    Raises:
+        InvalidInput: see ``create_budget``.
+        BudgetConflict: the id belongs to another namespace.
+    """
+    namespace, budget = _find_own(work, args.budget)
+    if budget is None:
+        create_budget(work, args.budget)
+        return Declared(changed=True)
+    before, values = _settings_of(budget), _declared_values(args.budget)
+    if args.budget.existing_only:
+        return Declared(changed=False, is_accepted=before.declared == values, overrides=before.overrides)
+    after = overrides.declare(
+        work,
+        before,
+        values,
+        digest=overrides.digest_of(values),
+        namespace=namespace,
+        declarer=args.declarer,
+        is_overridable=_is_limit,
+    )
+    if after is None:
+        return Declared(changed=False, is_accepted=False, overrides=before.overrides)
+    if after != before:
+        _apply(work, work.edit(budget), after)
+    if changed := values != before.declared:
+        change = overrides.differences(before.declared, values)
+        log_budget_act(
+            work, budget, "budget_declared", **change, overridden=overrides.overridden(after.overrides)
+        )
+    return Declared(changed=changed, overrides=after.overrides)
+
+
+@rule(ChangeBudgetLimitsArgs, subject=budget_subject, reads=usage_keys, idempotent=False)
+def change_budget_limits(work: Work, args: ChangeBudgetLimitsArgs) -> BudgetLimitsChanged:
+    """Override limits. They hold from the next report and the next claim on.
+
+    Raises:
+        BudgetNotFound: there is no such budget.
+        InvalidInput: it would have too many dimensions.
+    """
+    budget = work.edit(the_budget(work, args.budget_id))
+    old_hard, old_soft = budget.hard_limits, budget.soft_limits
+    # The command has both limits of each dimension; only those that differ are the operator's.
+    changes: dict[str, SettingValue] = {}
+    for dimension, hard, soft in zip(args.dimensions, args.hard_limits, args.soft_limits, strict=True):
+        if hard != old_hard.get(dimension):
+            changes[HARD + dimension] = hard
+        if soft != old_soft.get(dimension, 0):
+            changes[SOFT + dimension] = soft
+    _apply(work, budget, overrides.override(work, _settings_of(budget), changes, args.reason))
+    require_dimensions(budget.hard_limits)
+    # Also without a change: a budget that a refused report has closed opens again.
+    open_or_close(work, budget, the_usage(work, budget))
+    log_budget_act(
+        work,
+        budget,
+        "budget_limits_changed",
+        old=spelled(old_hard),
+        new=spelled(budget.hard_limits),
+        old_soft=spelled(old_soft),
+        new_soft=spelled(budget.soft_limits),
+        reason=args.reason,
+    )
+    return BudgetLimitsChanged(hard_limits=budget.hard_limits, soft_limits=budget.soft_limits)
+
+
+@rule(RemoveBudgetOverridesArgs, subject=budget_subject, reads=usage_keys, idempotent=False)
+def remove_budget_overrides(work: Work, args: RemoveBudgetOverridesArgs) -> OverridesRemoved:
+    """Return to the declared limits.
+
+    Raises:
+        BudgetNotFound: there is no such budget.
+        InvalidInput: a name is not that of a limit.
+    """
+    budget = the_budget(work, args.budget_id)
+    before = _settings_of(budget)
+    limits = {prefix + dimension for prefix in (HARD, SOFT) for dimension in budget.hard_limits}
+    after, removed = overrides.remove_overrides(before, args.settings, limits.__contains__)
+    if removed:
+        _apply(work, work.edit(budget), after)
+        log_budget_act(
+            work,
+            budget,
+            "budget_overrides_removed",
+            settings=overrides.overridden(removed),
+            **overrides.differences(before.in_force, after.in_force),
+            reason=args.reason,
+        )
+    return OverridesRemoved(removed=removed)
+
+
+def _find_own(work: Work, args: CreateBudgetArgs) -> tuple[str, Budget | None]:
+    """The namespace that a command creates its budget in, and that budget if it exists."""
+    namespace = owner_of(work, args.namespace)
+    if args.name and args.budget_id != budget_id_of(namespace, args.name):
+        raise errors.InvalidInput(field="budget_id", value=args.budget_id, rule="the id of the name")
+    existing = work.read(Budget, budget_identity(args.budget_id))
+    if existing is not None and (existing.namespace, existing.name) != (namespace, args.name):
+        raise errors.BudgetConflict(budget_id=args.budget_id, name=args.name)
+    return namespace, existing
+
+
+def _is_limit(setting: str) -> bool:
+    return setting.startswith((HARD, SOFT))
+
+
+def _declared_values(args: CreateBudgetArgs) -> dict[str, SettingValue]:
+    hard = dict(zip(args.dimensions, args.hard_limits, strict=True))
+    return _values(args, hard, dict(zip(args.dimensions, args.soft_limits, strict=True)))
+
+
+def _values(
+    budget: Budget | CreateBudgetArgs, hard: dict[str, int], soft: dict[str, int]
+) -> dict[str, SettingValue]:
+    # Programs that know only one of the two words have to read the record.
+    on_hard_limit = OnHardLimit.DENY if budget.on_hard_limit is OnHardLimit.FAIL else budget.on_hard_limit
+    return {
+        "scope_type": budget.scope_type,
+        "scope_id": budget.scope_id,
+        "enforcement_mode": str(budget.enforcement_mode),
+        "on_hard_limit": str(on_hard_limit),
+        "on_soft_limit": str(budget.on_soft_limit),
+        "reset_interval_ms": budget.reset_interval_ms,
+        **{HARD + dimension: limit for dimension, limit in hard.items()},
+        **{SOFT + dimension: limit for dimension, limit in soft.items()},
+    }
+
+
+def _settings_of(budget: Budget) -> Settings:
+    """A budget of format 1 or 2 has only the values in force. A reset hides when they last changed."""
+    return budget.settings or Settings(
+        declared=_values(budget, budget.hard_limits, budget.soft_limits),
+        may_hide_overrides=budget.last_updated_at != budget.created_at
+        or ChangeBudgetLimitsArgs.__name__ in overrides.remembered_commands(budget),
+    )
+
+
+def _apply(work: Work, budget: Budget, settings: Settings) -> None:
+    """Store the settings, and open or close the budget if other values are in force. It is a copy."""
+    has_changed = settings.in_force != _settings_of(budget).in_force
+    _store(work, budget, settings)
+    if has_changed:
+        budget.last_updated_at = work.now
+        open_or_close(work, budget, the_usage(work, budget))
+
+
+def _store(work: Work, budget: Budget, settings: Settings) -> None:
+    values = settings.in_force
+    dimensions = dict.fromkeys(setting.partition(".")[2] for setting in values if _is_limit(setting))
+    budget.settings = settings
+    budget.hard_limits = {name: int(values.get(HARD + name, 0)) for name in dimensions}
+    budget.soft_limits = {name: int(values.get(SOFT + name, 0)) for name in dimensions}
+    budget.scope_type, budget.scope_id = str(values["scope_type"]), str(values["scope_id"])
+    budget.enforcement_mode = EnforcementMode(str(values["enforcement_mode"]))
+    budget.on_hard_limit = OnHardLimit(str(values["on_hard_limit"]))
+    budget.on_soft_limit = OnSoftLimit(str(values["on_soft_limit"]))
+    budget.reset_interval_ms = int(values["reset_interval_ms"])
+    if budget.next_reset_at is None or budget.next_reset_at > work.now:  # a reset that is due still happens
+        budget.next_reset_at = next_reset_at(budget, work.now)

@@ -1,0 +1,231 @@
+"""Single facts of an execution, and narrow forms of tagging, blocking and expiring."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from flowfabric import errors
+from flowfabric.contracts.blocking import BlockRouteArgs, BlockRouteOutcome, RouteBlocked, RouteBlockRejected
+from flowfabric.contracts.executions import (
+    GetExecutionTagArgs,
+    MovedToWaitingChildren,
+    MoveToWaitingChildrenArgs,
+    MoveToWaitingChildrenResult,
+    SetExecutionTagArgs,
+    SetExecutionTagsArgs,
+    SetExecutionTagsResult,
+)
+from flowfabric.contracts.ids import partition_of
+from flowfabric.contracts.leases import MarkLeaseExpiredArgs, MarkLeaseExpiredResult
+from flowfabric.contracts.reads import (
+    ExecCoreFields,
+    GetExecutionNamespaceArgs,
+    GetExecutionResultArgs,
+    ReadCurrentAttemptIndexArgs,
+    ReadExecCoreFieldsArgs,
+    ReadStateVectorArgs,
+    ReadTotalAttemptCountArgs,
+    ResolveExecutionFlowIdArgs,
+    StateSummary,
+)
+from flowfabric.contracts.states import BlockingReason
+from flowfabric.core.commands import ExpireLeaseArgs
+from flowfabric.core.records import Execution
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.attributes import set_execution_tags
+from flowfabric.core.rules.executions.block import KIND_OF_REASON, block_for_reason
+from flowfabric.core.rules.executions.delay import WAITING_CHILDREN, give_lease_up
+from flowfabric.core.rules.executions.read import (
+    current_attempt_index,
+    find,
+    first_result,
+    result_of,
+    shown_detail,
+)
+from flowfabric.core.rules.lanes import seen_in_lane
+from flowfabric.core.rules.leases.renew import expire_lease
+from flowfabric.core.rules.shared.fencing import fenced, first_answer, remember_answer
+from flowfabric.core.state import public_state, state_vector
+from flowfabric.core.vocabulary import LeaseState
+from flowfabric.core.work import Work
+
+
+@rule(ReadCurrentAttemptIndexArgs, query=True)
+def read_current_attempt_index(work: Work, args: ReadCurrentAttemptIndexArgs) -> int:
+    """The index of the current attempt."""
+    return current_attempt_index(work.execution(args.execution_id))
+
+
+@rule(ReadTotalAttemptCountArgs, query=True)
+def read_total_attempt_count(work: Work, args: ReadTotalAttemptCountArgs) -> int:
+    """How many attempts there were."""
+    return work.execution(args.execution_id).attempt_count
+
+
+@rule(GetExecutionNamespaceArgs, query=True)
+def get_execution_namespace(work: Work, args: GetExecutionNamespaceArgs) -> str | None:
+    """The namespace of an execution that the caller may see."""
+    execution = find(work, args)
+    return None if execution is None else execution.namespace
+
+
+@rule(ResolveExecutionFlowIdArgs, query=True)
+def resolve_execution_flow_id(work: Work, args: ResolveExecutionFlowIdArgs) -> str | None:
+    """The flow of an execution."""
+    execution = find(work, args)
+    return None if execution is None else execution.flow_id
+
+
+@rule(ReadStateVectorArgs, query=True)
+def read_state_vector(work: Work, args: ReadStateVectorArgs) -> StateSummary | None:
+    """Two fields of ``read_execution_info``."""
+    execution = find(work, args)
+    if execution is None:
+        return None
+    vector = state_vector(seen_in_lane(work, execution))
+    return StateSummary(state_vector=vector, current_attempt_index=current_attempt_index(execution))
+
+
+@rule(GetExecutionResultArgs, reads=first_result, query=True)
+def get_execution_result(work: Work, args: GetExecutionResultArgs) -> bytes | None:
+    """The result's bytes, once there is one."""
+    execution = find(work, args)
+    result = None if execution is None else result_of(work, execution)
+    return None if result is None else result.data
+
+
+@rule(GetExecutionTagArgs)
+def get_execution_tag(work: Work, args: GetExecutionTagArgs) -> str | None:
+    """One tag; None if it is not set or there is no such execution."""
+    execution = find(work, args)
+    return None if execution is None else execution.tags.get(args.key)
+
+
+@rule(SetExecutionTagArgs, idempotent=False)
+def set_execution_tag(work: Work, args: SetExecutionTagArgs) -> SetExecutionTagsResult:
+    """``set_execution_tags`` with one tag."""
+    tagging = SetExecutionTagsArgs(execution_id=args.execution_id, tags={args.key: args.value})
+    return set_execution_tags(work, tagging)
+
+
+@rule(MarkLeaseExpiredArgs)
+def mark_lease_expired(work: Work, args: MarkLeaseExpiredArgs) -> MarkLeaseExpiredResult:
+    """``expire_lease`` without a grace."""
+    return expire_lease(work, ExpireLeaseArgs(execution_id=args.execution_id))
+
+
+@rule(BlockRouteArgs)
+def block_route(work: Work, args: BlockRouteArgs) -> BlockRouteOutcome:
+    """Block an execution that no worker can run. A refusal is an answer: its caller only moves on."""
+    reason, code = args.reason_code, ""
+    if reason not in KIND_OF_REASON:
+        reason, code = BlockingReason.WAITING_FOR_CAPABLE_WORKER, reason
+    try:
+        block_for_reason(work, args.execution_id, reason, args.reason_detail, code)
+    except (errors.NotFound, errors.StateRefusal) as refusal:
+        return RouteBlockRejected(message=refusal.code)
+    return RouteBlocked(execution_id=args.execution_id)
+
+
+@rule(MoveToWaitingChildrenArgs)
+def move_to_waiting_children(work: Work, args: MoveToWaitingChildrenArgs) -> MoveToWaitingChildrenResult:
+    """Let running work wait for its dependencies. With none unresolved it is claimable at once.
+
+    Raises:
+        ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked,
+        StaleLease: in this order.
+    """
+    execution = work.execution(args.execution_id)
+    answered = first_answer(execution, args.fence, args)
+    if answered is not None:
+        return answered
+    lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
+    execution = work.edit(execution)
+    give_lease_up(work, execution, WAITING_CHILDREN)
+    outcome = MovedToWaitingChildren(execution_id=args.execution_id, public_state=public_state(execution))
+    remember_answer(execution, lease, attempt, args, outcome)
+    return outcome
+
+
+@rule(ReadExecCoreFieldsArgs, query=True)
+def read_exec_core_fields(work: Work, args: ReadExecCoreFieldsArgs) -> ExecCoreFields | None:
+    """Fields of an execution as text."""
+    execution = find(work, args)
+    if execution is None:
+        return None
+    known = core_fields(execution)
+    if "blocking_detail" in args.fields:
+        known["blocking_detail"] = shown_detail(work, execution)
+    return ExecCoreFields(fields={name: _text(known.get(name)) for name in args.fields})
+
+
+def core_fields(execution: Execution) -> dict[str, object]:
+    """The fields of an execution by the names that callers know them under."""
+    known: dict[str, object] = {
+        **{name: getattr(execution, name) for name in OWN_FIELDS},
+        **{name: getattr(execution, field) for name, field in RENAMED_FIELDS.items()},
+        **msgspec.structs.asdict(state_vector(execution)),
+        "partition_id": partition_of(execution.execution_id),
+        "current_attempt_index": current_attempt_index(execution),
+        "current_attempt_id": None if execution.attempt is None else execution.attempt.attempt_id,
+        "delay_until": max((b.until_ms for b in execution.blockers if b.until_ms is not None), default=None),
+    }
+    if (lease := execution.lease) is not None:
+        known |= {
+            "current_lease_id": lease.lease_id,
+            "current_worker_id": lease.worker_id,
+            "current_worker_instance_id": lease.worker_instance_id,
+            "lease_acquired_at": lease.acquired_at,
+            "lease_expires_at": lease.expires_at,
+            "lease_last_renewed_at": lease.last_renewed_at,
+            "lease_expired_at": lease.ended_at if lease.state is LeaseState.EXPIRED else None,
+            "lease_revoked_at": lease.ended_at if lease.state is LeaseState.REVOKED else None,
+            "lease_revoke_reason": lease.revoke_reason,
+        }
+    return known
+
+
+def _text(value: object) -> str | None:
+    return None if value is None else ",".join(value) if isinstance(value, tuple) else str(value)
+
+
+OWN_FIELDS: Final = (
+    "execution_id",
+    "namespace",
+    "lane_id",
+    "execution_kind",
+    "priority",
+    "creator_identity",
+    "created_at",
+    "started_at",
+    "completed_at",
+    "last_transition_at",
+    "last_mutation_at",
+    "retry_count",
+    "replay_count",
+    "signal_count",
+    "flow_id",
+    "deadline_at",
+    "progress_pct",
+    "progress_message",
+    "progress_updated_at",
+    "failure_reason",
+    "failure_category",
+    "cancellation_reason",
+    "cancelled_by",
+)
+
+
+RENAMED_FIELDS: Final = {
+    "total_attempt_count": "attempt_count",
+    "lease_reclaim_count": "reclaim_count",
+    "current_lease_epoch": "lease_epoch",
+    "current_lane": "lane_id",
+    "current_suspension_id": "suspension_id",
+    "current_waitpoint_id": "waitpoint_id",
+    "pending_retry_reason": "retry_reason",
+    "required_capabilities": "capabilities",
+}
+"""Names that callers know, and the fields that they are kept under."""

@@ -1,0 +1,240 @@
+"""Claims that name their execution, usually with a grant. Workers claim through ``claiming``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from flowfabric import errors
+from flowfabric.contracts.base import Command
+from flowfabric.contracts.handles import HandleKind
+from flowfabric.contracts.leases import (
+    ClaimedExecution,
+    ClaimedResumedExecution,
+    ClaimExecutionArgs,
+    ClaimExecutionResult,
+    ClaimResumedExecutionArgs,
+    ClaimResumedExecutionResult,
+    ExecutionReclaimed,
+    GrantedAndClaimed,
+    IssueGrantAndClaimArgs,
+    IssueGrantAndClaimResult,
+    NotReclaimable,
+    ReclaimCapExceeded,
+    ReclaimExecutionArgs,
+    ReclaimExecutionOutcome,
+    ReclaimGrantNotFound,
+)
+from flowfabric.contracts.limits import GRANTED_RECLAIM_COUNT_MAX
+from flowfabric.contracts.policy import parse_policy
+from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase
+from flowfabric.core.policies import adopt_policy
+from flowfabric.core.projection import S, project
+from flowfabric.core.records import Attempt, Execution
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.leases.claim import (
+    Claimant,
+    fail_at_reclaim_cap,
+    is_given_up,
+    reclaim_attempt,
+    refuse_granted,
+    resume_attempt,
+    start_attempt,
+)
+from flowfabric.core.rules.leases.grants import (
+    NOT_RECLAIMABLE,
+    PAUSED,
+    grant_expired,
+    has_grant,
+    require_grant,
+)
+from flowfabric.core.rules.shared.fencing import handle_of, has_lapsed
+from flowfabric.core.state import is_eligible
+from flowfabric.core.vocabulary import Continuation, GrantKind, LeaseState
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+
+@rule(ClaimExecutionArgs)
+def claim_execution(work: Work, args: ClaimExecutionArgs) -> ClaimExecutionResult:
+    """Turn a grant into a lease with a new attempt.
+
+    Raises:
+        ExecutionNotFound, ExecutionNotLeaseable, LeaseConflict, ActiveAttemptExists,
+        UseClaimResumedExecution, InvalidClaimGrant, ClaimGrantExpired: in this order.
+    """
+    execution = work.execution(args.execution_id)
+    _require_leaseable(execution, args.lane_id)
+    if execution.continuation is Continuation.RESUME:
+        raise errors.UseClaimResumedExecution(execution_id=args.execution_id)
+    _require_index(execution, args.expected_attempt_index, execution.attempt_count)
+    require_grant(work, execution, GrantKind.CLAIM, args.worker_id)
+    execution = work.edit(execution)
+    adopt_policy(execution, parse_policy(args.attempt_policy_json))
+    if execution.deadline_at is None and args.execution_deadline_at and execution.rollback is None:
+        execution.deadline_at = args.execution_deadline_at
+    start_attempt(work, execution, _claimant(args, args.attempt_policy_json, args.attempt_timeout_ms))
+    return _claimed(ClaimedExecution, work, execution, HandleKind.FRESH)
+
+
+@rule(ClaimResumedExecutionArgs)
+def claim_resumed_execution(work: Work, args: ClaimResumedExecutionArgs) -> ClaimResumedExecutionResult:
+    """Turn a grant into a lease on the interrupted attempt.
+
+    Raises:
+        ExecutionNotFound, ExecutionNotLeaseable (not runnable), NotAResumedExecution,
+        ExecutionNotLeaseable (blocked, another lane or attempt), InvalidClaimGrant,
+        ClaimGrantExpired: in this order.
+    """
+    execution = work.execution(args.execution_id)
+    if execution.phase is not LifecyclePhase.RUNNABLE:
+        raise _not_leaseable(execution)
+    if execution.continuation is not Continuation.RESUME:
+        raise errors.NotAResumedExecution(execution_id=args.execution_id)
+    _require_leaseable(execution, args.lane_id)
+    attempt = current_attempt(execution)
+    _require_index(execution, args.current_attempt_index, attempt.attempt_index)
+    require_grant(work, execution, GrantKind.RESUME, args.worker_id)
+    execution = work.edit(execution)
+    claimant = _claimant(args, timeout_ms=args.remaining_attempt_timeout_ms, attempt_id=attempt.attempt_id)
+    resume_attempt(work, execution, claimant)
+    return _claimed(ClaimedResumedExecution, work, execution, HandleKind.RESUMED)
+
+
+@rule(IssueGrantAndClaimArgs)
+def issue_grant_and_claim(work: Work, args: IssueGrantAndClaimArgs) -> IssueGrantAndClaimResult:
+    """Claim one named execution in one step, as an operator does. Capabilities are not asked for.
+
+    What is delayed or blocked stays so: the one who wants it to run removes the blocker first.
+
+    Raises:
+        InvalidInput: the ids of lease and attempt were not minted.
+        ExecutionNotFound, LeaseConflict, ExecutionNotEligible, GrantAlreadyExists,
+        ExecutionNotInEligibleSet: in this order.
+    """
+    if args.lease_id is None or args.attempt_id is None:
+        raise errors.InvalidInput(field="lease_id", value="None", rule="minted with the attempt id")
+    execution = work.execution(args.execution_id)
+    lease = execution.lease
+    if lease is not None and lease.state is LeaseState.HELD:
+        raise errors.LeaseConflict(execution_id=execution.execution_id)
+    if execution.phase is not LifecyclePhase.RUNNABLE:
+        raise errors.ExecutionNotEligible(
+            execution_id=execution.execution_id, lifecycle_phase=execution.phase
+        )
+    refuse_granted(work, execution)
+    if execution.lane_id != args.lane_id:
+        raise errors.ExecutionNotInEligibleSet(execution_id=execution.execution_id, lane_id=execution.lane_id)
+    if not is_eligible(execution):
+        raise errors.ExecutionNotEligible(execution_id=execution.execution_id)
+    resumed = execution.continuation is Continuation.RESUME
+    execution = work.edit(execution)
+    adopt_policy(execution, parse_policy(args.attempt_policy_json))
+    claim, kind = (resume_attempt, HandleKind.RESUMED) if resumed else (start_attempt, HandleKind.FRESH)
+    claim(work, execution, _claimant(args, args.attempt_policy_json))
+    return _claimed(GrantedAndClaimed, work, execution, kind, resumed=resumed)
+
+
+def _claimant(
+    args: Command[Any], policy_json: str = "", timeout_ms: int | None = None, **fields: str
+) -> Claimant:
+    return project(
+        Claimant,
+        args,
+        policy_json=policy_json,
+        attempt_timeout_ms=timeout_ms or None,
+        reports_stops=False,
+        **fields,
+    )
+
+
+def _claimed(answer: type[S], work: Work, execution: Execution, kind: HandleKind, **fields: object) -> S:
+    """The answer to a claim that was just made."""
+    lease, attempt = execution.lease, current_attempt(execution)
+    assert lease is not None
+    fields |= {"lease_id": lease.lease_id, "lease_epoch": lease.epoch, "lease_expires_at": lease.expires_at}
+    handle = handle_of(work, execution, kind, lease, attempt)
+    return project(answer, attempt, execution_id=execution.execution_id, handle=handle, **fields)
+
+
+def current_attempt(execution: Execution) -> Attempt:
+    """The attempt of an execution that has one."""
+    assert execution.attempt is not None
+    return execution.attempt
+
+
+def _require_leaseable(execution: Execution, lane_id: str) -> None:
+    """Refuse whatever does not wait for a worker in this lane.
+
+    The second and third check cannot fail on a record that these rules wrote. They keep one that
+    was damaged from getting a second lease.
+    """
+    if execution.phase is not LifecyclePhase.RUNNABLE:
+        raise _not_leaseable(execution)
+    if execution.lease is not None:
+        raise errors.LeaseConflict(execution_id=execution.execution_id)
+    if execution.blockers or execution.lane_id != lane_id:
+        raise _not_leaseable(execution, lane_id=execution.lane_id, blockers=len(execution.blockers))
+    attempt = execution.attempt
+    if attempt is not None and attempt.state is AttemptLifecycle.STARTED:
+        raise errors.ActiveAttemptExists(execution_id=execution.execution_id)
+
+
+def _require_index(execution: Execution, expected: int, actual: int) -> None:
+    """Refuse a claimant that has another attempt in mind than the one it would get."""
+    if expected != actual:
+        raise _not_leaseable(execution, expected_attempt_index=expected, next_attempt_index=actual)
+
+
+def _not_leaseable(execution: Execution, **details: object) -> errors.ExecutionNotLeaseable:
+    return errors.ExecutionNotLeaseable(
+        execution_id=execution.execution_id, lifecycle_phase=execution.phase, **details
+    )
+
+
+@rule(ReclaimExecutionArgs)
+def reclaim_execution(work: Work, args: ReclaimExecutionArgs) -> ReclaimExecutionOutcome:
+    """Turn a reclaim grant into a lease with a new attempt.
+
+    The grant is looked at before the cap: the cap may be the caller's number, and only a worker
+    that may take the execution over may end it.
+
+    Raises:
+        ExecutionNotFound: there is no such execution; the rest are outcomes.
+    """
+    execution = work.execution(args.execution_id)
+    detail = _obstacle(work, execution, args)
+    if detail:
+        return NotReclaimable(execution_id=args.execution_id, detail=detail)
+    if not has_grant(execution, GrantKind.RECLAIM, args.worker_id) or grant_expired(work, execution):
+        return ReclaimGrantNotFound(execution_id=args.execution_id)
+    execution = work.edit(execution)
+    adopt_policy(execution, parse_policy(args.attempt_policy_json))
+    cap = GRANTED_RECLAIM_COUNT_MAX if args.max_reclaim_count is None else args.max_reclaim_count
+    if is_given_up(execution, cap):
+        fail_at_reclaim_cap(work, execution)
+        return ReclaimCapExceeded(execution_id=args.execution_id, reclaim_count=execution.reclaim_count)
+    lease = reclaim_attempt(work, execution, _claimant(args, args.attempt_policy_json))
+    attempt = current_attempt(execution)
+    return ExecutionReclaimed(
+        new_attempt_index=attempt.attempt_index,
+        new_attempt_id=args.attempt_id,
+        new_lease_id=args.lease_id,
+        new_lease_epoch=lease.epoch,
+        lease_expires_at=lease.expires_at,
+        handle=handle_of(work, execution, HandleKind.RECLAIMED, lease, attempt),
+    )
+
+
+def _obstacle(work: Work, execution: Execution, args: ReclaimExecutionArgs) -> str:
+    """Why the execution is not what the caller wants to take over; empty if it is."""
+    lease = execution.lease
+    if lease is None or not has_lapsed(work, execution):
+        return NOT_RECLAIMABLE
+    if execution.pause_reason is not None:
+        return PAUSED
+    if args.lane_id != execution.lane_id:
+        return f"lane_mismatch: {execution.lane_id}"
+    if args.old_worker_instance_id not in (None, lease.worker_instance_id):
+        return f"worker_instance_mismatch: {lease.worker_instance_id}"
+    return ""

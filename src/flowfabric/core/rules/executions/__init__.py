@@ -1,0 +1,1 @@
+"""Rules that read, block, delay, complete and cancel an execution."""

@@ -1,0 +1,164 @@
+"""Ending an execution from outside its handler: cancellation, deadlines, attempt timeouts."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from flowfabric import errors
+from flowfabric.contracts.executions import (
+    CancelExecutionArgs,
+    CancelExecutionResult,
+    ExecutionAlreadyTerminal,
+    ExecutionCancelled,
+    ExecutionExpired,
+    ExpireExecutionArgs,
+    ExpireExecutionResult,
+    ExpireReason,
+)
+from flowfabric.contracts.ids import OPERATOR_OVERRIDE
+from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase, TerminalOutcome
+from flowfabric.core.policies import may_retry
+from flowfabric.core.records import Execution
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.executions.complete import retry_policy_of, schedule_retry
+from flowfabric.core.rules.executions.read import find
+from flowfabric.core.rules.rollback.compensations import roll_back_first
+from flowfabric.core.rules.shared.fencing import check_lease, fence_from_parts, is_stopping, not_active
+from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.transitions import end_attempt, end_execution
+from flowfabric.core.rules.suspensions.resume import abandon_suspension
+from flowfabric.core.state import is_terminal, public_state
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+FLOW_CASCADE: Final = "flow_cascade"
+SYSTEM_TIMEOUT: Final = "system_timeout"
+UNFENCED: Final = frozenset({OPERATOR_OVERRIDE, FLOW_CASCADE, SYSTEM_TIMEOUT})
+"""Sources that may cancel running work without holding its lease."""
+
+TIMEOUT: Final = "timeout"
+"""The failure category of an attempt that took too long."""
+
+
+@rule(CancelExecutionArgs, idempotent=False)
+def cancel_execution(work: Work, args: CancelExecutionArgs) -> CancelExecutionResult:
+    """Cancel an execution that has not ended. Repeating it gives the first answer.
+
+    Raises:
+        ExecutionNotFound, PartialFenceTriple, ExecutionNotActive (it ended otherwise),
+        FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: in this order.
+    """
+    execution = work.execution(args.execution_id)
+    fence = fence_from_parts(args.lease_id, args.lease_epoch, args.attempt_id)
+    if execution.outcome is TerminalOutcome.CANCELLED:
+        return _cancelled(execution)
+    if is_terminal(execution):
+        raise not_active(execution)
+    if fence is not None:
+        check_lease(work, execution, fence)
+    elif execution.phase is LifecyclePhase.ACTIVE and args.source not in UNFENCED:
+        raise errors.FenceRequired(execution_id=execution.execution_id, source=args.source)
+    if execution.rollback is not None and args.rollback:
+        return _cancelled(execution)
+    phase = execution.phase
+    execution = work.edit(execution)
+    cancel(work, execution, args.reason, args.source, rollback=args.rollback)
+    if fence is None and args.source not in (FLOW_CASCADE, SYSTEM_TIMEOUT):
+        log_act(
+            work,
+            "cancelled",
+            execution=execution,
+            old=phase,
+            source=args.source,
+            reason=args.reason,
+            rollback=None if args.rollback else "skipped",
+        )
+    return _cancelled(execution)
+
+
+def cancel(work: Work, execution: Execution, reason: str, source: str, *, rollback: bool = True) -> None:
+    """Cancel an execution that has not ended, with its suspension, attempt and lease.
+
+    One that has compensations ends only after them, and one that runs them already is left alone.
+    """
+    if rollback and execution.rollback is not None:
+        return
+    if execution.phase is LifecyclePhase.SUSPENDED:
+        abandon_suspension(work, execution, "cancelled")
+    execution.cancellation_reason = reason
+    execution.cancelled_by = source
+    if rollback and roll_back_first(work, execution, TerminalOutcome.CANCELLED):
+        return
+    if is_stopping(execution):
+        execution.rollback = None  # nothing was undone, so a replay may go on with the journal
+    end_attempt(
+        work,
+        execution,
+        AttemptLifecycle.ENDED_CANCELLED,
+        "attempt_cancelled",
+        failure_reason=f"cancelled: {reason}",
+        failure_category="cancelled",
+    )
+    end_execution(work, execution, TerminalOutcome.CANCELLED, release_reason="cancelled")
+
+
+def _cancelled(execution: Execution) -> ExecutionCancelled:
+    return ExecutionCancelled(
+        execution_id=execution.execution_id,
+        public_state=public_state(execution),
+        cancelled_from=execution.cancelled_from,
+    )
+
+
+@rule(ExpireExecutionArgs)
+def expire_execution(work: Work, args: ExpireExecutionArgs) -> ExpireExecutionResult:
+    """Act on a deadline or an attempt timeout that is due; anything else changes nothing.
+
+    An attempt that takes too long uses a retry while the policy has one left. The deadline of the
+    execution ends it whatever it is doing.
+    """
+    execution = find(work, args)
+    if execution is None or not _is_due(work, execution, args.expire_reason):
+        return ExecutionAlreadyTerminal()
+    execution = work.edit(execution)
+    reason, release_reason = str(args.expire_reason), f"expired:{args.expire_reason}"
+    policy = retry_policy_of(execution)
+    timed_out = args.expire_reason is ExpireReason.ATTEMPT_TIMEOUT
+    if timed_out and policy is not None and may_retry(policy, TIMEOUT, execution.retry_count):
+        schedule_retry(
+            work, execution, policy, reason, TIMEOUT, release_reason=release_reason, stream_reason="expired"
+        )
+        return ExecutionExpired(execution_id=args.execution_id)
+    if execution.phase is LifecyclePhase.SUSPENDED:
+        abandon_suspension(work, execution, release_reason)
+    if roll_back_first(work, execution, TerminalOutcome.EXPIRED, reason, TIMEOUT):
+        return ExecutionExpired(execution_id=args.execution_id)
+    end_execution(
+        work,
+        execution,
+        TerminalOutcome.EXPIRED,
+        release_reason=release_reason,
+        failure_reason=reason,
+        failure_category=TIMEOUT,
+    )
+    return ExecutionExpired(execution_id=args.execution_id)
+
+
+def _is_due(work: Work, execution: Execution, reason: ExpireReason) -> bool:
+    """Whether the deadline that a scanner found is still set and has struck."""
+    if is_terminal(execution):
+        return False
+    due_at = execution.deadline_at if reason is ExpireReason.EXECUTION_DEADLINE else _timeout_of(execution)
+    return due_at is not None and due_at <= work.now
+
+
+def _timeout_of(execution: Execution) -> int | None:
+    """When the attempt times out. Only leased time counts, so a lease that ends earlier prevents it.
+
+    After an outage both instants have passed, and nobody may have marked the lease as lapsed yet.
+    """
+    attempt, lease = execution.attempt, execution.lease
+    if attempt is None or lease is None or attempt.timeout_at is None:
+        return None
+    return attempt.timeout_at if attempt.timeout_at <= lease.expires_at else None

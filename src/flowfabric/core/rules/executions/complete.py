@@ -1,0 +1,156 @@
+"""How an attempt ends: complete and fail.
+
+Repeating one of these with the same fence gives the first answer again and changes nothing.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.executions import (
+    CompleteExecutionArgs,
+    CompleteExecutionResult,
+    ExecutionCompleted,
+    FailExecutionArgs,
+    FailExecutionResult,
+    RetryScheduled,
+    TerminalFailed,
+)
+from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+from flowfabric.contracts.policy import RetryPolicy, parse_policy, parse_retry_policy
+from flowfabric.contracts.states import AttemptLifecycle, BlockingReason, TerminalOutcome
+from flowfabric.core.events import Family
+from flowfabric.core.policies import adopt_policy, may_retry, retry_delay_ms
+from flowfabric.core.records import Execution, ExecutionResult, Traceback
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.rollback.compensations import fail_for_good, finish_rollback
+from flowfabric.core.rules.shared.fencing import fenced, first_answer, remember_answer
+from flowfabric.core.rules.shared.mailbox import names_of, unread_signals
+from flowfabric.core.rules.shared.transitions import (
+    delay_blocker,
+    end_attempt,
+    end_execution,
+    forget_losses,
+    make_runnable,
+    publish,
+    release_lease,
+)
+from flowfabric.core.state import public_state
+from flowfabric.core.vocabulary import Continuation
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+COMPLETED: Final = "completed"
+"""Why the lease of completed work was given up."""
+RETRIED: Final = "failed_retry_scheduled"
+"""Why the lease of work was given up that has failed and gets another attempt."""
+
+
+@rule(CompleteExecutionArgs)
+def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecutionResult:
+    """End the execution well and keep its result."""
+    execution = work.execution(args.execution_id)
+    answered = first_answer(execution, args.fence, args)
+    if answered is not None:
+        return answered
+    lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
+    execution = work.edit(execution)
+    if args.unreached_steps:
+        publish(work, execution, Family.EXECUTION, "steps_unreached", steps=args.unreached_steps)
+    if execution.rollback is None:
+        end_execution(work, execution, TerminalOutcome.SUCCESS, release_reason=COMPLETED)
+    else:
+        finish_rollback(work, execution)
+    if args.result_payload is not None and execution.rollback is None:
+        execution.has_result = True
+        work.add(
+            ExecutionResult(
+                execution_id=execution.execution_id,
+                generation=execution.replay_count,
+                data=args.result_payload,
+                encoding=args.result_encoding,
+            )
+        )
+    outcome = ExecutionCompleted(execution_id=args.execution_id, public_state=public_state(execution))
+    if execution.signal_count and execution.rollback is None:
+        outcome = replace(outcome, unread_signals=names_of(unread_signals(work, execution)) or None)
+    remember_answer(execution, lease, attempt, args, outcome)
+    return outcome
+
+
+@rule(FailExecutionArgs)
+def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
+    """End the attempt with a failure: another attempt if the policy has one left, else the end."""
+    execution = work.execution(args.execution_id)
+    answered = first_answer(execution, args.fence, args)
+    if answered is not None:
+        return answered
+    lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
+    next_policy = parse_policy(args.next_attempt_policy_json)
+    execution = work.edit(execution)
+    if execution.rollback is None:  # or else the attempt has those of the failure that is rolled back
+        _keep_failure_details(work, execution, args)
+    policy = (
+        None if execution.rollback or args.is_final else retry_policy_of(execution, args.retry_policy_json)
+    )
+    outcome: FailExecutionResult
+    if policy is not None and may_retry(policy, args.failure_category, execution.retry_count):
+        outcome = schedule_retry(
+            work, execution, policy, args.failure_reason, args.failure_category, delay_ms=args.retry_after_ms
+        )
+        if next_policy is not None:
+            adopt_policy(execution, next_policy)
+    else:
+        fail_for_good(work, execution, args.failure_reason, args.failure_category, by_holder=True)
+        outcome = TerminalFailed()
+    remember_answer(execution, lease, attempt, args, outcome)
+    return outcome
+
+
+def _keep_failure_details(work: Work, execution: Execution, args: FailExecutionArgs) -> None:
+    assert execution.attempt is not None
+    execution.attempt = replace(execution.attempt, failure_step=args.failure_step)
+    if args.failure_traceback:
+        index = execution.attempt.attempt_index
+        work.add(Traceback(execution_id=args.execution_id, attempt_index=index, text=args.failure_traceback))
+
+
+def retry_policy_of(execution: Execution, fallback_json: str = "") -> RetryPolicy | None:
+    """The stored retry policy; the caller's only where none is stored."""
+    stored = None if execution.policy is None else execution.policy.retry_policy
+    return stored if stored is not None else parse_retry_policy(fallback_json)
+
+
+def schedule_retry(
+    work: Work,
+    execution: Execution,
+    policy: RetryPolicy,
+    reason: str,
+    category: str,
+    *,
+    delay_ms: int | None = None,
+    release_reason: str = RETRIED,
+    stream_reason: str = "attempt_failure",
+) -> RetryScheduled:
+    """End the attempt, and wait before the next one is opened at its claim."""
+    if delay_ms is None:
+        delay_ms = retry_delay_ms(policy.backoff, execution.retry_count, work.envelope.random)
+    delay_until = min(work.now + delay_ms, SAFE_INTEGER_MAX)
+    release_lease(work, execution, release_reason)
+    forget_losses(execution)
+    end_attempt(
+        work,
+        execution,
+        AttemptLifecycle.ENDED_FAILURE,
+        stream_reason,
+        failure_reason=reason,
+        failure_category=category,
+    )
+    execution.retry_count += 1
+    execution.retry_reason = reason
+    execution.continuation = Continuation.RETRY
+    make_runnable(work, execution, delay_blocker(work, delay_until, BlockingReason.WAITING_FOR_RETRY_BACKOFF))
+    return RetryScheduled(delay_until=delay_until, next_attempt_index=execution.attempt_count)

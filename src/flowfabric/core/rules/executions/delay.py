@@ -1,0 +1,141 @@
+"""Work that gives its lease up on its own account: for a time, for its dependencies, or for other code.
+
+The same attempt continues afterwards, and its frame stream stays open. Repeating one of these
+with the same fence gives the first answer again and changes nothing.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.contracts.executions import (
+    DelayedNotPromoted,
+    DelayedPromoted,
+    DelayExecutionArgs,
+    DelayExecutionResult,
+    ExecutionDelayed,
+    ExecutionHeldBack,
+    HoldBackExecutionArgs,
+    HoldBackExecutionResult,
+    PromoteDelayedArgs,
+    PromoteDelayedResult,
+)
+from flowfabric.contracts.states import BlockingReason, LifecyclePhase
+from flowfabric.core.commands import RetryHeldBackArgs, Settled
+from flowfabric.core.records import Blocker, Execution
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.executions.read import find
+from flowfabric.core.rules.shared.fencing import fenced, first_answer, remember_answer
+from flowfabric.core.rules.shared.transitions import (
+    delay_blocker,
+    interrupt_attempt,
+    make_runnable,
+    mark_transition,
+    release_lease,
+    remove_blocker,
+)
+from flowfabric.core.state import public_state
+from flowfabric.core.vocabulary import BlockerKind
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+WORKER_DELAY = "worker_delay"
+WAITING_CHILDREN = "waiting_children"
+HELD_BACK = "held_back"
+
+HOLD_BACK_MS: Final = 1_000
+"""The pause after work was held back for the first time. It doubles each time after that."""
+HOLD_BACK_MS_MAX: Final = 3_600_000
+
+
+@rule(DelayExecutionArgs)
+def delay_execution(work: Work, args: DelayExecutionArgs) -> DelayExecutionResult:
+    """Put running work to sleep. An instant that has passed makes it claimable at once.
+
+    Raises:
+        ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked,
+        StaleLease: in this order.
+    """
+    execution = work.execution(args.execution_id)
+    answered = first_answer(execution, args.fence, args)
+    if answered is not None:
+        return answered
+    lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
+    execution = work.edit(execution)
+    blocker = delay_blocker(work, args.delay_until, BlockingReason.WAITING_FOR_DELAY)
+    give_lease_up(work, execution, WORKER_DELAY, blocker)
+    outcome = ExecutionDelayed(execution_id=args.execution_id, public_state=public_state(execution))
+    remember_answer(execution, lease, attempt, args, outcome)
+    return outcome
+
+
+@rule(HoldBackExecutionArgs)
+def hold_back_execution(work: Work, args: HoldBackExecutionArgs) -> HoldBackExecutionResult:
+    """Let running work wait for a worker with other code.
+
+    Raises:
+        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: in this order.
+    """
+    execution = work.execution(args.execution_id)
+    answered = first_answer(execution, args.fence, args)
+    if answered is not None:
+        return answered
+    lease, attempt = fenced(work, execution, args.fence, attempt_index=args.attempt_index)
+    execution = work.edit(execution)
+    times = execution.held_back_count
+    retry_at = work.now + min(HOLD_BACK_MS * 2 ** min(times, 16), HOLD_BACK_MS_MAX)
+    blocker = Blocker(
+        kind=BlockerKind.ROUTE,
+        reason=BlockingReason.WAITING_FOR_CAPABLE_WORKER,
+        detail=args.reason,
+        until_ms=retry_at,
+    )
+    give_lease_up(work, execution, HELD_BACK, blocker)
+    execution.held_back_count, execution.held_back_by = times + 1, args.release
+    if not args.has_begun:
+        execution.set_version(0)
+    outcome = ExecutionHeldBack(
+        execution_id=args.execution_id, public_state=public_state(execution), retry_at=retry_at
+    )
+    remember_answer(execution, lease, attempt, args, outcome)
+    return outcome
+
+
+def give_lease_up(work: Work, execution: Execution, reason: str, blocker: Blocker | None = None) -> None:
+    """Let the execution wait for its next claim, which continues the attempt."""
+    release_lease(work, execution, reason)
+    interrupt_attempt(work, execution, reason)
+    make_runnable(work, execution, blocker)
+
+
+@rule(PromoteDelayedArgs)
+def promote_delayed(work: Work, args: PromoteDelayedArgs) -> PromoteDelayedResult:
+    """Take away what blocks only until an instant that has come. Other blockers stay."""
+    execution = find(work, args)
+    if execution is None or execution.phase is not LifecyclePhase.RUNNABLE:
+        return DelayedNotPromoted(reason="not_runnable" if execution else "execution_not_found")
+    instants = [blocker.until_ms for blocker in execution.blockers if blocker.until_ms is not None]
+    if not instants or min(instants) > work.now:
+        return DelayedNotPromoted(reason="not_yet_due" if instants else "not_delayed")
+    execution = work.edit(execution)
+    execution.blockers = tuple(
+        blocker for blocker in execution.blockers if blocker.until_ms is None or blocker.until_ms > work.now
+    )
+    mark_transition(work, execution)
+    return DelayedPromoted(execution_id=args.execution_id)
+
+
+@rule(RetryHeldBackArgs)
+def retry_held_back(work: Work, args: RetryHeldBackArgs) -> Settled:
+    """Let a worker with other code have work at once that was held back. What nobody held back stays."""
+    execution = find(work, args)
+    if execution is None:
+        return Settled(action="gone")
+    is_held = any(one.kind is BlockerKind.ROUTE and one.until_ms is not None for one in execution.blockers)
+    if execution.held_back_by == args.release or not is_held:
+        return Settled(action="kept")
+    execution = work.edit(execution)
+    remove_blocker(execution, BlockerKind.ROUTE)
+    mark_transition(work, execution)
+    return Settled(action="unblocked")

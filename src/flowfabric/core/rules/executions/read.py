@@ -1,0 +1,197 @@
+"""Point reads. They are rules like all others and change nothing."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+from flowfabric.contracts.reads import (
+    AttemptSummary,
+    DescribeExecutionArgs,
+    ExecutionContext,
+    ExecutionInfo,
+    ExecutionSnapshot,
+    LeaseSummary,
+    ReadExecutionContextArgs,
+    ReadExecutionInfoArgs,
+    ReadExecutionStateArgs,
+)
+from flowfabric.contracts.runs import ReadRunArgs, RunView
+from flowfabric.contracts.states import BlockingReason, PublicState
+from flowfabric.core.filters import FAILURES, failure_step_of
+from flowfabric.core.projection import project
+from flowfabric.core.records import Execution, ExecutionResult, Payload, key_for
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.executions.history import tracebacks_of
+from flowfabric.core.rules.lanes import seen_in_lane
+from flowfabric.core.rules.rollback.compensations import rollback_info
+from flowfabric.core.rules.suspensions.resume import awaited, current_suspension
+from flowfabric.core.state import (
+    blocking_detail,
+    blocking_reason,
+    first_blocker,
+    is_terminal,
+    public_state,
+    state_vector,
+    with_reason_code,
+)
+from flowfabric.core.vocabulary import LeaseState
+
+if TYPE_CHECKING:
+    from flowfabric.core.records import Key
+    from flowfabric.core.work import Work
+
+
+class NamesExecution(Protocol):
+    """A command about one execution."""
+
+    @property
+    def execution_id(self) -> str:
+        """Which one."""
+
+
+def find(work: Work, args: NamesExecution) -> Execution | None:
+    """The execution, or None if there is none in the caller's namespace."""
+    execution = work.read(Execution, args.execution_id)
+    namespace = work.envelope.namespace
+    if execution is None or execution.removing_since is not None:
+        return None
+    return execution if namespace in (None, execution.namespace) else None
+
+
+@rule(DescribeExecutionArgs, query=True)
+def describe_execution(work: Work, args: DescribeExecutionArgs) -> ExecutionSnapshot | None:
+    """One execution with its attempt, lease and waitpoint."""
+    execution = find(work, args)
+    if execution is None:
+        return None
+    execution = seen_in_lane(work, execution)
+    reason: str = blocking_reason(execution)
+    detail = shown_detail(work, execution)
+    if (blocker := first_blocker(execution)) is not None and blocker.code:
+        reason, detail = blocker.code, blocker.detail
+    attempt = execution.attempt
+    return project(
+        ExecutionSnapshot,
+        execution,
+        public_state=public_state(execution),
+        blocking_reason=None if reason is BlockingReason.NONE else reason,
+        blocking_detail=detail or None,
+        current_attempt=None
+        if attempt is None
+        else AttemptSummary(attempt_id=attempt.attempt_id, attempt_index=attempt.attempt_index),
+        current_lease=_lease_summary(execution),
+        current_waitpoint=execution.waitpoint_id,
+        total_attempt_count=execution.attempt_count,
+        required_capabilities=execution.capabilities,
+    )
+
+
+def _lease_summary(execution: Execution) -> LeaseSummary | None:
+    lease, attempt = execution.lease, execution.attempt
+    if lease is None or attempt is None or lease.state is not LeaseState.HELD:
+        return None
+    return LeaseSummary(
+        lease_epoch=lease.epoch,
+        worker_instance_id=lease.worker_instance_id,
+        expires_at=lease.expires_at,
+        lease_id=lease.lease_id,
+        attempt_index=attempt.attempt_index,
+        last_heartbeat_at=lease.last_renewed_at,
+    )
+
+
+@rule(ReadExecutionInfoArgs, query=True)
+def read_execution_info(work: Work, args: ReadExecutionInfoArgs) -> ExecutionInfo | None:
+    """One execution with all seven state words."""
+    execution = find(work, args)
+    if execution is None:
+        return None
+    execution = seen_in_lane(work, execution)
+    return project(
+        ExecutionInfo,
+        execution,
+        state_vector=state_vector(execution),
+        public_state=public_state(execution),
+        current_attempt_index=current_attempt_index(execution),
+        blocking_detail=shown_detail(work, execution),
+    )
+
+
+def shown_detail(work: Work, execution: Execution) -> str:
+    """A line for operators that goes with ``blocking_reason``; empty when nothing blocks.
+
+    Of a suspended execution it names each open waitpoint, for clients that answer it, and the reason code.
+    """
+    suspension = current_suspension(work, execution)
+    if suspension is None:
+        return blocking_detail(execution)
+    return with_reason_code(f"suspended: {awaited(work, suspension)}", suspension.reason_code)
+
+
+def current_attempt_index(execution: Execution) -> int:
+    """The index of the current attempt; 0 before the first claim."""
+    return 0 if execution.attempt is None else execution.attempt.attempt_index
+
+
+@rule(ReadExecutionStateArgs, query=True)
+def read_execution_state(work: Work, args: ReadExecutionStateArgs) -> PublicState | None:
+    """The one word that users see."""
+    execution = find(work, args)
+    return None if execution is None else public_state(seen_in_lane(work, execution))
+
+
+def first_result(args: NamesExecution) -> tuple[Key, ...]:
+    """Few executions are replayed, so the result of the first generation is loaded along."""
+    return (key_for(ExecutionResult, f"{args.execution_id}/0"),)
+
+
+def result_of(work: Work, execution: Execution) -> ExecutionResult | None:
+    """The result of the latest generation, if there is one."""
+    if not execution.has_result:
+        return None
+    return work.read(ExecutionResult, f"{execution.execution_id}/{execution.replay_count}")
+
+
+@rule(ReadExecutionContextArgs, reads=lambda args: (key_for(Payload, args.execution_id),), query=True)
+def read_execution_context(work: Work, args: ReadExecutionContextArgs) -> ExecutionContext:
+    """What a handler is given."""
+    execution = work.execution(args.execution_id)
+    payload = work.read(Payload, args.execution_id)
+    return ExecutionContext(
+        input_payload=b"" if payload is None else payload.data,
+        execution_kind=execution.execution_kind,
+        tags=execution.tags,
+    )
+
+
+@rule(ReadRunArgs, reads=first_result, query=True)
+def read_run(work: Work, args: ReadRunArgs) -> RunView:
+    """How an execution stands and, once it has ended, how it ended."""
+    execution = work.execution(args.execution_id)
+    result = result_of(work, execution) if is_terminal(execution) else None
+    payload, traceback = None, ""
+    if execution.outcome in FAILURES:
+        payload = work.read(Payload, args.execution_id)
+        if execution.attempt is not None and execution.attempt.generation == execution.replay_count:
+            [traceback] = tracebacks_of(work, execution, [execution.attempt])
+    return RunView(
+        execution_id=execution.execution_id,
+        execution_kind=execution.execution_kind,
+        public_state=public_state(seen_in_lane(work, execution)),
+        current_attempt_index=current_attempt_index(execution),
+        total_attempt_count=execution.attempt_count,
+        generation=execution.replay_count,
+        result=None if result is None else result.data,
+        result_encoding=None if result is None else result.encoding,
+        failure_reason=execution.failure_reason,
+        failure_category=execution.failure_category,
+        cancellation_reason=execution.cancellation_reason,
+        rollback=rollback_info(execution),
+        progress_pct=execution.progress_pct,
+        progress_message=execution.progress_message,
+        notes_version=execution.notes_version,
+        completed_at=execution.completed_at,
+        failure_step=failure_step_of(execution),
+        failure_traceback=traceback,
+        input=None if payload is None else payload.data,
+    )

@@ -1,0 +1,1 @@
+"""Rules for flows: their members, edges and joins."""

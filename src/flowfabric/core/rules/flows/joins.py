@@ -1,0 +1,413 @@
+"""Joins: what the end of a member does to those that depend on it.
+
+The rules this module keeps:
+
+- An edge moves the counts of its group once, when it leaves ``pending``.
+- A group is decided once. Upstreams that end later are counted and decide nothing.
+- An edge that was staged and not applied does not take part yet: those beside it may be on their way.
+- Nothing reaches further than one commit is allowed to: what an end means for others travels as a
+  message, in pieces of a bounded number of edges, and a skipped member writes one of its own.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from flowfabric import errors
+from flowfabric.contracts.flows import (
+    SIBLING_QUORUM_IMPOSSIBLE,
+    SIBLING_QUORUM_SATISFIED,
+    AllOfEdges,
+    ApplyDependencyToChildArgs,
+    EdgeDependencyPolicy,
+    EdgeGroupState,
+    OnSatisfied,
+    ParentResult,
+    ParentResults,
+    QuorumOfEdges,
+    ReadParentResultsArgs,
+    ResolveDependencyArgs,
+)
+from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
+from flowfabric.core.records import (
+    Edge,
+    EdgeGroup,
+    Execution,
+    ExecutionResult,
+    Flow,
+    FlowMember,
+    FlowNode,
+    FlowProgress,
+    Link,
+    Message,
+    flow_identity,
+    key_for,
+)
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.executions.cancel import cancel
+from flowfabric.core.rules.flows.graph import DROPPED, GOOD, edges_of, flow_of, stored, stored_all
+from flowfabric.core.rules.rollback.compensations import roll_back_first
+from flowfabric.core.rules.shared.transitions import (
+    CHANGED,
+    add_blocker,
+    dependency_blocker,
+    end_execution,
+    mark_transition,
+    remove_blocker,
+)
+from flowfabric.core.rules.suspensions.resume import abandon_suspension
+from flowfabric.core.state import is_terminal
+from flowfabric.core.vocabulary import BlockerKind
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from flowfabric.core.records import Key
+    from flowfabric.core.work import Work
+
+PENDING: Final = "pending"
+SATISFIED: Final = "satisfied"
+IMPOSSIBLE: Final = "impossible"
+
+STAGED_GRACE_MS: Final = 15_000
+"""How long an edge to an upstream that has ended waits to be applied before it is resolved anyway."""
+
+JOIN_DECIDED: Final = "join_decided"
+"""Who cancels an upstream that no join waits for any more."""
+
+DEPENDENCY_IMPOSSIBLE: Final = "dependency_impossible"
+
+
+# Deciding a join
+
+
+def needed(policy: EdgeDependencyPolicy, total: int) -> int:
+    """How many of so many upstreams have to succeed."""
+    if isinstance(policy, AllOfEdges):
+        return total
+    return policy.k if isinstance(policy, QuorumOfEdges) else 1
+
+
+def verdict_of(group: EdgeGroup) -> EdgeGroupState:
+    """What the counts of a group say.
+
+    A quorum that is larger than the group so far waits for more edges, whatever has failed.
+    """
+    wanted = needed(group.policy, group.total)
+    if group.satisfied >= wanted:
+        return EdgeGroupState.SATISFIED
+    if wanted <= group.total and group.failed + group.skipped > group.total - wanted:
+        return EdgeGroupState.IMPOSSIBLE
+    return EdgeGroupState.PENDING
+
+
+def is_short(group: EdgeGroup) -> bool:
+    """Whether the group asks for more successes than it has edges so far."""
+    return group.total > 0 and needed(group.policy, group.total) > group.total
+
+
+def open_dependencies(group: EdgeGroup) -> int:
+    """How many successes the group still waits for. Without edges there is nothing to wait for."""
+    if group.state is not EdgeGroupState.PENDING or group.total == 0:
+        return 0
+    return needed(group.policy, group.total) - group.satisfied
+
+
+def settle_edge(work: Work, edge: Edge, upstream: Execution) -> None:
+    """Take the end of the upstream down in a pending edge and in the counts of its group."""
+    edge = work.edit(edge)
+    group = work.edit(stored(work, EdgeGroup, edge.downstream_execution_id))
+    edge.upstream_outcome = upstream.outcome
+    edge.upstream_generation = upstream.replay_count
+    edge.state = SATISFIED if upstream.outcome is TerminalOutcome.SUCCESS else IMPOSSIBLE
+    if edge.state == SATISFIED:
+        group.satisfied += 1
+    elif upstream.outcome is TerminalOutcome.SKIPPED:
+        group.skipped += 1
+    else:
+        group.failed += 1
+
+
+def judge(work: Work, execution_id: str) -> bool:
+    """Decide a join if its counts allow it, and let its member follow. Says whether that was skipped."""
+    group = work.edit(stored(work, EdgeGroup, execution_id))
+    if group.state is EdgeGroupState.PENDING:
+        group.state = verdict_of(group)
+        if group.state is not EdgeGroupState.PENDING:
+            group.decided_at = work.now
+            _release_upstreams(work, group)
+    child = stored(work, Execution, execution_id)
+    still_open = open_dependencies(group)
+    if group.state is EdgeGroupState.IMPOSSIBLE and not is_terminal(child):
+        _skip(work, work.edit(child))
+        return True
+    if child.unresolved_dependencies != still_open:
+        wait_for(work, work.edit(child), still_open)
+    return False
+
+
+def wait_for(work: Work, child: Execution, successes: int) -> None:
+    """Set how many successes a member still waits for, and block or release it if it is runnable."""
+    child.unresolved_dependencies = successes
+    if child.phase is not LifecyclePhase.RUNNABLE:
+        return
+    blocker = dependency_blocker(child)
+    if blocker is None:
+        remove_blocker(child, BlockerKind.DEPENDENCIES)
+    else:
+        add_blocker(child, blocker)
+    mark_transition(work, child)
+
+
+def _skip(work: Work, child: Execution) -> None:
+    if child.phase is LifecyclePhase.SUSPENDED and child.rollback is None:
+        abandon_suspension(work, child, DEPENDENCY_IMPOSSIBLE)
+    child.unresolved_dependencies = 0
+    if roll_back_first(work, child, TerminalOutcome.SKIPPED, DEPENDENCY_IMPOSSIBLE):
+        return
+    end_execution(
+        work,
+        child,
+        TerminalOutcome.SKIPPED,
+        release_reason=DEPENDENCY_IMPOSSIBLE,
+        failure_reason=DEPENDENCY_IMPOSSIBLE,
+    )
+
+
+def _release_upstreams(work: Work, group: EdgeGroup) -> None:
+    """Send every upstream that is still at work a message that this join does not wait for it."""
+    if isinstance(group.policy, AllOfEdges) or _lets_run(group.policy):
+        return
+    cause = f"unneeded/{group.execution_id}"
+    messages = [
+        Message(execution_id=edge.upstream_execution_id, about="unneeded", cause=cause, due_at=work.now)
+        for edge in _incoming(work, group, PENDING)
+    ]
+    work.read_all(Message, [message.identity for message in messages])
+    for message in messages:
+        work.add(message)
+
+
+def _incoming(work: Work, group: EdgeGroup, state: str) -> list[Edge]:
+    """Those edges of a join that are in this state."""
+    links = stored(work, FlowNode, group.execution_id).incoming
+    return [edge for edge in edges_at(work, group.flow_id, links) if edge.state == state]
+
+
+def edges_at(work: Work, flow_id: str, links: Iterable[Link]) -> list[Edge]:
+    """The edges that a node names, in its order.
+
+    Raises:
+        StoreCorrupt: an edge is gone.
+    """
+    return stored_all(work, Edge, [f"{flow_identity(flow_id)}/{link.edge_id}" for link in links])
+
+
+def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) -> tuple[int, int]:
+    """Let edges follow their upstream, as far as it has ended or runs again.
+
+    Returns:
+        How many edges were resolved, and how many members were skipped because of it.
+    """
+    if upstream.flow_id is None:
+        return 0, 0
+    flow = flow_identity(upstream.flow_id)
+    work.load(*[key for link in links for key in _keys_behind(flow, link)])
+    has_ended, downstreams = is_terminal(upstream), []
+    for found in edges_at(work, upstream.flow_id, links):
+        edge = found
+        if edge.state == IMPOSSIBLE and not _is_lost(upstream):
+            group = stored(work, EdgeGroup, edge.downstream_execution_id)
+            if group.state is EdgeGroupState.PENDING:  # the upstream was replayed before the join was decided
+                edge = _reopen_edge(work, edge, work.edit(group))
+        if not has_ended or edge.state != PENDING:
+            continue
+        if edge.applied_at is None and work.now < edge.created_at + STAGED_GRACE_MS:
+            resolve_later(work, upstream)
+        else:
+            settle_edge(work, edge, upstream)
+            downstreams.append(edge.downstream_execution_id)
+    return len(downstreams), sum([judge(work, execution_id) for execution_id in dict.fromkeys(downstreams)])
+
+
+def _keys_behind(flow: str, link: Link) -> tuple[Key, ...]:
+    edge = key_for(Edge, f"{flow}/{link.edge_id}")
+    return edge, key_for(EdgeGroup, link.execution_id), key_for(Execution, link.execution_id)
+
+
+def resolve_later(work: Work, upstream: Execution) -> None:
+    """Have the edges of an upstream that has ended resolved after a while if nobody applies them."""
+    message = Message(
+        execution_id=upstream.execution_id,
+        about=CHANGED,
+        cause="staged",
+        due_at=work.now + STAGED_GRACE_MS,
+    )
+    work.read(Message, message.identity)
+    work.add(message)
+
+
+# Counting members
+
+
+def count_member(work: Work, member: Execution) -> None:
+    """Bring the flow's counts in line with how this member stands."""
+    assert member.flow_id is not None
+    identity = flow_identity(member.flow_id)
+    work.load(*counting_keys(member))
+    place = stored(work, FlowMember, f"{identity}/{member.flow_position}")
+    progress = stored(work, FlowProgress, identity)
+    word = counted_as(member)
+    lost_sink = word not in GOOD and is_lost_sink(member, work.read(FlowNode, member.execution_id))
+    if (place.counted, place.lost_sink) == (word, lost_sink):
+        return
+    progress = work.edit(progress)
+    progress.counted_at = work.now
+    progress.lost_sinks += lost_sink - place.lost_sink
+    counts = dict(progress.outcomes)
+    counts[place.counted] = counts.get(place.counted, 0) - 1
+    counts[word] = counts.get(word, 0) + 1
+    progress.outcomes = {name: count for name, count in counts.items() if name and count}
+    place = work.edit(place)
+    place.counted, place.lost_sink = word, lost_sink
+
+
+def counting_keys(member: Execution) -> tuple[Key, ...]:
+    """What ``count_member`` reads."""
+    identity = flow_identity(member.flow_id)
+    place = key_for(FlowMember, f"{identity}/{member.flow_position}")
+    return place, key_for(FlowProgress, identity), key_for(FlowNode, member.execution_id)
+
+
+def counted_as(member: Execution) -> str:
+    """The word under which a member is counted; empty while it has not ended."""
+    if not is_terminal(member):
+        return ""
+    if member.outcome is TerminalOutcome.CANCELLED and member.cancelled_by == JOIN_DECIDED:
+        return DROPPED
+    return str(member.outcome)
+
+
+def is_lost_sink(member: Execution, node: FlowNode | None) -> bool:
+    """Whether the end of this member is a failure of its flow: nothing that follows could bear with it."""
+    word = counted_as(member)
+    return bool(word) and word not in GOOD and (node is None or not node.outgoing)
+
+
+def cancel_if_unneeded(work: Work, member: Execution) -> None:
+    """Cancel a member that has not ended, if each join that its edges lead to can do without it.
+
+    One that runs again after it had ended leads to none of them: its edges are resolved, and who
+    replayed it wants it to run.
+    """
+    node = work.read(FlowNode, member.execution_id)
+    if is_terminal(member) or node is None or member.flow_id is None:
+        return
+    pending = [edge for edge in edges_at(work, member.flow_id, node.outgoing) if edge.state == PENDING]
+    groups = stored_all(work, EdgeGroup, [edge.downstream_execution_id for edge in pending])
+    if pending and all(
+        group.state is not EdgeGroupState.PENDING and not _lets_run(group.policy) for group in groups
+    ):
+        satisfied = any(group.state is EdgeGroupState.SATISFIED for group in groups)
+        reason = SIBLING_QUORUM_SATISFIED if satisfied else SIBLING_QUORUM_IMPOSSIBLE
+        cancel(work, work.edit(member), reason, JOIN_DECIDED)
+
+
+def _lets_run(policy: EdgeDependencyPolicy) -> bool:
+    return not isinstance(policy, AllOfEdges) and policy.on_satisfied is OnSatisfied.LET_RUN
+
+
+# Commands
+
+
+def edge_subject(command: ResolveDependencyArgs | ApplyDependencyToChildArgs) -> Key:
+    """The edge that a command names."""
+    return key_for(Edge, f"{flow_identity(command.flow_id)}/{command.edge_id}")
+
+
+@rule(ReadParentResultsArgs, query=True)
+def read_parent_results(work: Work, args: ReadParentResultsArgs) -> ParentResults:
+    """Read what the satisfied edges that ask for a result hand down.
+
+    The result is that of the generation that satisfied the edge, so a replay of the upstream does
+    not change what a running downstream reads.
+
+    Raises:
+        ExecutionNotFound: there is no such execution.
+    """
+    execution = work.execution(args.execution_id)
+    if execution.flow_id is None and execution.inputs_of is not None:
+        execution = work.execution(execution.inputs_of)
+    if execution.flow_id is not None:
+        work.load(key_for(Flow, flow_identity(execution.flow_id)), *counting_keys(execution))
+    flow = flow_of(work, execution)
+    edges = [] if flow is None else edges_of(work, flow, execution.execution_id, outgoing=False)
+    edges = [edge for edge in edges if edge.state == SATISFIED and edge.data_passing_ref]
+    identities = [f"{edge.upstream_execution_id}/{edge.upstream_generation}" for edge in edges]
+    results = work.read_all(ExecutionResult, identities)
+    return ParentResults(
+        results=tuple(
+            ParentResult(
+                edge_id=edge.edge_id,
+                upstream_execution_id=edge.upstream_execution_id,
+                name=edge.data_passing_ref or "",
+                result=None if result is None else result.data,
+                encoding=None if result is None else result.encoding,
+            )
+            for edge, result in zip(edges, results, strict=True)
+        )
+    )
+
+
+# Running again
+
+
+def reopen_join(work: Work, child: Execution) -> None:
+    """Prepare the join before an ended member for its replay.
+
+    A join that had become impossible looks at its upstreams again: one that runs again is waited
+    for, one that has succeeded meanwhile counts.
+
+    Raises:
+        FlowAlreadyTerminal: the flow was cancelled.
+        DepsNotSatisfied: the upstreams have not been replayed, so it would be skipped again.
+    """
+    flow = flow_of(work, child)
+    if flow is None:
+        return
+    if flow.cancelled_at is not None:
+        raise errors.FlowAlreadyTerminal(flow_id=child.flow_id)
+    group = work.read(EdgeGroup, child.execution_id)  # no join of an inline graph is impossible
+    if group is None or group.state is not EdgeGroupState.IMPOSSIBLE:
+        return
+    group = work.edit(group)
+    lost = _incoming(work, group, IMPOSSIBLE)
+    upstreams = work.read_all(Execution, [edge.upstream_execution_id for edge in lost])
+    for edge, upstream in zip(lost, upstreams, strict=True):
+        if upstream is None or _is_lost(upstream):
+            continue
+        reopened = _reopen_edge(work, edge, group)
+        if is_terminal(upstream):
+            settle_edge(work, reopened, upstream)
+    group.state, group.decided_at = verdict_of(group), None
+    if group.state is EdgeGroupState.IMPOSSIBLE:
+        still = [found.execution_id for found in upstreams if found is not None and _is_lost(found)]
+        raise errors.DepsNotSatisfied(execution_id=child.execution_id, upstream_execution_id=still[0])
+    if group.state is EdgeGroupState.SATISFIED:
+        group.decided_at = work.now
+    child.unresolved_dependencies = open_dependencies(group)
+
+
+def _is_lost(upstream: Execution) -> bool:
+    return is_terminal(upstream) and upstream.outcome is not TerminalOutcome.SUCCESS
+
+
+def _reopen_edge(work: Work, edge: Edge, group: EdgeGroup) -> Edge:
+    """Take a lost edge out of the counts again."""
+    if edge.upstream_outcome == TerminalOutcome.SKIPPED:
+        group.skipped -= 1
+    else:
+        group.failed -= 1
+    edge = work.edit(edge)
+    edge.state, edge.upstream_outcome = PENDING, ""
+    return edge

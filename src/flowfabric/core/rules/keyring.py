@@ -1,0 +1,131 @@
+"""The key ring that signs waitpoint tokens: one record for the whole store.
+
+The rules this module keeps:
+
+- The current key has no expiry. A key that is rotated out gets one, which no later rotation moves.
+- A key id is bound to its secret for good, also after the key was removed.
+- Rotating to a key that is in grace makes it current again, and clears its expiry.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.keyring import (
+    ListWaitpointHmacKidsArgs,
+    RotateWaitpointHmacSecretArgs,
+    RotateWaitpointHmacSecretOutcome,
+    SecretAlreadySeeded,
+    SecretRotated,
+    SecretSeeded,
+    SecretUnchanged,
+    SeedOutcome,
+    SeedWaitpointHmacSecretArgs,
+    VerifyingKid,
+    WaitpointHmacKids,
+)
+from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+from flowfabric.core.records import KEYRING_ID, Key, Keyring, RetiredKey, SigningKey, key_for
+from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.suspensions.waitpoints import keyring, keyring_key
+from flowfabric.core.tokens import find_key, verifies
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+RETIRED_MAX: Final = 1_000
+"""How many removed key ids are remembered, the newest ones."""
+
+
+def keyring_subject(args: object) -> Key:
+    """The key ring, which the commands of this module are about."""
+    return key_for(Keyring, KEYRING_ID)
+
+
+@rule(SeedWaitpointHmacSecretArgs, subject=keyring_subject)
+def seed_secret(work: Work, args: SeedWaitpointHmacSecretArgs) -> SeedOutcome:
+    """Install the first key. Harmless at every start, before and after rotations.
+
+    Raises:
+        InvalidInput: keys are installed, and this one was never among them.
+    """
+    secret = bytes.fromhex(args.secret_hex)
+    ring = keyring(work)
+    if ring is None:
+        work.add(_new_ring(args.kid, secret, work.now))
+        return SecretSeeded(kid=args.kid)
+    same = _has_secret(ring, args.kid, secret)
+    if same is None:
+        raise errors.InvalidInput(
+            field="kid", value=repr(args.kid), rule="another key is installed; rotate to a new one"
+        )
+    return SecretAlreadySeeded(kid=args.kid, same_secret=same)
+
+
+@rule(ListWaitpointHmacKidsArgs, subject=no_subject, reads=keyring_key)
+def list_kids(work: Work, args: ListWaitpointHmacKidsArgs) -> WaitpointHmacKids:
+    """The current key id, and those in grace in the order in which their grace ends."""
+    ring = keyring(work)
+    if ring is None:
+        return WaitpointHmacKids()
+    verifying = [
+        VerifyingKid(kid=key.kid, expires_at_ms=key.expires_at)
+        for key in ring.keys
+        if key.expires_at is not None and verifies(key, work.now)
+    ]
+    verifying.sort(key=lambda kid: (kid.expires_at_ms, kid.kid))
+    return WaitpointHmacKids(current_kid=ring.current_kid, verifying=tuple(verifying))
+
+
+@rule(RotateWaitpointHmacSecretArgs, subject=keyring_subject)
+def rotate_secret(work: Work, args: RotateWaitpointHmacSecretArgs) -> RotateWaitpointHmacSecretOutcome:
+    """Sign with another key from now on. The previous one verifies until its grace is over."""
+    kid, secret, grace_ms = args.new_kid, bytes.fromhex(args.new_secret_hex), args.grace_ms
+    ring = keyring(work)
+    if ring is None:
+        work.add(_new_ring(kid, secret, work.now))
+        log_act(work, "key_rotated", namespace="", new=kid)
+        return SecretRotated(new_kid=kid, gc_count=0)
+    if _has_secret(ring, kid, secret) is False:
+        raise errors.RotationConflict(kid=kid)
+    if kid == ring.current_kid:
+        return SecretUnchanged(kid=kid)
+    ring = work.edit(ring)
+    previous_kid = ring.current_kid
+    expired = [key for key in ring.keys if key.kid != kid and not verifies(key, work.now)]
+    retired = (*ring.retired, *(RetiredKey(key.kid, _secret_digest(key.kid, key.secret)) for key in expired))
+    ring.retired = tuple(key for key in retired[-RETIRED_MAX:] if key.kid != kid)
+    current = find_key(ring, kid) or SigningKey(kid=kid, secret=secret, installed_at=work.now)
+    grace_ends = min(work.now + grace_ms, SAFE_INTEGER_MAX)
+    kept = [
+        replace(key, expires_at=grace_ends) if key.kid == previous_kid else key
+        for key in ring.keys
+        if key.kid != kid and key not in expired
+    ]
+    ring.keys, ring.current_kid = (*kept, replace(current, expires_at=None)), kid
+    log_act(work, "key_rotated", namespace="", old=previous_kid, new=kid, grace_ms=grace_ms)
+    return SecretRotated(previous_kid=previous_kid, new_kid=kid, gc_count=len(expired))
+
+
+def _new_ring(kid: str, secret: bytes, now: int) -> Keyring:
+    key = SigningKey(kid=kid, secret=secret, installed_at=now)
+    return Keyring(current_kid=kid, keys=(key,))
+
+
+def _has_secret(ring: Keyring, kid: str, secret: bytes) -> bool | None:
+    """Whether this key id has this secret; None if the ring has never had the key id."""
+    key = find_key(ring, kid)
+    if key is not None:
+        return hmac.compare_digest(key.secret, secret)
+    digests = [retired.secret_digest for retired in ring.retired if retired.kid == kid]
+    return hmac.compare_digest(digests[0], _secret_digest(kid, secret)) if digests else None
+
+
+def _secret_digest(kid: str, secret: bytes) -> bytes:
+    return hmac.new(secret, kid.encode(), hashlib.sha256).digest()

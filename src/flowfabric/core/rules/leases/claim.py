@@ -1,0 +1,396 @@
+"""Giving executions to workers: a new attempt, the same attempt again, or a reclaimed one.
+
+Which of the three it is follows from the record: ``continuation`` for a runnable execution, a
+lapsed lease for an active one. The epoch grows with every lease; only a new attempt gets a new
+index and id.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.leases import ClaimedWork, ReadNextClaimArgs
+from flowfabric.contracts.limits import RECLAIM_COUNT_MAX, SAFE_INTEGER_MAX
+from flowfabric.contracts.policy import require_capabilities
+from flowfabric.contracts.states import AttemptLifecycle, AttemptType, LifecyclePhase
+from flowfabric.core.commands import (
+    CandidateClaimed,
+    CandidateEnded,
+    CandidateHeld,
+    CandidateLeft,
+    ClaimCandidateArgs,
+    ClaimCandidateResult,
+)
+from flowfabric.core.policies import adopt_policy
+from flowfabric.core.records import Attempt, Execution, Lease, PastAttempt, Payload, key_for
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.admission import admit, closed_budget_ids, open_approvals
+from flowfabric.core.rules.flows.graph import refuse_cancelled_flow
+from flowfabric.core.rules.journal import journal_resumption
+from flowfabric.core.rules.lanes import refuse_claim_in_lane
+from flowfabric.core.rules.notes import notes_of
+from flowfabric.core.rules.rollback.compensations import fail_for_good, put_behind_children, rollback_info
+from flowfabric.core.rules.shared.fencing import is_stopping
+from flowfabric.core.rules.shared.transitions import (
+    end_attempt,
+    forget_awaited,
+    mark_transition,
+    publish_lease,
+)
+from flowfabric.core.state import is_eligible
+from flowfabric.core.vocabulary import Continuation, LeaseState
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+ATTEMPT_TYPE_OF: Final = {
+    Continuation.FIRST: AttemptType.INITIAL,
+    Continuation.RETRY: AttemptType.RETRY,
+    Continuation.REPLAY: AttemptType.REPLAY,
+}
+
+
+NO_ID: Final = "00000000-0000-0000-0000-000000000000"
+
+LOST_ALONE_MAX: Final = 5
+"""How often in a row a process may die that runs nothing but one execution, before that has failed."""
+
+
+class Claimant(msgspec.Struct, frozen=True, kw_only=True):
+    """The worker that gets a lease, and the ids that were minted for it."""
+
+    worker_id: str
+    worker_instance_id: str
+    lease_id: str
+    attempt_id: str
+    lease_ttl_ms: int
+    policy_json: str = ""
+    attempt_timeout_ms: int | None = None
+    """Applies where no policy limits the attempt."""
+    reports_stops: bool = False
+
+
+def held(outcome: ClaimCandidateResult) -> ClaimCandidateResult:
+    """What has to be remembered of a claim: whatever changes the lease is remembered in its place."""
+    return CandidateHeld(resumed=outcome.work.resumed) if isinstance(outcome, CandidateClaimed) else outcome
+
+
+def claimed_again(
+    work: Work, args: ClaimCandidateArgs, outcome: ClaimCandidateResult
+) -> ClaimCandidateResult:
+    """The answer to a claim from what is remembered of it.
+
+    Raises:
+        ExecutionNotEligible: the lease has been taken back since, as when the flow was cancelled.
+    """
+    if not isinstance(outcome, CandidateHeld):
+        return outcome
+    execution, payload = work.read(Execution, args.execution_id), work.read(Payload, args.execution_id)
+    assert execution is not None
+    if execution.lease is None:
+        raise errors.ExecutionNotEligible(execution_id=args.execution_id)
+    assert payload is not None
+    return CandidateClaimed(work=claimed_work(work, execution, payload, resumed=outcome.resumed))
+
+
+@rule(
+    ClaimCandidateArgs,
+    reads=lambda args: (key_for(Payload, args.execution_id),),
+    compact=held,
+    expand=claimed_again,
+)
+def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResult:
+    """Claim what an index offered, whichever way it has to be claimed.
+
+    Raises:
+        ExecutionNotFound, ExecutionNotEligible: it is gone, or something happened to it meanwhile.
+        GrantAlreadyExists: it is reserved for a worker.
+        CapabilityMismatch: this worker may not run it.
+        BudgetExceeded, AdmissionMissing and others: see ``headroom.admit``.
+    """
+    execution = work.edit(work.execution(args.execution_id))
+    if execution.lane_id != args.lane_id:
+        raise errors.ExecutionNotEligible(execution_id=args.execution_id, lane_id=execution.lane_id)
+    version, offered = execution.version, args.versions.get(execution.execution_kind, 1)
+    if args.kinds and (execution.execution_kind not in args.kinds or version > offered):
+        execution.set_version(version)  # names the kind, too, where an earlier release has not
+        return CandidateLeft()
+    if execution.rollback is not None and put_behind_children(work, execution):
+        return CandidateLeft()
+    if required := execution.capabilities:
+        require_capabilities(required, args.worker_capabilities)
+    if execution.grant is not None:
+        refuse_granted(work, execution)
+    claimant = Claimant(
+        worker_id=args.worker_id,
+        worker_instance_id=args.worker_instance_id,
+        lease_id=args.lease_id,
+        attempt_id=args.attempt_id,
+        lease_ttl_ms=args.lease_ttl_ms,
+        reports_stops=args.reports_stops,
+    )
+    if policy := args.policies.get(execution.execution_kind):
+        adopt_policy(execution, policy)
+    resumed = execution.continuation is Continuation.RESUME
+    if execution.phase is LifecyclePhase.ACTIVE:
+        require_reclaimable(work, execution)
+        if is_given_up(execution):
+            fail_at_reclaim_cap(work, execution)
+            return CandidateEnded(execution_id=args.execution_id, reclaim_count=execution.reclaim_count)
+        reclaim_attempt(work, execution, claimant)
+    elif not is_eligible(execution):
+        raise errors.ExecutionNotEligible(execution_id=args.execution_id)
+    elif resumed:
+        resume_attempt(work, execution, claimant)
+    else:
+        start_attempt(work, execution, claimant)
+    if not version:
+        execution.begin_journal(offered)
+    payload = work.read(Payload, args.execution_id)
+    assert payload is not None
+    return CandidateClaimed(work=claimed_work(work, execution, payload, resumed=resumed))
+
+
+@rule(ReadNextClaimArgs, reads=lambda args: (key_for(Payload, args.execution_id),), query=True)
+def read_next_claim(work: Work, args: ReadNextClaimArgs) -> ClaimedWork:
+    """Describe a claim of the execution under a lease that does not exist.
+
+    Raises:
+        ExecutionNotFound: there is no such execution.
+    """
+    execution, payload = work.execution(args.execution_id), work.read(Payload, args.execution_id)
+    assert payload is not None
+    lease = Lease(
+        lease_id=NO_ID,
+        epoch=0,
+        worker_id="",
+        worker_instance_id="",
+        acquired_at=work.now,
+        expires_at=work.now + 1_000,
+        ttl_ms=1_000,
+    )
+    attempt = Attempt(
+        attempt_id=NO_ID,
+        attempt_index=max(0, execution.attempt_count - 1),
+        attempt_type=AttemptType.INITIAL,
+        state=AttemptLifecycle.STARTED,
+        started_at=work.now,
+        worker_id="",
+        worker_instance_id="",
+    )
+    pretended = replace(execution, lease=lease, attempt=attempt, deadline_at=None)
+    claim = claimed_work(work, pretended, payload, resumed=True)
+    return replace(claim, version=execution.version, lost_leases=0, closed_budget_ids=())
+
+
+def refuse_granted(work: Work, execution: Execution) -> None:
+    """Refuse an execution for which a live grant exists."""
+    grant = execution.grant
+    if grant is not None and grant.expires_at > work.now:
+        raise errors.GrantAlreadyExists(execution_id=execution.execution_id, expires_at=grant.expires_at)
+
+
+def require_reclaimable(work: Work, execution: Execution) -> None:
+    """Refuse an execution whose lease has not lapsed, whose grace runs, or which is paused."""
+    lease = execution.lease
+    if execution.phase is not LifecyclePhase.ACTIVE or lease is None or lease.state is LeaseState.HELD:
+        raise errors.ExecutionNotReclaimable(execution_id=execution.execution_id)
+    if lease.reclaimable_at is not None and lease.reclaimable_at > work.now:
+        raise errors.ExecutionNotReclaimable(
+            execution_id=execution.execution_id, reclaimable_at=lease.reclaimable_at
+        )
+    if execution.pause_reason is not None:
+        raise errors.ExecutionNotReclaimable(
+            execution_id=execution.execution_id, paused=execution.pause_reason
+        )
+
+
+def reclaim_cap(execution: Execution, default: int | None = None) -> int:
+    """How often the execution may be reclaimed. A policy that says so wins over the caller's number."""
+    policy = execution.policy
+    if policy is not None and (policy.max_reclaim_count is not None or policy.timeout_policy is not None):
+        return policy.reclaim_cap
+    return RECLAIM_COUNT_MAX if default is None else default
+
+
+def is_given_up(execution: Execution, default_cap: int | None = None) -> bool:
+    """Whether nobody takes the execution over any more: too many have done so, or it ends its processes."""
+    reclaimed_too_often = execution.reclaim_count >= reclaim_cap(execution, default_cap)
+    return reclaimed_too_often or execution.lost_alone >= LOST_ALONE_MAX
+
+
+def start_attempt(work: Work, execution: Execution, claimant: Claimant) -> Lease:
+    """Open the attempt that is due (first, retry or replay) and lease it."""
+    _admit(work, execution)
+    _open_attempt(work, execution, claimant, ATTEMPT_TYPE_OF[execution.continuation], execution.retry_reason)
+    execution.retry_reason = ""
+    lease = _grant_lease(work, execution, claimant)
+    publish_lease(work, execution, "acquired")
+    return lease
+
+
+def resume_attempt(work: Work, execution: Execution, claimant: Claimant) -> Lease:
+    """Continue the interrupted attempt under a new lease. What it waited for goes to the journal."""
+    _admit(work, execution)
+    journal_resumption(work, execution)
+    assert execution.attempt is not None
+    timeout_ms = execution.attempt.timeout_ms
+    execution.attempt = replace(
+        execution.attempt,
+        state=AttemptLifecycle.STARTED,
+        resumed_at=work.now,
+        timeout_ms=claimant.attempt_timeout_ms if timeout_ms is None else timeout_ms,
+        suspended_at=None,
+        suspension_id="",
+        worker_id=claimant.worker_id,
+        worker_instance_id=claimant.worker_instance_id,
+    )
+    lease = _grant_lease(work, execution, claimant)
+    publish_lease(work, execution, "acquired", reason="claim_resumed")
+    return lease
+
+
+def reclaim_attempt(work: Work, execution: Execution, claimant: Claimant) -> Lease:
+    """Take a lapsed lease over: the old attempt is interrupted for good, a new one begins."""
+    _admit(work, execution)
+    lapsed = execution.lease
+    assert lapsed is not None
+    end_attempt(
+        work, execution, AttemptLifecycle.INTERRUPTED_RECLAIMED, "reclaimed", failure_reason=lapsed.state
+    )
+    _open_attempt(work, execution, claimant, AttemptType.RECLAIM, f"lease_{lapsed.state}")
+    execution.reclaim_count += 1
+    lease = _grant_lease(work, execution, claimant)
+    publish_lease(
+        work,
+        execution,
+        "reclaimed",
+        previous_epoch=lapsed.epoch,
+        previous_worker_instance_id=lapsed.worker_instance_id,
+    )
+    return lease
+
+
+def fail_at_reclaim_cap(work: Work, execution: Execution) -> None:
+    """End an execution that has been reclaimed as often as it may be, or has ended its process too often."""
+    poison = f"its process died {execution.lost_alone} times while it ran nothing else"
+    reason = poison if execution.lost_alone >= LOST_ALONE_MAX else "max_reclaims_exceeded"
+    fail_for_good(work, execution, reason, "infra_crash", by_holder=False)
+
+
+def _admit(work: Work, execution: Execution) -> None:
+    """Refuse what its flow, its lane, a budget or a quota keeps from workers."""
+    if execution.flow_id is not None:
+        refuse_cancelled_flow(work, execution)
+    refuse_claim_in_lane(work, execution)
+    if execution.policy is not None:
+        admit(work, execution)
+
+
+def _open_attempt(
+    work: Work, execution: Execution, claimant: Claimant, kind: AttemptType, cause: str
+) -> None:
+    """Begin a new attempt. The one before it is kept as a record of its own."""
+    previous = execution.attempt
+    if previous is not None:
+        work.add(PastAttempt(execution_id=execution.execution_id, attempt=previous))
+    timeouts = None if execution.policy is None else execution.policy.timeout_policy
+    execution.attempt = Attempt(
+        attempt_id=claimant.attempt_id,
+        attempt_index=execution.attempt_count,
+        attempt_type=kind,
+        state=AttemptLifecycle.STARTED,
+        started_at=work.now,
+        worker_id=claimant.worker_id,
+        worker_instance_id=claimant.worker_instance_id,
+        previous_attempt_index=None if previous is None else previous.attempt_index,
+        cause=cause,
+        policy_json=claimant.policy_json,
+        timeout_ms=(timeouts and timeouts.attempt_timeout_ms) or claimant.attempt_timeout_ms,
+        generation=execution.replay_count,
+    )
+    execution.attempt_count += 1
+
+
+def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
+    """Give the execution to a worker: active, leased, the current attempt running."""
+    attempt = execution.attempt
+    assert attempt is not None
+    execution.lease_epoch += 1
+    execution.lease = Lease(
+        lease_id=claimant.lease_id,
+        epoch=execution.lease_epoch,
+        worker_id=claimant.worker_id,
+        worker_instance_id=claimant.worker_instance_id,
+        acquired_at=work.now,
+        expires_at=work.now + claimant.lease_ttl_ms,
+        ttl_ms=claimant.lease_ttl_ms,
+        reports_stop=claimant.reports_stops and execution.admitted_round is not None,
+    )
+    execution.phase = LifecyclePhase.ACTIVE
+    execution.blockers = ()
+    execution.continuation = Continuation.NONE
+    execution.grant = None
+    execution.held_back = False
+    forget_awaited(execution)
+    if attempt.timeout_ms is not None and execution.rollback is None:
+        execution.attempt = replace(attempt, timeout_at=min(work.now + attempt.timeout_ms, SAFE_INTEGER_MAX))
+    if execution.started_at is None:
+        execution.started_at = work.now
+    if execution.replay_count and execution.restarted_at is None:
+        execution.restarted_at = work.now
+    mark_transition(work, execution)
+    return execution.lease
+
+
+def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed: bool) -> ClaimedWork:
+    """What the holder of a lease is told, with everything that a handler needs."""
+    lease, attempt = execution.lease, execution.attempt
+    assert lease is not None
+    assert attempt is not None
+    # Python passes more than 15 keywords through a dictionary, which takes three times as long.
+    claim = ClaimedWork(
+        execution_id=execution.execution_id,
+        lease_id=lease.lease_id,
+        lease_epoch=lease.epoch,
+        lease_expires_at=lease.expires_at,
+        lease_ttl_ms=lease.ttl_ms,
+        attempt_index=attempt.attempt_index,
+        attempt_id=attempt.attempt_id,
+        attempt_type=attempt.attempt_type,
+        lane_id=execution.lane_id,
+        execution_kind=execution.execution_kind,
+        input_payload=payload.data,
+        payload_encoding=execution.payload_encoding,
+        tags=execution.tags,
+        policy=execution.policy,
+        version=execution.version,
+        journal_format=execution.journal_format,
+    )
+    has_time_limit = execution.deadline_at is not None or attempt.timeout_at is not None
+    has_past = (
+        lease.epoch != 1 or execution.replay_count or execution.notes_version or execution.compensations
+    )
+    if not (has_time_limit or has_past):
+        return claim
+    closed = closed_budget_ids(work, execution)
+    approvals = open_approvals(work, execution) if closed else ()
+    return replace(
+        claim,
+        closed_budget_ids=closed,
+        approval_groups=tuple({group: None for one in approvals for group in one.groups}),
+        resumed=resumed,
+        execution_deadline_at=execution.deadline_at,
+        attempt_timeout_at=attempt.timeout_at,
+        notes=notes_of(work, execution),
+        generation=execution.journal_generation,
+        has_compensations=execution.compensations > 0,
+        rollback=None if is_stopping(execution) else rollback_info(execution),
+        replay_count=execution.replay_count,
+        retry_count=execution.retry_count,
+        lost_leases=execution.lost_leases,
+    )

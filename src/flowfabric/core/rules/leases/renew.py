@@ -1,0 +1,122 @@
+"""Keeping a lease, and losing it: renewal, expiry, revocation.
+
+A lease that has run out is marked as expired, so that others may take the work over. Until they do, it
+stays on record and in the index of claimable work, and its holder may renew it. A revoked one is gone.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.leases import (
+    LeaseAlreadyGone,
+    LeaseMarkedExpired,
+    LeaseMarkNotNeeded,
+    LeaseRenewed,
+    LeaseWasRevoked,
+    MarkLeaseExpiredResult,
+    RenewLeaseArgs,
+    RenewLeaseResult,
+    RevokeLeaseArgs,
+    RevokeLeaseResult,
+)
+from flowfabric.contracts.states import LifecyclePhase
+from flowfabric.core.commands import EndReclaimGraceArgs, ExpireLeaseArgs, Settled
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.executions.read import find
+from flowfabric.core.rules.shared.fencing import fenced
+from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.transitions import extend_lease, give_admission_back, lapse_lease
+from flowfabric.core.vocabulary import LeaseState
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+GONE = {LeaseState.EXPIRED: "already_expired", LeaseState.REVOKED: "already_revoked"}
+
+
+@rule(RenewLeaseArgs)
+def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
+    """Extend a lease, also one that has run out while nobody else has taken the work over.
+
+    It never gets shorter, and its epoch stays.
+
+    Raises:
+        ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: in this order.
+    """
+    execution = work.execution(args.execution_id)
+    fenced(work, execution, args.fence, attempt_index=args.attempt_index)
+    lease = extend_lease(work, work.edit(execution), args.lease_ttl_ms, alone=args.alone)
+    return LeaseRenewed(expires_at=lease.expires_at)
+
+
+@rule(ExpireLeaseArgs)
+def expire_lease(work: Work, args: ExpireLeaseArgs) -> MarkLeaseExpiredResult:
+    """Mark a lease that has lapsed; it is reclaimed automatically once its grace is over."""
+    execution = find(work, args)
+    if execution is None:
+        return LeaseMarkNotNeeded(reason="execution_not_found")
+    lease = execution.lease
+    if execution.phase is not LifecyclePhase.ACTIVE or lease is None:
+        return LeaseMarkNotNeeded(reason="not_active")
+    if lease.state is not LeaseState.HELD or lease.expires_at > work.now:
+        return LeaseMarkNotNeeded(reason=GONE.get(lease.state, "not_yet_expired"))
+    lapse_lease(work, work.edit(execution), LeaseState.EXPIRED, grace_ms=args.reclaim_grace_ms)
+    return LeaseMarkedExpired()
+
+
+@rule(EndReclaimGraceArgs)
+def end_reclaim_grace(work: Work, args: EndReclaimGraceArgs) -> Settled:
+    """Let an expired lease be reclaimed automatically from now on, if its grace is over."""
+    execution = find(work, args)
+    lease = None if execution is None else execution.lease
+    if execution is None or lease is None or lease.reclaimable_at is None:
+        return Settled(action="gone")
+    if lease.reclaimable_at > work.now:
+        return Settled(action="kept")
+    work.edit(execution).lease = replace(lease, reclaimable_at=None)
+    return Settled(action="ended")
+
+
+@rule(RevokeLeaseArgs, idempotent=False)
+def revoke_lease(work: Work, args: RevokeLeaseArgs) -> RevokeLeaseResult:
+    """Take the lease from its holder. The execution can be reclaimed at once, without a grace.
+
+    Raises:
+        ExecutionNotFound: there is no such execution.
+        StaleLease: another lease or worker instance holds it than the caller expects.
+    """
+    execution = work.execution(args.execution_id)
+    lease = execution.lease
+    if lease is None:
+        return LeaseAlreadyGone(reason="no_active_lease")
+    if lease.state is not LeaseState.HELD:
+        return LeaseAlreadyGone(reason=GONE[lease.state])
+    other_lease = args.expected_lease_id and args.expected_lease_id != lease.lease_id
+    if other_lease or args.worker_instance_id not in (None, lease.worker_instance_id):
+        raise errors.StaleLease(
+            execution_id=execution.execution_id,
+            expected_lease_id=args.expected_lease_id or "",
+            current_lease_id=lease.lease_id,
+            current_worker_instance_id=lease.worker_instance_id,
+        )
+    execution = work.edit(execution)
+    if lease.expires_at <= work.now:
+        lapse_lease(work, execution, LeaseState.EXPIRED)
+        return LeaseAlreadyGone(reason=GONE[LeaseState.EXPIRED])
+    if lease.reports_stop:  # the code that runs on keeps the place, so a reclaim needs another one
+        give_admission_back(work, execution)
+    lapse_lease(work, execution, LeaseState.REVOKED, reason=args.reason, by_operator=True)
+    log_act(
+        work,
+        "lease_revoked",
+        execution=execution,
+        old=lease.worker_instance_id,
+        reason=args.reason,
+        lease_id=lease.lease_id,
+        lease_epoch=lease.epoch,
+    )
+    return LeaseWasRevoked(lease_id=lease.lease_id, lease_epoch=lease.epoch)

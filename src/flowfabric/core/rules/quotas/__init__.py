@@ -1,0 +1,1 @@
+"""Rules for quota policies: their settings and admission."""

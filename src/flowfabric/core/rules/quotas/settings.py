@@ -1,0 +1,253 @@
+"""The settings of a quota policy: creating and declaring it, changing its limits, and removing overrides.
+
+The rules this module keeps:
+
+- New limits count what was admitted under the old ones, as far as the window remembers it. Running work is
+  never stopped.
+- Each key in use has a copy of the limits, in a partition of its own. A copy is brought up to date before
+  its next admission, and by a duty, so that waiting work reacts too.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric import errors
+from flowfabric.contracts.ids import quota_policy_id_of
+from flowfabric.contracts.overrides import Declared, OverridesRemoved
+from flowfabric.contracts.quotas import (
+    ChangeQuotaLimitsArgs,
+    CreateQuotaPolicyArgs,
+    CreateQuotaPolicyResult,
+    DeclareQuotaPolicyArgs,
+    QuotaLimitsChanged,
+    QuotaPolicyCreated,
+    QuotaPolicyExists,
+    RemoveQuotaOverridesArgs,
+    require_valid_rate,
+)
+from flowfabric.core.commands import Settled, SettleQuotaKeysArgs, UpdateQuotaKeyArgs
+from flowfabric.core.records import QuotaPolicy, Settings, key_for, quota_identity
+from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.quotas.manage import quota_subject, resize_window, the_quota
+from flowfabric.core.rules.shared import overrides
+from flowfabric.core.rules.shared.names import owner_of, require_unreserved
+from flowfabric.core.rules.shared.operator_log import log_act, not_declared, spelled
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.overrides import SettingValue
+    from flowfabric.core.work import Work
+
+SETTINGS: Final = ("window_seconds", "max_requests", "max_concurrent")
+SECOND_PASS_MS: Final = 5_000
+"""When the keys are updated once more: one may have come into use, with the old limits, during the change."""
+
+
+@rule(CreateQuotaPolicyArgs, subject=quota_subject)
+def create_quota_policy(work: Work, args: CreateQuotaPolicyArgs) -> CreateQuotaPolicyResult:
+    """Create a quota policy. One that exists with the same declared limits stays as it is.
+
+    Raises:
+        InvalidInput: the namespace is not the caller's, or the id is not the one of the name.
+        QuotaPolicyConflict: the id belongs to a policy with other limits.
+    """
+    namespace, existing = _find_own(work, args)
+    values = _values(args.window_seconds, args.max_requests_per_window, args.max_concurrent)
+    if existing is not None:
+        if _settings_of(existing).declared != values:
+            raise errors.QuotaPolicyConflict(quota_policy_id=args.quota_policy_id, name=args.name)
+        return QuotaPolicyExists(quota_policy_id=args.quota_policy_id)
+    if args.existing_only:
+        raise not_declared("quota", args.name)
+    require_unreserved(work, args.namespace, args.name, "quota_policy_id", args.quota_policy_id)
+    quota = QuotaPolicy(
+        quota_policy_id=args.quota_policy_id,
+        namespace=namespace,
+        name=args.name,
+        created_at=work.now,
+        window_ms=args.window_seconds * 1_000,
+        requests_max=args.max_requests_per_window,
+        concurrent_max=args.max_concurrent,
+        waking_at=work.now,
+        settings=overrides.new_settings(values, overrides.digest_of(values)),
+    )
+    work.add(quota)
+    limits = spelled({"requests_max": quota.requests_max, "concurrent_max": quota.concurrent_max})
+    _log(work, quota, "quota_policy_created", new=limits, window_ms=quota.window_ms)
+    return QuotaPolicyCreated(quota_policy_id=args.quota_policy_id)
+
+
+@rule(DeclareQuotaPolicyArgs, subject=lambda args: quota_subject(args.quota), idempotent=False)
+def declare_quota_policy(work: Work, args: DeclareQuotaPolicyArgs) -> Declared:
+    """Create a quota policy, or apply its newly declared limits. Overrides stay.
+
+    Raises:
+        InvalidInput: see ``create_quota_policy``.
+        QuotaPolicyConflict: the id belongs to another namespace.
+    """
+    asked = args.quota
+    namespace, quota = _find_own(work, asked)
+    if quota is None:
+        create_quota_policy(work, asked)
+        return Declared(changed=True)
+    before = _settings_of(quota)
+    values = _values(asked.window_seconds, asked.max_requests_per_window, asked.max_concurrent)
+    if asked.existing_only:
+        return Declared(changed=False, is_accepted=before.declared == values, overrides=before.overrides)
+    after = overrides.declare(
+        work, before, values, digest=overrides.digest_of(values), namespace=namespace, declarer=args.declarer
+    )
+    if after is None:
+        return Declared(changed=False, is_accepted=False, overrides=before.overrides)
+    if after != before:
+        _apply(work, work.edit(quota), after)
+    if changed := values != before.declared:
+        change = overrides.differences(before.declared, values)
+        _log(work, quota, "quota_policy_declared", **change, overridden=overrides.overridden(after.overrides))
+    return Declared(changed=changed, overrides=after.overrides)
+
+
+@rule(ChangeQuotaLimitsArgs, subject=quota_subject, idempotent=False)
+def change_quota_limits(work: Work, args: ChangeQuotaLimitsArgs) -> QuotaLimitsChanged:
+    """Override the limits that are named.
+
+    Raises:
+        QuotaPolicyNotFound: there is no such policy.
+        InvalidQuotaSpec: the requests would be limited without a window.
+    """
+    quota = _the_policy(work, args.quota_policy_id)
+    before = _settings_of(quota)
+    asked = zip(
+        SETTINGS, (args.window_seconds, args.max_requests_per_window, args.max_concurrent), strict=True
+    )
+    changes = {setting: value for setting, value in asked if value is not None}
+    after = overrides.override(work, before, changes, args.reason)
+    window_seconds, requests, concurrent = (int(after.in_force[setting]) for setting in SETTINGS)
+    require_valid_rate(window_seconds, requests)
+    if after != before:
+        _apply(work, work.edit(quota), after)
+        change = overrides.differences(before.in_force, after.in_force)
+        _log(work, quota, "quota_limits_changed", **change, reason=args.reason)
+    return QuotaLimitsChanged(
+        window_seconds=window_seconds, max_requests_per_window=requests, max_concurrent=concurrent
+    )
+
+
+@rule(RemoveQuotaOverridesArgs, subject=quota_subject, idempotent=False)
+def remove_quota_overrides(work: Work, args: RemoveQuotaOverridesArgs) -> OverridesRemoved:
+    """Return to the declared limits.
+
+    Raises:
+        QuotaPolicyNotFound: there is no such policy.
+        InvalidInput: a name is not that of a setting.
+    """
+    quota = _the_policy(work, args.quota_policy_id)
+    before = _settings_of(quota)
+    after, removed = overrides.remove_overrides(before, args.settings, SETTINGS.__contains__)
+    if removed:
+        _apply(work, work.edit(quota), after)
+        _log(
+            work,
+            quota,
+            "quota_overrides_removed",
+            settings=overrides.overridden(removed),
+            **overrides.differences(before.in_force, after.in_force),
+            reason=args.reason,
+        )
+    return OverridesRemoved(removed=removed)
+
+
+@rule(UpdateQuotaKeyArgs, subject=no_subject, reads=lambda args: (key_for(QuotaPolicy, args.quota_identity),))
+def update_quota_key(work: Work, args: UpdateQuotaKeyArgs) -> Settled:
+    """Give the copy of a key the limits of its policy. The commit does not rest on the busy policy."""
+    copy = work.read(QuotaPolicy, args.quota_identity)
+    if copy is None or not copy.copy_of:
+        return Settled(action="gone")
+    policy = work.read_unchecked(QuotaPolicy, quota_identity(copy.copy_of))
+    if policy is None or policy.limits_revision <= copy.limits_revision:
+        return Settled(action="kept")
+    copy = work.edit(copy)
+    if copy.forget_at is not None:
+        copy.forget_at += max(0, policy.window_ms - copy.window_ms)
+    _set_limits(work, copy, policy.window_ms, policy.requests_max, policy.concurrent_max)
+    copy.limits_revision = policy.limits_revision
+    return Settled(action="updated")
+
+
+@rule(
+    SettleQuotaKeysArgs, subject=no_subject, reads=lambda args: (key_for(QuotaPolicy, args.quota_identity),)
+)
+def settle_quota_keys(work: Work, args: SettleQuotaKeysArgs) -> Settled:
+    """Record a pass over the keys, unless the limits have changed again or another process was faster."""
+    quota = work.read(QuotaPolicy, args.quota_identity)
+    if quota is None or (quota.limits_revision, quota.keys_due_at) != (args.limits_revision, args.due_at):
+        return Settled(action="busy")
+    quota = work.edit(quota)
+    quota.keys_due_at = work.now + SECOND_PASS_MS if quota.is_first_key_pass else None
+    quota.is_first_key_pass = False
+    return Settled(action="done")
+
+
+def _find_own(work: Work, args: CreateQuotaPolicyArgs) -> tuple[str, QuotaPolicy | None]:
+    """The namespace that a command creates its policy in, and that policy if it exists."""
+    namespace = owner_of(work, args.namespace)
+    if args.name and args.quota_policy_id != quota_policy_id_of(namespace, args.name):
+        raise errors.InvalidInput(
+            field="quota_policy_id", value=args.quota_policy_id, rule="the id of the name"
+        )
+    found = work.read(QuotaPolicy, quota_identity(args.quota_policy_id))
+    if found is not None and (found.copy_of or (found.namespace, found.name) != (namespace, args.name)):
+        raise errors.QuotaPolicyConflict(quota_policy_id=args.quota_policy_id, name=args.name)
+    return namespace, found
+
+
+def _the_policy(work: Work, quota_policy_id: str) -> QuotaPolicy:
+    quota = the_quota(work, quota_policy_id)
+    if quota.copy_of:  # a key has no settings of its own
+        raise errors.QuotaPolicyNotFound(quota_policy_id=quota_policy_id)
+    return quota
+
+
+def _values(window_seconds: int, requests: int, concurrent: int) -> dict[str, SettingValue]:
+    return dict(zip(SETTINGS, (window_seconds, requests, concurrent), strict=True))
+
+
+def _settings_of(quota: QuotaPolicy) -> Settings:
+    """In formats 1 and 2 nobody could change the limits, so those in force are the declared ones."""
+    return quota.settings or Settings(
+        declared=_values(quota.window_ms // 1_000, quota.requests_max, quota.concurrent_max)
+    )
+
+
+def _apply(work: Work, quota: QuotaPolicy, settings: Settings) -> None:
+    """Store the settings and put their limits in force. ``quota`` is a copy."""
+    quota.settings = settings
+    window_seconds, requests, concurrent = (int(settings.in_force[setting]) for setting in SETTINGS)
+    # An overridden number of requests keeps its window if the declaration has none.
+    window_ms = window_seconds * 1_000 or (quota.window_ms if requests else 0)
+    if (window_ms, requests, concurrent) != (quota.window_ms, quota.requests_max, quota.concurrent_max):
+        _set_limits(work, quota, window_ms, requests, concurrent)
+        quota.limits_revision += 1
+        quota.keys_due_at, quota.is_first_key_pass = work.now, True
+
+
+def _set_limits(work: Work, quota: QuotaPolicy, window_ms: int, requests: int, concurrent: int) -> None:
+    """Change the limits of a policy or a key, and have its waiters looked at. ``quota`` is a copy."""
+    if requests != quota.requests_max:
+        resize_window(work, quota, requests)
+    quota.window_ms, quota.concurrent_max = window_ms, concurrent
+    quota.excess = max(0, quota.active - concurrent) if concurrent else 0
+    if quota.waiting:
+        quota.waking_at = work.now
+        quota.turn += 1
+
+
+def _log(work: Work, quota: QuotaPolicy, act: str, /, **details: Any) -> None:
+    log_act(
+        work,
+        act,
+        namespace=quota.namespace,
+        quota_policy_id=quota.quota_policy_id,
+        name=quota.name,
+        **details,
+    )

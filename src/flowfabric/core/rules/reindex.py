@@ -1,0 +1,28 @@
+"""Backfill: giving an execution of an earlier release the index rows that it lacks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from flowfabric.core.commands import IndexExecutionArgs
+from flowfabric.core.filters import reason_id_of
+from flowfabric.core.records import Flow, flow_identity
+from flowfabric.core.registry import execution_subject, no_subject, rule
+from flowfabric.core.rules.executions.read import find
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+
+@rule(IndexExecutionArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
+def index_execution(work: Work, args: IndexExecutionArgs) -> bool:
+    """Mark an execution and its flow as indexed, from which their rows follow. False if it was already."""
+    execution = find(work, args)
+    if execution is None or execution.indexed:
+        return False
+    execution = work.edit(execution)
+    execution.indexed, execution.reason_id = True, reason_id_of(execution)
+    flow = None if execution.flow_id is None else work.read(Flow, flow_identity(execution.flow_id))
+    if flow is not None and not flow.indexed:
+        work.edit(flow).indexed = True
+    return True

@@ -1,0 +1,89 @@
+"""Running an ended execution again."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.executions import ExecutionReplayed, ReplayExecutionArgs, ReplayExecutionResult
+from flowfabric.contracts.limits import REPLAY_COUNT_MAX
+from flowfabric.contracts.states import TerminalOutcome
+from flowfabric.core.records import ChildSuccess, Execution
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.budgets.costs import change_limits
+from flowfabric.core.rules.flows.joins import reopen_join
+from flowfabric.core.rules.shared.operator_log import log_act, spelled
+from flowfabric.core.rules.shared.transitions import reopen_execution
+from flowfabric.core.rules.suspensions.waitpoints import reopen_published
+from flowfabric.core.state import is_terminal, public_state
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+
+@rule(ReplayExecutionArgs, idempotent=False)
+def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionResult:
+    """Let an ended execution run again; the next claim opens a new attempt.
+
+    Raises:
+        ExecutionNotFound, ExecutionNotTerminal, ExecutionNotEligible, MaxReplaysExhausted: in this order.
+        ReplayNotAllowed: the journal is to be kept, and a rollback has undone what it records.
+        FlowAlreadyTerminal, DepsNotSatisfied: its flow was cancelled, or it would be skipped again.
+    """
+    execution = work.execution(args.execution_id)
+    if not is_terminal(execution):
+        raise errors.ExecutionNotTerminal(execution_id=args.execution_id, lifecycle_phase=execution.phase)
+    if args.generation not in (None, execution.replay_count):
+        raise errors.ExecutionNotEligible(
+            "It was replayed meanwhile. Look at how it has ended before you replay it again.",
+            execution_id=args.execution_id,
+        )
+    cap = replay_cap(execution)
+    if execution.replay_count >= cap:
+        raise errors.MaxReplaysExhausted(execution_id=args.execution_id, max_replay_count=cap)
+    is_undone = execution.is_undone_elsewhere or (
+        execution.rollback is not None and execution.rollback.is_finished
+    )
+    if args.keep_journal and is_undone:
+        raise errors.ReplayNotAllowed(
+            "A rollback has undone what its journal records. Replay it without the journal.",
+            execution_id=args.execution_id,
+        )
+    execution = work.edit(execution)
+    outcome = execution.outcome
+    _keep_success_for_parent(execution)
+    if execution.rollback is None or not args.keep_journal:  # a rollback goes on whatever became of the flow
+        reopen_join(work, execution)
+    reopen_execution(work, execution, keep_journal=args.keep_journal)
+    if execution.rollback is None:
+        reopen_published(work, execution)
+    if args.limits:
+        change_limits(work, execution, args.limits)
+    log_act(
+        work,
+        "replayed",
+        execution=execution,
+        old=outcome,
+        replay_count=execution.replay_count,
+        keeps_journal=int(args.keep_journal),
+        reason=args.reason,
+        limits=spelled(args.limits) if args.limits else None,
+    )
+    return ExecutionReplayed(public_state=public_state(execution))
+
+
+def _keep_success_for_parent(child: Execution) -> None:
+    """A parent may have acted on the first result, so it must never read another. ``child`` is a copy."""
+    link = child.parent
+    if link is not None and link.first_success is None and child.outcome is TerminalOutcome.SUCCESS:
+        success = ChildSuccess(
+            generation=child.replay_count, attempt_count=child.attempt_count, completed_at=child.completed_at
+        )
+        child.parent = replace(link, first_success=success)
+
+
+def replay_cap(execution: Execution) -> int:
+    """How often the execution may be replayed."""
+    return REPLAY_COUNT_MAX if execution.policy is None else execution.policy.max_replay_count

@@ -1,0 +1,43 @@
+"""Telling a parent which of its children have something to undo, so that its rollback can wait for them.
+
+A child counts from its first compensation until it ends, and while any of its own children counts. Only a
+change of that reaches the parent, so children without compensations cost nothing.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from flowfabric.core.records import CompensatingChildren, Execution, child_id
+from flowfabric.core.rules.rollback.compensations import continue_after_children, has_compensating_children
+from flowfabric.core.state import is_terminal
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+
+def report_compensations(work: Work, child: Execution) -> None:
+    """Bring the records of a child's ancestors up to date. Repeating it changes nothing."""
+    if not (child.compensations or child.next_child or child.replay_count):
+        return
+    while (link := child.parent) is not None and link.depth:
+        counts = (child.compensations > 0 and not is_terminal(child)) or has_compensating_children(
+            work, child
+        )
+        number = link.group + link.position
+        record = work.read(CompensatingChildren, link.execution_id)
+        if counts == (record is not None and record.has(number)):
+            return
+        parent = work.read(Execution, link.execution_id)
+        if parent is None or parent.removing_since is not None:
+            return
+        if child_id(parent.execution_id, parent.created_at, number) != child.execution_id:
+            return  # its parent is gone, and another execution has that id
+        changed = work.edit(record or CompensatingChildren(execution_id=link.execution_id))
+        changed.mark(number, counts=counts)
+        if not changed.bits:
+            work.remove(changed)
+            continue_after_children(work, parent)
+        elif record is not None:
+            return  # the parent had such children before, and still has
+        child = work.read(Execution, link.execution_id) or parent

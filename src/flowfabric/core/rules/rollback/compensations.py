@@ -1,0 +1,211 @@
+"""Rollback: the end of an execution that has registered compensations waits until they have run.
+
+The rules this module keeps:
+
+- Whatever would end such an execution without success records that end, and makes the execution runnable.
+  The worker that completes it then brings about the recorded end.
+- Nothing is undone while the handler may still be doing it. A worker keeps its lease until it has stopped the
+  handler or the lease has run out. All that it may do meanwhile is to record the steps that have ended.
+- Descendants roll back first. Until they have, the execution is blocked, also if it has no compensations.
+- A rollback has no deadline, and no budget or cancelled flow keeps it from being claimed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.limits import TEXT_CHARS_MAX
+from flowfabric.contracts.rollback import (
+    BeginRollbackArgs,
+    BeginRollbackResult,
+    RollbackBegun,
+    RollbackInfo,
+    RollbackNotPending,
+)
+from flowfabric.contracts.states import AttemptLifecycle, BlockingReason, LifecyclePhase, TerminalOutcome
+from flowfabric.core.projection import project
+from flowfabric.core.records import Blocker, CompensatingChildren, Execution, Rollback
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.shared.fencing import check_lease, has_lapsed, is_stopping
+from flowfabric.core.rules.shared.transitions import (
+    cancel_children,
+    close_waitpoints,
+    end_attempt,
+    end_execution,
+    forget_awaited,
+    forget_losses,
+    interrupt_attempt,
+    make_runnable,
+    mark_transition,
+    release_lease,
+    remove_blocker,
+)
+from flowfabric.core.state import is_eligible
+from flowfabric.core.vocabulary import BlockerKind, Continuation
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+FAILED: Final = "failed_terminal"
+"""Why the lease of work was given up that has failed and gets no other attempt."""
+ROLLBACK: Final = "rollback"
+"""Why a lease is released, a waitpoint closed, or an attempt put aside."""
+ROLLBACK_FAILED: Final = "rollback_failed"
+"""The failure category of an execution that could not undo everything."""
+CHILDREN_FIRST: Final = Blocker(
+    kind=BlockerKind.CHILDREN,
+    reason=BlockingReason.WAITING_FOR_CHILDREN,
+    detail="its children roll back first",
+)
+
+
+def roll_back_first(
+    work: Work,
+    execution: Execution,
+    outcome: TerminalOutcome,
+    reason: str = "",
+    category: str = "",
+    *,
+    by_holder: bool = False,
+) -> bool:
+    """Put an end off until its compensations and its descendants' have run. False if there are none.
+
+    Args:
+        work: what the rule may change.
+        execution: a copy, whose suspension the caller has closed.
+        outcome: how it is to end. An end that was put off before stays.
+        reason: its failure reason then.
+        category: its failure category then.
+        by_holder: whether the holder of the lease asks for it, whose handler has ended.
+    """
+    if execution.rollback is not None:
+        return True
+    if not (execution.compensations or has_compensating_children(work, execution)):
+        return False
+    execution.rollback = Rollback(
+        outcome=outcome,
+        failure_reason=reason,
+        failure_category=category,
+        requested_at=work.now,
+        lease_epoch=execution.lease_epoch,
+    )
+    if execution.attempt is not None:
+        execution.attempt = replace(execution.attempt, timeout_at=None)
+    execution.deadline_at = execution.pause_reason = None
+    execution.reclaim_count = 0
+    execution.last_mutation_at = work.now
+    forget_losses(execution)
+    close_waitpoints(work, execution, execution.open_waitpoint_ids, ROLLBACK)
+    cancel_children(work, execution, f"its parent is rolled back, and ends as {outcome}")
+    is_lost = not by_holder and has_lapsed(work, execution)
+    if by_holder or is_lost or execution.lease is None or not execution.compensations:
+        _make_claimable(work, execution, is_lost=is_lost)
+    return True
+
+
+@rule(BeginRollbackArgs)
+def begin_rollback(work: Work, args: BeginRollbackArgs) -> BeginRollbackResult:
+    """Release the lease that a rollback has waited for.
+
+    Raises:
+        ExecutionNotFound: there is no such execution.
+        ExecutionNotActive, LeaseRevoked, StaleLease: see ``check_lease``.
+    """
+    execution = work.execution(args.execution_id)
+    check_lease(work, execution, args.fence)
+    if not is_stopping(execution):
+        return RollbackNotPending()
+    _make_claimable(work, work.edit(execution), is_lost=has_lapsed(work, execution))
+    return RollbackBegun()
+
+
+def _make_claimable(work: Work, execution: Execution, *, is_lost: bool) -> None:
+    """Have the next claim roll back: in the same attempt, unless that has lost its worker."""
+    if execution.phase is LifecyclePhase.ACTIVE:
+        release_lease(work, execution, ROLLBACK)
+        if is_lost:
+            end_attempt(work, execution, AttemptLifecycle.INTERRUPTED_RECLAIMED, "reclaimed")
+            execution.continuation, execution.retry_reason = Continuation.RETRY, ROLLBACK
+        else:
+            interrupt_attempt(work, execution, ROLLBACK)
+    execution.blockers = ()
+    execution.grant = execution.suspension_id = execution.waitpoint_id = None
+    forget_awaited(execution)
+    make_runnable(work, execution, CHILDREN_FIRST if has_compensating_children(work, execution) else None)
+
+
+def has_compensating_children(work: Work, execution: Execution) -> bool:
+    """Whether a descendant that has not ended has compensations."""
+    return execution.next_child > 0 and work.read(CompensatingChildren, execution.execution_id) is not None
+
+
+def put_behind_children(work: Work, execution: Execution) -> bool:
+    """Block a rollback that is about to be claimed, if descendants have to roll back first.
+
+    That happens when its worker died with the lease, or a child registered late. ``execution`` is a copy.
+    """
+    is_claimable = is_eligible(execution) or has_lapsed(work, execution)
+    if not (is_stopping(execution) and is_claimable and has_compensating_children(work, execution)):
+        return False
+    _make_claimable(work, execution, is_lost=True)
+    return True
+
+
+def continue_after_children(work: Work, parent: Execution) -> None:
+    """Let a rollback go on that has waited for descendants. Without compensations of its own it ends now."""
+    if CHILDREN_FIRST not in parent.blockers:
+        return
+    parent = work.edit(parent)
+    if parent.compensations:
+        remove_blocker(parent, CHILDREN_FIRST.kind)
+        mark_transition(work, parent)
+    else:
+        finish_rollback(work, parent)
+        parent.rollback = None  # nothing in its journal was undone, so a replay may go on with that
+
+
+def finish_rollback(work: Work, execution: Execution) -> None:
+    """End an execution as it was to end, now that all is undone."""
+    assert execution.rollback is not None
+    rollback = execution.rollback = replace(execution.rollback, is_finished=True)
+    end_execution(
+        work,
+        execution,
+        rollback.outcome,
+        release_reason=ROLLBACK,
+        failure_reason=rollback.failure_reason,
+        failure_category=rollback.failure_category,
+    )
+
+
+def fail_for_good(work: Work, execution: Execution, reason: str, category: str, *, by_holder: bool) -> None:
+    """End an execution that gets no other attempt: after its rollback, or because that has failed."""
+    rollback = execution.rollback
+    if is_stopping(execution):  # its worker has died, and nobody has tried to roll it back yet
+        _make_claimable(work, execution, is_lost=True)
+        return
+    if rollback is not None:
+        cause = rollback.failure_reason or execution.cancellation_reason
+        reason = f"{reason} (it was to end as {rollback.outcome}: {cause})"[:TEXT_CHARS_MAX]
+        category = ROLLBACK_FAILED
+    elif roll_back_first(work, execution, TerminalOutcome.FAILED, reason, category, by_holder=by_holder):
+        return
+    end_execution(
+        work,
+        execution,
+        TerminalOutcome.FAILED,
+        release_reason=FAILED,
+        failure_reason=reason,
+        failure_category=category,
+    )
+
+
+def rollback_info(execution: Execution) -> RollbackInfo | None:
+    """The rollback as callers see it."""
+    rollback = execution.rollback
+    if rollback is None:
+        return None
+    is_shared = execution.first_original_id is not None
+    return project(RollbackInfo, rollback, total=execution.compensations, is_shared=is_shared)

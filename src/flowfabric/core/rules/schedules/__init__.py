@@ -1,0 +1,1 @@
+"""Rules for schedules: their settings and ticks."""

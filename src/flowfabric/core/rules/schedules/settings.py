@@ -1,0 +1,278 @@
+"""The settings of a schedule: creating and declaring it, changing its timing, and removing overrides."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.durations import parse_duration_ms
+from flowfabric.contracts.overrides import OverridesRemoved
+from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.schedules import (
+    CatchUp,
+    ChangeScheduleArgs,
+    CreateScheduleArgs,
+    DeclareScheduleArgs,
+    Overlap,
+    RemoveScheduleOverridesArgs,
+    ScheduleTiming,
+    ScheduleUpdated,
+)
+from flowfabric.core.cron import time_after
+from flowfabric.core.payload_marks import without_marks
+from flowfabric.core.records import Schedule, ScheduleTemplate, Settings, in_order, schedule_identity
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.admission import require_known
+from flowfabric.core.rules.declarations import with_declaration
+from flowfabric.core.rules.schedules.manage import (
+    CHANGED,
+    UNCHANGED,
+    NamesSchedule,
+    find_schedule,
+    log_schedule_act,
+    schedule_subject,
+    the_schedule,
+)
+from flowfabric.core.rules.schedules.ticks import queue_all_due_times, stop, template_of, tick
+from flowfabric.core.rules.shared import overrides
+from flowfabric.core.rules.shared.operator_log import not_declared
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.executions import CreateExecutionArgs
+    from flowfabric.contracts.overrides import SettingValue
+    from flowfabric.core.work import Work
+
+SETTINGS: Final = ("when", "overlap", "catch_up", "jitter_ms")
+"""``when`` is the expression with its zone, or the period: they cannot be overridden apart."""
+OVERRULED: Final = ScheduleUpdated(changed=False, is_accepted=False)
+
+
+@rule(CreateScheduleArgs, subject=schedule_subject, idempotent=False)
+def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
+    """Create a schedule, whose first time is the next one. One with the same declared values stays.
+
+    Raises:
+        ScheduleConflict: it exists with another definition.
+        BudgetNotFound, QuotaPolicyNotFound: the submission names one that is not there.
+    """
+    existing, template = find_schedule(work, args), _template(args, args.submission, args.delay_ms)
+    values = _values(args.timing)
+    if existing is not None and not existing.ended:
+        if not _is_declared_as(work, existing, values, template):
+            raise _conflict(existing)
+        return UNCHANGED
+    if args.existing_only:
+        raise not_declared("schedule", args.name)
+    require_known(work, with_declaration(work, template.submission).policy, args.namespace)
+    schedule = work.edit(existing or Schedule(namespace=args.namespace, name=args.name, ended=True))
+    schedule.version = 0
+    _apply(work, schedule, overrides.new_settings(values, overrides.digest_of(values, template)), template)
+    log_schedule_act(work, "schedule_created", args, new=str(args.timing), kind=schedule.execution_kind)
+    return CHANGED
+
+
+@rule(DeclareScheduleArgs, subject=schedule_subject, idempotent=False)
+def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
+    """Create, redefine or end a schedule as code declares it. Its overrides and its pause stay.
+
+    Raises:
+        ScheduleConflict: a handler declares a schedule with the name of one that was created.
+        BudgetNotFound, QuotaPolicyNotFound: the submission of a created one names one that is not there.
+    """
+    existing, version = find_schedule(work, args), args.version if args.by_handler else 0
+    if (answer := _answer_without_change(work, args, existing)) is not None:
+        return answer
+    schedule = existing or Schedule(namespace=args.namespace, name=args.name, ended=True)
+    before = _settings_of(schedule)
+    if args.timing is None or args.submission is None:
+        template, values, digest = None, before.declared, overrides.ABSENT
+    else:
+        template, values = _template(args, args.submission, args.delay_ms), _values(args.timing)
+        digest = overrides.digest_of(values, template)
+    # A higher version is newer whatever it declares, so the history of the lower one does not count.
+    known = before if version == schedule.version else replace(before, digest=None, history=(), workers=())
+    declarer = args.declarer if version == schedule.version else replace(args.declarer, is_renewal=False)
+    after = overrides.declare(work, known, values, digest=digest, namespace=args.namespace, declarer=declarer)
+    if after is None:
+        return replace(OVERRULED, overrides=before.overrides)
+    if after == before and version == schedule.version:
+        return replace(UNCHANGED, overrides=before.overrides)
+
+    if template is None:
+        changed = not schedule.ended
+    else:
+        changed = schedule.ended or (
+            digest != before.digest and not _is_declared_as(work, schedule, values, template)
+        )
+    schedule = work.edit(schedule)
+    schedule.version = version
+    old = "" if schedule.ended else before.declared["when"]
+    if not changed:
+        schedule.settings = after
+    elif template is None:
+        stop(work, schedule, "the handler no longer had a schedule")
+        schedule.settings, schedule.ended, schedule.ended_at = after, True, work.now
+        work.remove(template_of(work, schedule))
+        log_schedule_act(work, "schedule_ended", args, old=old, version=version)
+    else:
+        if not args.by_handler:
+            # The input is not checked: the workers that take it may be deployed after this process.
+            require_known(work, template.submission.policy, args.namespace)
+        # A worker that renews has declared the schedule all the time, so the times since its end are due.
+        is_return = args.declarer.is_renewal and args.by_handler
+        _apply(work, schedule, after, template, since=schedule.ended_at if is_return else None)
+        log_schedule_act(
+            work,
+            "schedule_declared",
+            args,
+            old=old,
+            new=values["when"],
+            version=version or None,
+            overridden=overrides.overridden(after.overrides),
+        )
+    return ScheduleUpdated(changed=changed, overrides=after.overrides)
+
+
+def _answer_without_change(
+    work: Work, args: DeclareScheduleArgs, existing: Schedule | None
+) -> ScheduleUpdated | None:
+    """The answer to a declaration that has no say about the schedule; None if it has."""
+    if args.existing_only:
+        if existing is None or existing.ended or args.timing is None or args.submission is None:
+            raise not_declared("schedule", args.name)
+        template = _template(args, args.submission, args.delay_ms)
+        is_same = _is_declared_as(work, existing, _values(args.timing), template)
+        return ScheduleUpdated(changed=False, is_accepted=is_same, overrides=existing.overrides)
+    if existing is None:
+        # Most handlers have no schedule, and no earlier version to overrule.
+        is_needless = args.declarer.is_renewal or (args.timing is None and args.version == 1)
+        return UNCHANGED if is_needless else None
+    if not args.by_handler:
+        return OVERRULED if existing.version and not existing.ended else None
+    if not existing.version and args.timing is not None and not args.declarer.is_renewal:
+        raise _conflict(existing)
+    return None if 0 < existing.version <= args.version else OVERRULED
+
+
+@rule(ChangeScheduleArgs, subject=schedule_subject, idempotent=False)
+def change_schedule(work: Work, args: ChangeScheduleArgs) -> ScheduleUpdated:
+    """Override the parts of the timing that differ."""
+    schedule = the_schedule(work, args)
+    if _values(schedule.timing) == _values(args.timing):
+        return UNCHANGED
+    log_schedule_act(
+        work, "schedule_changed", args, old=str(schedule.timing), new=str(args.timing), reason=args.reason
+    )
+    settings = overrides.override(work, _settings_of(schedule), _values(args.timing), args.reason)
+    _apply(work, work.edit(schedule), settings, template_of(work, schedule))
+    return CHANGED
+
+
+@rule(RemoveScheduleOverridesArgs, subject=schedule_subject, idempotent=False)
+def remove_schedule_overrides(work: Work, args: RemoveScheduleOverridesArgs) -> OverridesRemoved:
+    """Return to the declared timing.
+
+    Raises:
+        ScheduleNotFound: there is none.
+        InvalidInput: a name is not that of a setting.
+    """
+    schedule = the_schedule(work, args)
+    before = _settings_of(schedule)
+    after, removed = overrides.remove_overrides(before, args.settings, SETTINGS.__contains__)
+    if removed:
+        _apply(work, work.edit(schedule), after, template_of(work, schedule))
+        log_schedule_act(
+            work,
+            "schedule_overrides_removed",
+            args,
+            settings=overrides.overridden(removed),
+            **overrides.differences(before.in_force, after.in_force),
+            reason=args.reason,
+        )
+    return OverridesRemoved(removed=removed)
+
+
+def _apply(
+    work: Work, schedule: Schedule, settings: Settings, template: ScheduleTemplate, since: int | None = None
+) -> None:
+    """Set what runs when, from now on or ``since`` an instant. Times that have come follow the old timing."""
+    old, timing = schedule.timing, _timing(settings.in_force)
+    if timing != old:
+        queue_all_due_times(work, schedule)
+    if work.read(ScheduleTemplate, schedule.identity) != template:
+        work.add(template)
+    if schedule.pause_reason is None and (schedule.ended or str(old) != str(timing)):
+        schedule.next_at = time_after(timing, work.now if since is None else since)
+    schedule.settings, schedule.timing = settings, timing
+    schedule.ended, schedule.ended_at = False, None
+    schedule.execution_kind = template.submission.execution_kind
+    schedule.lane_id = template.submission.lane_id
+    tick(work, schedule)
+
+
+def _settings_of(schedule: Schedule) -> Settings:
+    """A schedule of format 2 has only the timing in force. Operators could not change that of a handler."""
+    if schedule.settings is not None:
+        return schedule.settings
+    if schedule.ended:
+        return Settings(digest=overrides.ABSENT)
+    is_as_created = overrides.remembered_commands(schedule)[-1:] == [CreateScheduleArgs.__name__]
+    return Settings(
+        declared=_values(schedule.timing), may_hide_overrides=not (schedule.version or is_as_created)
+    )
+
+
+def _values(timing: ScheduleTiming) -> dict[str, SettingValue]:
+    when = str(timing) if timing.cron or timing.tz == "UTC" else f"{timing} ({timing.tz})"
+    return dict(
+        zip(SETTINGS, (when, str(timing.overlap), str(timing.catch_up), timing.jitter_ms), strict=True)
+    )
+
+
+def _timing(values: dict[str, SettingValue]) -> ScheduleTiming:
+    times, _, zone = str(values["when"]).removesuffix(")").partition(" (")
+    is_period = times.startswith("every ")
+    return ScheduleTiming(
+        cron="" if is_period else times,
+        tz=zone or "UTC",
+        every_ms=parse_duration_ms(times.removeprefix("every ")) if is_period else 0,
+        overlap=Overlap(str(values["overlap"])),
+        catch_up=CatchUp(str(values["catch_up"])),
+        jitter_ms=int(values["jitter_ms"]),
+    )
+
+
+def _template(args: NamesSchedule, submission: CreateExecutionArgs, delay_ms: int) -> ScheduleTemplate:
+    """The template, without what differs between two requests for the same schedule."""
+    # The signals that a handler declares change with its code; each run gets those of its time.
+    policy = replace(submission.policy or ExecutionPolicy(), signal_schemas=None)
+    submission = replace(
+        submission,
+        policy=None if policy == ExecutionPolicy() else policy,
+        execution_id=schedule_identity(args.namespace, args.name),
+        namespace=args.namespace,
+        creator_identity=submission.creator_identity or "schedule",
+        tags=in_order(submission.tags),
+        partition_id=None,
+        now=None,
+    )
+    return ScheduleTemplate(
+        namespace=args.namespace, name=args.name, submission=submission, delay_ms=delay_ms
+    )
+
+
+def _is_declared_as(
+    work: Work, schedule: Schedule, values: dict[str, SettingValue], template: ScheduleTemplate
+) -> bool:
+    # As an earlier release would have stored it, too: without marks, and with other declared parts.
+    asked = replace(template.submission, declared_parts=template_of(work, schedule).submission.declared_parts)
+    unmarked = replace(asked, input_payload=without_marks(asked.input_payload, asked.payload_encoding))
+    templates = (replace(template, submission=asked), replace(template, submission=unmarked))
+    return _settings_of(schedule).declared == values and template_of(work, schedule) in templates
+
+
+def _conflict(schedule: Schedule) -> errors.ScheduleConflict:
+    when = _settings_of(schedule).declared["when"]
+    return errors.ScheduleConflict(name=schedule.name, when=when, kind=schedule.execution_kind)

@@ -1,0 +1,1 @@
+"""Rules that deliver signals, approvals and timeouts to a waiting execution."""

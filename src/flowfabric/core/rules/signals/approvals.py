@@ -1,0 +1,179 @@
+"""Approvals: waitpoints that count one vote for each person until there is a decision.
+
+The rules this module keeps:
+
+- An answer is a signal, and is checked here whichever command brings it.
+- Only the deciding answer wakes the handler. Its commit closes the waitpoint and journals all answers that
+  count, whether the execution waits, runs, or has lost its worker.
+- The terms are those of the first request: code that is deployed later cannot change an open approval.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+from flowfabric.contracts.questions import ApprovalRequested, RequestApprovalArgs
+from flowfabric.contracts.signals import SignalEffect
+from flowfabric.contracts.states import WaitpointState
+from flowfabric.core.questions import is_approval, is_decided, is_overdue, may_answer, people_missing
+from flowfabric.core.records import (
+    Execution,
+    Key,
+    Question,
+    Signal,
+    Vote,
+    Waitpoint,
+    key_for,
+)
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.journal import journal_once, resume_signal
+from flowfabric.core.rules.shared.fencing import fenced
+from flowfabric.core.rules.shared.transitions import close_waitpoints
+from flowfabric.core.rules.suspensions.payloads import put_aside
+from flowfabric.core.rules.suspensions.resume import OUTCOMES, RESUMED, resume
+from flowfabric.core.rules.suspensions.waitpoints import (
+    find_waitpoint,
+    keyring_key,
+    open_again,
+    open_waitpoint,
+    valid_token,
+)
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+
+def _request_keys(args: RequestApprovalArgs) -> tuple[Key, ...]:
+    return *keyring_key(args), key_for(Waitpoint, f"{args.execution_id}/{args.waitpoint_id}")
+
+
+@rule(RequestApprovalArgs, reads=_request_keys)
+def request_approval(work: Work, args: RequestApprovalArgs) -> ApprovalRequested:
+    """Open an approval unless it is open or over, and say who has still to answer.
+
+    Raises:
+        ExecutionNotActive, LeaseRevoked, StaleLease: see ``fenced``.
+        WaitpointAlreadyExists, LimitExceeded, HmacSecretNotInitialized, InvalidSecret: see
+            ``open_waitpoint``.
+    """
+    execution = work.execution(args.execution_id)
+    fenced(work, execution, args.fence, attempt_index=args.attempt_index)
+    waitpoint = find_waitpoint(work, args.execution_id, args.waitpoint_id)
+    if waitpoint is None or not is_approval(waitpoint):
+        waitpoint = _new_approval(work, execution, args)
+        open_waitpoint(work, work.edit(execution), waitpoint)
+    elif waitpoint.state == WaitpointState.CLOSED:
+        waitpoint = _reopen(work, execution, waitpoint, args)
+    question = waitpoint.question
+    assert question is not None
+    assert question.terms is not None
+    is_over = waitpoint.state == WaitpointState.CLOSED or is_overdue(question, work.now)
+    return ApprovalRequested(
+        terms=question.terms,
+        question=question.text,
+        asked_at=question.asked_at,
+        now_ms=work.now,
+        missing=() if is_over else people_missing(question, work.now),
+        waitpoint_token=valid_token(work, execution, waitpoint),
+    )
+
+
+def _new_approval(work: Work, execution: Execution, args: RequestApprovalArgs) -> Waitpoint:
+    timeout_ms = args.terms.timeout_ms
+    return Waitpoint(
+        execution_id=args.execution_id,
+        waitpoint_id=args.waitpoint_id,
+        waitpoint_key=args.name,
+        attempt_index=args.attempt_index,
+        state=WaitpointState.PENDING,
+        token_kid="",
+        token_digest="",
+        created_at=work.now,
+        payload_schema=args.payload_schema,
+        required_signal_names=(args.name,),
+        groups=args.groups,
+        question=Question(
+            namespace=execution.namespace,
+            name=args.name,
+            text=args.question,
+            asked_at=work.now,
+            deadline=None if timeout_ms is None else min(work.now + timeout_ms, SAFE_INTEGER_MAX),
+            terms=args.terms,
+            place=(args.journal_name, args.journal_ordinal),
+        ),
+    )
+
+
+def _reopen(work: Work, execution: Execution, waitpoint: Waitpoint, args: RequestApprovalArgs) -> Waitpoint:
+    """Open an approval again that was closed undecided, or decided by answers that nobody can read."""
+    question, place = waitpoint.question, (args.journal_name, args.journal_ordinal)
+    assert question is not None
+    if waitpoint.close_reason in OUTCOMES and question.place == place:
+        return waitpoint
+    reasons = {answer.sequence: answer.reason for answer in args.unreadable}
+    for signal in _answers(work, waitpoint):
+        if signal.sequence in reasons:
+            put_aside(work, execution, signal, reasons[signal.sequence])
+    execution = work.edit(execution)
+    waitpoint = open_again(work, execution, waitpoint)
+    waitpoint.required_signal_names = (args.name,)
+    votes = tuple(vote for vote in question.votes if vote.sequence not in reasons)
+    waitpoint.question = replace(question, votes=votes, place=place)
+    if is_decided(waitpoint.question):
+        record_decision(work, execution, waitpoint)
+    return waitpoint
+
+
+def require_say(work: Work, waitpoint: Waitpoint, person: str, name: str) -> None:
+    """Refuse an answer that comes too late, or from somebody who is not asked."""
+    question = waitpoint.question
+    assert question is not None
+    if is_overdue(question, work.now):
+        raise errors.WaitpointClosed(waitpoint_id=waitpoint.waitpoint_id)
+    if not may_answer(question, person, work.now):
+        raise errors.Unauthorized(
+            f"{person!r} has no say in {question.name!r}. Answer under the name of somebody who is asked."
+        )
+    if name != question.name:
+        raise errors.InvalidInput(field="signal_name", value=repr(name), rule=f"must be {question.name!r}")
+
+
+class _Verdict(msgspec.Struct):
+    approved: bool
+
+
+def count_vote(waitpoint: Waitpoint, person: str, sequence: int, payload: bytes | None) -> SignalEffect:
+    """Count an answer in place of the person's earlier one. The waitpoint must be a copy."""
+    try:
+        approved = msgspec.json.decode(payload or b"", type=_Verdict).approved
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        raise errors.InvalidInput(field="payload", rule="$.approved: expected true or false") from None
+    assert waitpoint.question is not None
+    others = (vote for vote in waitpoint.question.votes if vote.by != person)
+    waitpoint.question = replace(waitpoint.question, votes=(*others, Vote(person, approved, sequence)))
+    if is_decided(waitpoint.question):
+        return SignalEffect.RESUME_CONDITION_SATISFIED
+    return SignalEffect.APPENDED_TO_WAITPOINT
+
+
+def record_decision(work: Work, execution: Execution, waitpoint: Waitpoint) -> None:
+    """Journal the answers, close the approval, and wake the handler. Both records must be copies."""
+    assert waitpoint.question is not None
+    answers = [resume_signal(signal) for signal in _answers(work, waitpoint)]
+    is_checked = bool(waitpoint.payload_schema)
+    journal_once(work, execution, waitpoint.question.place, answers, JournalKind.WAIT, is_checked=is_checked)
+    if waitpoint.state == WaitpointState.ACTIVE:
+        resume(work, execution, RESUMED, cause="signal", closer_signal_id=answers[-1].signal_id)
+    close_waitpoints(work, execution, (waitpoint.waitpoint_id,), RESUMED)
+
+
+def _answers(work: Work, waitpoint: Waitpoint) -> list[Signal]:
+    assert waitpoint.question is not None
+    identities = [f"{waitpoint.execution_id}/{vote.sequence}" for vote in waitpoint.question.votes]
+    return [signal for signal in work.read_all(Signal, identities) if signal is not None]

@@ -1,0 +1,566 @@
+"""Signals: one way in for all of them, whatever the state of the waitpoint they are sent to.
+
+The rules this module keeps:
+
+- Who sends to a waitpoint presents its token. Who sends by name may signal the execution as a whole;
+  what nothing waits for yet is kept in the mailbox.
+- The token is checked before anything is said about the waitpoint; an unknown one looks like a
+  wrong token.
+- An accepted signal is recorded once, under the next sequence number of its execution. In the same
+  change it is evaluated, if the waitpoint's suspension is the current one, or kept for later.
+- A signal that was received before is answered with the first one's id, even after the wait is over.
+"""
+
+from __future__ import annotations
+
+import uuid
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from flowfabric import errors
+from flowfabric.contracts.ids import SignalId
+from flowfabric.contracts.limits import (
+    SIGNAL_STREAM_LENGTH,
+    SIGNALS_PER_EXECUTION_MAX,
+)
+from flowfabric.contracts.signals import (
+    LINK_SOURCE,
+    BufferSignalArgs,
+    BufferSignalResult,
+    DeliverApprovalSignalArgs,
+    DeliverSignalArgs,
+    DeliverSignalResult,
+    ObservedSignals,
+    ObserveSignalsArgs,
+    SendSignalArgs,
+    SignalAccepted,
+    SignalBuffered,
+    SignalDuplicate,
+    SignalEffect,
+)
+from flowfabric.contracts.states import WaitpointState
+from flowfabric.core.events import Family
+from flowfabric.core.journal_pointer import first_wait_id
+from flowfabric.core.payload_marks import without_marks
+from flowfabric.core.payload_schemas import payload_misfit
+from flowfabric.core.questions import is_approval, is_for_anybody
+from flowfabric.core.records import (
+    KEYRING_ID,
+    BufferedSignal,
+    Dedup,
+    Execution,
+    Key,
+    Keyring,
+    Signal,
+    Suspension,
+    Waitpoint,
+    key_for,
+    wait_keys,
+)
+from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.branches import wake
+from flowfabric.core.rules.declarations import declarations_in_force
+from flowfabric.core.rules.journal import satisfying_signals
+from flowfabric.core.rules.shared.fencing import check_lease, not_active
+from flowfabric.core.rules.shared.idempotency import content_digest, recall, remember
+from flowfabric.core.rules.shared.mailbox import mailbox_identity, open_mailbox, waitpoint_for
+from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.transitions import publish
+from flowfabric.core.rules.signals.approvals import count_vote, record_decision, require_say
+from flowfabric.core.rules.suspensions.payloads import require_fitting, sender_key_scope
+from flowfabric.core.rules.suspensions.resume import (
+    RESUMED,
+    active_waitpoints,
+    apply_to_suspension,
+    current_suspension,
+    keeps_signals,
+    resume,
+    resume_condition,
+)
+from flowfabric.core.rules.suspensions.waitpoints import (
+    find_question,
+    find_waitpoint,
+    is_expired,
+    keyring,
+    keyring_key,
+    open_waitpoints,
+)
+from flowfabric.core.state import is_terminal
+from flowfabric.core.tokens import check_token, is_personal, token_of
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+APPROVAL_CATEGORY: Final = "approval"
+APPROVAL_SOURCE: Final = "operator"
+_SIGNAL_NAMESPACE: Final = uuid.UUID("6f1d2a53-3c0e-5b5e-9a7e-3f2b8a4d9c10")
+"""Under which ids of signals are made that their sender did not name."""
+
+
+class Incoming(msgspec.Struct, frozen=True, kw_only=True):
+    """A signal that is about to be received, whichever command brought it."""
+
+    signal_id: str
+    signal_name: str
+    signal_category: str = ""
+    source_type: str = ""
+    source_identity: str = ""
+    payload: bytes | None = None
+    payload_encoding: str | None = None
+    correlation_id: str | None = None
+    idempotency_key: str | None = None
+    target_scope: str = "waitpoint"
+    created_at: int | None = None
+    dedup_ttl_ms: int | None = None
+    """How long the key of the sender holds; None for as long as the execution is kept."""
+    resume_delay_ms: int | None = None
+    max_signals_per_execution: int | None = None
+    signal_maxlen: int | None = None
+    only_for: str = ""
+
+
+def _incoming(args: DeliverSignalArgs | BufferSignalArgs | SendSignalArgs) -> Incoming:
+    return msgspec.convert(args, Incoming, from_attributes=True)
+
+
+def _signal_keys(args: DeliverSignalArgs | BufferSignalArgs) -> tuple[Key, ...]:
+    """What every signal reads besides its execution, so that all of it is loaded together."""
+    place = f"{args.execution_id}/{args.waitpoint_id}"
+    remembered = (args.idempotency_key,) if args.idempotency_key else ()
+    return (
+        key_for(Keyring, KEYRING_ID),
+        key_for(Waitpoint, place),
+        *(key_for(Dedup, f"{sender_key_scope(place)}/{dedup_key}") for dedup_key in remembered),
+    )
+
+
+def _own_key(args: DeliverSignalArgs | BufferSignalArgs | SendSignalArgs) -> tuple[Key, ...]:
+    """What remembers the signal by its id, which hardly ever comes twice."""
+    return (key_for(Dedup, f"{_id_scope(args.execution_id)}/{args.signal_id}"),)
+
+
+@rule(DeliverSignalArgs, reads=_signal_keys, creates=_own_key)
+def deliver_signal(work: Work, args: DeliverSignalArgs) -> DeliverSignalResult:
+    """Receive a signal: evaluate it, or keep it for the suspension that its waitpoint waits for.
+
+    Raises:
+        ExecutionNotFound: there is no such execution in the caller's namespace.
+        MissingToken, InvalidToken, TokenExpired, HmacSecretNotInitialized, InvalidSecret: the
+            token does not open this waitpoint.
+        IdempotencyConflict: the key was used for another signal.
+        TargetNotSignalable: the execution has ended.
+        WaitpointClosed: the wait is over.
+        InvalidInput: the payload has another type than the one that is waited for.
+        SignalLimitExceeded: the execution, or the waitpoint's buffer, has its maximum.
+    """
+    return _with_token(work, args)
+
+
+@rule(BufferSignalArgs, reads=_signal_keys, creates=_own_key)
+def buffer_signal(work: Work, args: BufferSignalArgs) -> BufferSignalResult:
+    """Receive a signal for a waitpoint that is expected to be pending.
+
+    If a suspension has activated the waitpoint meanwhile, the signal is evaluated as any other is.
+
+    Raises:
+        ExecutionNotFound and the others: see ``deliver_signal``.
+    """
+    outcome = _with_token(work, args)
+    return outcome if isinstance(outcome, SignalDuplicate) else SignalBuffered(signal_id=outcome.signal_id)
+
+
+def _sent_keys(args: SendSignalArgs) -> tuple[Key, ...]:
+    """What a signal most likely needs: the first wait for its name, and its key in the first generation."""
+    wait = f"{args.execution_id}/{first_wait_id(args.execution_id, args.signal_name)}"
+    keys = key_for(Suspension, wait), key_for(Waitpoint, wait)
+    if not args.idempotency_key:
+        return keys
+    scope = sender_key_scope(mailbox_identity(args.execution_id, 0))
+    return *keys, key_for(Dedup, f"{scope}/{args.idempotency_key}")
+
+
+@rule(SendSignalArgs, reads=_sent_keys, creates=_own_key)
+def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
+    """Receive a signal by its name, whether or not anything waits for it yet.
+
+    A key that is known is answered as the first time, also after the wait and after the end.
+
+    Raises:
+        ExecutionNotFound: there is no such execution in the caller's namespace.
+        ExecutionNotActive: the execution has ended.
+        IdempotencyConflict: the key was used for another signal.
+        InvalidInput: several waitpoints take it equally well, its name is neither declared nor waited
+            for where names are declared, or its payload has another type.
+        Unauthorized: the sender may send declared signals only, or has no say in this approval.
+        Contention: see ``_declared_signals``.
+        SignalLimitExceeded: the execution, or its mailbox, has its maximum.
+    """
+    execution = work.execution(args.execution_id)
+    if execution.suspension_id is None:  # a cached copy is likely to be older than the wait: have it loaded
+        work.read_unchecked(Execution, args.execution_id)
+    work.load(*wait_keys(execution))
+    incoming = _incoming(args)
+    sender = mailbox_identity(args.execution_id, execution.journal_generation)
+    earlier = received_before(work, args.execution_id, sender, incoming)
+    if earlier is not None:
+        return SignalDuplicate(existing_signal_id=earlier)
+    if is_terminal(execution):
+        raise not_active(execution)
+    name, schemas = args.signal_name, _declared_signals(work, execution, args)
+    if args.declared_only and name not in (schemas or ()):
+        raise errors.Unauthorized(
+            f"Only an operator may send {name!r} by name. Declare it with @ff.handler(signals=...)."
+        )
+    opened = open_waitpoints(work, args.execution_id, execution.open_waitpoint_ids)
+    if any(is_approval(one) and one.waitpoint_key == name for one in opened):
+        waitpoint = find_question(work, execution, name, args.source_identity)
+    else:
+        waitpoint = _awaiting(work, execution, incoming)
+    if schemas is not None:
+        _require_declared(schemas, incoming, waitpoint, opened)
+    return _accept(work, execution, waitpoint or open_mailbox(work, execution), incoming, sender)
+
+
+def _declared_signals(work: Work, execution: Execution, args: SendSignalArgs) -> dict[str, str] | None:
+    """The run's own signals or, if it has none and was never claimed, those that its kind has by now.
+
+    Raises:
+        Contention: the sender may send declared signals only, and nobody knows yet which those are.
+    """
+    policy = execution.policy
+    if execution.attempt_count == 0 and (policy is None or policy.signal_schemas is None):
+        declarations = declarations_in_force(work, execution.namespace, execution.execution_kind)
+        if declarations:
+            policy = declarations[0].policy
+        elif args.declared_only:
+            raise errors.Contention(
+                f"No worker has published the signals of {execution.execution_kind!r} yet. "
+                "Send the signal again once a worker with its handler has started.",
+                execution_id=execution.execution_id,
+            )
+    return None if policy is None else policy.signal_schemas
+
+
+def _require_declared(
+    schemas: dict[str, str], incoming: Incoming, taker: Waitpoint | None, opened: list[Waitpoint]
+) -> None:
+    """Refuse a name that is neither declared nor waited for, and a payload of another type.
+
+    The type that a wait asks for wins over the declared one, which may be of an earlier release.
+    """
+    name = incoming.signal_name
+    known = {*schemas, *(awaited for waitpoint in opened for awaited in _names_at(waitpoint))}
+    if taker is None and name not in known:
+        names = ", ".join(map(repr, sorted(known))) or "none"
+        raise errors.InvalidInput(
+            field="signal_name", value=repr(name), rule=f"a signal that is declared or waited for: {names}"
+        )
+    if schemas.get(name) and not (taker and taker.payload_schema):
+        misfit = payload_misfit(schemas[name], incoming.payload, incoming.payload_encoding)
+        if misfit is not None:
+            raise errors.InvalidInput(field="payload", rule=misfit)
+
+
+def _names_at(waitpoint: Waitpoint) -> tuple[str, ...]:
+    """What is waited for there. Between two runs of a handler only the key tells, which is ``name:n``."""
+    key = waitpoint.waitpoint_key
+    return waitpoint.required_signal_names or (key.rpartition(":")[0] or key,)
+
+
+def _awaiting(work: Work, execution: Execution, incoming: Incoming) -> Waitpoint | None:
+    """The waitpoint of the open suspension that a signal of this name is meant for."""
+    suspension = current_suspension(work, execution)
+    if suspension is None:
+        return None
+    waitpoints = active_waitpoints(work, suspension)
+    signal = _essence(execution.signal_count + 1, incoming)
+    return waitpoint_for(signal, resume_condition(suspension), suspension.satisfiers, waitpoints)
+
+
+@rule(DeliverApprovalSignalArgs, reads=keyring_key)
+def deliver_approval_signal(work: Work, args: DeliverApprovalSignalArgs) -> DeliverSignalResult:
+    """Receive an operator's decision. The operator may do so without having been sent a token.
+
+    Raises:
+        ExecutionNotFound, WaitpointNotFound: there is no such execution or waitpoint.
+        InvalidInput: the execution is in another lane.
+        TokenExpired, HmacSecretNotInitialized, InvalidSecret: the waitpoint's own token is not valid.
+        TargetNotSignalable, WaitpointClosed, SignalLimitExceeded, IdempotencyConflict: see
+            ``deliver_signal``.
+    """
+    execution = work.execution(args.execution_id)
+    if execution.lane_id != args.lane_id:
+        raise errors.InvalidInput(field="lane_id", value=args.lane_id, rule="lane_mismatch")
+    waitpoint = find_waitpoint(work, args.execution_id, args.waitpoint_id)
+    if waitpoint is None:
+        raise errors.WaitpointNotFound(waitpoint_id=args.waitpoint_id)
+    if waitpoint.state != WaitpointState.CLOSED:
+        token_of(keyring(work), execution.namespace, waitpoint, work.now)
+    incoming = Incoming(
+        signal_id=args.signal_id or minted_signal_id(args.execution_id, work.envelope.request_id),
+        signal_name=args.signal_name,
+        signal_category=APPROVAL_CATEGORY,
+        source_type=APPROVAL_SOURCE,
+        source_identity=args.source_identity,
+        payload=args.payload,
+        payload_encoding=args.payload_encoding,
+        idempotency_key=f"approval:{args.signal_name}:{args.idempotency_suffix}",
+        target_scope="execution",
+        dedup_ttl_ms=args.dedup_ttl_ms,
+        max_signals_per_execution=args.max_signals_per_execution,
+        signal_maxlen=args.signal_maxlen,
+    )
+    outcome = receive(work, execution, waitpoint, incoming)
+    if not isinstance(outcome, SignalDuplicate):
+        log_act(
+            work,
+            "decided",
+            execution=execution,
+            waitpoint_id=args.waitpoint_id,
+            new=args.signal_name,
+            source_identity=args.source_identity,
+        )
+    return outcome
+
+
+@rule(ObserveSignalsArgs, subject=no_subject)
+def observe_signals(work: Work, args: ObserveSignalsArgs) -> ObservedSignals:
+    """The signals that ended the attempt's last suspension, in the order of their arrival.
+
+    Raises:
+        ExecutionNotActive, LeaseRevoked, StaleLease: a fence was given and is not the
+            current one.
+    """
+    execution = work.execution(args.execution_id)
+    if args.fence is not None:
+        check_lease(work, execution, args.fence)
+    if execution.resumed_suspension_id is None:
+        return ObservedSignals()
+    suspension = work.read(Suspension, f"{args.execution_id}/{execution.resumed_suspension_id}")
+    if suspension is None or suspension.attempt_index != args.attempt_index:
+        return ObservedSignals()
+    return ObservedSignals(signals=satisfying_signals(work, suspension))
+
+
+def _with_token(work: Work, args: DeliverSignalArgs | BufferSignalArgs) -> DeliverSignalResult:
+    """Receive a signal whose sender presents a token. A personal one proves the name, and works once."""
+    execution, incoming = work.execution(args.execution_id), _incoming(args)
+    found = find_waitpoint(work, args.execution_id, args.waitpoint_id)
+    token, person = args.waitpoint_token, args.source_identity
+    waitpoint = check_token(keyring(work), execution.namespace, found, token, work.now, person=person)
+    if is_personal(waitpoint, token):
+        incoming = msgspec.structs.replace(incoming, idempotency_key=f"person:{person}", dedup_ttl_ms=None)
+    elif waitpoint.question is not None and not is_for_anybody(waitpoint.question):
+        raise errors.Unauthorized("This approval is asked of people by name. Use the link of one of them.")
+    return receive(work, execution, waitpoint, incoming)
+
+
+def minted_signal_id(execution_id: str, cause: str) -> SignalId:
+    """The id of a signal that nobody named: the same cause always gives the same id."""
+    return str(uuid.uuid5(_SIGNAL_NAMESPACE, f"{execution_id}/{cause}"))
+
+
+# Receiving
+
+
+def receive(
+    work: Work, execution: Execution, waitpoint: Waitpoint, incoming: Incoming
+) -> DeliverSignalResult:
+    """Receive a signal that was sent to a waitpoint, by somebody who is known to be entitled."""
+    earlier = received_before(work, execution.execution_id, waitpoint.identity, incoming)
+    if earlier is not None:
+        return SignalDuplicate(existing_signal_id=earlier)
+    _require_signalable(work, execution, waitpoint)
+    if waitpoint.question is not None or incoming.source_type == LINK_SOURCE:
+        incoming = msgspec.structs.replace(incoming, only_for=waitpoint.waitpoint_id)
+    return _accept(work, execution, waitpoint, incoming, waitpoint.identity)
+
+
+def received_before(work: Work, execution_id: str, key_holder: str, incoming: Incoming) -> SignalId | None:
+    """The id under which this signal, or one with its idempotency key, was received."""
+    if recall(work, _id_scope(execution_id), incoming.signal_id) is not None:
+        return incoming.signal_id
+    if not incoming.idempotency_key:
+        return None
+    value = recall(work, sender_key_scope(key_holder), incoming.idempotency_key, _content_digest(incoming))
+    return None if value is None else value.decode()
+
+
+def _accept(
+    work: Work, execution: Execution, waitpoint: Waitpoint, incoming: Incoming, key_holder: str
+) -> SignalAccepted:
+    """Record a signal, and do what it brings about.
+
+    Its key holds for the waitpoint it was sent to, or for all that is sent by name.
+    """
+    if is_approval(waitpoint):
+        require_say(work, waitpoint, incoming.source_identity, incoming.signal_name)
+    require_fitting(waitpoint, incoming.signal_name, incoming.payload, incoming.payload_encoding)
+    _require_room(execution, waitpoint, incoming)
+    execution, waitpoint = work.edit(execution), work.edit(waitpoint)
+    sequence = next_sequence(execution)
+    waitpoint.signal_count += 1
+    waitpoint.last_signal_at = work.now
+    if is_approval(waitpoint):
+        effect = count_vote(waitpoint, incoming.source_identity, sequence, incoming.payload)
+    else:
+        effect = _evaluate_or_keep(work, execution, waitpoint, _essence(sequence, incoming))
+    record_signal(work, execution, waitpoint, incoming, sequence=sequence, effect=effect)
+    received_id = incoming.signal_id.encode()
+    remember(work, _id_scope(execution.execution_id), incoming.signal_id, received_id, None)
+    if incoming.idempotency_key:
+        scope, digest = sender_key_scope(key_holder), _content_digest(incoming)
+        remember(work, scope, incoming.idempotency_key, received_id, incoming.dedup_ttl_ms, digest=digest)
+    if effect is SignalEffect.RESUME_CONDITION_SATISFIED:
+        if is_approval(waitpoint):
+            record_decision(work, execution, waitpoint)
+        else:
+            resume(
+                work,
+                execution,
+                RESUMED,
+                cause="signal",
+                delay_ms=incoming.resume_delay_ms,
+                closer_signal_id=incoming.signal_id,
+            )
+    elif incoming.signal_name in execution.awaited_signals:
+        wake(work, execution, "signal")
+    return SignalAccepted(signal_id=incoming.signal_id, effect=effect)
+
+
+def _id_scope(execution_id: str) -> str:
+    return f"{execution_id}/signal"
+
+
+def _content_digest(incoming: Incoming) -> bytes:
+    """What a sender says, without what it mints anew when it says it again."""
+    content = (
+        incoming.signal_name,
+        incoming.signal_category,
+        incoming.source_type,
+        incoming.source_identity,
+        incoming.payload and without_marks(incoming.payload, incoming.payload_encoding),
+        incoming.payload_encoding,
+    )
+    return content_digest(content)
+
+
+def _require_signalable(work: Work, execution: Execution, waitpoint: Waitpoint) -> None:
+    """Refuse a waitpoint that is closed, is past its time, or belongs to a suspension that is over."""
+    if is_terminal(execution):
+        raise errors.TargetNotSignalable(
+            execution_id=execution.execution_id, terminal_outcome=execution.outcome
+        )
+    of_current_suspension = (
+        waitpoint.state == WaitpointState.ACTIVE
+        and waitpoint.suspension_id is not None
+        and waitpoint.suspension_id == execution.suspension_id
+    )
+    pending = waitpoint.state == WaitpointState.PENDING and not is_expired(waitpoint, work.now)
+    if not of_current_suspension and not pending:
+        raise errors.WaitpointClosed(waitpoint_id=waitpoint.waitpoint_id)
+
+
+def _require_room(execution: Execution, waitpoint: Waitpoint, incoming: Incoming) -> None:
+    """Refuse a signal above the execution's cap, or above what its waitpoint may keep."""
+    cap = _signal_cap(execution, incoming.max_signals_per_execution)
+    if cap and execution.signal_count >= cap:
+        raise errors.SignalLimitExceeded(received=execution.signal_count, max_signals_per_execution=cap)
+    kept, kept_max = len(waitpoint.buffered), incoming.signal_maxlen or SIGNAL_STREAM_LENGTH
+    if kept >= kept_max:
+        raise errors.SignalLimitExceeded(
+            f"{kept} signals are kept that nothing has waited for, and {kept_max} is the most. "
+            "Send again when the execution has waited for some of them.",
+            kept=kept,
+            signal_maxlen=kept_max,
+        )
+
+
+def _signal_cap(execution: Execution, asked: int | None) -> int:
+    """How many signals the execution may receive in all: the smaller of both caps; 0 is none."""
+    own = None if execution.policy is None else execution.policy.max_signals_per_execution
+    caps = [cap for cap in (own, asked) if cap is not None]
+    if not caps:
+        return SIGNALS_PER_EXECUTION_MAX
+    return min((cap for cap in caps if cap), default=0)
+
+
+def next_sequence(execution: Execution) -> int:
+    """Take the next sequence number. The execution must be a copy that may be changed."""
+    execution.signal_count += 1
+    return execution.signal_count
+
+
+def _essence(sequence: int, incoming: Incoming) -> BufferedSignal:
+    return BufferedSignal(
+        sequence=sequence,
+        signal_id=incoming.signal_id,
+        signal_name=incoming.signal_name,
+        source_type=incoming.source_type,
+        source_identity=incoming.source_identity,
+        only_for=incoming.only_for,
+    )
+
+
+def _evaluate_or_keep(
+    work: Work, execution: Execution, waitpoint: Waitpoint, signal: BufferedSignal
+) -> SignalEffect:
+    """Apply the signal to the current suspension, or keep it where it has come too early."""
+    if waitpoint.state != WaitpointState.ACTIVE:
+        waitpoint.buffered = (*waitpoint.buffered, signal)
+        waitpoint.expires_at = None
+        return SignalEffect.BUFFERED_FOR_PENDING_WAITPOINT
+    suspension = current_suspension(work, execution)
+    assert suspension is not None
+    suspension = work.edit(suspension)
+    if keeps_signals(suspension):
+        waitpoint.buffered = (*waitpoint.buffered, signal)
+    return apply_to_suspension(work, suspension, waitpoint, signal, resume_condition(suspension))
+
+
+def record_signal(
+    work: Work,
+    execution: Execution,
+    waitpoint: Waitpoint,
+    incoming: Incoming,
+    *,
+    sequence: int,
+    effect: SignalEffect,
+) -> None:
+    """Put a signal on record and tell about it."""
+    work.add(
+        Signal(
+            execution_id=waitpoint.execution_id,
+            sequence=sequence,
+            signal_id=incoming.signal_id,
+            waitpoint_id=waitpoint.waitpoint_id,
+            waitpoint_key=waitpoint.waitpoint_key,
+            signal_name=incoming.signal_name,
+            signal_category=incoming.signal_category,
+            source_type=incoming.source_type,
+            source_identity=incoming.source_identity,
+            target_scope=incoming.target_scope,
+            accepted_at=work.now,
+            effect=effect,
+            payload=incoming.payload,
+            payload_encoding=incoming.payload_encoding,
+            correlation_id=incoming.correlation_id,
+            idempotency_key=incoming.idempotency_key,
+            created_at=incoming.created_at,
+            only_for=incoming.only_for,
+        )
+    )
+    execution.last_mutation_at = work.now
+    publish(
+        work,
+        execution,
+        Family.SIGNAL,
+        "delivered",
+        signal_id=incoming.signal_id,
+        signal_name=incoming.signal_name,
+        waitpoint_id=waitpoint.waitpoint_id,
+        source_identity=incoming.source_identity,
+        sequence=sequence,
+        effect=effect,
+    )

@@ -1,0 +1,117 @@
+"""Answering open questions by their names, and taking people out of approvals."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.questions import AnswerQuestionArgs, AnswerRevoked, RevokeAnswerArgs
+from flowfabric.contracts.signals import DeliverSignalResult, SignalDuplicate
+from flowfabric.core.questions import is_for_anybody
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.shared.fencing import not_active
+from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.signals.deliver import (
+    APPROVAL_CATEGORY,
+    Incoming,
+    minted_signal_id,
+    receive,
+    received_before,
+)
+from flowfabric.core.rules.suspensions.waitpoints import find_question
+from flowfabric.core.state import is_terminal
+
+if TYPE_CHECKING:
+    from flowfabric.core.records import Execution, Question, Waitpoint
+    from flowfabric.core.work import Work
+
+ANSWER_SOURCE: Final = "person"
+REVOKED_MAX: Final = 256
+
+
+@rule(AnswerQuestionArgs)
+def answer_question(work: Work, args: AnswerQuestionArgs) -> DeliverSignalResult:
+    """Receive a person's answer. Unlike a signal it is never kept for a question that is asked later.
+
+    Raises:
+        ExecutionNotFound, ExecutionNotActive: there is no such execution, or it has ended.
+        WaitpointNotFound, WaitpointClosed: no such question is open, or its deadline has passed.
+        Unauthorized: the person is not asked, or was revoked.
+        InvalidInput: the payload does not fit, or several open questions have this name.
+    """
+    execution, by = work.execution(args.execution_id), args.by or work.envelope.actor
+    incoming = Incoming(
+        signal_id=minted_signal_id(args.execution_id, f"{work.envelope.request_id}/{by}"),
+        signal_name=args.name,
+        signal_category=APPROVAL_CATEGORY,
+        source_type=ANSWER_SOURCE,
+        source_identity=by,
+        payload=args.payload,
+        payload_encoding="json",
+    )
+    # Before the look-up: by the time a request is repeated, the next question may have the same name.
+    if (earlier := received_before(work, args.execution_id, "", incoming)) is not None:
+        return SignalDuplicate(existing_signal_id=earlier)
+    waitpoint, question = _require_question(work, execution, args.name, by)
+    outcome = receive(work, execution, waitpoint, replace(incoming, signal_name=question.name))
+    log_act(
+        work,
+        "answered",
+        execution=execution,
+        waitpoint_id=waitpoint.waitpoint_id,
+        question=question.name,
+        source_identity=by,
+    )
+    return outcome
+
+
+@rule(RevokeAnswerArgs, idempotent=False)
+def revoke_answer(work: Work, args: RevokeAnswerArgs) -> AnswerRevoked:
+    """Drop a person's answer and refuse their later ones, by link or otherwise.
+
+    Raises:
+        ExecutionNotFound, ExecutionNotActive, WaitpointNotFound: see ``answer_question``.
+        InvalidInput: the question is no approval, or does not name the person.
+        LimitExceeded: too many people were revoked.
+    """
+    execution = work.execution(args.execution_id)
+    waitpoint, question = _require_question(work, execution, args.name, args.person)
+    if question.terms is None:
+        raise errors.InvalidInput(field="name", value=repr(args.name), rule="the name of an approval")
+    people = (*question.terms.of, *question.terms.escalate_to)
+    if args.person not in people and not is_for_anybody(question):
+        raise errors.InvalidInput(
+            field="person", value=repr(args.person), rule=f"one of: {', '.join(people)}"
+        )
+    if args.person in question.revoked:
+        return AnswerRevoked()
+    if len(question.revoked) >= REVOKED_MAX:
+        raise errors.LimitExceeded(revoked=REVOKED_MAX)
+    votes = tuple(vote for vote in question.votes if vote.by != args.person)
+    work.edit(waitpoint).question = replace(question, votes=votes, revoked=(*question.revoked, args.person))
+    work.edit(execution).last_mutation_at = work.now
+    log_act(
+        work,
+        "answer_revoked",
+        execution=execution,
+        waitpoint_id=waitpoint.waitpoint_id,
+        question=question.name,
+        person=args.person,
+        reason=args.reason,
+    )
+    return AnswerRevoked()
+
+
+def _require_question(work: Work, execution: Execution, name: str, person: str) -> tuple[Waitpoint, Question]:
+    if is_terminal(execution):
+        raise not_active(execution)
+    waitpoint = find_question(work, execution, name, person)
+    if waitpoint is None or waitpoint.question is None:
+        raise errors.WaitpointNotFound(
+            f"No question {name!r} is open: it is decided, or not asked yet. "
+            "`flowfabric approvals` lists the open ones.",
+            execution_id=execution.execution_id,
+        )
+    return waitpoint, waitpoint.question

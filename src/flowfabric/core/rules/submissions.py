@@ -1,0 +1,355 @@
+"""Creating executions, and binding idempotency keys to them."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.executions import (
+    TRACE_TAGS,
+    CreateExecutionArgs,
+    CreateExecutionResult,
+    ExecutionCreated,
+    ExecutionDuplicate,
+)
+from flowfabric.contracts.limits import (
+    IDEMPOTENCY_WINDOW_MS,
+    PRIORITY_MAX,
+    PRIORITY_MIN,
+    SAFE_INTEGER_MAX,
+)
+from flowfabric.contracts.partitions import FLOW_PARTITIONS, partition_index
+from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.runs import FindRunArgs
+from flowfabric.contracts.states import BlockingReason
+from flowfabric.core import records
+from flowfabric.core.commands import (
+    KeyReserved,
+    ReserveIdempotencyKeyArgs,
+    Settled,
+    SettleReservationArgs,
+)
+from flowfabric.core.events import Family
+from flowfabric.core.indexes import requirement_of
+from flowfabric.core.payload_marks import without_marks
+from flowfabric.core.policies import idempotency_window_ms, resolve_names
+from flowfabric.core.records import Execution, Key, Payload, Reservation, handler_for, key_for
+from flowfabric.core.registry import execution_subject, no_subject, rule
+from flowfabric.core.rules.admission import require_known
+from flowfabric.core.rules.declarations import declarations_key, with_declaration, without_input_check
+from flowfabric.core.rules.lanes import find_lane, lane_subject, refuse_submission_in_lane, under_lane
+from flowfabric.core.rules.shared.transitions import add_blocker, publish, publish_tags, time_blocker
+from flowfabric.core.state import is_terminal, public_state
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+RESERVATION_GRACE_MS: Final = 30_000
+"""How long a reservation may wait for its execution before it is closed, and then before it is freed.
+
+Key and execution may be in different places of a store, which are compared one after the other. So a
+key is never freed at once: an execution that is created under it meanwhile had its key compared before
+it was closed, and is there long before the second look for it.
+"""
+
+_encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
+
+
+def _reservation_keys(args: CreateExecutionArgs) -> tuple[Key, ...]:
+    if not args.idempotency_key:
+        return ()
+    return (key_for(Reservation, reservation_identity(args.namespace, args.idempotency_key)),)
+
+
+@rule(CreateExecutionArgs, reads=_reservation_keys, creates=lambda args: (execution_subject(args),))
+def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionResult:
+    """Admit a unit of work: eligible at once, or delayed if its time is in the future.
+
+    Raises:
+        InvalidInput: the namespace is not the caller's, the id is in use in another one, or the input fits
+            no declaration of its kind.
+        BudgetNotFound, QuotaPolicyNotFound: the policy names one that is not there.
+        LaneClosed: the lane is draining or disabled.
+        Contention: the idempotency key is not bound to this execution any more, or an execution
+            with this id is being removed.
+    """
+    work.require_namespace(args.namespace)
+    existing = work.read(Execution, args.execution_id)
+    if existing is not None and existing.removing_since is not None:
+        raise errors.Contention(execution_id=args.execution_id, removing_since=existing.removing_since)
+    if existing is not None and existing.namespace != args.namespace:
+        raise errors.InvalidInput(field="execution_id", value=args.execution_id, rule="is in use")
+    if existing is not None:
+        return ExecutionDuplicate(execution_id=args.execution_id)
+    if args.declared_parts:
+        work.load(declarations_key(args.namespace, args.execution_kind), lane_subject(args))
+        names_budgets = args.policy is not None and args.policy.budget_ids is not None
+        args = with_declaration(work, args)
+        if not names_budgets:  # a worker's declaration attaches no budget from outside its namespace
+            require_known(work, args.policy, args.namespace)
+    lane = find_lane(work, args.namespace, args.lane_id)
+    refuse_submission_in_lane(lane)
+    _require_reserved(work, args)
+    shown = under_lane(add_execution(work, args), lane)
+    return ExecutionCreated(execution_id=args.execution_id, public_state=public_state(shown))
+
+
+def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
+    """Store an execution whose id is not in use, whatever the state of its lane. The record may be changed.
+
+    Raises:
+        BudgetNotFound, QuotaPolicyNotFound: the policy names one that is not there.
+    """
+    policy = resolve_names(args.policy, args.namespace)
+    shared = require_known(work, args.policy, args.namespace, may_share=work.envelope.namespace is None)
+    execution = new_execution(args, policy, work.now)
+    execution.shared_budget_ids = shared
+    delay_until = _delay_until(args)
+    if delay_until is not None and delay_until > work.now:
+        add_blocker(execution, time_blocker(delay_until, BlockingReason.WAITING_FOR_DELAY))
+    work.add(execution)
+    work.add(Payload(execution_id=args.execution_id, data=args.input_payload))
+    publish(work, execution, Family.EXECUTION, "created", lane_id=args.lane_id, kind=args.execution_kind)
+    publish_tags(work, execution, "attached", args.tags)
+    return execution
+
+
+def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now: int) -> Execution:
+    """The record of new work that nothing blocks, with a policy whose names are resolved."""
+    capabilities = () if policy is None else policy.required_capabilities
+    return Execution(
+        execution_id=args.execution_id,
+        namespace=args.namespace,
+        lane_id=args.lane_id,
+        execution_kind=args.execution_kind,
+        priority=clamp_priority(args.priority or (0 if policy is None else policy.priority)),
+        creator_identity=args.creator_identity,
+        created_at=now,
+        last_transition_at=now,
+        last_mutation_at=now,
+        payload_encoding=args.payload_encoding,
+        input_sha256=hashlib.sha256(args.input_payload).digest(),
+        policy=policy,
+        required_capabilities=(handler_for(args.execution_kind), *capabilities),
+        requirement=requirement_of(capabilities),
+        tags=args.tags,
+        indexed=True,
+        deadline_at=_deadline(now, args),
+        submitted_deadline_at=args.execution_deadline_at,
+        keyed_until=_keyed_until(now, args),
+        quota_key=args.quota_key or "",
+    )
+
+
+def _require_reserved(work: Work, args: CreateExecutionArgs) -> None:
+    """Refuse a key that is bound to something else meanwhile, or is about to be freed.
+
+    A caller that pauses between reserving and creating for longer than the grace finds its
+    reservation freed, and perhaps made anew for another execution.
+    """
+    for key in _reservation_keys(args):
+        bound = work.peek(key)
+        if not isinstance(bound, Reservation) or bound.execution_id != args.execution_id:
+            raise errors.Contention(idempotency_key=args.idempotency_key)
+        if bound.closing_at is not None:
+            raise errors.Contention(idempotency_key=args.idempotency_key)
+
+
+def clamp_priority(priority: int) -> int:
+    """Priorities outside the range are moved to its nearer end, not refused."""
+    return min(max(priority, PRIORITY_MIN), PRIORITY_MAX)
+
+
+def _delay_until(args: CreateExecutionArgs) -> int | None:
+    if args.delay_until is not None or args.policy is None:
+        return args.delay_until
+    return args.policy.delay_until
+
+
+def _deadline(now: int, args: CreateExecutionArgs) -> int | None:
+    if args.execution_deadline_at is not None:
+        return args.execution_deadline_at
+    timeouts = None if args.policy is None else args.policy.timeout_policy
+    if timeouts is None or timeouts.execution_deadline_ms is None:
+        return None
+    return min(now + timeouts.execution_deadline_ms, SAFE_INTEGER_MAX)
+
+
+def _keyed_until(now: int, args: CreateExecutionArgs) -> int | None:
+    """The end of its key's window if it ended at once; the window begins anew when it ends."""
+    if not args.idempotency_key:
+        return None
+    return min(now + idempotency_window_ms(args.policy), SAFE_INTEGER_MAX)
+
+
+def request_digest(args: CreateExecutionArgs) -> bytes:
+    """A digest of what is asked for, without the parts that a repeated request mints anew.
+
+    When it may run is not in it: an instant that was counted from now differs each time.
+    """
+    content = (
+        args.namespace,
+        args.lane_id,
+        args.execution_kind,
+        without_marks(args.input_payload, args.payload_encoding),
+        args.payload_encoding,
+        args.priority,
+        _own_tags(args.tags),
+        *_digested_policy(args.policy),
+        *([args.quota_key] if args.quota_key else []),
+    )
+    return hashlib.sha256(_encode_sorted(content)).digest()
+
+
+_AlwaysDigested: Final = msgspec.defstruct("_AlwaysDigested", (
+    "priority", "delay_until", "retry_policy", "timeout_policy", "max_reclaim_count", "suspension_policy",
+    "max_replay_count", "routing_requirements", "dedup_window_ms", "stream_policy",
+    "max_signals_per_execution", "budget_ids", "quota_policy_id",
+))  # fmt: skip
+"""Stored digests have these fields of a policy, in this order. Any other counts only when it is set."""
+
+
+def _digested_policy(policy: ExecutionPolicy | None) -> tuple[object, ...]:
+    """What counts of a policy. Declared signals do not: a key must find its run after a deployment."""
+    if policy is None:
+        return (None,)
+    asked, default = replace(policy, delay_until=None, signal_schemas=None), ExecutionPolicy()
+    if policy.signal_schemas is not None and asked == default:
+        return (None,)
+    parts = msgspec.structs.asdict(asked)
+    always = _AlwaysDigested(*map(parts.pop, _AlwaysDigested.__struct_fields__))
+    return always, *sorted((name, part) for name, part in parts.items() if part != getattr(default, name))
+
+
+def _own_tags(tags: dict[str, str]) -> dict[str, str]:
+    """The tags that say what is asked for; the trace in which it is asked does not."""
+    carried = TRACE_TAGS.values()
+    return {key: value for key, value in tags.items() if key not in carried} if tags else tags
+
+
+def reservation_identity(namespace: str, idempotency_key: str) -> str:
+    """Where an idempotency key is kept: in the partition of the key's own hash."""
+    index = partition_index(f"{namespace}\x1f{idempotency_key}".encode(), FLOW_PARTITIONS)
+    return records.reservation_identity(f"{{fp:{index}}}", namespace, idempotency_key)
+
+
+def _reservation_subject(args: ReserveIdempotencyKeyArgs | FindRunArgs) -> str:
+    return key_for(Reservation, reservation_identity(args.namespace, args.idempotency_key))
+
+
+def _reserving_keys(args: ReserveIdempotencyKeyArgs) -> tuple[Key, ...]:
+    if args.by_name is None:
+        return (_reservation_subject(args),)
+    return _reservation_subject(args), declarations_key(args.namespace, args.by_name.execution_kind)
+
+
+@rule(ReserveIdempotencyKeyArgs, subject=no_subject, reads=_reserving_keys)
+def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyReserved:
+    """Bind the key, or answer with the execution that it is bound to already.
+
+    A submission by name is the same as an earlier one if they are equal as they were sent, or with their
+    declarations applied. So a key finds its run after a deployment, and from a caller with the handler.
+    """
+    work.require_namespace(args.namespace)
+    identity = reservation_identity(args.namespace, args.idempotency_key)
+    bound = work.read(Reservation, identity)
+    if bound is not None and _bound_until(work, bound) > work.now:
+        known = bound.digest, bound.declared_digest
+        if args.digest not in known and _declared_digest(work, args, checks_input=False) not in known:
+            raise errors.IdempotencyConflict(
+                idempotency_key=args.idempotency_key, execution_id=bound.execution_id
+            )
+        if bound.closing_at is not None:
+            opened = work.edit(bound)
+            opened.created_at, opened.closing_at = work.now, None
+        return KeyReserved(execution_id=bound.execution_id)
+    declared_digest = _declared_digest(work, args, checks_input=True)
+    work.add(
+        Reservation(
+            partition_tag=identity.partition("/")[0],
+            namespace=args.namespace,
+            idempotency_key=args.idempotency_key,
+            execution_id=args.execution_id,
+            digest=args.digest,
+            declared_digest=b"" if declared_digest == args.digest else declared_digest,
+            created_at=work.now,
+            # However short its window, a key stays bound while its execution is being created.
+            expires_at=min(work.now + max(args.window_ms, RESERVATION_GRACE_MS), SAFE_INTEGER_MAX),
+        )
+    )
+    return KeyReserved(execution_id=args.execution_id)
+
+
+def _declared_digest(work: Work, args: ReserveIdempotencyKeyArgs, *, checks_input: bool) -> bytes:
+    if args.by_name is None:
+        return args.digest
+    asked = args.by_name if checks_input else without_input_check(args.by_name)
+    declared = with_declaration(work, asked)
+    return args.digest if declared is asked else request_digest(declared)
+
+
+@rule(FindRunArgs, subject=no_subject, reads=lambda args: (_reservation_subject(args),), query=True)
+def find_run(work: Work, args: FindRunArgs) -> str:
+    """The execution that a submission with this key would find.
+
+    Raises:
+        ExecutionNotFound: nothing was submitted with the key, or its window is over.
+    """
+    work.require_namespace(args.namespace)
+    bound = work.read(Reservation, reservation_identity(args.namespace, args.idempotency_key))
+    if bound is None or _bound_until(work, bound) <= work.now:
+        raise errors.ExecutionNotFound(idempotency_key=args.idempotency_key)
+    return work.execution(bound.execution_id).execution_id
+
+
+def _bound_until(work: Work, bound: Reservation) -> int:
+    """Until when a key is bound at least: as long as its work has not ended, and then for its window."""
+    execution = work.read(Execution, bound.execution_id)
+    if execution is None or execution.namespace != bound.namespace or execution.removing_since is not None:
+        return 0 if bound.outlived else bound.expires_at
+    if not is_terminal(execution):
+        return SAFE_INTEGER_MAX
+    return bound.expires_at if execution.keyed_until is None else execution.keyed_until
+
+
+@rule(
+    SettleReservationArgs,
+    subject=no_subject,
+    reads=lambda args: (key_for(Reservation, args.reservation_id),),
+)
+def settle_reservation(work: Work, args: SettleReservationArgs) -> Settled:
+    """Confirm or free a reservation; the scanner's half of creating with an idempotency key."""
+    reservation = work.read(Reservation, args.reservation_id)
+    if reservation is None:
+        return Settled(action="gone")
+    if reservation.expires_at <= work.now:
+        until = _bound_until(work, reservation)
+        if until <= work.now:
+            work.remove(reservation)
+            return Settled(action="expired")
+        # Work that waits for long is looked at ever more rarely: what binds the key is its record.
+        age_ms = work.now - reservation.created_at
+        outlived = work.edit(reservation)
+        outlived.expires_at = min(until, work.now + max(age_ms, IDEMPOTENCY_WINDOW_MS))
+        outlived.confirmed = outlived.outlived = True
+        outlived.closing_at = None
+        return Settled(action="kept")
+    if reservation.confirmed:
+        return Settled(action="kept")
+    execution = work.read(Execution, reservation.execution_id)
+    if execution is not None and execution.namespace == reservation.namespace:
+        settled = work.edit(reservation)
+        settled.confirmed, settled.closing_at = True, None
+        return Settled(action="confirmed")
+    waiting_since = reservation.created_at if reservation.closing_at is None else reservation.closing_at
+    if waiting_since + RESERVATION_GRACE_MS > work.now:
+        return Settled(action="kept")
+    if reservation.closing_at is None:
+        work.edit(reservation).closing_at = work.now
+        return Settled(action="closed")
+    work.remove(reservation)
+    return Settled(action="freed")

@@ -1,0 +1,1 @@
+"""Rules that suspend an execution on waitpoints and resume it."""

@@ -1,0 +1,251 @@
+"""An open suspension: what has met its condition, and everything that ends it.
+
+The rules this module keeps:
+
+- A suspension is closed exactly once, with its waitpoints, whatever ends it.
+- Its outcome is in the journal from the commit on that ends it.
+- A waitpoint outlives its suspension only where the resume policy says so; it is pending again then.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from flowfabric import errors
+from flowfabric.contracts.conditions import OperatorOnly, ResumeCondition, TimeoutOnly
+from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+from flowfabric.contracts.signals import SignalEffect
+from flowfabric.contracts.states import BlockingReason, LifecyclePhase, WaitpointState
+from flowfabric.contracts.suspensions import (
+    ExecutionResumed,
+    ResumeExecutionArgs,
+    ResumeExecutionResult,
+    ResumePolicy,
+)
+from flowfabric.core.conditions import apply_signal, unmet_nodes
+from flowfabric.core.events import Family
+from flowfabric.core.records import (
+    BufferedSignal,
+    Execution,
+    Signal,
+    Suspension,
+    Waitpoint,
+    decoder_of,
+)
+from flowfabric.core.registry import rule
+from flowfabric.core.rules.journal import journal_wait
+from flowfabric.core.rules.shared.mailbox import arrival_of, buffered_signal, keep_unused
+from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.transitions import close_waitpoints, make_runnable, publish, time_blocker
+from flowfabric.core.state import public_state
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+RESUMED: Final = "resumed"
+"""Why a suspension is closed that signals or an operator have ended."""
+
+TIMED_OUT: Final = "timed_out_auto_resume"
+"""Why a suspension is closed whose attempt goes on without an answer."""
+
+OUTCOMES: Final = (RESUMED, TIMED_OUT)
+"""Why a waitpoint is closed whose wait has an outcome, so that nothing can wait there again."""
+
+
+# What has come
+
+
+def apply_to_suspension(
+    work: Work,
+    suspension: Suspension,
+    waitpoint: Waitpoint,
+    signal: BufferedSignal,
+    condition: ResumeCondition,
+) -> SignalEffect:
+    """Evaluate one signal against a suspension. Both records must be copies that may be changed."""
+    applied = apply_signal(condition, suspension.satisfiers, arrival_of(signal, waitpoint))
+    suspension.satisfiers = applied.satisfiers
+    suspension.last_signal_at = work.now
+    if applied.contributed:
+        suspension.satisfier_signals = (*suspension.satisfier_signals, signal.sequence)
+        waitpoint.matched_signal_count += 1
+    return applied.effect
+
+
+def resume_condition(suspension: Suspension) -> ResumeCondition:
+    """What the suspension waits for."""
+    condition: ResumeCondition = decoder_of(ResumeCondition).decode(suspension.condition)
+    return condition
+
+
+def awaited(work: Work, suspension: Suspension) -> str:
+    """What a suspension waits for, with the ids of its waitpoints: by them an answer is sent."""
+    condition = resume_condition(suspension)
+    if isinstance(condition, (OperatorOnly, TimeoutOnly)):
+        wanted = "an operator" if isinstance(condition, OperatorOnly) else "its deadline"
+        return f"waitpoint {suspension.waitpoint_ids[0]} awaiting {wanted}"
+    unmet = list(unmet_nodes(condition, suspension.satisfiers))
+    told: list[str] = []
+    for waitpoint in active_waitpoints(work, suspension):
+        names = " or ".join(map(repr, waitpoint.required_signal_names))
+        for node in unmet:
+            if waitpoint.waitpoint_key in node.waitpoint_keys:
+                # Branches that wait side by side are woken by anything; each waitpoint knows its own name.
+                is_named = names and node.signal_name is None and node.needed == 1
+                wanted = f"the signal {names}" if is_named else node.in_words()
+                told.append(f"waitpoint {waitpoint.waitpoint_id} awaiting {wanted}")
+    return "; ".join(told)
+
+
+def resume_policy(suspension: Suspension) -> ResumePolicy:
+    """What happens when the suspension ends."""
+    policy: ResumePolicy = decoder_of(ResumePolicy).decode(suspension.policy)
+    return policy
+
+
+def keeps_signals(suspension: Suspension) -> bool:
+    """True if signals of this suspension may count again, for a later one on the same waitpoint."""
+    policy = resume_policy(suspension)
+    kept = not policy.consume_matched_signals or policy.retain_signal_buffer_until_closed
+    return kept and not policy.close_waitpoint_on_resume
+
+
+# Ending a suspension
+
+
+@rule(ResumeExecutionArgs, idempotent=False)
+def resume_execution(work: Work, args: ResumeExecutionArgs) -> ResumeExecutionResult:
+    """End a suspension without a signal: at an operator's word, or the system's.
+
+    Raises:
+        ExecutionNotSuspended: there is nothing to end.
+    """
+    execution = work.execution(args.execution_id)
+    if execution.phase is not LifecyclePhase.SUSPENDED or execution.suspension_id is None:
+        raise errors.ExecutionNotSuspended(execution_id=args.execution_id)
+    execution, before = work.edit(execution), public_state(execution)
+    resume(work, execution, RESUMED, cause=args.trigger_type, delay_ms=args.resume_delay_ms)
+    after = public_state(execution)
+    log_act(work, "resumed", execution=execution, old=before, new=after, trigger_type=args.trigger_type)
+    return ExecutionResumed(public_state=public_state(execution))
+
+
+def resume(
+    work: Work,
+    execution: Execution,
+    reason: str,
+    *,
+    cause: str,
+    delay_ms: int | None = 0,
+    closer_signal_id: str | None = None,
+) -> None:
+    """End the suspension and let the execution wait for a worker, who continues its attempt.
+
+    A delay of None stands for that of the resume policy.
+    """
+    suspension_id = execution.suspension_id
+    policy = end_suspension(work, execution, reason, closer_signal_id=closer_signal_id)
+    delay_ms = policy.resume_delay_ms if delay_ms is None else delay_ms
+    blocker = None
+    if delay_ms:
+        until_ms = min(work.now + delay_ms, SAFE_INTEGER_MAX)
+        blocker = time_blocker(until_ms, BlockingReason.WAITING_FOR_RESUME_DELAY)
+    make_runnable(work, execution, blocker)
+    publish(
+        work, execution, Family.EXECUTION, "resumed", suspension_id=suspension_id, reason=reason, cause=cause
+    )
+
+
+def end_suspension(
+    work: Work, execution: Execution, reason: str, *, closer_signal_id: str | None = None
+) -> ResumePolicy:
+    """Close the current suspension because its attempt goes on. Returns the policy that was followed.
+
+    The outcome goes to the journal in the same commit: whatever happens to the execution from now on,
+    a later run of its handler finds the signals.
+    """
+    suspension = current_suspension(work, execution)
+    assert suspension is not None
+    suspension = work.edit(suspension)
+    policy = resume_policy(suspension)
+    if reason == RESUMED:
+        suspension.satisfied_at = work.now
+    kept, is_checked = set(), True
+    for found in active_waitpoints(work, suspension):
+        waitpoint = work.edit(found)
+        is_checked = is_checked and bool(waitpoint.payload_schema)
+        waitpoint.satisfied_at = suspension.satisfied_at
+        if not policy.close_waitpoint_on_resume:
+            _return_to_pending(waitpoint, suspension, policy)
+            kept.add(waitpoint.waitpoint_id)
+    suspension.closer_signal_id = closer_signal_id
+    _close(work, execution, suspension, reason, kept)
+    execution.resumed_suspension_id = suspension.suspension_id
+    journal_wait(work, execution, suspension, is_checked=is_checked)
+    execution.resumption_journalled = True
+    execution.published_waitpoint_ids = tuple(
+        waitpoint_id
+        for waitpoint_id in execution.published_waitpoint_ids
+        if waitpoint_id in kept or waitpoint_id not in suspension.waitpoint_ids
+    )
+    return policy
+
+
+def active_waitpoints(work: Work, suspension: Suspension) -> list[Waitpoint]:
+    """The waitpoints at which the suspension takes signals, in the order of their bindings."""
+    identities = [f"{suspension.execution_id}/{waitpoint_id}" for waitpoint_id in suspension.waitpoint_ids]
+    return [
+        waitpoint
+        for waitpoint in work.read_all(Waitpoint, identities)
+        if waitpoint is not None and waitpoint.state == WaitpointState.ACTIVE
+    ]
+
+
+def _return_to_pending(waitpoint: Waitpoint, suspension: Suspension, policy: ResumePolicy) -> None:
+    """Let a waitpoint wait for the next suspension, with those signals that may count again."""
+    matched = set(suspension.satisfier_signals)
+    waitpoint.state = WaitpointState.PENDING
+    waitpoint.suspension_id = None
+    waitpoint.activated_at = None
+    waitpoint.expires_at = None
+    waitpoint.required_signal_names = ()
+    waitpoint.buffered = tuple(
+        signal
+        for signal in waitpoint.buffered
+        if (
+            not policy.consume_matched_signals
+            if signal.sequence in matched
+            else policy.retain_signal_buffer_until_closed
+        )
+    )
+
+
+def abandon_suspension(work: Work, execution: Execution, reason: str) -> None:
+    """Close the current suspension because its execution ends. What has come for it is kept for a replay."""
+    suspension = current_suspension(work, execution)
+    if suspension is None:
+        return
+    identities = [f"{execution.execution_id}/{sequence}" for sequence in suspension.satisfier_signals]
+    for signal in work.read_all(Signal, identities):
+        if signal is not None:
+            keep_unused(work, execution, signal.waitpoint_key, (buffered_signal(signal),))
+    _close(work, execution, work.edit(suspension), reason, set())
+
+
+def _close(work: Work, execution: Execution, suspension: Suspension, reason: str, kept: set[str]) -> None:
+    """Close the current suspension, and those of its waitpoints that do not outlive it."""
+    suspension.closed_at = work.now
+    suspension.close_reason = reason
+    close_waitpoints(
+        work, execution, tuple(one for one in suspension.waitpoint_ids if one not in kept), reason
+    )
+    execution.suspension_id = execution.waitpoint_id = None
+
+
+def current_suspension(work: Work, execution: Execution) -> Suspension | None:
+    """The suspension that is open, if there is one."""
+    if execution.suspension_id is None:
+        return None
+    suspension = work.read(Suspension, f"{execution.execution_id}/{execution.suspension_id}")
+    assert suspension is not None
+    return suspension

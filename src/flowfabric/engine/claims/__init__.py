@@ -1,0 +1,1 @@
+"""Choosing the executions that a worker tries to claim."""

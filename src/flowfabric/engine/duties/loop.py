@@ -1,0 +1,171 @@
+"""The loop that every duty runs in."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from flowfabric import errors
+from flowfabric.core.indexes import ACTIVE, timers_of
+from flowfabric.core.records import Execution, key_for
+from flowfabric.engine.duties.table import DUTIES, Duty
+from flowfabric.engine.notifications.topics import due_topic
+from flowfabric.engine.operations.lists import LAST, index_pages, scopes_in
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.notifications.notifier import Subscription
+    from flowfabric.stores.base import Store
+
+log = logging.getLogger("flowfabric.scanners")
+
+PAUSE_AFTER_FAULT_MS: Final = 1_000
+STALLED_MS_MIN: Final = 60_000
+"""A duty that has not looked for this long, and for three of its intervals, has stalled."""
+
+
+class Scanners:
+    """Runs the duties of one engine until stopped."""
+
+    def __init__(self, engine: Engine, duties: Iterable[Duty] = DUTIES) -> None:
+        self._engine = engine
+        self.duties = tuple(duties)
+        self._tasks: list[asyncio.Task[None]] = []
+        self.cycles: dict[str, int] = {duty.name: 0 for duty in self.duties}
+        """How many sweeps each duty has made."""
+        self._swept_at: dict[str, float] = {}
+
+    def start(self) -> None:
+        """Begin. Starting twice is harmless."""
+        if not self._tasks:
+            self._swept_at = dict.fromkeys(self.cycles, time.monotonic())
+            self._tasks = [
+                asyncio.create_task(self._run(duty), name=f"flowfabric {duty.name}") for duty in self.duties
+            ]
+
+    async def stop(self) -> None:
+        """Stop after the commands in flight."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._tasks = []
+
+    def stalled(self) -> list[str]:
+        """The duties that have ended, or have not finished a sweep for far too long."""
+        ended = {task.get_name().rpartition(" ")[2] for task in self._tasks if task.done()}
+        now = time.monotonic()
+        return [
+            duty.name
+            for duty in self.duties
+            if duty.name in ended
+            or now - self._swept_at.get(duty.name, now) > max(3 * duty.interval_ms, STALLED_MS_MIN) / 1_000
+        ]
+
+    async def _run(self, duty: Duty) -> None:
+        with self._engine.notifier.subscribe(due_topic(duty.index)) as changes:
+            while True:
+                try:
+                    await self._sweep_and_wait(duty, changes)
+                    continue
+                except errors.FlowFabricError as error:
+                    self._engine.fault_log.warn(log, f"{duty.name}: the sweep failed, trying again", error)
+                except Exception:  # a duty that ended unseen would leave its work undone for good
+                    log.exception("%s: the sweep failed unexpectedly", duty.name)
+                if self._engine.observer is not None:
+                    for part in duty.parts:
+                        self._engine.observer.sweep_failed(part.name)
+                await asyncio.sleep(PAUSE_AFTER_FAULT_MS / 1_000)
+
+    async def _sweep_and_wait(self, duty: Duty, changes: Subscription) -> None:
+        began = time.perf_counter()
+        store, entries, pause_ms = self._engine.store, Counter[str](), duty.interval_ms
+        if duty.whole is not None:
+            entries[duty.name] = await duty.whole(self._engine)
+        elif upcoming := await store.read_index(duty.index, duty.scope, limit=1):
+            upto = await store.now() - duty.grace_ms
+            if upcoming[0][0] <= upto:
+                entries = await _sweep(self._engine, duty, upto)
+                # What became due meanwhile counts; what the sweep has seen and left where it was does not.
+                upcoming = await store.read_index(duty.index, duty.scope, after=(upto, LAST), limit=1)
+                upto = await store.now() - duty.grace_ms
+            pause_ms = max(1, min(pause_ms, upcoming[0][0] - upto)) if upcoming else pause_ms
+        self.cycles[duty.name] += 1
+        self._swept_at[duty.name] = time.monotonic()
+        if self._engine.observer is not None:
+            for part in duty.parts:
+                self._engine.observer.swept(part.name, entries[part.name], time.perf_counter() - began)
+        await changes.wait(pause_ms)
+
+
+async def sweep(engine: Engine, duty: Duty, *, upto: int | None = None) -> int:
+    """Do the duty once for everything that is due now, or ``upto`` an instant. Returns how much that was."""
+    if duty.whole is not None:
+        return await duty.whole(engine)
+    if upto is None:
+        upto = await engine.store.now() - duty.grace_ms
+    return (await _sweep(engine, duty, upto)).total()
+
+
+async def _sweep(engine: Engine, duty: Duty, upto: int) -> Counter[str]:
+    """Move on behind each page, so that entries which stay put never starve the others."""
+    store, seen = engine.store, Counter[str]()
+    urgent = [timer for timer in duty.timers if timer.name != "delayed_promoter"]
+    overtaken_upto = overtake_at = upto
+    async for page in index_pages(store, duty.index, duty.scope, duty.page, upto=upto):
+        seen += await _carry_out(engine, duty.parts, await entries_of(store, duty, page), upto)
+        if urgent and len(page) == duty.page and (now := await store.now()) >= overtake_at:
+            # Any number of delays may end at once, and leases and timeouts must not wait behind them.
+            # These are found among what runs, which the workers' slots bound, and what has come due since.
+            sources = [
+                index_pages(store, ACTIVE, lane, duty.page) for lane in await scopes_in(engine, ACTIVE, None)
+            ]
+            sources.append(
+                index_pages(store, duty.index, "", duty.page, after=(overtaken_upto, LAST), upto=now)
+            )
+            for source in sources:
+                async for rows in source:
+                    seen += await _carry_out(engine, urgent, await entries_of(store, duty, rows), now)
+                    await asyncio.sleep(0)  # an embedded store does not let others run by itself
+            overtaken_upto, overtake_at = now, await store.now() + duty.interval_ms
+    return seen
+
+
+async def _carry_out(
+    engine: Engine, parts: Iterable[Duty], entries: list[tuple[int, str, str]], upto: int
+) -> Counter[str]:
+    """Issue a command for each entry that is due. Returns how many there were for each part of a duty."""
+    seen = Counter[str]()
+    for part in parts:
+        if not (members := [member for at, name, member in entries if name == part.name and at <= upto]):
+            continue
+        seen[part.name] = len(members)
+        for command in filter(None, (part.command, part.forget)):
+            commands = [command(member) for member in members]
+            answers = await (
+                part.execute(engine, commands) if part.execute else engine.execute_unrestricted(commands)
+            )
+            for member, answer in zip(members.copy(), answers, strict=True):
+                if isinstance(answer, Exception):
+                    engine.fault_log.warn(log, f"{part.name}: {member}", answer)
+                    members.remove(member)
+    return seen
+
+
+async def entries_of(store: Store, duty: Duty, rows: list[tuple[int, str]]) -> list[tuple[int, str, str]]:
+    """What some rows of a duty's index stand for: instants, each with a part of the duty and a member."""
+    if not duty.timers or not rows:
+        return [(at, duty.name, member) for at, member in rows]
+    try:
+        loaded = await store.load([key_for(Execution, member) for _, member in rows])
+    except errors.StoreCorrupt as error:
+        if len(rows) > 1:  # a damaged record stops no other's timers
+            return [entry for row in rows for entry in await entries_of(store, duty, [row])]
+        log.warning("%s: %s", duty.name, error)
+        return []
+    executions = [record for _, _, record in loaded.rows if isinstance(record, Execution)]
+    return sorted((at, name, one.execution_id) for one in executions for at, name in timers_of(one))

@@ -1,0 +1,185 @@
+"""Every duty, as data: which index tells what is due, and which command acts on it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric.contracts.base import Command
+from flowfabric.contracts.bulk import AdvanceBulkArgs
+from flowfabric.contracts.executions import ExpireExecutionArgs, ExpireReason, PromoteDelayedArgs
+from flowfabric.contracts.limits import RETENTION_MS
+from flowfabric.contracts.suspensions import ExpireSuspensionArgs
+from flowfabric.core import commands, indexes
+from flowfabric.core.rules.submissions import RESERVATION_GRACE_MS
+from flowfabric.engine.operations.outbox import (
+    apply_pending_release,
+    cancel_member,
+    deliver,
+    forget_pending_release,
+)
+from flowfabric.engine.operations.reindex import backfill_indexes
+from flowfabric.engine.operations.retention import PAGE as RETENTION_PAGE
+from flowfabric.engine.operations.retention import PIECE_MIN, trim_executions, trim_log
+from flowfabric.stores.base import split_tag
+
+if TYPE_CHECKING:
+    from flowfabric.engine.engine import Engine
+
+HEADROOM_PAGES: Final = 100
+"""How many pages of those that wait one sweep lets go."""
+PAGE: Final = 100
+
+
+class Duty(msgspec.Struct, frozen=True):
+    """One background duty."""
+
+    name: str
+    index: str
+    interval_ms: int
+    """The longest pause between two sweeps; the next entry, or a wake-up, ends it sooner."""
+    command: Callable[[str], Command[Any]] | None = None
+    """Makes the command for one index member."""
+    forget: Callable[[str], Command[Any]] | None = None
+    """Makes the command that removes the entry, if ``command`` cannot: it lies in another partition."""
+    scope: str = ""
+    grace_ms: int = 0
+    """How long after its instant an entry is due."""
+    page: int = PAGE
+    """How many entries are done side by side."""
+    execute: Callable[[Engine, list[Command[Any]]], Awaitable[list[Any]]] | None = None
+    """Carries out the commands of a page, where that is cheaper than one by one."""
+    whole: Callable[[Engine], Awaitable[int]] | None = None
+    """Does the duty without an index of instants. Returns how much there was to do."""
+    timers: tuple[Duty, ...] = ()
+    """In the place of ``command``: what to do for each of ``indexes.timers_of`` an execution, by its name."""
+
+    @property
+    def parts(self) -> tuple[Duty, ...]:
+        """What settings and metrics know this duty as."""
+        return self.timers or (self,)
+
+
+def _each(command: type[Command[Any]], **fields: Any) -> Callable[[str], Command[Any]]:
+    """Makes commands whose first field names the index member."""
+    return lambda member: command(**{command.__struct_fields__[0]: member}, **fields)
+
+
+_ALWAYS: Final = (
+    Duty("suspension_timeout", indexes.DUE_SUSPENSION, 2_000, _each(ExpireSuspensionArgs)),
+    Duty("pending_wp_expiry", indexes.DUE_WAITPOINT, 5_000, _each(commands.ExpireWaitpointArgs)),
+    Duty(
+        "reservation_settler",
+        indexes.DUE_RESERVATION,
+        15_000,
+        _each(commands.SettleReservationArgs),
+        scope="open",
+        grace_ms=RESERVATION_GRACE_MS,
+    ),
+    Duty(
+        "reservation_expiry",
+        indexes.DUE_RESERVATION,
+        60_000,
+        _each(commands.SettleReservationArgs),
+        scope="confirmed",
+    ),
+    Duty("dedup_expiry", indexes.DUE_DEDUP, 60_000, _each(commands.ForgetDedupArgs)),
+    Duty("live_frame_expiry", indexes.DUE_LIVE_FRAMES, 5_000, _each(commands.ExpireLiveFramesArgs)),
+    Duty(
+        "bulk_actions",
+        indexes.DUE_BULK,
+        5_000,
+        lambda member: AdvanceBulkArgs(bulk_id=split_tag(member)[0], rounds=20),
+        page=4,
+    ),
+    Duty(
+        "tally_expiry",
+        indexes.DUE_TALLY,
+        3_600_000,
+        lambda member: commands.ForgetTallyArgs(tally_id=split_tag(member)[0]),
+    ),
+    Duty("index_backfill", "", 3_600_000, whole=backfill_indexes),
+    Duty("message_delivery", indexes.DUE_MESSAGE, 15_000, deliver),
+    Duty("waiter_wakeup", indexes.DUE_WAITERS, 15_000, _each(commands.WakeWaitersArgs)),
+    Duty("flow_cancellation", indexes.DUE_MEMBER_CANCEL, 15_000, cancel_member),
+    Duty("budget_reset", indexes.DUE_BUDGET_RESET, 15_000, _each(commands.RollBudgetArgs)),
+    Duty("reserved_usage", indexes.DUE_RESERVED, 15_000, _each(commands.LapseReservationsArgs)),
+    Duty("ledger_pruner", indexes.DUE_LEDGER, 15_000, _each(commands.PruneLedgersArgs)),
+    Duty(
+        "unblock", indexes.DUE_HEADROOM, 5_000, _each(commands.ReleaseBlockedWorkArgs, pages=HEADROOM_PAGES)
+    ),
+    Duty("quota_reconciler", indexes.DUE_ADMISSION, 30_000, _each(commands.SettleAdmissionArgs)),
+    Duty("quota_limits", indexes.DUE_QUOTA_LIMITS, 15_000, _each(commands.UpdateQuotaKeysArgs), page=4),
+    Duty("quota_key_expiry", indexes.DUE_QUOTA_KEY, 60_000, _each(commands.ForgetQuotaKeyArgs)),
+    Duty(
+        "admission_return", indexes.DUE_PENDING_RELEASE, 15_000, apply_pending_release, forget_pending_release
+    ),
+    Duty("schedules", indexes.DUE_SCHEDULE, 1_000, _each(commands.TickScheduleArgs)),
+    Duty("worker_registry_ttl_sweep", indexes.DUE_WORKER, 30_000, _each(commands.ExpireWorkerArgs)),
+    Duty("worker_death", indexes.DUE_WORKER_DEATH, 5_000, _each(commands.SettleWorkerDeathArgs)),
+)
+"""The duties that nobody can set."""
+
+
+def duties(
+    *,
+    reclaim_grace_ms: int = 0,
+    retention_ms: int | None = RETENTION_MS,
+    failed_retention_ms: int | None = None,
+) -> tuple[Duty, ...]:
+    """All duties of an engine.
+
+    Args:
+        reclaim_grace_ms: how long a lapsed lease keeps others from reclaiming the execution.
+        retention_ms: how long what has ended is kept; None keeps it for ever.
+        failed_retention_ms: how long what has failed or expired is kept; None for as long as the rest.
+    """
+    due, expire = indexes.DUE_EXECUTION, partial(_each, ExpireExecutionArgs)
+    timers = (
+        Duty("lease_expiry", due, 1_500, _each(commands.ExpireLeaseArgs, reclaim_grace_ms=reclaim_grace_ms)),
+        Duty("reclaim_grace", due, 1_500, _each(commands.EndReclaimGraceArgs)),
+        Duty("delayed_promoter", due, 750, _each(PromoteDelayedArgs)),
+        Duty("route_check", due, 5_000, _each(commands.UnblockRouteArgs)),
+        Duty("attempt_timeout", due, 2_000, expire(expire_reason=ExpireReason.ATTEMPT_TIMEOUT)),
+        Duty("execution_deadline", due, 5_000, expire(expire_reason=ExpireReason.EXECUTION_DEADLINE)),
+    )
+    retention = () if retention_ms is None else retention_duties(retention_ms, failed_retention_ms)
+    return (_of_timers(timers), *_ALWAYS, *retention)
+
+
+def _of_timers(timers: tuple[Duty, ...]) -> Duty:
+    interval_ms = min(timer.interval_ms for timer in timers)
+    return Duty(name="execution_timers", index=indexes.DUE_EXECUTION, interval_ms=interval_ms, timers=timers)
+
+
+def with_intervals(found: Iterable[Duty], intervals: Mapping[str, int | None]) -> tuple[Duty, ...]:
+    """The duties with other intervals in milliseconds, by their names. None leaves one out."""
+    chosen = []
+    for duty in found:
+        if duty.timers:
+            if timers := with_intervals(duty.timers, intervals):
+                chosen.append(_of_timers(timers))
+        elif (interval_ms := intervals.get(duty.name, duty.interval_ms)) is not None:
+            chosen.append(replace(duty, interval_ms=interval_ms))
+    return tuple(chosen)
+
+
+def retention_duties(retention_ms: int, failed_retention_ms: int | None = None) -> tuple[Duty, ...]:
+    """Those that remove what ended longer ago, the oldest first, and the events of that time."""
+    trim = partial(_each, retention_ms=retention_ms, failed_retention_ms=failed_retention_ms)
+    of_executions = Duty("retention_trimmer", indexes.RETENTION, 60_000, trim(commands.TrimExecutionArgs))
+    of_executions = replace(of_executions, page=RETENTION_PAGE, execute=trim_executions)
+    of_flows = Duty("retention_trimmer_flows", indexes.FLOW_RETENTION, 60_000, trim(commands.TrimFlowArgs))
+    return (
+        replace(of_executions, grace_ms=retention_ms),
+        replace(of_executions, name="retention_trimmer_own_date", scope=indexes.OWN_SCOPE),
+        replace(of_flows, scope=indexes.FLOW_SCOPE, grace_ms=retention_ms, page=PIECE_MIN),
+        Duty("event_log_trimmer", "", 60_000, whole=partial(trim_log, retention_ms=retention_ms)),
+    )
+
+
+DUTIES: Final = duties()

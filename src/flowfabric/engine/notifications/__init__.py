@@ -1,0 +1,1 @@
+"""Waking the tasks of this process that wait for a change in the store."""

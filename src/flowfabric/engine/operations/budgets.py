@@ -1,0 +1,110 @@
+"""Listing budgets, and who spends them."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Final
+
+from flowfabric import errors
+from flowfabric.contracts.spending import (
+    BudgetsPage,
+    BudgetSummary,
+    ListBudgetsArgs,
+    ListTopSpendersArgs,
+    Spender,
+    TopSpenders,
+)
+from flowfabric.core.indexes import DUE_LEDGER, SPENDERS, WAITING, WANTED, scope_of
+from flowfabric.core.projection import project
+from flowfabric.core.records import (
+    ADMIN,
+    FORGOTTEN,
+    Budget,
+    BudgetLedger,
+    BudgetUsage,
+    budget_identity,
+    key_for,
+)
+from flowfabric.engine.operations.lists import load_all, load_executions, load_records, members
+from flowfabric.engine.operations.registry import operation
+from flowfabric.stores.scan import rows_of
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context
+
+PAGE: Final = 500
+WAITING_COUNTED: Final = 1_000
+
+
+@operation(ListBudgetsArgs)
+async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelope) -> BudgetsPage:
+    """A page of budgets with their usage. Within a page they are ordered by name."""
+    namespace = args.namespace or envelope.namespace
+    if envelope.namespace not in (None, namespace):
+        raise errors.InvalidInput(field="namespace", value=namespace, rule=f"must be {envelope.namespace!r}")
+    after = "" if args.after is None else budget_identity(args.after)
+    # Each budget has one row in this index; listing keys may walk over the history.
+    ids = sorted({row[3] async for row in rows_of(engine.store, [(DUE_LEDGER, "")]) if row[3] > after})
+    found: list[Budget] = []
+    for start in range(0, len(ids), PAGE):
+        records = await load_all(engine.store, Budget, ids[start : start + PAGE])
+        found += [one for one in records if namespace in (None, one.namespace)]
+        if len(found) > args.limit:
+            break
+    budgets = sorted(found[: args.limit], key=lambda budget: (budget.namespace, budget.name))
+    usages = await load_records(engine.store, [key_for(BudgetUsage, budget.identity) for budget in budgets])
+    summaries = [
+        project(
+            BudgetSummary,
+            budget,
+            usage=usage.usage,
+            reserved=usage.reserved,
+            waiting=await _count_waiting(engine, budget),
+        )
+        for budget, usage in zip(budgets, usages, strict=True)
+        if isinstance(usage, BudgetUsage)
+    ]
+    next_after = found[args.limit - 1].budget_id if len(found) > args.limit else None
+    return BudgetsPage(budgets=tuple(summaries), next_after=next_after)
+
+
+async def _count_waiting(engine: Context, budget: Budget) -> int:
+    scopes = [(WANTED, scope_of(budget.budget_id, dimension)) for dimension in budget.largest_wanted]
+    if budget.closed_at is not None:
+        scopes.append((WAITING, budget.budget_id))
+    counts = [await engine.store.count_index(*scope, limit=WAITING_COUNTED) for scope in scopes]
+    return min(sum(counts), WAITING_COUNTED)
+
+
+@operation(ListTopSpendersArgs)
+async def list_top_spenders(engine: Context, args: ListTopSpendersArgs, envelope: Envelope) -> TopSpenders:
+    """Who has spent most of a budget in its current period."""
+    budget, usage = await require_budget(engine, args.budget_id, envelope.namespace)
+    used = usage.usage if usage else {}
+    dimension = args.dimension or max(
+        sorted(used), key=lambda name: used[name] / (budget.hard_limits.get(name) or math.inf), default=""
+    )
+    scope = scope_of(budget.budget_id, str(budget.period), dimension)
+    rows = await engine.store.read_index(SPENDERS, scope, limit=args.limit, descending=True)
+    ledgers = await load_all(engine.store, BudgetLedger, members(rows))
+    ids = [one.spender for one in ledgers if one.spender not in (ADMIN, FORGOTTEN)]
+    kinds = {
+        one.execution_id: one.execution_kind for one in await load_executions(engine, ids, budget.namespace)
+    }
+    spenders = (
+        Spender(spender=one.spender, execution_kind=kinds.get(one.spender, ""), spent=one.spent)
+        for one in ledgers
+    )
+    return TopSpenders(dimension=dimension, spenders=tuple(spenders))
+
+
+async def require_budget(
+    engine: Context, budget_id: str, namespace: str | None
+) -> tuple[Budget, BudgetUsage | None]:
+    """A budget of the namespace and its counters, from one snapshot."""
+    keys = [key_for(kind, budget_identity(budget_id)) for kind in (Budget, BudgetUsage)]
+    budget, usage = await load_records(engine.store, keys)
+    if not isinstance(budget, Budget) or namespace not in (None, budget.namespace):
+        raise errors.BudgetNotFound(budget_id=budget_id)
+    return budget, usage if isinstance(usage, BudgetUsage) else None

@@ -1,0 +1,61 @@
+"""Reading the children of an execution."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from flowfabric import errors
+from flowfabric.contracts.children import ChildInfo, ChildrenPage, ListChildrenArgs
+from flowfabric.core.indexes import CHILDREN
+from flowfabric.core.projection import project
+from flowfabric.core.records import ExecutionCost
+from flowfabric.core.state import is_terminal, public_state
+from flowfabric.engine.operations.lists import index_pages, load_all, load_executions, members
+from flowfabric.engine.operations.registry import operation
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context
+
+
+@operation(ListChildrenArgs)
+async def list_children(engine: Context, args: ListChildrenArgs, envelope: Envelope) -> ChildrenPage:
+    """A page of an execution's children, those of its earlier replays included.
+
+    Raises:
+        ExecutionNotFound: there is no such execution, or none that ``after`` names.
+    """
+    named = [args.execution_id] if args.after is None else [args.execution_id, args.after]
+    found = await load_executions(engine, named, envelope.namespace)
+    if len(found) < len(named):
+        raise errors.ExecutionNotFound(execution_id=named[-1])
+    if not found[0].next_child:
+        return ChildrenPage(parent_id=found[0].parent_id)
+    after = None if args.after is None else (found[1].created_at, args.after)
+    rows = await engine.store.read_index(CHILDREN, args.execution_id, after=after, limit=args.limit + 1)
+    ids = [member for _, member in rows[: args.limit]]
+    children = await load_executions(engine, ids, found[0].namespace)
+    spent = {cost.execution_id: cost.tree for cost in await load_all(engine.store, ExecutionCost, ids)}
+    return ChildrenPage(
+        parent_id=found[0].parent_id,
+        total=await engine.store.count_index(CHILDREN, args.execution_id),
+        children=tuple(
+            project(
+                ChildInfo, child, public_state=public_state(child), spent=spent.get(child.execution_id, {})
+            )
+            for child in children
+        ),
+        next_after=ids[-1] if len(rows) > args.limit else None,
+    )
+
+
+async def has_open_descendants(engine: Context, execution_id: str) -> bool:
+    """Whether any execution below this one has not ended."""
+    parents = [execution_id]
+    while parents:
+        async for rows in index_pages(engine.store, CHILDREN, parents.pop(), 100):
+            children = await load_executions(engine, members(rows), None)
+            if not all(map(is_terminal, children)):
+                return True
+            parents += [child.execution_id for child in children if child.next_child]
+    return False

@@ -1,0 +1,48 @@
+"""The list of declarations."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from flowfabric.contracts.declarations import DeclarationInfo, DeclarationsPage, ListDeclarationsArgs
+from flowfabric.core.indexes import DECLARATIONS
+from flowfabric.core.records import KindDeclarations, kind_identity
+from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
+from flowfabric.engine.operations.lists import load_all
+from flowfabric.engine.operations.registry import operation
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context
+
+
+@operation(ListDeclarationsArgs)
+async def list_declarations(
+    engine: Context, args: ListDeclarationsArgs, envelope: Envelope
+) -> DeclarationsPage:
+    """A page of the declarations of a namespace; an empty one if the caller may not see it."""
+    if envelope.namespace not in (None, args.namespace):
+        return DeclarationsPage(declarations=())
+    kinds, cursor = [args.kind or ""], None
+    if args.kind is None:
+        after = parse_cursor(args.cursor)
+        rows = await engine.store.read_index(DECLARATIONS, args.namespace, after=after, limit=args.limit + 1)
+        kinds = [member.rpartition(" ")[0] for _, member in rows[: args.limit]]
+        cursor = format_cursor(rows[args.limit - 1]) if len(rows) > args.limit else None
+    records = await load_all(
+        engine.store, KindDeclarations, [kind_identity(args.namespace, one) for one in kinds]
+    )
+    return DeclarationsPage(
+        declarations=tuple(
+            DeclarationInfo(
+                namespace=record.namespace,
+                declaration=entry.declaration,
+                published_at=entry.published_at,
+                is_served=entry.is_served,
+                is_current=entry.declaration is record.in_force[0],
+            )
+            for record in records
+            for entry in record.entries
+        ),
+        next_cursor=cursor,
+    )

@@ -1,0 +1,287 @@
+"""Feeds: the event log, read from a cursor on, filtered and typed.
+
+- A reader holds only a position in the log. The engine keeps no queue or task for it.
+- A position never skips an event: the end of the log is read before the page, and the trim mark after it.
+- Notifications only trigger a read. Polling every ``block_ms`` covers those that are lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypedDict, TypeVar, Unpack
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.events import (
+    FROM_NOW,
+    FROM_START,
+    AnyEvent,
+    CompletionEvent,
+    EventHistory,
+    EventsPage,
+    Family,
+    FeedEvent,
+    HistoryEvent,
+    LeaseEvent,
+    ListEventsArgs,
+    SignalEvent,
+    SignalResult,
+    TagEvent,
+    TailEventsArgs,
+)
+from flowfabric.contracts.limits import TAIL_BLOCK_MS_MAX
+from flowfabric.contracts.signals import SignalEffect
+from flowfabric.core.events import SPARED
+from flowfabric.engine.layers import EntryPoint
+from flowfabric.engine.notifications.topics import EVENTS, execution_topic, feed_topic
+from flowfabric.engine.operations.cursors import format_event_cursor, parse_event_cursor
+from flowfabric.engine.operations.lists import require_execution
+from flowfabric.engine.operations.registry import operation
+
+if TYPE_CHECKING:
+    from flowfabric.core.events import StoredEvent
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context
+    from flowfabric.engine.notifications.notifier import Notifier
+
+E = TypeVar("E", bound=FeedEvent, covariant=True)
+
+RESULT_OF_EFFECT: Final = {
+    SignalEffect.RESUME_CONDITION_SATISFIED: SignalResult.SATISFIED,
+    SignalEffect.APPENDED_TO_WAITPOINT: SignalResult.APPENDED,
+    SignalEffect.BUFFERED_FOR_PENDING_WAITPOINT: SignalResult.BUFFERED,
+}
+"""All other effects mean that the signal was ignored."""
+
+
+class FeedOptions(TypedDict, total=False):
+    """Where a feed begins, and what it leaves out."""
+
+    after: str
+    """The cursor of the last event that was dealt with; absent, from now on; ``start``, all that are kept."""
+    execution_id: str
+    """Only of this execution."""
+    flow_id: str
+    """Only of this flow and its members."""
+    tag: tuple[str, str]
+    """Only of executions that had this tag when it happened, such as ``("team.name", "media")``."""
+
+
+class EventSource(EntryPoint, Protocol):
+    """What a feed needs of an engine, be it over a store or over a server."""
+
+    notifier: Notifier
+
+
+class Feed(Generic[E]):
+    """Events as they happen, to be iterated with ``async for``.
+
+    Entered with ``async with``, it begins at that moment; else when the first event is asked for.
+    An error of the store ends neither the feed nor its place: ask for the next event again.
+
+    Raises:
+        EventsTrimmed: what follows the cursor was removed from the log before it was read.
+        InvalidEventCursor: the cursor is damaged, or of another store.
+    """
+
+    def __init__(self, engine: EventSource, asked: TailEventsArgs, namespace: str | None) -> None:
+        self._engine = engine
+        self._asked = asked
+        self._namespace = namespace
+        self._page: deque[Any] = deque()
+        self._behind_page = self.cursor = asked.after
+
+    cursor: str
+    """Where to go on after the last event that was handed out. It also moves on, now and then,
+    while nothing happens, so that keeping it protects against the trimming of the log."""
+
+    async def __aenter__(self) -> Self:
+        await self._fetch_page(block_ms=0)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._page.clear()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> E:
+        while not self._page:
+            if self._engine.notifier.closed:
+                raise StopAsyncIteration
+            await self._fetch_page(block_ms=TAIL_BLOCK_MS_MAX)
+        event: E = self._page.popleft()
+        self.cursor = event.cursor if self._page else self._behind_page
+        return event
+
+    async def _fetch_page(self, *, block_ms: int) -> None:
+        asked = replace(self._asked, after=self._behind_page, block_ms=block_ms)
+        page = await self._engine.execute(asked, namespace=self._namespace)
+        self._page.extend(page.events)
+        self._behind_page = page.next_cursor
+        if not page.events:
+            self.cursor = page.next_cursor
+
+
+class Subscribing:
+    """What an engine offers to subscribers, whether it is over a store or over a server."""
+
+    def subscribe(
+        self: EventSource,
+        *families: Family | str,
+        namespace: str | None = None,
+        **options: Unpack[FeedOptions],
+    ) -> Feed[AnyEvent]:
+        """The events of some families, or of all: ``async for event in engine.subscribe("lease")``.
+
+        Args:
+            families: ``completion``, ``lease``, ``signal``, ``tag``, ``execution``, ``operator``, ``budget``.
+            namespace: the only namespace whose events are read.
+            options: see ``FeedOptions``.
+
+        Raises:
+            ValueError: there is no such family.
+        """
+        chosen = frozenset(map(Family, families)) or frozenset(Family)
+        return Feed(self, TailEventsArgs(families=chosen, **options), namespace)
+
+    def subscribe_completion(
+        self: EventSource, *, namespace: str | None = None, **options: Unpack[FeedOptions]
+    ) -> Feed[CompletionEvent]:
+        """How executions end; see ``subscribe``."""
+        return Feed(self, TailEventsArgs(families=frozenset({Family.COMPLETION}), **options), namespace)
+
+    def subscribe_lease_history(
+        self: EventSource, *, namespace: str | None = None, **options: Unpack[FeedOptions]
+    ) -> Feed[LeaseEvent]:
+        """What becomes of leases; see ``subscribe``."""
+        return Feed(self, TailEventsArgs(families=frozenset({Family.LEASE}), **options), namespace)
+
+    def subscribe_signal_delivery(
+        self: EventSource, *, namespace: str | None = None, **options: Unpack[FeedOptions]
+    ) -> Feed[SignalEvent]:
+        """Which signals are received, and what they do; see ``subscribe``."""
+        return Feed(self, TailEventsArgs(families=frozenset({Family.SIGNAL}), **options), namespace)
+
+    def subscribe_instance_tags(
+        self: EventSource, *, namespace: str | None = None, **options: Unpack[FeedOptions]
+    ) -> Feed[TagEvent]:
+        """Which executions get tags, and lose them; see ``subscribe``."""
+        return Feed(self, TailEventsArgs(families=frozenset({Family.TAG}), **options), namespace)
+
+
+@operation(TailEventsArgs)
+async def tail_events(engine: Context, args: TailEventsArgs, envelope: Envelope) -> EventsPage:
+    """What follows a cursor; waits for it if there is nothing yet.
+
+    Raises:
+        InvalidEventCursor: the cursor is damaged, or of another store.
+        EventsTrimmed: what follows it was removed before it was read.
+    """
+    loop, store, spared = asyncio.get_running_loop(), engine.store, args.families <= SPARED
+    deadline = loop.time() + args.block_ms / 1_000
+    with engine.notifier.subscribe(*_topics(args, envelope.namespace)) as changes:
+        place = await _position_of(engine, args.after, envelope, spared=spared)
+        while True:
+            end = await store.last_event()
+            page = await store.read_events(
+                place,
+                families=args.families,
+                namespace=envelope.namespace,
+                execution_id=args.execution_id,
+                limit=args.limit,
+            )
+            if not spared and (trimmed := await store.trimmed_events()) > place:
+                raise errors.EventsTrimmed(place=place, trimmed_upto=trimmed)
+            place = page[-1].sequence if page else max(place, end)
+            if engine.observer is not None:
+                engine.observer.tailed(max(0, end - place))
+            events = tuple(typed_event(stored, envelope) for stored in page if _matches(stored, args))
+            remaining_ms = (deadline - loop.time()) * 1_000
+            if events or remaining_ms <= 0 or engine.notifier.closed:
+                cursor = format_event_cursor(envelope.backend, place)
+                return EventsPage(events=events, next_cursor=cursor)
+            if not page:
+                await changes.wait(remaining_ms)
+
+
+def _topics(args: TailEventsArgs, namespace: str | None) -> list[str]:
+    """The narrowest topics that cover the reader's filter, so that it is seldom woken in vain."""
+    if args.execution_id is not None:
+        return [execution_topic(args.execution_id)]
+    if namespace is None:
+        return [EVENTS]
+    return [feed_topic(family, namespace) for family in args.families]
+
+
+async def _position_of(engine: Context, cursor: str, envelope: Envelope, *, spared: bool) -> int:
+    """The log position of a cursor. Families that trimming has ``spared`` start at 0."""
+    if cursor == FROM_NOW:
+        return await engine.store.last_event()
+    if cursor == FROM_START:
+        return 0 if spared else await engine.store.trimmed_events()
+    place = parse_event_cursor(cursor, envelope.backend)
+    if place > await engine.store.last_event():
+        raise errors.InvalidEventCursor(
+            field="cursor", value=cursor, rule="a place that the log of this store has reached"
+        )
+    return place
+
+
+def _matches(stored: StoredEvent, args: TailEventsArgs) -> bool:
+    event = stored.event
+    if args.flow_id is not None and event.flow_id != args.flow_id:
+        return False
+    return args.tag is None or event.tags.get(args.tag[0]) == args.tag[1]
+
+
+@operation(ListEventsArgs)
+async def list_events(engine: Context, args: ListEventsArgs, envelope: Envelope) -> EventHistory:
+    """What is kept of the history of one execution.
+
+    Raises:
+        ExecutionNotFound: there is no such execution.
+        InvalidEventCursor: the cursor is damaged, or of another store.
+    """
+    store = engine.store
+    execution = await require_execution(engine, args.execution_id, envelope.namespace)
+    place = parse_event_cursor(args.cursor, envelope.backend) if args.cursor else 0
+    stored_events = await store.read_events(
+        place, families=args.families, execution_id=args.execution_id, limit=args.limit + 1
+    )
+    trimmed = await store.trimmed_events()
+    oldest = await store.read_events(trimmed, limit=1) if trimmed else []
+    events = tuple(typed_event(stored, envelope) for stored in stored_events[: args.limit])
+    return EventHistory(
+        events=events,
+        next_cursor=events[-1].cursor if len(stored_events) > args.limit else None,
+        trimmed=bool(trimmed) and (not oldest or execution.created_at <= oldest[0].event.at_ms),
+    )
+
+
+def typed_event(stored: StoredEvent, envelope: Envelope) -> AnyEvent:
+    """Convert a stored event to its contract type."""
+    event = stored.event
+    common: dict[str, Any] = {
+        "cursor": format_event_cursor(envelope.backend, stored.sequence),
+        "at_ms": event.at_ms,
+        "namespace": event.namespace,
+        "execution_id": event.execution_id,
+        "flow_id": event.flow_id,
+        "tags": event.tags,
+    }
+    match event.family:
+        case Family.COMPLETION:
+            return msgspec.convert({**common, **event.data, "outcome": event.name}, CompletionEvent)
+        case Family.LEASE:
+            return msgspec.convert({**common, **event.data, "change": event.name}, LeaseEvent)
+        case Family.SIGNAL:
+            effect = RESULT_OF_EFFECT.get(SignalEffect(str(event.data["effect"])), SignalResult.IGNORED)
+            return msgspec.convert({**common, **event.data, "effect": effect}, SignalEvent)
+        case Family.TAG:
+            return msgspec.convert({**common, "change": event.name, "changed": event.data}, TagEvent)
+        case _:
+            return HistoryEvent(**common, family=event.family, name=event.name, data=event.data)

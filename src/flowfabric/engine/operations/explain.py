@@ -1,0 +1,194 @@
+"""Gathering what an explanation is made of: a bounded number of reads, whatever the store holds."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
+from flowfabric.contracts.flows import EdgeSnapshot, IncomingEdges, ListEdgesArgs
+from flowfabric.contracts.quotas import QuotaPolicyLimits, ReadQuotaPolicyLimitsArgs
+from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
+from flowfabric.core import indexes
+from flowfabric.core.explain import Facts, explain
+from flowfabric.core.indexes import eligible_scope, index_rows, scope_of
+from flowfabric.core.journal_pointer import TRY
+from flowfabric.core.records import (
+    ChildGroup,
+    CompensatingChildren,
+    Execution,
+    Flow,
+    JournalRecord,
+    KindDeclarations,
+    Lane,
+    Suspension,
+    Waitpoint,
+    WorkerRegistration,
+    flow_identity,
+    kind_identity,
+    lane_identity,
+)
+from flowfabric.core.rules.flows.joins import IMPOSSIBLE, PENDING
+from flowfabric.core.rules.lanes import under_lane
+from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
+from flowfabric.core.rules.shared.mailbox import mailbox_identity
+from flowfabric.core.vocabulary import BlockerKind, Continuation
+from flowfabric.engine.claims.scopes import QueueMatcher
+from flowfabric.engine.operations.lists import load_all, load_executions, load_one, members
+from flowfabric.engine.operations.registry import operation
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context
+
+WORKERS_MAX: Final = 200
+"""How many workers of a lane are looked at."""
+AHEAD_MAX: Final = 1_000
+"""How far the queue before an execution is counted."""
+CHAIN_MAX: Final = 20
+"""How many skipped executions are gone past in search of what failed."""
+ENTRIES_MAX: Final = 256
+"""How many of the latest journal entries are searched for a try that is due."""
+SCOPES_MAX: Final = 64
+"""In how many sets of capabilities the queue is counted."""
+
+
+@operation(ExplainExecutionArgs)
+async def explain_execution(
+    engine: Context, args: ExplainExecutionArgs, envelope: Envelope
+) -> Explanation | None:
+    """The one reason why an execution stands where it stands."""
+    found = await load_executions(engine, [args.execution_id], envelope.namespace)
+    if not found:
+        return None
+    [execution] = found
+    now = await engine.store.now()
+    workers = await live_workers(engine, execution, now)
+    ahead, ahead_is_all = await _ahead(engine, execution, workers)
+    blocked = any(blocker.kind is BlockerKind.DEPENDENCIES for blocker in execution.blockers)
+    edges = await _incoming_edges(engine, execution) if blocked else ()
+    store, own = engine.store, execution.execution_id
+    lane = await load_one(store, Lane, lane_identity(execution.namespace, execution.lane_id))
+    flow = await load_one(store, Flow, flow_identity(execution.flow_id)) if execution.flow_id else None
+    suspension = mailbox = None
+    if execution.suspension_id is not None:
+        suspension = await load_one(store, Suspension, f"{own}/{execution.suspension_id}")
+    if execution.signal_count:
+        mailbox = await load_one(store, Waitpoint, mailbox_identity(own, execution.journal_generation))
+    waitpoints = await load_all(store, Waitpoint, [f"{own}/{one}" for one in execution.open_waitpoint_ids])
+    child_groups = await load_all(store, ChildGroup, [f"{own}/{one}" for one in execution.awaited_groups])
+    is_behind_children = CHILDREN_FIRST in execution.blockers
+    return explain(
+        Facts(
+            execution=under_lane(await _with_declared_capabilities(engine, execution), lane),
+            now=now,
+            lane=lane,
+            flow=flow,
+            suspension=suspension,
+            mailbox=mailbox,
+            waitpoints=tuple(waitpoints),
+            open_edges=tuple(edge for edge in edges if edge.edge_state == PENDING),
+            cause=await _cause(engine, execution),
+            child_groups=tuple(child_groups),
+            compensating_children=await load_one(store, CompensatingChildren, own)
+            if is_behind_children
+            else None,
+            quota=await _quota_of_key(engine, execution),
+            next_try=await _next_try(engine, execution, suspension),
+            workers=workers,
+            ahead=ahead,
+            ahead_is_all=ahead_is_all,
+        )
+    )
+
+
+async def _with_declared_capabilities(engine: Context, execution: Execution) -> Execution:
+    """Work that is older than its kind's declaration names no capabilities, and still waits for them."""
+    if execution.capabilities or execution.attempt_count or execution.phase is not LifecyclePhase.RUNNABLE:
+        return execution
+    identity = kind_identity(execution.namespace, execution.execution_kind)
+    declared = await load_one(engine.store, KindDeclarations, identity)
+    if declared is None or (policy := declared.in_force[0].policy) is None:
+        return execution
+    return replace(
+        execution, required_capabilities=execution.required_capabilities + policy.required_capabilities
+    )
+
+
+async def _quota_of_key(engine: Context, execution: Execution) -> QuotaPolicyLimits | None:
+    quota_id = execution.quota_id if execution.quota_key else None
+    if quota_id is None or all(blocker.waits_for != quota_id for blocker in execution.blockers):
+        return None
+    return await engine.execute(
+        ReadQuotaPolicyLimitsArgs(quota_policy_id=quota_id), namespace=execution.namespace
+    )
+
+
+async def _next_try(
+    engine: Context, execution: Execution, suspension: Suspension | None
+) -> JournalRecord | None:
+    """The failed try whose wait is the one that wakes the execution."""
+    instants = [blocker.until_ms for blocker in execution.blockers]
+    if suspension is not None:
+        instants.append(suspension.timeout_at)
+    if execution.continuation is not Continuation.RESUME or not any(instants):
+        return None
+    scope = scope_of(execution.execution_id, str(execution.journal_generation))
+    rows = await engine.store.read_index(indexes.JOURNAL, scope, limit=ENTRIES_MAX, descending=True)
+    tries = await load_all(engine.store, JournalRecord, [one for one in members(rows) if one.endswith(TRY)])
+    return next((entry for entry in tries if entry.failed_try and entry.wake_at in instants), None)
+
+
+async def _cause(engine: Context, execution: Execution) -> Execution | None:
+    """What a skipped execution has been skipped for: the nearest upstream that was not skipped itself."""
+    upstream: Execution | None = execution
+    for _ in range(CHAIN_MAX):
+        if upstream is None or upstream.outcome is not TerminalOutcome.SKIPPED:
+            break
+        edges = await _incoming_edges(engine, upstream)
+        lost = [edge.upstream_execution_id for edge in edges if edge.edge_state == IMPOSSIBLE]
+        upstream = await load_one(engine.store, Execution, lost[0]) if lost else None
+    return None if upstream is execution else upstream
+
+
+async def _incoming_edges(engine: Context, execution: Execution) -> tuple[EdgeSnapshot, ...]:
+    if execution.flow_id is None:
+        return ()
+    asked = ListEdgesArgs(flow_id=execution.flow_id, direction=IncomingEdges(to_node=execution.execution_id))
+    return (await engine.execute(asked, namespace=execution.namespace)).edges
+
+
+async def live_workers(engine: Context, execution: Execution, now: int) -> tuple[WorkerRegistration, ...]:
+    """Workers that are alive and claim from the execution's lane."""
+    if execution.phase not in (LifecyclePhase.RUNNABLE, LifecyclePhase.ACTIVE):
+        return ()
+    scope = scope_of(execution.namespace, execution.lane_id)
+    rows = await engine.store.read_index(indexes.WORKER_LANES, scope, limit=WORKERS_MAX, descending=True)
+    workers = await load_all(engine.store, WorkerRegistration, members(rows))
+    return tuple(worker for worker in workers if worker.expires_at > now)
+
+
+async def _ahead(
+    engine: Context, execution: Execution, workers: tuple[WorkerRegistration, ...]
+) -> tuple[int, bool]:
+    """How many executions of the lane its workers claim before this one, and whether that is all of them."""
+    own = next((row[2:] for row in index_rows(execution) if row[0] == indexes.ELIGIBLE), None)
+    if own is None:
+        return 0, True
+    prefix = scope_of(execution.namespace, execution.lane_id, "")
+    scopes = await engine.store.index_scopes(indexes.ELIGIBLE, prefix, limit=SCOPES_MAX)
+    offers = {(worker.capabilities, worker.kinds, tuple(worker.versions.items())) for worker in workers}
+    matchers = [QueueMatcher(execution.namespace, [execution.lane_id], *offer) for offer in offers]
+    capable = [matcher for matcher in matchers if matcher.serves(eligible_scope(execution))]
+    count = 0
+    for scope in scopes:
+        if not any(matcher.serves(scope) for matcher in capable):
+            continue
+        rows = await engine.store.read_index(
+            indexes.ELIGIBLE, scope, upto=own[0], limit=AHEAD_MAX + 1 - count
+        )
+        count += sum(row < own for row in rows)
+        if count >= AHEAD_MAX:
+            return AHEAD_MAX, False
+    return count, len(scopes) < SCOPES_MAX

@@ -1,0 +1,116 @@
+"""Forking an execution: which entries of its journal came before a step, and copying them piece by piece."""
+
+from __future__ import annotations
+
+import re
+import uuid
+from typing import TYPE_CHECKING, Final
+
+from flowfabric import errors
+from flowfabric.contracts.forks import ExecutionForked, ForkExecutionArgs
+from flowfabric.contracts.limits import SUBMIT_BYTES_MAX
+from flowfabric.core.commands import CopyJournalArgs
+from flowfabric.core.filters import failure_step_of
+from flowfabric.core.indexes import JOURNAL, scope_of
+from flowfabric.core.order import Flag, decode_splice, is_order_entry
+from flowfabric.core.records import Execution, JournalRecord, key_for
+from flowfabric.core.rules.forks import refuse_undone
+from flowfabric.core.rules.journal import journal_entry, published_waitpoint_id
+from flowfabric.engine.operations.lists import index_pages, require_execution
+from flowfabric.engine.operations.registry import operation
+from flowfabric.stores.base import split_tag
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context
+
+ENTRIES_PER_COMMIT: Final = 256
+NAMES_SHOWN: Final = 50
+_BELOW_A_PLACE: Final = re.compile(r"\[\d+\][ /].*")
+
+
+@operation(ForkExecutionArgs)
+async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Envelope) -> ExecutionForked:
+    """Submit a copy of an execution that goes on from a step.
+
+    Raises:
+        ExecutionNotFound: there is no such execution.
+        InvalidInput: it has used no such step.
+        ReplayNotAllowed: a rollback has undone what came before the step.
+    """
+    original = await require_execution(engine, args.execution_id, envelope.namespace)
+    entries = _entries_before(args.step, await _journal_in_order(engine, original), failure_step_of(original))
+    refuse_undone(original, entries, args.step)
+    # A waitpoint belongs to the original. Unless its answer is copied, the fork makes one of its own.
+    answered = {signal.waitpoint_id for entry in entries for signal in journal_entry(entry).signals}
+    entries = [
+        entry for entry in entries if (made := published_waitpoint_id(entry)) is None or made in answered
+    ]
+
+    # It lives in the partition of the original, so that one commit can write both.
+    own_id, partition = split_tag(args.execution_id)
+    fork_id = partition + str(uuid.uuid5(uuid.UUID(own_id), f"{envelope.request_id}\n{args.step}"))
+    largest = max((len(entry.value or b"") for entry in entries), default=0)
+    size = max(1, min(ENTRIES_PER_COMMIT, SUBMIT_BYTES_MAX // (largest + 1)))
+    for offset in range(0, len(entries) or 1, size):
+        piece = CopyJournalArgs(
+            request=args,
+            fork_id=fork_id,
+            entries=tuple(entry.identity for entry in entries[offset : offset + size]),
+            offset=offset,
+            is_last=offset + size >= len(entries),
+        )
+        if not await engine.carry_out(piece, envelope):
+            break
+    return ExecutionForked(execution_id=fork_id)
+
+
+async def _journal_in_order(engine: Context, execution: Execution) -> list[JournalRecord]:
+    """The entries in the order of their commits. Each is written once, so its version tells it."""
+    scope = scope_of(execution.execution_id, str(execution.journal_generation))
+    found: list[tuple[int, JournalRecord]] = []
+    async for rows in index_pages(engine.store, JOURNAL, scope, ENTRIES_PER_COMMIT):
+        loaded = await engine.store.load([key_for(JournalRecord, identity) for _, identity in rows])
+        found += [(version, entry) for _, version, entry in loaded.rows if isinstance(entry, JournalRecord)]
+    found.sort(key=lambda one: (one[1].recorded_at, one[0], one[1].position))
+    return [entry for _, entry in found]
+
+
+def _entries_before(step: str, entries: list[JournalRecord], failed_step: str) -> list[JournalRecord]:
+    """What was recorded before anything of the step: its result, its tries, or the places inside of it.
+
+    A step in a branch or in another step is known by its own name, too.
+    """
+    of_the_step = re.compile(rf"(\A| > ){re.escape(step)}(\Z|\[\d+\][ /])")
+    called = [_calls_in(entry) for entry in entries]
+    for position, calls in enumerate(called):
+        if any(map(of_the_step.search, calls)):
+            later = {name for calls in called[position:] for name in calls}
+            return [one for one in entries[:position] if not _was_running(one, entries[position], later)]
+    if of_the_step.search(failed_step):
+        return entries
+    paths = [*(entry.name for entry in entries if not is_order_entry(entry.name)), failed_step]
+    names = dict.fromkeys(_BELOW_A_PLACE.sub("", path.rpartition(" > ")[2]) for path in paths if path)
+    shown = ", ".join(map(repr, list(names)[:NAMES_SHOWN])) or "none"
+    raise errors.InvalidInput(
+        field="step", value=repr(step), rule=f"a step that the execution has used: {shown}"
+    )
+
+
+def _calls_in(entry: JournalRecord) -> list[str]:
+    """The entry's name, or the calls that an order entry lists. A cancelled call has no entry of its own."""
+    if not is_order_entry(entry.name):
+        return [entry.name]
+    events = decode_splice(entry.value).events if entry.value else []
+    return [
+        f"{event.key} "
+        for event in events
+        if not event.flags & (Flag.SEQUENTIAL | Flag.HINT) and event.key.endswith("]")
+    ]
+
+
+def _was_running(entry: JournalRecord, first_of_step: JournalRecord, later_calls: set[str]) -> bool:
+    """Whether it is a sleep or a timeout that ran beside the step. The fork counts its time again."""
+    if entry.wake_at is None or entry.failed_try or entry.process:
+        return False
+    return entry.wake_at > first_of_step.recorded_at or f"{entry.name}[{entry.ordinal}] " in later_calls

@@ -1,0 +1,106 @@
+"""The inbox: open questions, read from indexes that hold nothing else."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.contracts.questions import AnswerInfo, ListQuestionsArgs, QuestionInfo, QuestionsPage
+from flowfabric.core.filters import beginning_of
+from flowfabric.core.indexes import ANYBODY, ASKED, QUESTIONS, question_order, scope_of
+from flowfabric.core.projection import project
+from flowfabric.core.questions import is_overdue, open_question, people_asked, people_missing, waits_for
+from flowfabric.core.records import Execution, Payload, Signal, Waitpoint, key_for
+from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
+from flowfabric.engine.operations.lists import (
+    fill_page,
+    load_all,
+    load_executions,
+    load_records,
+    members,
+    merged,
+    namespaces_in,
+)
+from flowfabric.engine.operations.registry import operation
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from flowfabric.core.records import Key, Question, Record
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context
+
+PREVIEW_BYTES: Final = 512
+
+
+@operation(ListQuestionsArgs)
+async def list_questions(engine: Context, args: ListQuestionsArgs, envelope: Envelope) -> QuestionsPage:
+    """A page of open questions, with their answers and the beginning of their executions' inputs."""
+    after, now = parse_cursor(args.cursor), await engine.store.now()
+
+    async def wanted(identities: Iterable[str]) -> list[tuple[Waitpoint, Question]]:
+        return [
+            (waitpoint, question)
+            for waitpoint in await load_all(engine.store, Waitpoint, dict.fromkeys(identities))
+            if args.waitpoint_id in (None, waitpoint.waitpoint_id)
+            if (question := open_question(waitpoint)) is not None and not is_overdue(question, now)
+            if question.terms is not None or not args.approvals_only
+            if args.of is None or waits_for(question, args.of, now)
+        ]
+
+    if args.execution_id is None:
+        scopes = [(QUESTIONS, one) for one in await namespaces_in(engine, QUESTIONS, envelope.namespace)]
+        if args.of is not None:
+            scopes = [(ASKED, scope_of(one, asked)) for _, one in scopes for asked in (args.of, ANYBODY)]
+        read = merged(engine, scopes)
+        page, more, _ = await fill_page(read, lambda rows: wanted(members(rows)), after, args.limit)
+    else:
+        executions = await load_executions(engine, [args.execution_id], envelope.namespace)
+        found = await wanted(f"{one.identity}/{own}" for one in executions for own in one.open_waitpoint_ids)
+        found = sorted((asked for asked in found if after is None or _row(asked) > after), key=_row)
+        page, more = found[: args.limit], len(found) > args.limit
+
+    keys = [key_for(kind, waitpoint.execution_id) for waitpoint, _ in page for kind in (Execution, Payload)]
+    keys += [_answer_key(waitpoint, vote.sequence) for waitpoint, question in page for vote in question.votes]
+    records = {one.key: one for one in await load_records(engine.store, list(set(keys))) if one}
+    return QuestionsPage(
+        questions=tuple(_describe(waitpoint, question, records, now) for waitpoint, question in page),
+        next_cursor=format_cursor(_row(page[-1])) if more and page else None,
+    )
+
+
+def _row(asked: tuple[Waitpoint, Question]) -> tuple[int, str]:
+    waitpoint, question = asked
+    return question_order(question), waitpoint.identity
+
+
+def _answer_key(waitpoint: Waitpoint, sequence: int) -> Key:
+    return key_for(Signal, f"{waitpoint.execution_id}/{sequence}")
+
+
+def _describe(waitpoint: Waitpoint, question: Question, records: dict[Key, Record], now: int) -> QuestionInfo:
+    execution, payload = (records.get(key_for(kind, waitpoint.execution_id)) for kind in (Execution, Payload))
+    preview = beginning_of(payload.data, PREVIEW_BYTES) if isinstance(payload, Payload) else ""
+    return project(
+        QuestionInfo,
+        question,
+        execution_id=waitpoint.execution_id,
+        execution_kind=execution.execution_kind if isinstance(execution, Execution) else "",
+        waitpoint_id=waitpoint.waitpoint_id,
+        question=question.text,
+        choices=dict(question.choices),
+        payload_schema=waitpoint.payload_schema,
+        input_preview=preview,
+        quorum=0 if question.terms is None else question.terms.quorum,
+        of=people_asked(question, now),
+        missing=people_missing(question, now),
+        answers=tuple(
+            AnswerInfo(
+                by=vote.by,
+                approved=vote.approved,
+                answered_at=signal.accepted_at,
+                payload=(signal.payload or b"").decode(errors="replace"),
+            )
+            for vote in question.votes
+            if isinstance((signal := records.get(_answer_key(waitpoint, vote.sequence))), Signal)
+        ),
+    )

@@ -1,0 +1,142 @@
+"""Quota policies and their keys: admission in the order of submission, changed limits, and the lists."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.ids import quota_key_id_of
+from flowfabric.contracts.quotas import (
+    CheckAdmissionArgs,
+    CheckAdmissionResult,
+    ListQuotaKeysArgs,
+    ListQuotaPoliciesArgs,
+    QuotaKeys,
+    QuotaKeyUsage,
+    QuotaPoliciesPage,
+    ReadQuotaPolicyLimitsArgs,
+)
+from flowfabric.core.commands import (
+    Settled,
+    SettleQuotaKeysArgs,
+    UnblockWaiterArgs,
+    UpdateQuotaKeyArgs,
+    UpdateQuotaKeysArgs,
+)
+from flowfabric.core.indexes import EVERYWHERE, QUOTA_KEYS, QUOTAS, RESUMING, WAITING, quota_queue_row
+from flowfabric.core.records import Execution, QuotaPolicy, key_for, quota_identity
+from flowfabric.core.state import is_eligible
+from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
+from flowfabric.engine.operations.lists import Row, load_all, load_executions, load_one, load_records, members
+from flowfabric.engine.operations.registry import execute_all, operation, unwrap
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.base import Command
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context
+
+AHEAD_MAX: Final = 4
+"""For how many earlier executions one admission asks. With more room they run side by side anyway."""
+WAITING_MAX: Final = 10_000
+KEYS_PAGE: Final = 250
+
+
+@operation(CheckAdmissionArgs, applies=lambda args: bool(args.quota_key))
+async def admit_in_order(
+    engine: Context, args: CheckAdmissionArgs, envelope: Envelope
+) -> CheckAdmissionResult:
+    """Ask for the admission of an execution after asking for those before it in the queue of its key.
+
+    Workers meet work in no strict order. This way the room goes to the first of the queue whichever is met.
+    """
+    quota_id = quota_key_id_of(args.quota_policy_id, args.quota_key)
+    keys = [key_for(QuotaPolicy, quota_identity(one)) for one in (args.quota_policy_id, quota_id)]
+    policy, copy, execution = await load_records(engine.store, [*keys, key_for(Execution, args.execution_id)])
+    if isinstance(policy, QuotaPolicy) and isinstance(copy, QuotaPolicy):
+        await _update_keys(engine, policy, [copy])
+    queued = await _ahead(engine, execution, envelope) if isinstance(execution, Execution) else []
+    ahead = [one for one in queued if one.quota_id in (None, quota_id)]
+    blocked = [
+        UnblockWaiterArgs(execution_id=one.execution_id, waits_for=quota_id) for one in ahead if one.blockers
+    ]
+    if blocked:
+        await engine.execute_many(blocked, namespace=envelope.namespace)
+    first: list[tuple[Command[Any], Envelope]] = [
+        (
+            replace(args, execution_id=one.execution_id),
+            replace(envelope, request_id=f"{envelope.request_id}/{one.execution_id}"),
+        )
+        for one in ahead
+    ]
+    answer: CheckAdmissionResult = unwrap((await engine.decide([*first, (args, envelope)]))[-1])
+    return answer
+
+
+async def _ahead(engine: Context, execution: Execution, envelope: Envelope) -> list[Execution]:
+    is_own = envelope.namespace in (None, execution.namespace)
+    row = quota_queue_row(execution) if is_own and is_eligible(execution) else None
+    if row is None:
+        return []
+    index, scope, order, member = row
+    head = await engine.store.read_index(index, scope, upto=order, limit=AHEAD_MAX)
+    earlier = [other for at, other in head if (at, other) < (order, member)]
+    return await load_executions(engine, earlier, envelope.namespace)
+
+
+@operation(UpdateQuotaKeysArgs)
+async def update_quota_keys(engine: Context, args: UpdateQuotaKeysArgs, _envelope: Envelope) -> Settled:
+    """Give the keys in use the limits of their policy, first those for which work waits."""
+    store = engine.store
+    policy = await load_one(store, QuotaPolicy, args.quota_identity)
+    if policy is None or policy.keys_due_at is None or policy.keys_due_at > await store.now():
+        return Settled(action="gone")
+    after: Row | None = None
+    while rows := await store.read_index(
+        QUOTA_KEYS, policy.quota_policy_id, after=after, limit=KEYS_PAGE, descending=True
+    ):
+        await _update_keys(engine, policy, await load_all(store, QuotaPolicy, members(rows)))
+        after = rows[-1]
+    settling = SettleQuotaKeysArgs(
+        quota_identity=policy.identity, limits_revision=policy.limits_revision, due_at=policy.keys_due_at
+    )
+    await execute_all(engine, [settling])
+    return Settled(action="done")
+
+
+async def _update_keys(engine: Context, policy: QuotaPolicy, copies: list[QuotaPolicy]) -> None:
+    if stale := [one for one in copies if one.limits_revision < policy.limits_revision]:
+        await execute_all(engine, [UpdateQuotaKeyArgs(quota_identity=one.identity) for one in stale])
+
+
+@operation(ListQuotaPoliciesArgs)
+async def list_quota_policies(
+    engine: Context, args: ListQuotaPoliciesArgs, envelope: Envelope
+) -> QuotaPoliciesPage:
+    """A page of the quota policies that the caller may see."""
+    scope = envelope.namespace or args.namespace or EVERYWHERE
+    if args.namespace not in (None, scope):
+        return QuotaPoliciesPage(quotas=())
+    rows = await engine.store.read_index(QUOTAS, scope, after=parse_cursor(args.cursor), limit=args.limit + 1)
+    page = rows[: args.limit]
+    reads = [ReadQuotaPolicyLimitsArgs(quota_policy_id=member.rpartition(":")[2]) for _, member in page]
+    found = map(unwrap, await engine.decide([(read, envelope) for read in reads]) if reads else ())
+    return QuotaPoliciesPage(
+        quotas=tuple(one for one in found if one is not None),
+        next_cursor=format_cursor(page[-1]) if len(rows) > args.limit else None,
+    )
+
+
+@operation(ListQuotaKeysArgs)
+async def list_quota_keys(engine: Context, args: ListQuotaKeysArgs, envelope: Envelope) -> QuotaKeys:
+    """The busiest keys of a quota policy; none if there is no such policy."""
+    store, keys = engine.store, []
+    rows = await store.read_index(QUOTA_KEYS, args.quota_policy_id, limit=args.limit, descending=True)
+    for quota in await load_all(store, QuotaPolicy, members(rows)):
+        if envelope.namespace in (None, quota.namespace):
+            scopes = (quota.quota_policy_id, quota.quota_policy_id + RESUMING) if quota.waiting else ()
+            waiting = sum([await store.count_index(WAITING, scope, limit=WAITING_MAX) for scope in scopes])
+            keys.append(
+                QuotaKeyUsage(key=quota.quota_key, active=quota.active, waiting=waiting, begun=quota.admitted)
+            )
+    return QuotaKeys(keys=tuple(sorted(keys, key=lambda key: -key.waiting)))

@@ -1,0 +1,56 @@
+"""Backfill: adding what earlier releases have stored to the indexes that they did not have.
+
+It goes from the newest execution of a namespace to the oldest. So the oldest one says whether it is finished,
+and one that was interrupted needs no record to be found again. Until then searches use the older indexes.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.core.commands import IndexExecutionArgs
+from flowfabric.core.indexes import CREATED
+from flowfabric.engine.operations.lists import Row, load_executions, members, scopes_in
+from flowfabric.engine.operations.registry import execute_all
+from flowfabric.errors import StoreCorrupt
+
+if TYPE_CHECKING:
+    from flowfabric.engine.context import Context
+
+log = logging.getLogger("flowfabric.scanners")
+
+PAGE: Final = 200
+
+
+async def is_indexed(engine: Context, namespace: str) -> bool:
+    """Whether every execution of the namespace is in all indexes."""
+    rows = await engine.store.read_index(CREATED, namespace, limit=1)
+    try:
+        oldest = await load_executions(engine, members(rows), namespace)
+    except StoreCorrupt:
+        return False
+    return len(oldest) == len(rows) and all(execution.indexed for execution in oldest)
+
+
+async def backfill_indexes(engine: Context) -> int:
+    """Index every execution that is not indexed yet. Returns how many there were."""
+    count = 0
+    for namespace in await scopes_in(engine, CREATED, None):
+        after: Row | None = None
+        while not await is_indexed(engine, namespace):
+            rows = await engine.store.read_index(CREATED, namespace, after=after, limit=PAGE, descending=True)
+            if not rows:
+                break
+            # The last row may be the oldest of all, which has to wait until the others are done.
+            rows = rows[:-1] or rows
+            try:
+                found = await load_executions(engine, members(rows), namespace)
+            except StoreCorrupt as error:  # raising would have the whole walk repeated each second
+                log.warning("searches in %r stay slow until this is repaired: %s", namespace, error)
+                break
+            commands = [IndexExecutionArgs(execution_id=one.execution_id) for one in found if not one.indexed]
+            await execute_all(engine, commands)
+            count += len(commands)
+            after = rows[-1]
+    return count

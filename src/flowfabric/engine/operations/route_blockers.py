@@ -1,0 +1,79 @@
+"""Route blockers: releasing work that waits for a capable worker, or that another release held back."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.policy import capabilities_match
+from flowfabric.core import indexes
+from flowfabric.core.commands import RetryHeldBackArgs, Settled, UnblockRouteArgs
+from flowfabric.core.indexes import scope_of
+from flowfabric.core.records import Execution, WorkerRegistration
+from flowfabric.core.rules.executions.block import route_blocker
+from flowfabric.core.vocabulary import BlockerKind
+from flowfabric.engine.operations.lists import index_pages, load_all, load_executions, members
+from flowfabric.engine.operations.registry import decide_one, operation, unwrap
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.base import Command
+    from flowfabric.contracts.workers import RegisterWorkerArgs
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context
+
+PAGE: Final = 250
+HELD_BACK_MAX: Final = 1_000
+"""How much held-back work a new worker retries in each lane. The rest waits for its backoff."""
+
+
+async def unblock_for_worker(engine: Context, worker: RegisterWorkerArgs, *, is_new: bool) -> None:
+    """Unblock all work that has waited for a worker like this. A new worker also retries held-back work.
+
+    Raises:
+        FlowFabricError: some work is still blocked. Registering again finishes the job.
+    """
+    for lane_id in worker.lanes:
+        retries_left = HELD_BACK_MAX if is_new and worker.release else 0
+        scope = scope_of(worker.namespace, lane_id, BlockerKind.ROUTE)
+        async for page in index_pages(engine.store, indexes.BLOCKED, scope, PAGE):
+            commands: list[Command[Any]] = []
+            for one in await load_executions(engine, members(page), worker.namespace):
+                if route_blocker(one) is not None:
+                    if _can_run(worker, one):
+                        commands.append(UnblockRouteArgs(execution_id=one.execution_id, has_worker=True))
+                elif retries_left and one.held_back_by != worker.release and _has_kind(worker, one):
+                    commands.append(RetryHeldBackArgs(execution_id=one.execution_id, release=worker.release))
+                    retries_left -= 1
+            for answer in await engine.execute_unrestricted(commands):
+                unwrap(answer)
+
+
+@operation(UnblockRouteArgs)
+async def unblock_route(engine: Context, args: UnblockRouteArgs, envelope: Envelope) -> Settled:
+    """Unblock an execution if a live worker of its lane can run it."""
+    if not args.has_worker:
+        for execution in await load_executions(engine, [args.execution_id], envelope.namespace):
+            args = replace(args, has_worker=await _has_capable_worker(engine, execution))
+    return await decide_one(engine, args, envelope)
+
+
+async def _has_capable_worker(engine: Context, execution: Execution) -> bool:
+    now, scope = await engine.store.now(), scope_of(execution.namespace, execution.lane_id)
+    async for page in index_pages(engine.store, indexes.WORKER_LANES, scope, PAGE):
+        workers = await load_all(engine.store, WorkerRegistration, members(page))
+        if any(worker.expires_at > now and _can_run(worker, execution) for worker in workers):
+            return True
+    return False
+
+
+def _can_run(worker: RegisterWorkerArgs | WorkerRegistration, execution: Execution) -> bool:
+    return (
+        _has_kind(worker, execution)
+        and (not worker.kinds or worker.versions.get(execution.execution_kind, 1) >= execution.version)
+        and capabilities_match(execution.capabilities, worker.capabilities)
+    )
+
+
+def _has_kind(worker: RegisterWorkerArgs | WorkerRegistration, execution: Execution) -> bool:
+    return not worker.kinds or execution.execution_kind in worker.kinds

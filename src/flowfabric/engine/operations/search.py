@@ -1,0 +1,335 @@
+"""Finding executions by filter: the narrowest index is read, and what it names is checked.
+
+One call looks at a bounded number of executions and says where to go on. Its cursor names the index that was
+chosen, so that all pages of a search have one order.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, ListExecutionSummariesArgs
+from flowfabric.contracts.states import PublicState
+from flowfabric.core import filters, indexes
+from flowfabric.core.indexes import SEPARATOR, scope_of
+from flowfabric.core.projection import project
+from flowfabric.core.records import Execution, Flow, Lane, Payload, flow_identity
+from flowfabric.core.rules.lanes import under_lane
+from flowfabric.core.state import blocking_detail, public_state
+from flowfabric.core.vocabulary import LeaseState
+from flowfabric.engine.operations import lists
+from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
+from flowfabric.engine.operations.lists import (
+    INDEXES_OF_STATE,
+    Group,
+    Row,
+    Scope,
+    load_all,
+    load_executions,
+    load_member_ids,
+    load_one,
+    members,
+)
+from flowfabric.engine.operations.registry import operation
+from flowfabric.engine.operations.reindex import is_indexed
+from flowfabric.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from flowfabric.contracts.filters import ExecutionFilter
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context
+
+    Read = Callable[[Row | None, int], Awaitable[list[Row]]]
+
+FAILED_STATES: Final = (PublicState.FAILED, PublicState.EXPIRED)
+ROWS_COMPARED: Final = 2_000
+"""How far two indexes are counted to find the narrower one."""
+PAGES_SORTED: Final = 10
+"""Open work has no index by submission. Up to so many pages of it are loaded and sorted."""
+PREVIEW_BYTES: Final = 512
+PAYLOADS_PER_LOAD: Final = 50
+BY_SUBMISSION: Final = "s"
+"""Begins a cursor in the order of submission where the state's own index has another."""
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """Where the executions of a filter are looked for."""
+
+    scopes: list[Scope]
+    covers: tuple[str, ...] = ()
+    """The conditions that every row fits. If there are no others, rows can be counted without a load."""
+    since: int | None = None
+    """The lowest sort value that can fit."""
+    is_queue: bool = False
+    """Whether rows are in the order in which they are worked off, and not in that of time."""
+    order: str = ""
+
+
+class Found(NamedTuple):
+    """One page of a search."""
+
+    executions: list[Execution]
+    next_cursor: str | None
+    looked_back_to: int | None
+
+
+@operation(ListExecutionSummariesArgs)
+async def list_execution_summaries(
+    engine: Context, args: ListExecutionSummariesArgs, envelope: Envelope
+) -> ListExecutionsResult:
+    """Executions with what a list shows."""
+    wanted = args.filter.at(await engine.store.now())
+    wanted = replace(wanted, lane=args.lane_id or wanted.lane, state=args.public_state or wanted.state)
+    search = await Search.begin(engine, envelope.namespace)
+    found = await search.page(wanted, args.cursor, args.limit, newest_first=args.newest_first)
+    return ListExecutionsResult(
+        executions=await summarize(engine, found.executions, with_input=args.with_input),
+        total_returned=len(found.executions),
+        next_cursor=found.next_cursor,
+        looked_back_to=found.looked_back_to,
+    )
+
+
+class Search:
+    """The searches of one request, which share what they learn of lanes and scopes."""
+
+    def __init__(
+        self, engine: Context, namespace: str | None, namespaces: list[str], lanes: dict[Group, Lane]
+    ) -> None:
+        self.engine = engine
+        self.namespaces = namespaces
+        self._namespace = namespace
+        self._lanes = lanes
+        self._scopes: dict[str, list[str]] = {}
+        self._is_indexed: bool | None = None
+
+    @classmethod
+    async def begin(cls, engine: Context, namespace: str | None) -> Search:
+        """Prepare searches in one namespace, or in all."""
+        seen = await lists.namespaces_in(engine, indexes.CREATED, namespace)
+        return cls(engine, namespace, seen, await lists.lanes_set(engine, namespace))
+
+    async def page(
+        self,
+        wanted: ExecutionFilter,
+        cursor: str | None,
+        limit: int,
+        *,
+        newest_first: bool = False,
+        rows_max: int | None = None,
+    ) -> Found:
+        """The executions behind a cursor that fit a filter whose instants are milliseconds."""
+        plan = await self.plan(wanted, cursor)
+        read = self.reader(plan, newest_first=newest_first)
+        if wanted.flow_id is not None:
+            read = self._flow_members(wanted.flow_id)
+        elif plan.is_queue and newest_first and (not cursor or cursor.startswith(BY_SUBMISSION)):
+            sorted_max = PAGES_SORTED * max(limit, 50)
+            if await self.count_rows(plan, sorted_max + 1) <= sorted_max:
+                read = await self._sorted_by_submission(await read(None, 2 * sorted_max))
+                plan = Plan([], order=BY_SUBMISSION)
+            elif cursor:
+                plan = Plan(self.everywhere(indexes.CREATED), order=BY_SUBMISSION)
+                read = self.reader(plan)
+        read_from = {index for index, _ in plan.scopes}
+
+        async def keep(rows: list[Row]) -> list[tuple[Row, Execution]]:
+            loaded = await load_executions(self.engine, set(members(rows)), self._namespace)
+            seen = (under_lane(one, self._lanes.get((one.namespace, one.lane_id))) for one in loaded)
+            fitting = {one.execution_id: one for one in seen if filters.matches(one, wanted)}
+            return [
+                (row, fitting.pop(row[1]))
+                for row in rows
+                if row[1] in fitting and not _is_second_row(row, fitting[row[1]], read_from, plan.since)
+            ]
+
+        page, more, stopped_at = await lists.fill_page(
+            read, keep, row_of(cursor), limit, rows_max or lists.PLACES_PER_CALL
+        )
+        last = page[-1][0] if more else stopped_at
+        return Found(
+            [execution for _, execution in page],
+            next_cursor=None if last is None else plan.order + format_cursor(last),
+            looked_back_to=None if stopped_at is None or plan.is_queue else stopped_at[0],
+        )
+
+    async def plan(self, wanted: ExecutionFilter, cursor: str | None = None) -> Plan:
+        """Choose between the index of the state and that of the rarest tag; a cursor has chosen already."""
+        if wanted.flow_id is not None:
+            return Plan([], is_queue=True)
+        if wanted.parent_id is not None:
+            parents = await load_executions(self.engine, [wanted.parent_id], self._namespace)
+            return Plan([(indexes.CHILDREN, parent.execution_id) for parent in parents])
+        by_state = await self._plan_by_state(wanted)
+        terms = filters.search_terms(wanted.required_tags, retrying=wanted.retrying)
+        if not terms or (cursor and not cursor.startswith(BY_SUBMISSION)) or not await self.is_indexed():
+            return by_state
+        covers = ("tags", "schedule", "retrying") if len(wanted.required_tags) + wanted.retrying == 1 else ()
+        plans = [Plan(self.everywhere(indexes.TAGGED, term), covers, order=BY_SUBMISSION) for term in terms]
+        if not cursor:
+            # If both are too long to count: most of any history has completed, and other states are rare.
+            is_rare = wanted.open or wanted.reason_id or wanted.state not in (None, PublicState.COMPLETED)
+            plans.insert(0 if is_rare else len(plans), by_state)
+        sizes = [await self.count_rows(plan, ROWS_COMPARED) for plan in plans]
+        return plans[sizes.index(min(sizes))]
+
+    async def _plan_by_state(self, wanted: ExecutionFilter) -> Plan:
+        state, lane = wanted.state, wanted.lane
+        if wanted.open or wanted.retrying or state in INDEXES_OF_STATE:
+            states = [one for one in INDEXES_OF_STATE if state in (None, one)]
+            scopes = await self._scopes_of(lane, *states)
+            # Work whose lease has lapsed is active, and has a second row among what waits for a worker.
+            has_extra_rows = any(index == indexes.ELIGIBLE for index, _ in scopes) and bool(
+                await self.engine.store.read_index(indexes.LAPSED, "", limit=1)
+            )
+            return Plan(scopes, () if has_extra_rows else ("state", "lane", "open"), is_queue=True)
+
+        since = None if wanted.since is None else int(wanted.since)
+        if wanted.changed_after is not None and state is not None:
+            since = max(since or 0, int(wanted.changed_after))
+        if wanted.reason_id is not None:
+            states = [one for one in FAILED_STATES if state in (None, one)]
+            if not await self.is_indexed():
+                return Plan(await self._scopes_of(lane, *states), since=since)
+            scopes = [
+                scope for one in states for scope in self.everywhere(indexes.REASONS, one, wanted.reason_id)
+            ]
+            return Plan(scopes, ("state", "reason_id", "since"), since)
+        if state is not None:
+            if wanted.kind is not None and state in FAILED_STATES and await self.is_indexed():
+                scopes = self.everywhere(indexes.FAILED, state, filters.digest(wanted.kind))
+                return Plan(scopes, ("state", "kind", "since"), since)
+            return Plan(await self._scopes_of(lane, state), ("state", "lane", "since"), since)
+        if wanted.reason is not None and await self.is_indexed():
+            ended = await self._scopes_of(lane, *FAILED_STATES, PublicState.CANCELLED, PublicState.SKIPPED)
+            return Plan(ended + self.everywhere(indexes.TAGGED, filters.RETRYING), since=since)
+        scopes = self.everywhere(indexes.CREATED)
+        if since is not None:
+            scopes += await self._scopes_of(
+                lane, *(one for one in PublicState if one not in INDEXES_OF_STATE)
+            )
+        return Plan(scopes, since=since)
+
+    async def _scopes_of(self, lane: str | None, *states: PublicState) -> list[Scope]:
+        """The scopes that have the executions of some states.
+
+        All that could be claimed sooner or later is ``waiting`` in a lane that is closed to workers.
+        """
+        closed, found = lists.closed_lanes(self._lanes), set[Scope]()
+        for state in states:
+            held = INDEXES_OF_STATE.get(state, (indexes.TERMINAL,))
+            for index in (*held, indexes.DELAYED) if closed and state is PublicState.WAITING else held:
+                if index not in self._scopes:
+                    self._scopes[index] = await lists.scopes_in(self.engine, index, self._namespace)
+                found.update(
+                    (index, scope)
+                    for scope in self._scopes[index]
+                    if lane in (None, scope.split(SEPARATOR)[1])
+                    and lists.may_hold(index, scope, state, closed)
+                )
+        return sorted(found)
+
+    def everywhere(self, index: str, *parts: str) -> list[Scope]:
+        """One scope of an index in each namespace that is searched."""
+        return [(index, scope_of(namespace, *parts)) for namespace in self.namespaces]
+
+    async def is_indexed(self) -> bool:
+        """Whether the indexes of failures and tags have all executions; see ``backfill``."""
+        if self._is_indexed is None:
+            found = [await is_indexed(self.engine, namespace) for namespace in self.namespaces]
+            self._is_indexed = all(found)
+        return self._is_indexed
+
+    def reader(self, plan: Plan, *, newest_first: bool = False) -> Read:
+        """How to read the rows of a plan in their order."""
+        descending = newest_first or not plan.is_queue
+        return lists.merged(self.engine, plan.scopes, descending=descending, upto=plan.since)
+
+    async def count_rows(self, plan: Plan, limit: int) -> int:
+        """How many rows a plan has, up to a limit."""
+        store, count = self.engine.store, 0
+        for index, scope in plan.scopes:
+            if count >= limit:
+                break
+            oldest = [] if plan.since is None else await store.read_index(index, scope, limit=1)
+            if oldest and oldest[0][0] < (plan.since or 0):
+                rows = await store.read_index(
+                    index, scope, upto=plan.since, limit=limit - count, descending=True
+                )
+                count += len(rows)
+            else:
+                count += await store.count_index(index, scope, limit=limit - count)
+        return count
+
+    async def _sorted_by_submission(self, rows: list[Row]) -> Read:
+        loaded = await load_executions(self.engine, set(members(rows)), self._namespace)
+        ordered = sorted(((one.created_at, one.execution_id) for one in loaded), reverse=True)
+
+        async def read(after: Row | None, limit: int) -> list[Row]:
+            return [row for row in ordered if after is None or row < after][:limit]
+
+        return read
+
+    def _flow_members(self, flow_id: str) -> Read:
+        """How to read the members of a flow in the order in which they were added."""
+        store, identity = self.engine.store, flow_identity(flow_id)
+
+        async def read(after: Row | None, limit: int) -> list[Row]:
+            flow = await load_one(store, Flow, identity)
+            if flow is None or flow.namespace not in self.namespaces:
+                return []
+            first = 0 if after is None else max(0, after[0] + 1)
+            return list((await load_member_ids(store, flow, first, limit)).items())
+
+        return read
+
+
+def row_of(cursor: str | None) -> Row | None:
+    """The row behind which a search goes on."""
+    if cursor == BY_SUBMISSION:
+        raise InvalidInput(field="cursor", value=repr(cursor), rule="a cursor that a list has returned")
+    return parse_cursor(cursor and cursor.removeprefix(BY_SUBMISSION))
+
+
+def _is_second_row(row: Row, execution: Execution, read_from: set[str], since: int | None) -> bool:
+    """Whether the execution has two rows in the indexes that are read, and is listed at the other one."""
+    if indexes.CREATED in read_from:
+        return execution.created_at >= (since or 0) and row[0] != execution.created_at
+    lease = execution.lease
+    if indexes.ACTIVE in read_from and lease is not None and lease.state is not LeaseState.HELD:
+        return row[0] != lease.expires_at
+    return False
+
+
+async def summarize(
+    engine: Context, executions: list[Execution], *, with_input: bool
+) -> tuple[ExecutionSummary, ...]:
+    """What a list shows of some executions."""
+    previews: dict[str, str] = {}
+    ids = [one.execution_id for one in executions] if with_input else []
+    for start in range(0, len(ids), PAYLOADS_PER_LOAD):
+        for payload in await load_all(engine.store, Payload, ids[start : start + PAYLOADS_PER_LOAD]):
+            previews[payload.execution_id] = filters.beginning_of(payload.data, PREVIEW_BYTES)
+    return tuple(
+        project(
+            ExecutionSummary,
+            execution,
+            public_state=public_state(execution),
+            blocking_detail=blocking_detail(execution),
+            changed_at=execution.last_transition_at,
+            started_at=execution.restarted_at if execution.replay_count else execution.started_at,
+            ended_at=execution.completed_at,
+            attempts=execution.attempt_count,
+            retrying=filters.is_retrying(execution),
+            reason=filters.reason_of(execution),
+            reason_id=filters.reason_id_of(execution),
+            failure_step=filters.failure_step_of(execution),
+            input_preview=previews.get(execution.execution_id),
+        )
+        for execution in executions
+    )

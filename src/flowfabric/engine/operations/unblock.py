@@ -1,0 +1,257 @@
+"""Background work for budgets and quotas: unblocking waiters, cancelling, pruning and reconciling.
+
+Everything goes in bounded pages, and the record says what is left to do. So a crash loses nothing, and
+two processes may do the same work.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric import errors
+from flowfabric.contracts.budgets import (
+    BudgetReconciled,
+    EnforcementMode,
+    OnHardLimit,
+    ReconcileBudgetCountersArgs,
+)
+from flowfabric.contracts.quotas import QuotaReconciled, ReconcileQuotaCountersArgs
+from flowfabric.core.commands import (
+    CancelForBudgetArgs,
+    CorrectBudgetUsageArgs,
+    CorrectQuotaCounterArgs,
+    ForgetLedgersArgs,
+    PruneLedgersArgs,
+    ReadRoomArgs,
+    ReleaseBlockedWorkArgs,
+    SettleBudgetHeadroomArgs,
+    Settled,
+    SettleQuotaHeadroomArgs,
+    UnblockWaiterArgs,
+)
+from flowfabric.core.indexes import ATTACHED, RESUMING, WAITING, WANTED, scope_of
+from flowfabric.core.records import (
+    ADMIN,
+    FORGOTTEN,
+    Admission,
+    Budget,
+    BudgetLedger,
+    BudgetUsage,
+    Execution,
+    QuotaPolicy,
+    Record,
+    budget_identity,
+    key_for,
+    kind_of,
+    quota_identity,
+)
+from flowfabric.engine.operations.budgets import require_budget
+from flowfabric.engine.operations.lists import Row, load_all, load_one, members
+from flowfabric.engine.operations.registry import decide_one, operation, unwrap
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Sequence
+
+    from flowfabric.contracts.base import Command
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context, OutboxContext
+
+PAGE: Final = 100
+STEPS_MAX: Final = 10
+"""How many more pages are tried when some waiters cannot be unblocked."""
+LEDGER_PAGES_MAX: Final = 100
+"""How many pages of ledgers one sweep removes. With fewer, many spenders would outrun it."""
+COUNTS_MAX: Final = 3
+"""How often a reconciliation starts over because the counters changed."""
+
+ACTOR: Final = "headroom"
+
+
+async def release_blocked_work(
+    engine: OutboxContext, args: ReleaseBlockedWorkArgs, _envelope: Envelope
+) -> Settled:
+    """Unblock the waiters of a budget or quota, page by page, while there is room."""
+    look = _release_for_budget if kind_of(args.subject) == Budget.KIND else _release_for_quota
+    for _ in range(args.pages):
+        if not await look(engine, args.subject.partition("/")[2]):
+            return Settled(action="done")
+    return Settled(action="more")
+
+
+operation(ReleaseBlockedWorkArgs)(release_blocked_work)  # as a decorator it would demand a whole Context
+
+
+async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:
+    """Cancel a page of attached work and unblock a page of waiters. Returns whether to go on at once."""
+    store = engine.store
+    budget = await load_one(store, Budget, identity)
+    if budget is None or (budget.cancelling_at is None and budget.waking_at is None):
+        return False
+    budget_id, cancelled, woken = budget.budget_id, [], []
+    if budget.cancelling_at is not None:
+        rows = await store.read_index(ATTACHED, budget_id, upto=budget.cancelling_at, limit=PAGE)
+        commands = [CancelForBudgetArgs(execution_id=one, budget_id=budget_id) for one in members(rows)]
+        cancelled = await engine.execute_unrestricted(commands, actor=ACTOR)
+    if budget.waking_at is not None:
+        woken = await _unblock(engine, await _waiters_to_wake(engine, budget), budget_id)
+    settling = SettleBudgetHeadroomArgs(
+        budget_identity=identity,
+        turn=budget.turn,
+        woken=budget.waking_at is not None and len(woken) < PAGE and not _any_failed(woken),
+        cancelled=budget.cancelling_at is not None and len(cancelled) < PAGE and not _any_failed(cancelled),
+    )
+    if settling.woken or settling.cancelled:
+        await _run(engine, settling)
+    return not _any_failed(cancelled + woken)
+
+
+async def _waiters_to_wake(engine: OutboxContext, budget: Budget) -> list[Row]:
+    """A page of those for which there is room, and of those that a cancelling budget now refuses."""
+    store, is_open = engine.store, budget.closed_at is None
+    rows = await store.read_index(WAITING, budget.budget_id, limit=PAGE) if is_open else []
+    usage = await load_one(store, BudgetUsage, budget.identity) if budget.largest_wanted else None
+    if usage is None:
+        return rows
+    for dimension in budget.largest_wanted:
+        scope, limit = scope_of(budget.budget_id, dimension), budget.hard_limits.get(dimension)
+        is_enforced = budget.enforcement_mode is EnforcementMode.STRICT  # a declaration may change that
+        room = limit - usage.usage.get(dimension, 0) if limit and is_enforced else None
+        if is_open:
+            rows += await store.read_index(WANTED, scope, upto=room and max(0, room), limit=PAGE)
+        if room is not None and budget.on_hard_limit is OnHardLimit.CANCEL:
+            unspent = room + usage.reserved.get(dimension, 0)
+            rows += await store.read_index(WANTED, scope, after=(unspent + 1, ""), limit=PAGE)
+    return rows
+
+
+async def _release_for_quota(engine: OutboxContext, identity: str) -> bool:
+    """Unblock as many waiters as there is room for. Returns whether to go on at once."""
+    left = unwrap(await _run(engine, ReadRoomArgs(quota_identity=identity, page=PAGE)))
+    if not left.due:
+        return False
+    quota_id, room, resumed, others = identity.partition("}:")[2], left.room, 0, False
+    if left.room_to_resume is not None:
+        resumed, others = await _fill_room(engine, quota_id + RESUMING, left.room_to_resume)
+        room = min(room, left.room_to_resume - resumed)
+    begun, more = await _fill_room(engine, quota_id, room)
+    settling = SettleQuotaHeadroomArgs(
+        quota_identity=identity, turn=left.turn, unblocked=resumed + begun, more=others or more
+    )
+    settled = await _run(engine, settling)
+    return isinstance(settled, Settled) and settled.action != "done"
+
+
+async def _fill_room(engine: OutboxContext, scope: str, room: int) -> tuple[int, bool]:
+    """Unblock up to ``room`` waiters, the most urgent first; one that cannot be unblocked takes no room.
+
+    Returns how many were unblocked, and whether others may still wait.
+    """
+    unblocked, any_failed = 0, False
+    after: tuple[int, str] | None = None
+    for _ in range(STEPS_MAX):
+        wanted = room - unblocked
+        rows = await engine.store.read_index(WAITING, scope, after=after, limit=wanted + 1)
+        answers = await _unblock(engine, rows[:wanted], scope.removesuffix(RESUMING))
+        unblocked += answers.count(Settled(action="unblocked"))
+        any_failed |= _any_failed(answers)
+        if len(rows) <= wanted:
+            return unblocked, any_failed
+        if unblocked == room:
+            break
+        after = rows[wanted - 1]
+    return unblocked, True
+
+
+async def _unblock(engine: OutboxContext, rows: Sequence[Row], waits_for: str) -> list[Any]:
+    commands = [UnblockWaiterArgs(execution_id=one, waits_for=waits_for) for one in members(rows)]
+    return await engine.execute_unrestricted(commands, actor=ACTOR)
+
+
+def _any_failed(answers: Sequence[Any]) -> bool:
+    return any(isinstance(answer, Exception) for answer in answers)
+
+
+async def _run(engine: OutboxContext, command: Command[Any]) -> Any:
+    return (await engine.execute_unrestricted([command], actor=ACTOR))[0]
+
+
+# Ledgers and counters
+
+
+@operation(PruneLedgersArgs)
+async def prune_ledgers(engine: Context, args: PruneLedgersArgs, _envelope: Envelope) -> Settled:
+    """Remove the ledgers of past periods; then, if it is due, merge those of removed executions."""
+    store, identity = engine.store, args.budget_identity
+
+    async def forget(period: int, ids: list[str], *, last: bool) -> None:
+        command = ForgetLedgersArgs(budget_identity=identity, period=period, ledger_ids=tuple(ids), last=last)
+        unwrap(await _run(engine, command))
+
+    for _ in range(LEDGER_PAGES_MAX):
+        budget = await load_one(store, Budget, identity)
+        if budget is None or budget.oldest_period >= budget.period:
+            break
+        keys = await store.list_keys(key_for(BudgetLedger, f"{identity}/{budget.oldest_period}/"), limit=PAGE)
+        await forget(budget.oldest_period, [key.partition("/")[2] for key in keys], last=len(keys) < PAGE)
+    else:
+        return Settled(action="more")
+    if budget is not None and budget.joining_at is not None and budget.joining_at <= await store.now():
+        async for ids in _pages(engine, BudgetLedger, f"{identity}/{budget.period}"):
+            ledgers = {one.spender: one.identity for one in await load_all(store, BudgetLedger, ids)}
+            spenders = ledgers.keys() - {ADMIN, FORGOTTEN}
+            gone = spenders - {one.execution_id for one in await load_all(store, Execution, spenders)}
+            await forget(budget.period, [ledgers[one] for one in ledgers if one in gone], last=False)
+        await forget(budget.period, [], last=True)
+    return Settled(action="done")
+
+
+@operation(ReconcileBudgetCountersArgs)
+async def reconcile_budget_counters(
+    engine: Context, args: ReconcileBudgetCountersArgs, envelope: Envelope
+) -> BudgetReconciled:
+    """Add the ledgers of the current period up, and correct the usage if it differs."""
+    identity = budget_identity(args.budget_id)
+    for _ in range(COUNTS_MAX):
+        budget, usage = await require_budget(engine, args.budget_id, envelope.namespace)
+        if usage is None:
+            raise errors.StoreCorrupt(record=key_for(BudgetUsage, identity))
+        total = Counter[str]()
+        async for ids in _pages(engine, BudgetLedger, f"{identity}/{budget.period}"):
+            for ledger in await load_all(engine.store, BudgetLedger, ids):
+                total.update(ledger.spent)
+        correction = CorrectBudgetUsageArgs(
+            budget_id=args.budget_id, period=budget.period, revision=usage.revision, usage=dict(total)
+        )
+        answer = await decide_one(engine, correction, envelope)
+        if answer.action != "busy":
+            break
+    return BudgetReconciled(action=answer.action, usage=dict(total))
+
+
+@operation(ReconcileQuotaCountersArgs)
+async def reconcile_quota_counters(
+    engine: Context, args: ReconcileQuotaCountersArgs, envelope: Envelope
+) -> QuotaReconciled:
+    """Count the admissions, and correct the counter if it differs."""
+    identity = quota_identity(args.quota_policy_id)
+    for _ in range(COUNTS_MAX):
+        quota = await load_one(engine.store, QuotaPolicy, identity)
+        if quota is None or envelope.namespace not in (None, quota.namespace):
+            raise errors.QuotaPolicyNotFound(quota_policy_id=args.quota_policy_id)
+        active = sum([len(keys) async for keys in _pages(engine, Admission, identity)])
+        correction = CorrectQuotaCounterArgs(
+            quota_policy_id=args.quota_policy_id, revision=quota.revision, active=active
+        )
+        answer = await decide_one(engine, correction, envelope)
+        if answer.action != "busy":
+            break
+    return QuotaReconciled(action=answer.action, active=active)
+
+
+async def _pages(engine: Context, kind: type[Record], owner: str) -> AsyncIterator[list[str]]:
+    """The identities of the records of one type below an owner."""
+    after: str | None = None
+    while keys := await engine.store.list_keys(key_for(kind, f"{owner}/"), after=after, limit=PAGE):
+        yield [key.partition("/")[2] for key in keys]
+        after = keys[-1]

@@ -1,0 +1,134 @@
+"""The worker registry: listing workers, and taking the leases of dead ones away.
+
+A death is a record of its own. Its leases are in other partitions, so they are revoked one by one,
+each by a command that looks again; the record goes when that is done, and a duty finishes what a
+crash left.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.contracts.workers import (
+    ListWorkersArgs,
+    ListWorkersPage,
+    MarkWorkerDeadArgs,
+    MarkWorkerDeadResult,
+    RegisterWorkerArgs,
+    RegisterWorkerResult,
+    WorkerInfo,
+    WorkerMarkedDead,
+    WorkerRegistered,
+)
+from flowfabric.core import indexes
+from flowfabric.core.commands import (
+    ForgetWorkerDeathArgs,
+    RevokeDeadWorkersLeaseArgs,
+    Settled,
+    SettleWorkerDeathArgs,
+    WorkerDeathSettled,
+)
+from flowfabric.core.indexes import scope_of
+from flowfabric.core.projection import project
+from flowfabric.core.records import WorkerDeath, WorkerRegistration, worker_identity
+from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
+from flowfabric.engine.operations.lists import (
+    Row,
+    fill_page,
+    index_pages,
+    load_all,
+    load_one,
+    members,
+    merged,
+    namespaces_in,
+    scopes_in,
+)
+from flowfabric.engine.operations.registry import decide_one, operation
+from flowfabric.engine.operations.route_blockers import unblock_for_worker
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context
+
+PAGE: Final = 100
+PAGES_MAX: Final = 100
+"""How many pages of leases are revoked at once; the duty goes on with what is left."""
+
+
+@operation(RegisterWorkerArgs)
+async def register_worker(
+    engine: Context, args: RegisterWorkerArgs, envelope: Envelope
+) -> RegisterWorkerResult:
+    """Register a worker, and unblock the work that has waited for it."""
+    answer = await decide_one(engine, args, envelope)
+    if not args.draining:
+        await unblock_for_worker(engine, args, is_new=isinstance(answer, WorkerRegistered))
+    return answer
+
+
+@operation(MarkWorkerDeadArgs)
+async def mark_worker_dead(
+    engine: Context, args: MarkWorkerDeadArgs, envelope: Envelope
+) -> MarkWorkerDeadResult:
+    """Take a worker off the record and revoke its leases."""
+    if not isinstance(answer := await decide_one(engine, args, envelope), WorkerMarkedDead):
+        return answer
+    revoked, identity = 0, worker_identity(args.namespace, args.worker_instance_id)
+    for key in await engine.store.list_keys(f"{WorkerDeath.KIND}/{identity}/", limit=PAGE):
+        settling = SettleWorkerDeathArgs(death_id=key.partition("/")[2])
+        revoked += (await settle_worker_death(engine, settling, envelope)).revoked_leases
+    return WorkerMarkedDead(revoked_leases=revoked)
+
+
+@operation(SettleWorkerDeathArgs)
+async def settle_worker_death(
+    engine: Context, args: SettleWorkerDeathArgs, envelope: Envelope
+) -> WorkerDeathSettled:
+    """Revoke the leases of a dead worker. Its death is forgotten once none is left to look at."""
+    answers = []
+    if death := await load_one(engine.store, WorkerDeath, args.death_id):
+        scope = scope_of(death.namespace, death.worker_instance_id)
+        async for page in index_pages(engine.store, indexes.WORKER_LEASES, scope, PAGE):
+            revoking = [project(RevokeDeadWorkersLeaseArgs, death, execution_id=one) for one in members(page)]
+            answers += await engine.execute_unrestricted(revoking)
+            if len(answers) >= PAGE * PAGES_MAX:
+                break
+        else:
+            if not any(isinstance(answer, Exception) for answer in answers):
+                await engine.execute_unrestricted([ForgetWorkerDeathArgs(death_id=args.death_id)])
+    return WorkerDeathSettled(revoked_leases=answers.count(Settled(action="revoked")))
+
+
+@operation(ListWorkersArgs)
+async def list_workers(engine: Context, args: ListWorkersArgs, envelope: Envelope) -> ListWorkersPage:
+    """The registered workers, the oldest registration first."""
+    store, index, after = engine.store, indexes.WORKERS, parse_cursor(args.cursor)
+    namespace = args.namespace if envelope.namespace is None else envelope.namespace
+    if args.namespace not in (None, namespace):
+        return ListWorkersPage(workers=())
+    if args.lane_id is None:
+        scopes = await namespaces_in(engine, index, namespace)
+    else:
+        index = indexes.WORKER_LANES
+        scopes = await scopes_in(engine, index, namespace, args.lane_id)
+
+    async def keep(rows: list[Row]) -> list[tuple[Row, WorkerRegistration]]:
+        found = {one.identity: one for one in await load_all(store, WorkerRegistration, members(rows))}
+        return [(row, found[row[1]]) for row in rows if row[1] in found]
+
+    page, more, _ = await fill_page(merged(engine, [(index, one) for one in scopes]), keep, after, args.limit)
+    now, workers = await store.now(), []
+    for _, worker in page:
+        scope = scope_of(worker.namespace, worker.worker_instance_id)
+        held = await store.count_index(indexes.WORKER_LEASES, scope) if args.count_leases else None
+        info = project(
+            WorkerInfo,
+            worker,
+            registered_at_ms=worker.registered_at,
+            last_heartbeat_ms=worker.last_heartbeat_at,
+            expires_at_ms=worker.expires_at,
+            alive=worker.expires_at > now,
+            held_leases=held,
+        )
+        workers.append(info)
+    return ListWorkersPage(workers=tuple(workers), next_cursor=format_cursor(page[-1][0]) if more else None)

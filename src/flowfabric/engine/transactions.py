@@ -1,0 +1,90 @@
+"""The same rules, inside a transaction that the user began and will end.
+
+Nothing here is true before that transaction commits, so there are no batches, notifications or layers, and
+the outbox is left to the scanners. Only the store is awaited, so a blocking connection needs no event loop.
+"""
+
+from __future__ import annotations
+
+import random
+import secrets
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+from flowfabric import errors
+from flowfabric.contracts.check import check
+from flowfabric.contracts.executions import CreateExecutionArgs
+from flowfabric.core.work import Envelope, WorkingSet
+from flowfabric.engine.commits import build_commit
+from flowfabric.engine.decisions import Request, decide
+from flowfabric.engine.operations.registry import unwrap
+from flowfabric.engine.operations.submissions import create_once, has_key
+from flowfabric.engine.sizes import batch_size
+from flowfabric.stores.base import Conflict
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Sequence
+
+    from flowfabric.contracts.base import Command
+    from flowfabric.stores.base import Borrowed
+
+R = TypeVar("R")
+
+_OUTDATED: Final = "the store was changed from outside its lock. Roll the transaction back and run it again."
+
+
+class InlineEngine:
+    """Carries out creations, and commands that a rule alone answers, in one namespace."""
+
+    def __init__(self, store: Borrowed, namespace: str) -> None:
+        self.store = store
+        self.namespace = namespace
+
+    @asynccontextmanager
+    async def act(self) -> AsyncIterator[None]:
+        """A savepoint: the commands inside take effect together or not at all. See ``Borrowed.begin``."""
+        await self.store.begin()
+        try:
+            yield
+        except BaseException:
+            with suppress(errors.FlowFabricError):  # what went wrong first says more
+                await self.store.undo()
+            raise
+        await self.store.keep()
+
+    async def execute(self, command: Command[R], *, namespace: str | None = None) -> R:
+        """Carry out one command inside ``act``. A refusal is raised."""
+        if isinstance(command, CreateExecutionArgs) and has_key(command):
+            check(command)
+            return cast("R", await create_once(self, command, self._envelope()))
+        return (await self.execute_many([command]))[0]
+
+    async def execute_many(self, commands: Sequence[Command[R]]) -> list[R]:
+        """Carry out many commands inside ``act``. The first refusal is raised."""
+        if any(isinstance(command, CreateExecutionArgs) and has_key(command) for command in commands):
+            return [await self.execute(command) for command in commands]
+        answers: list[R] = []
+        while rest := commands[len(answers) :]:
+            batch = rest[: batch_size(rest)]
+            answers += map(unwrap, await self.decide([(command, self._envelope()) for command in batch]))
+        return answers
+
+    async def decide(self, asked: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
+        """Run the rules and write their changes. Each command gets its outcome or its refusal."""
+        batch = [Request(command, envelope) for command, envelope in asked]
+        working_set = WorkingSet()
+        await decide(self.store, batch, working_set)
+        commit = build_commit([request.work for request in batch], working_set)
+        if commit is not None:
+            try:
+                await self.store.commit(commit)
+            except Conflict as conflict:
+                raise errors.TransactionOutdated(_OUTDATED) from conflict
+        return [request.answer for request in batch]
+
+    def _envelope(self) -> Envelope:
+        return Envelope(
+            request_id=secrets.token_hex(16),
+            namespace=self.namespace,
+            random=random.random(),  # noqa: S311 - spreads retries, guards nothing
+        )

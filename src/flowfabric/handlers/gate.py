@@ -1,0 +1,613 @@
+"""The gate, through which handler code learns what happens: one event at a time, in a known order.
+
+An event is the end of a call of ``task``, or an asyncio timer. The handler has a gate, and so has each try of
+a step, for the calls inside it. The rules this module keeps:
+
+- An event is delivered only while the code behind the gate is at rest. What that code does then follows from
+  the order of the events alone, also with queues, semaphores and task groups.
+- A later run is given the stored events in their order, without waiting. Nothing new begins before that.
+- Events that are not in the stored order are delivered by the time at which they happened.
+- A call with nothing beside it is not listed, and costs nothing.
+
+Storing the order is the journal's job; see ``flowfabric.task.journal``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections import deque
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from flowfabric.core.order import Event, Flag
+from flowfabric.handlers.awaits import Join, State, ThreadWatch, thread_states
+from flowfabric.handlers.calls import (
+    FIRST,
+    REPEATS_MAX,
+    SLEEP,
+    Call,
+    Line,
+    Moment,
+    Timer,
+    next_tick,
+    shortened,
+)
+from flowfabric.handlers.expected import ExpectedEvents
+from flowfabric.handlers.interrupts import Interrupt
+from flowfabric.handlers.order import Order
+
+if TYPE_CHECKING:
+    from flowfabric.handlers.activity import HandlerRun
+    from flowfabric.handlers.order import Store
+
+TURNS_MAX: Final = 1_000
+"""Code that does nothing but yield to the event loop counts as at rest after so many turns."""
+SPINNING_TURNS_MAX: Final = 8
+"""The same for further events, until the code really comes to rest."""
+LOOK_S: Final = 0.005
+
+_CANCELLED_TASK: Final = Flag.CANCELLED | Flag.INTERRUPTED
+
+
+class Parked(NamedTuple):
+    """A call that is about to begin something new, or a new wait."""
+
+    call: Call
+    is_wait: bool
+    released: Join
+
+
+class Gate:
+    """Delivers the events of one handler run, or of one try of a step.
+
+    Args:
+        run: the run of the handler.
+        owner: the asyncio task of the code that has no branch of its own; None if a thread runs it.
+
+    Attributes:
+        store: set by the first journalled call. Until then timers fire by themselves.
+        moves: how many callbacks the code behind the gate has scheduled.
+        tasks: the asyncio tasks of its branches.
+        threads: its threads that are not in a call.
+        timers: the pending timers, by key.
+        fired: the timers that were delivered, other than sleeps.
+        called_at: the tick of the latest step or wait.
+        fires_timeouts: False in a rollback, which goes no further than the handler had got.
+        has_missed_timer: whether a timeout was set that the hook for timers did not see.
+    """
+
+    # Most steps make no calls, so a gate has to be cheap until it is opened.
+    store: Store | None = None
+    order: Order
+    moves = called_at = 0
+    fires_timeouts = True
+    has_missed_timer = False
+    _is_closed = _is_scheduled = False
+    _branches = _activity = _rested_at = _seen_moves = _turns = 0
+
+    def __init__(self, run: HandlerRun, owner: asyncio.Task[Any] | None) -> None:
+        self.run = run
+        self.tasks: set[asyncio.Task[Any]] = set() if owner is None else {owner}
+        self.threads: dict[int, ThreadWatch] = {}
+        self.timers: dict[str, Timer] = {}
+        self._lines: dict[str, Line] = {}
+
+    def open(self, store: Store, order: Order, *, has_history: bool, is_nested: bool) -> None:
+        """Begin to order events.
+
+        Args:
+            store: the journal.
+            order: the stored order.
+            has_history: whether the journal has entries, which are delivered before anything new begins.
+            is_nested: whether it is the gate of a step, whose code may differ from one try to the next.
+        """
+        self.store, self.order = store, order
+        self.fired: list[Timer] = []
+        self._is_nested = is_nested
+        self._is_catching_up = has_history
+        self._calls: dict[str, Call] = {}
+        self._looking: set[Call] = set()
+        """Calls that are still finding out whether they have ended already."""
+        self._parked: list[Parked] = []
+        self._ready: dict[str, Call | Timer] = {}
+        self._unlisted: list[tuple[Moment, int, Call | Timer]] = []
+        """A heap of those that are ready and not in the stored order."""
+        self._alone: Call | None = None
+        self._last_alone: Call | None = None
+        self._starting: deque[Join] = deque()
+        self._dormant: list[Timer] = []
+        self._expected = ExpectedEvents(self, store, self._calls)
+        self._turns_max = TURNS_MAX
+        self._poll: asyncio.TimerHandle | None = None
+        self._context = Context()
+        for timer in list(self.timers.values()):
+            self._look_up(timer)
+
+    def close(self, error: Interrupt | None = None) -> None:
+        """Stop ordering. Calls that were kept waiting go on, or raise ``error``."""
+        self._is_closed = True
+        if self.store is None:
+            return
+        if self._poll is not None:
+            self._poll.cancel()
+        ready, parked, self._ready, self._parked = self._ready, self._parked, {}, []
+        for one in ready.values():
+            if isinstance(one, Timer):
+                self._fire(one)
+            else:
+                one.error = error or one.error
+                one.deliver()
+        for _, _, released in parked:
+            if error is not None and not released.done():
+                released.set_exception(error)
+        for future in (*(one.released for one in parked), *self._starting):
+            future.wake()
+
+    @property
+    def is_ordering(self) -> bool:
+        """Whether events pass the gate. Before it is opened and once the code is ending, they go round it."""
+        return not (self.store is None or self._is_closed or self.store.is_ending)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether it has or will soon have something to deliver, or a thread is on its way to a call."""
+        if not self.is_ordering:
+            return False
+        is_holding = self._is_scheduled or self._ready or self._parked or self._starting
+        if is_holding or any(call.is_cancel_requested for call in self._calls.values()):
+            return True
+        return bool(self.threads) and None in thread_states(self.threads.values())
+
+    @property
+    def has_history_ready(self) -> bool:
+        """Whether outcomes from the journal are still to be delivered."""
+        return self._is_catching_up and bool(self._ready) and not self.order.ahead
+
+    @property
+    def has_branches(self) -> bool:
+        """Whether more than one line of code is behind the gate."""
+        return self._branches > 0
+
+    def line(self, path: str) -> Line:
+        """The numbering of the calls, timers and tasks with a path."""
+        return self._lines.get(path) or self._lines.setdefault(path, Line(shortened(path)))
+
+    def has_line(self, path: str) -> bool:
+        """Whether a branch with a path has begun."""
+        return path in self._lines
+
+    # Branches
+
+    def add_branch(self, path: str, parent_path: str) -> None:
+        """A line of code has begun beside the others."""
+        self._branches += 1
+        self._activity += 1
+        if self.line(parent_path).repeats >= REPEATS_MAX:  # a ticker that starts a task for each tick
+            self.line(path).repeats = self.line(path).readings = REPEATS_MAX
+
+    def remove_branch(self, path: str, parent_path: str) -> None:
+        """It has ended."""
+        self._branches -= 1
+        if path != parent_path and (self.line(path).repeats or self.line(path).readings):
+            self.line(parent_path).repeats += 1
+
+    async def take_turn(self) -> None:
+        """Return when the code is at rest, to one caller at a time. Threads start this way."""
+        if self.is_ordering:
+            self._starting.append(Join())
+            self.wake()
+            await self._starting[-1]
+
+    # Calls
+
+    def enter(self, call: Call) -> None:
+        """A call is made."""
+        ahead = self.order.ahead
+        call.listed = self.order.listed.get(call.key)
+        call.is_alone = call.listed is None and not (
+            self._branches or (ahead and ahead[0].key in self.timers)
+        )
+        call.activity = self._activity
+        self._calls[call.key] = call
+        if call.is_journalled:
+            line = self.line(call.branch.path)
+            if not call.is_optional:
+                self.called_at = next_tick()
+                if ahead:
+                    self._expected.passed_anchors.add(line.anchor)
+            line.restart(None if call.is_optional else call.key)
+            self._looking.add(call)
+        elif self._is_catching_up:  # the code behind it may be on its way to a wait that ended earlier
+            call.moment = FIRST
+            self._looking.add(call)
+
+    async def begin(self, call: Call, *, is_wait: bool) -> None:
+        """Return once a call may begin something new: after all events that earlier runs have seen.
+
+        Raises:
+            CancelledError: an earlier run has cancelled the call, and so has this one.
+        """
+        if not self.is_ordering:
+            return
+        if self._is_catching_up and self._is_alone(call) and not (self._ready or self._dormant):
+            self._is_catching_up = False
+        if self.order.ahead or self._is_catching_up or self._dormant:
+            self._parked.append(parked := Parked(call, is_wait, Join()))
+            self.stop_looking(call)
+            try:
+                await parked.released
+            except asyncio.CancelledError:
+                self._parked = [one for one in self._parked if one is not parked]
+                raise
+        if not is_wait:
+            self.stop_looking(call)
+
+    def start_looking(self, call: Call) -> None:
+        """A wait is over, and its call reads the outcome."""
+        if self.is_ordering and not call.is_ready and self._calls.get(call.key) is call:
+            self._looking.add(call)
+
+    def stop_looking(self, call: Call) -> None:
+        """A call will take its time, so other events need not wait for it."""
+        self._looking.discard(call)
+        if self._ready or self._parked or self.order.ahead:
+            self.wake()
+
+    async def deliver(self, call: Call) -> None:
+        """Return when it is the turn of a call that has ended. A cancellation meanwhile becomes its error."""
+        self._looking.discard(call)
+        if not self.is_ordering:
+            return
+        if not self._needs_listing(call):
+            if self.moves == self._rested_at:
+                self._last_alone = call
+                return
+            self._alone = call  # callbacks of the handler are pending, and they come first in every run
+        self._arrive(call)
+        while not call.is_delivered and self.is_ordering:
+            call.turn = Join()
+            try:
+                await call.turn
+            except asyncio.CancelledError as error:
+                flags = call.listed.flags if call.listed and self.is_ordering else 0
+                if call.is_delivered or flags & _CANCELLED_TASK != Flag.INTERRUPTED:
+                    call.error = error
+                self.wake()
+
+    def leave(self, call: Call) -> None:
+        """A call returns to the code that made it."""
+        self._calls.pop(call.key, None)
+        self._ready.pop(call.key, None)
+        self.stop_looking(call)
+
+    def _is_alone(self, call: Call) -> bool:
+        return call.is_alone and call.activity == self._activity
+
+    def _needs_listing(self, call: Call) -> bool:
+        """Whether a later run could not work out by itself when and how this call ends."""
+        if not self._is_alone(call) or call.value is not None or call.is_cancel_requested:
+            return True
+        return call.is_wait and any(timer.due_at is not None for timer in self.timers.values())
+
+    # Timers
+
+    def add_timer(self, timer: Timer) -> bool:
+        """Take charge of a timer. False if its branch has ticked so often that it is left to the loop."""
+        line = self.line(timer.branch.path)
+        if self._is_closed or (line.repeats if timer.kind == SLEEP else line.timeouts) >= REPEATS_MAX:
+            return False
+        timer.key, timer.activity, timer.forget = line.next_key(timer.kind), self._activity, self._forget
+        self.timers[timer.key] = timer
+        return True
+
+    def start_timer(self, timer: Timer) -> None:
+        """The event loop has the timer. An earlier run may have delivered it, or recorded its deadline."""
+        if self.store is not None:
+            self._look_up(timer)
+
+    def ring(self, timer: Timer) -> None:
+        """A timer is due."""
+        if timer.is_ready or self.timers.get(timer.key) is not timer:
+            return
+        if not self.is_ordering:
+            self._forget(timer)
+            timer.fire()
+        elif timer.kind == SLEEP and not (self._branches or len(self.timers) > 1 or self.order.ahead):
+            self._fire(timer)
+        elif self.fires_timeouts or timer.kind == SLEEP or timer.key in self.order.listed:
+            self._arrive(timer)
+
+    def _look_up(self, timer: Timer) -> None:
+        assert self.store is not None
+        timer.not_before = self.store.now_ms + round(timer.delay_s * 1_000)
+        if timer.key in self.order.listed:
+            self.wake()
+        elif timer.kind != SLEEP and (due_at := self.store.deadline(timer.key)) is not None:
+            timer.due_at, timer.is_dormant = due_at, True
+            self._dormant.append(timer)
+            self.wake()
+
+    def apply_deadlines(self) -> None:
+        """Apply the recorded deadlines of the timers whose tasks wait, as they did when those were stored.
+
+        A timeout whose block an earlier run has finished never gets here, and so does not fire late.
+        """
+        assert self.store is not None
+        for timer in self._dormant[:]:
+            task = timer.task
+            if task is None or self.run.state_of(task) in (State.IDLE, State.LOCK):
+                assert timer.due_at is not None
+                self._end_dormancy(timer)
+                left_s = (timer.due_at - self.store.now_ms) / 1_000
+                timer.handle.cancel()
+                timer.handle = self.run.loop.call_later(left_s, self.ring, timer, context=self._context)
+                if left_s <= 0:
+                    self.ring(timer)
+
+    def _forget(self, timer: Timer) -> None:
+        timer.forget = None
+        self._end_dormancy(timer)
+        if self.timers.get(timer.key) is timer:
+            del self.timers[timer.key]
+            if timer.is_ready:
+                self._ready.pop(timer.key, None)
+            if timer.activity == self._activity:
+                self.line(timer.branch.path).return_key(timer.kind, timer.key)
+
+    def _end_dormancy(self, timer: Timer) -> None:
+        if timer.is_dormant:
+            timer.is_dormant = False
+            self._dormant.remove(timer)
+
+    def _fire(self, timer: Timer) -> None:
+        timer.forget = None
+        self._end_dormancy(timer)
+        timer.handle.cancel()
+        self.timers.pop(timer.key, None)
+        if timer.kind == SLEEP:
+            self.line(timer.branch.path).repeats += 1
+        else:
+            self.line(timer.branch.path).timeouts += 1
+            timer.fired_at = next_tick(), len(self.order.delivered) - 1
+            self.fired.append(timer)
+        timer.fire()
+
+    # Waiting for rest
+
+    def wake(self) -> None:
+        """Deliver the next event once the code is at rest."""
+        if self.store is not None and not (self._is_scheduled or self._is_closed):
+            self._is_scheduled, self._seen_moves = True, self.moves
+            self.run.loop.call_soon(self._check, context=self._context)
+
+    def _check(self) -> None:
+        """All earlier callbacks have run. If they have scheduled no further one, the code is at rest."""
+        self._is_scheduled = False
+        if not self.is_ordering:
+            self.close()
+            return
+        if self.moves == self._seen_moves:
+            self._turns_max = TURNS_MAX
+        elif self._turns < self._turns_max:
+            self._turns += 1
+            self.wake()
+            return
+        else:
+            self._turns_max = SPINNING_TURNS_MAX
+        self._turns = 0
+        if self.threads and None in thread_states(self.threads.values()):
+            self._look_again()
+            return
+        self._rested_at = self.moves
+        try:
+            has_moved = self._advance()
+        except Interrupt as interrupt:
+            self.close(interrupt)
+            has_moved = False
+        if has_moved:
+            self.wake()
+        else:
+            self.run.notify()
+
+    def _look_again(self) -> None:
+        if self._poll is not None:
+            self._poll.cancel()
+        self._poll = self.run.loop.call_later(LOOK_S, self.wake, context=self._context)
+
+    # Choosing the next event. Each method returns whether it has done something.
+
+    def _advance(self) -> bool:
+        if self._starting:
+            self._starting.popleft().wake()
+            return True
+        alone, self._alone = self._alone, None
+        if alone is not None and not self._needs_listing(alone) and alone.key in self._ready:
+            del self._ready[alone.key]
+            self._last_alone = alone
+            alone.deliver()
+            return True
+        return self._follow_order() if self.order.ahead else self._extend_order()
+
+    def _extend_order(self) -> bool:
+        """No stored event is left: deliver the earliest that is ready."""
+        if self._dormant:
+            self.apply_deadlines()
+        earliest = self._earliest()
+        if not self._is_catching_up:
+            # Another wait may have ended earlier.
+            must_wait = isinstance(earliest, Call) and earliest.is_wait and self._looking
+            return self._release() or (not must_wait and self._deliver_unlisted(earliest))
+        if self._looking:
+            return False
+        if earliest is not None:
+            return self._release(waits_only=True) or self._deliver_unlisted(earliest)
+        self._is_catching_up = not self._parked
+        return self._release()
+
+    def _follow_order(self) -> bool:
+        """Deliver the next stored event."""
+        ahead = self.order.ahead
+        event = ahead[0]
+        # The call that a timeout cancels has to be made first.
+        cancelled = ahead[1] if len(ahead) > 1 and ahead[1].flags & Flag.INTERRUPTED else None
+        if (timer := self._expected.timer_of(event, cancelled)) is not None:
+            if timer.kind != SLEEP and cancelled is not None and cancelled.key not in self._calls:
+                if self._looking or self._may_still_come(cancelled):
+                    return False
+            elif self._expected.may_pass_key_on(timer, event) and self._may_still_come(event):
+                return False
+            if timer.key == event.key:
+                self.order.follow()
+            else:
+                self.order.skip()
+                self.order.add(timer.event())
+            return self._deliver(timer)
+        call = self._calls.get(event.key)
+        is_cancelled = call is not None and (call.is_cancel_requested or call.branch.is_stopped)
+        if call is None or (event.flags & Flag.CANCELLED and not is_cancelled):
+            return self._pass_missing(event, call)
+        if not call.is_ready:
+            if call.is_waiting and not event.flags & Flag.CANCELLED:  # its journal entry is not there
+                self._skip()
+                return True
+            return self._release(only=call, cancel=bool(event.flags & Flag.CANCELLED))
+        if event.flags & Flag.CANCELLED and not isinstance(call.error, asyncio.CancelledError):
+            call.error = asyncio.CancelledError()
+        if call.is_cancelled and not event.flags & Flag.CANCELLED:
+            self._require_tolerance(event, f"{event.key!r} ended by itself before, and is cancelled now")
+            self.order.skip()
+            self.order.add(call.event())
+        else:
+            self.order.follow()
+        return self._deliver(call)
+
+    def _pass_missing(self, event: Event, call: Call | None) -> bool:
+        """The code is at rest, and has not made the next stored call, or has not cancelled it."""
+        if not (self._ready or self._parked or call):
+            return False  # nothing is kept waiting
+        if any(one.listed is None for one in self._looking):
+            return False
+        earliest = self._earliest()
+        is_on_the_way = event.flags & Flag.SEQUENTIAL and isinstance(earliest, Call)
+        if is_on_the_way or (isinstance(earliest, Timer) and earliest.kind == SLEEP):
+            return self._deliver_unlisted(earliest)
+        if limiter := self._expected.harmless_timer_among(self._ready.values()):
+            return self._deliver_unlisted(limiter)
+        if self._expected.is_left_out(event):
+            self._skip()
+            return True
+        if call is None and not event.flags & Flag.HINT and self._expected.advance_permit(event):
+            return True
+        return not self._may_still_come(event) and self._give_up(event, call)
+
+    def _give_up(self, event: Event, call: Call | None) -> bool:
+        """Pass over an event that will not come, or hold the execution back if the code is unchanged."""
+        if not (event.flags & Flag.HINT or self._is_nested):
+            if self._deliver_unlisted(self._earliest()):
+                return True
+            what = (
+                "was cancelled before, and is not now"
+                if call
+                else "came next before, and is not asked for now"
+            )
+            self._require_tolerance(event, f"{event.key!r} {what}")
+            # A deployment may have added calls before it. They get their chance first.
+            if self._release(unlisted_only=True):
+                return True
+            if not (self._ready or self._parked or call):
+                return False
+            if self.run.steps_at_work(members=False):
+                self._look_again()
+                return False
+        self._skip()
+        return True
+
+    def _require_tolerance(self, event: Event, problem: str) -> None:
+        assert self.store is not None
+        if self.store.is_strict and not event.flags & (Flag.OPTIONAL | Flag.HINT):
+            self.store.hold_back(
+                f"the handler does not behave as it did before: {problem}. Read clocks, random numbers and "
+                "other systems, and take locks that other work shares, in steps. "
+                "Then deploy that code or replay the execution"
+            )
+
+    def _may_still_come(self, event: Event) -> bool:
+        if may_come := self._expected.may_still_come(event):
+            self._look_again()
+        return may_come
+
+    def _skip(self) -> None:
+        key = self.order.skip().key
+        if (call := self._calls.get(key)) is not None:
+            call.listed = None
+        if (one := self._ready.get(key)) is not None:
+            self._arrive(one)
+
+    def _release(
+        self,
+        *,
+        only: Call | None = None,
+        waits_only: bool = False,
+        unlisted_only: bool = False,
+        cancel: bool = False,
+    ) -> bool:
+        """Let parked calls begin, or end them with ``CancelledError``."""
+        parked, self._parked = self._parked, []
+        for one in parked:
+            call = one.call
+            if (
+                only not in (None, call)
+                or (waits_only and not one.is_wait)
+                or (unlisted_only and call.listed)
+            ):
+                self._parked.append(one)
+            elif cancel:
+                one.released.cancel()
+            else:
+                self._looking.add(call)
+                one.released.wake()
+        return len(self._parked) < len(parked)
+
+    # Delivering
+
+    def _arrive(self, one: Call | Timer) -> None:
+        one.is_ready = True
+        self._ready[one.key] = one
+        if one.key not in self.order.listed:
+            heapq.heappush(self._unlisted, (one.moment, next_tick(), one))
+        self.wake()
+
+    def _earliest(self) -> Call | Timer | None:
+        while self._unlisted:
+            one = self._unlisted[0][2]
+            if self._ready.get(one.key) is one:
+                return one
+            heapq.heappop(self._unlisted)
+        return None
+
+    def _deliver_unlisted(self, one: Call | Timer | None) -> bool:
+        if one is None:
+            return False
+        if (last := self._last_alone) is not None:
+            flags = Flag.SEQUENTIAL | (Flag.OPTIONAL if last.is_optional else 0)
+            self.order.add(Event(last.key, int(flags)))
+        if isinstance(one, Timer):
+            self.order.add(one.event())
+            return self._deliver(one)
+        if one.is_wait and one.branch.is_stopped:  # the signal of a branch that has lost is for the next wait
+            one.error = asyncio.CancelledError()
+        if one.is_cancelled and one.on_cancel is not None:
+            one.on_cancel()
+        self.order.add(one.event())
+        return self._deliver(one)
+
+    def _deliver(self, one: Call | Timer) -> bool:
+        self._ready.pop(one.key, None)
+        self._activity += 1
+        self._last_alone = None
+        if isinstance(one, Timer):
+            self._fire(one)
+        else:
+            one.deliver()
+        return True

@@ -1,0 +1,471 @@
+"""All hooks into asyncio. They are installed while a worker runs, and change nothing outside handler code.
+
+| hook | in handler code |
+| --- | --- |
+| ``tasks`` | the task factory makes each new task a branch, with a hash that is the same in every run |
+| ``callbacks`` | ``loop.call_soon`` and its twin count callbacks, so a gate knows when its code is at rest |
+| ``timers`` | ``loop.call_at`` hands timers to the gate |
+| ``timeouts`` | ``Timeout.reschedule`` sets a timer for a deadline that has passed, too |
+| ``as_completed`` | it starts its coroutines in the given order, not in that of their addresses |
+| ``task groups`` | before Python 3.13, a failed ``TaskGroup`` takes its own cancellation back |
+| ``threads`` | ``loop.run_in_executor`` notes its threads, which outlive a cancellation |
+
+``verify`` tries each of them on the running loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections import Counter
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import Context, copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.handlers.activity import NoSlot
+from flowfabric.handlers.awaits import Framework, State
+from flowfabric.handlers.branches import (
+    FRAMEWORK,
+    NOBODY,
+    Branch,
+    BranchCoroutine,
+    BranchingRun,
+    active_branch,
+)
+from flowfabric.handlers.calls import ANYIO, ENGINE, SLEEP, TIMEOUT, Timer, current_call
+from flowfabric.handlers.gate import Gate
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+    from types import FrameType
+
+# ruff: noqa: SLF001 - these are asyncio's internals
+
+NAMES: Final = ("tasks", "callbacks", "timers", "timeouts", "as_completed", "task groups", "threads")
+
+_lock: Final = threading.Lock()
+_installed: Final[dict[asyncio.AbstractEventLoop, LoopHooks]] = {}
+_users: Final[Counter[asyncio.AbstractEventLoop]] = Counter()
+_verified: Final[dict[type, tuple[str, ...]]] = {}
+_plain_reschedule: Final = asyncio.Timeout.reschedule
+_plain_on_task_done: Final = getattr(asyncio.TaskGroup, "_on_task_done", None)
+
+
+def install(loop: asyncio.AbstractEventLoop) -> LoopHooks:
+    """Install the hooks for one more worker of an event loop."""
+    with _lock:
+        if not _installed:
+            asyncio.Timeout.reschedule = _reschedule  # type: ignore[method-assign]
+            vars(asyncio.tasks)["set"] = _set_in_order
+            if sys.version_info < (3, 13):
+                asyncio.TaskGroup._on_task_done = _on_task_done  # type: ignore[method-assign]
+        if loop not in _installed:
+            _installed[loop] = LoopHooks(loop)
+        _users[loop] += 1
+        return _installed[loop]
+
+
+def uninstall(loop: asyncio.AbstractEventLoop) -> None:
+    """Undo one ``install``. The last one leaves asyncio as it was."""
+    with _lock:
+        _users[loop] -= 1
+        if not _users[loop]:
+            del _users[loop]
+            _installed.pop(loop).remove()
+        if not _installed:
+            asyncio.Timeout.reschedule = _plain_reschedule  # type: ignore[method-assign]
+            vars(asyncio.tasks).pop("set", None)
+            if sys.version_info < (3, 13):
+                asyncio.TaskGroup._on_task_done = _plain_on_task_done  # type: ignore[method-assign,assignment]
+
+
+class LoopHooks:
+    """The hooks of one event loop. Methods are replaced on the instance, so its class stays as it is."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._replaced: dict[str, tuple[Any, Any]] = {}
+        # Each of these loops implements one of the two methods by the other.
+        timers = "call_at" if isinstance(loop, asyncio.BaseEventLoop) else "call_later"
+        self._replace("call_soon", _counting)
+        self._replace("call_soon_threadsafe", partial(_counting_in_loop, loop))
+        self._replace(timers, partial(_gating, loop, is_absolute=timers == "call_at"))
+        self._replace("run_in_executor", _noting_threads)
+        self.keep_factory()
+
+    def _replace(self, name: str, wrap: Callable[[Any], Any]) -> None:
+        with suppress(AttributeError, TypeError):  # ``verify`` reports it
+            before, hook = vars(self._loop).get(name), wrap(getattr(self._loop, name))
+            setattr(self._loop, name, hook)
+            self._replaced[name] = before, hook
+
+    def keep_factory(self) -> None:
+        """Put the task factory back on top if the program has set its own meanwhile."""
+        with suppress(NotImplementedError):
+            if not isinstance(factory := self._loop.get_task_factory(), BranchTaskFactory):
+                self._loop.set_task_factory(BranchTaskFactory(factory))
+
+    def remove(self) -> None:
+        """Take the hooks off. One that other code has wrapped meanwhile stays, and has no effect."""
+        for name, (before, hook) in self._replaced.items():
+            if vars(self._loop).get(name) is hook:
+                delattr(self._loop, name) if before is None else setattr(self._loop, name, before)
+        with suppress(NotImplementedError):
+            if isinstance(factory := self._loop.get_task_factory(), BranchTaskFactory):
+                self._loop.set_task_factory(factory.inner)
+
+
+def _gate_here() -> tuple[Branch, Gate] | None:
+    """The current branch and its gate, if this is the code of a running handler outside calls of ``task``."""
+    branch = active_branch.get()
+    if branch is None or branch.gate is None or branch.run.is_over or current_call.get() is not None:
+        return None
+    return (branch, branch.gate) if branch.run.loop is asyncio._get_running_loop() else None
+
+
+# Tasks
+
+
+class BranchTask(asyncio.Task[Any]):
+    """A task with the same position in a set in every run, as in those of ``wait`` and ``TaskGroup``."""
+
+    def __init__(self, coroutine: Any, **options: Any) -> None:
+        self._hash: int = coroutine.task_hash
+        super().__init__(coroutine, **options)
+
+    def __hash__(self) -> int:
+        return self._hash
+
+
+def new_task(coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+    """Make an asyncio task of the class that its coroutine needs."""
+    has_hash = getattr(coroutine, "task_hash", None) is not None
+    return (BranchTask if has_hash else asyncio.Task)(coroutine, **options)
+
+
+class BranchTaskFactory:
+    """Makes asyncio tasks with the factory that was set before, and makes those of handlers branches."""
+
+    def __init__(self, inner: Callable[..., Any] | None) -> None:
+        self.inner = self._make = inner
+        if sys.version_info >= (3, 12) and inner is asyncio.eager_task_factory:
+            self._make = asyncio.create_eager_task_factory(new_task)
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
+        """Make an asyncio task."""
+        parent, token = active_branch.get(), None
+        is_handlers = parent is not None and not parent.run.is_over and current_call.get() is None
+        if parent is not None and is_handlers and not _is_branch(coroutine):
+            if (wrapped := _as_branch(parent, coroutine, sys._getframe(1))) is None:
+                token = current_call.set(ENGINE)
+            coroutine = wrapped or coroutine
+        try:
+            if self._make is None:
+                return new_task(coroutine, loop=loop, **options)
+            return self._make(loop, coroutine, **options)
+        finally:
+            if token is not None:
+                current_call.reset(token)
+
+    def __getattr__(self, name: str) -> Any:
+        # Libraries look at a factory to see whether it is the one for eager tasks.
+        return getattr(self.inner, name)
+
+
+def _is_branch(coroutine: Any) -> bool:
+    """Whether it is a branch already, also below the wrapper of a factory between two of ours."""
+    return hasattr(coroutine, "task_hash")
+
+
+def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> BranchCoroutine | None:
+    """Wrap the coroutine of a task that handler code creates; None if the engine starts it for itself."""
+    frame = getattr(coroutine, "cr_frame", None)
+    module = "" if frame is None else _module_of(frame)
+    is_wait_for = False
+    while creator is not None and _module_of(creator).startswith("asyncio."):
+        is_wait_for |= creator.f_code.co_name == "wait_for"
+        creator = creator.f_back
+    is_ours = module.startswith("flowfabric.")
+    if is_ours and not is_wait_for and creator and _module_of(creator).startswith("flowfabric."):
+        return None
+
+    if parent.framework is not None and _is_created_by(parent.framework, creator):
+        caller = NOBODY if parent.caller is NOBODY else FRAMEWORK
+        return BranchCoroutine(coroutine, Branch(parent.run, parent.path, caller, parent), is_beside=True)
+
+    path, is_in_order = parent.path, parent.is_calling
+    function = str(getattr(coroutine, "__name__", type(coroutine).__name__))
+    if parent.run.has_old_names:
+        is_in_order &= not is_ours or module == "flowfabric.task.task"
+        if is_in_order and not is_ours:
+            path = parent.path_below(function)
+    # Only Python 3.11 runs the awaitable of ``wait_for`` as a task. A call is made where it is written.
+    elif not (is_wait_for or module.startswith("flowfabric.task.")):
+        is_in_order |= parent.caller is not NOBODY and asyncio.current_task() is None  # in a callback
+        if is_in_order:
+            path = parent.path_below(_label(function, module, parent.run.package))
+    branch = Branch(parent.run, path, None if is_in_order else NOBODY, parent)
+    return BranchCoroutine(coroutine, branch, is_beside=not is_wait_for)
+
+
+def _is_created_by(framework: Framework, creator: FrameType | None) -> bool:
+    while creator is not None and _module_of(creator).startswith(("asyncio.", "anyio.")):
+        creator = creator.f_back
+    return creator is not None and framework(_module_of(creator))
+
+
+def _label(function: str, module: str, own_package: str) -> str:
+    """The name of a branch. A library's private names change between releases, so its name is used."""
+    package, *inner = module.split(".")
+    if package in (own_package, "__main__", ""):
+        return function if module else "task"
+    return package if any(name.startswith("_") for name in (function, *inner)) else function
+
+
+def _module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
+# Callbacks
+
+
+def _counting(call_soon: Callable[..., Any]) -> Callable[..., Any]:
+    def counting(callback: Any, *args: Any, context: Context | None = None) -> Any:
+        branch = active_branch.get() if context is None else context.get(active_branch)
+        if branch is not None:
+            call = current_call.get() if context is None else context.get(current_call)
+            if call is None:
+                branch.run.moves += 1
+                if branch.gate is not None:
+                    branch.gate.moves += 1
+        return call_soon(callback, *args, context=context)
+
+    return counting
+
+
+def _counting_in_loop(loop: asyncio.AbstractEventLoop, call_soon: Callable[..., Any]) -> Callable[..., Any]:
+    """The event loop uses ``call_soon_threadsafe`` itself, to close an abandoned async generator."""
+    counting = _counting(call_soon)
+
+    def in_loop(callback: Any, *args: Any, context: Context | None = None) -> Any:
+        return (counting if asyncio._get_running_loop() is loop else call_soon)(
+            callback, *args, context=context
+        )
+
+    return in_loop
+
+
+# Timers
+
+
+def _gating(
+    loop: asyncio.AbstractEventLoop, start: Callable[..., Any], *, is_absolute: bool
+) -> Callable[..., Any]:
+    def gating(when: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
+        here = _gate_here()
+        if here is None or (context is not None and context.get(active_branch) is None):
+            return start(when, callback, *args, context=context)
+        branch, gate = here
+        delay_s = when - loop.time() if is_absolute else when
+        kind = _kind_of(callback, branch.run.package)
+        owners = (getattr(callback, "__self__", None), *args[:1])
+        if getattr(callback, "__qualname__", "").startswith("as_completed."):  # before Python 3.13
+            owners += tuple(cell.cell_contents for cell in callback.__closure__)
+        fire = partial(_fire, loop, kind, context or copy_context(), callback, *args)
+        timer = Timer(kind, branch, delay_s, fire, owners)
+        if not gate.add_timer(timer):
+            return start(when, callback, *args, context=context)
+        timer.handle = start(when, gate.ring, timer, context=Context())
+        gate.start_timer(timer)
+        return timer
+
+    return gating
+
+
+def _kind_of(callback: Any, own_package: str) -> str:
+    """Timers are numbered by kind, so those of a library do not change the keys of the handler's own."""
+    package = str(getattr(callback, "__module__", None) or "asyncio").partition(".")[0]
+    if package in ("asyncio", "_asyncio", own_package, "__main__"):
+        return SLEEP if getattr(callback, "__name__", "") == "_set_result_unless_cancelled" else TIMEOUT
+    return package
+
+
+def _fire(loop: asyncio.AbstractEventLoop, kind: str, context: Context, callback: Any, *args: Any) -> None:
+    # AnyIO compares a scope's deadline with the clock, and a re-run does not wait for the deadline.
+    scope: Any = getattr(callback, "__self__", None)
+    if kind == ANYIO and hasattr(scope, "_deadline"):
+        scope._deadline = min(scope._deadline, loop.time())
+    try:
+        context.run(callback, *args)
+    except Exception as error:  # noqa: BLE001 - as the event loop does with any callback
+        loop.call_exception_handler({"message": f"Exception in callback {callback!r}", "exception": error})
+
+
+def _reschedule(self: Any, when: float | None) -> None:
+    _plain_reschedule(self, when)
+    here = None if when is None or isinstance(self._timeout_handler, Timer) else _gate_here()
+    if when is not None and here is not None:
+        self._timeout_handler.cancel()
+        self._timeout_handler = here[0].run.loop.call_at(when, self._on_timeout)
+        here[1].has_missed_timer |= not isinstance(self._timeout_handler, Timer)
+
+
+# as_completed
+
+
+def _set_in_order(*items: Any) -> Any:
+    """Stands for the builtin ``set`` in ``asyncio.tasks``."""
+    if items and active_branch.get() is not None:
+        caller = sys._getframe(1).f_code.co_qualname
+        if caller in ("as_completed", "_AsCompletedIterator.__init__") and _gate_here():
+            return dict.fromkeys(*items)
+    return set(*items)
+
+
+# Task groups
+
+
+def _on_task_done(self: Any, task: asyncio.Task[Any]) -> None:
+    """A group that fails in its exit leaves its task marked as cancelled, which breaks later timeouts."""
+    assert _plain_on_task_done is not None
+    was_requested = self._parent_cancel_requested
+    _plain_on_task_done(self, task)
+    if self._exiting and self._parent_cancel_requested and not was_requested and active_branch.get():
+        self._parent_task.uncancel()
+
+
+# Threads
+
+
+def _noting_threads(run_in_executor: Callable[..., Any]) -> Callable[..., Any]:
+    def noting(executor: Executor | None, function: Any, *args: Any) -> Any:
+        branch = active_branch.get()
+        is_thread = executor is None or isinstance(executor, ThreadPoolExecutor)
+        if branch is None or branch.run.is_over or not is_thread or current_call.get() is not None:
+            return run_in_executor(executor, function, *args)
+        begun = threading.Event()
+
+        def call() -> Any:
+            begun.set()
+            try:
+                return function(*args)
+            finally:
+                ended()
+
+        ended = branch.run.add_thread()
+        try:
+            future = run_in_executor(executor, call)
+        except BaseException:
+            ended()
+            raise
+        future.add_done_callback(lambda _: begun.is_set() or ended(), context=Context())
+        return future
+
+    return noting
+
+
+# The start-up check
+
+
+async def verify() -> tuple[str, ...]:
+    """The names of the installed hooks that do not work on this Python with this kind of event loop."""
+    kind = type(asyncio.get_running_loop())
+    if kind not in _verified:
+        checks = (
+            _has_tasks,
+            _has_callbacks,
+            _has_timers,
+            _has_timeouts,
+            _has_as_completed,
+            _has_groups,
+            _has_threads,
+        )
+        _verified[kind] = tuple(
+            [name for name, check in zip(NAMES, checks, strict=True) if not await _passes(check)]
+        )
+    return _verified[kind]
+
+
+async def _passes(check: Callable[[Branch, Gate], Coroutine[Any, Any, bool]]) -> bool:
+    with BranchingRun(NoSlot()) as run:
+        gate = run.root.gate = Gate(run, None)
+        try:
+            return await check(run.root, gate)
+        except Exception:  # noqa: BLE001 - whatever has changed in asyncio
+            return False
+
+
+async def _has_tasks(root: Branch, gate: Gate) -> bool:
+    """A new task is a branch, and it can be seen what it waits for."""
+    event = asyncio.Event()
+    waiting = asyncio.create_task(event.wait())
+    joining = asyncio.create_task(asyncio.wait([waiting]))
+    await asyncio.sleep(0)
+    seen = gate.has_branches, root.run.state_of(waiting), root.run.state_of(joining)
+    event.set()
+    await joining
+    return seen == (True, State.LOCK, State.IDLE)
+
+
+async def _has_callbacks(root: Branch, gate: Gate) -> bool:
+    """Futures and tasks schedule their callbacks through the hook."""
+    future = root.run.loop.create_future()
+    future.add_done_callback(id)
+    future.set_result(None)
+    await asyncio.sleep(0)
+    return gate.moves == 2  # noqa: PLR2004 - one of each
+
+
+async def _has_timers(root: Branch, gate: Gate) -> bool:
+    loop = root.run.loop
+    handles = [loop.call_later(60, int), loop.call_at(loop.time() + 60, int)]
+    count = len(gate.timers)
+    sleeping = asyncio.sleep(60)
+    sleeping.send(None)
+    kinds = {timer.kind for timer in gate.timers.values()}
+    sleeping.close()
+    for handle in handles:
+        handle.cancel()
+    return count == len(handles) and SLEEP in kinds
+
+
+async def _has_timeouts(root: Branch, gate: Gate) -> bool:
+    async with asyncio.timeout(-1):  # noqa: ASYNC100 - it is left before it can fire
+        return bool(gate.timers)
+
+
+async def _has_as_completed(root: Branch, gate: Gate) -> bool:
+    numbers = range(16)
+    coroutines = [asyncio.sleep(0, number) for number in numbers]
+    return [await one for one in asyncio.as_completed(coroutines)] == list(numbers)
+
+
+async def _has_groups(root: Branch, gate: Gate) -> bool:
+    async def fail() -> None:
+        raise LookupError
+
+    async def count_cancellations() -> int:
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                _ = group.create_task(fail())
+        task = asyncio.current_task()
+        return 1 if task is None else task.cancelling()
+
+    return not (await asyncio.gather(count_cancellations()))[0]
+
+
+class _Unstarted(ThreadPoolExecutor):
+    """An executor that starts no thread."""
+
+    def submit(self, function: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
+        return Future()
+
+
+async def _has_threads(root: Branch, gate: Gate) -> bool:
+    future = root.run.loop.run_in_executor(_Unstarted(), int)
+    is_noted = bool(root.run.running_threads)
+    future.cancel()
+    return is_noted

@@ -1,0 +1,288 @@
+"""Running plain functions beside the event loop.
+
+Each call has a thread of its own, which ends with it. A pool would let a handler that hangs take
+a thread from those that come after it, and would keep the process alive until it returns.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any, Self, TypeVar
+
+from flowfabric.handlers.awaits import Join, ThreadWatch
+from flowfabric.handlers.branches import NOBODY, Branch, BranchCoroutine, active_branch, current_branch
+from flowfabric.handlers.calls import current_call
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+
+    from flowfabric.handlers.activity import HandlerRun
+
+R = TypeVar("R")
+
+_Answer = tuple[Any, BaseException | None]
+
+_handler_thread: contextvars.ContextVar[HandlerThread | None] = contextvars.ContextVar(
+    "flowfabric_thread", default=None
+)
+
+
+async def run_in_thread(function: Callable[..., R], *args: Any, name: str) -> R:
+    """Call a function in a new thread and wait for it. Cancelling leaves the thread behind.
+
+    Raises:
+        BaseException: whatever the function raises.
+    """
+    answered, _ = _start_thread(function, *args, name=name)
+    result: R = _result(await asyncio.shield(answered))
+    return result
+
+
+async def run_branch_in_thread(function: Callable[[], Any], *, is_beside: bool = False) -> Any:
+    """Have a new thread make the calls of the current branch: a member of a group, or one try of a step.
+
+    Cancelling leaves the thread behind. The handler stays for a member, which ends at its next call.
+
+    Args:
+        function: what the thread calls.
+        is_beside: whether other threads pass the same gate. They start one at a time.
+    """
+    branch = current_branch()
+    assert branch is not None
+    gate = branch.gate
+    assert gate is not None
+    if is_beside:
+        await gate.take_turn()
+        gate.add_branch(branch.path, branch.path)
+    run, caller, ended = branch.run, branch.caller, Join()
+
+    def take_over() -> Any:
+        branch.caller = threading.get_ident()
+        return function()
+
+    def hand_back(_: object) -> None:
+        branch.caller = caller
+        run.threads.discard(branch)
+        if gate.threads.get(ident) is watch:  # a new thread may have its number by now
+            del gate.threads[ident]
+        if is_beside:
+            gate.remove_branch(branch.path, branch.path)
+        run.notify()
+        ended.wake()
+        gate.wake()
+
+    answered, ident = _start_thread(take_over, name=f"flowfabric-branch {branch.path}")
+    watch = gate.threads[ident] = ThreadWatch(ident, reports_end=True)
+    answered.add_done_callback(hand_back)
+    run.threads.add(branch)
+    try:
+        await ended
+    finally:
+        if not branch.is_member:
+            run.threads.discard(branch)
+    return _result(answered.result())
+
+
+async def uninterrupted(coroutine: Coroutine[Any, Any, R]) -> R:
+    """Await a coroutine to its end, in a task of its own. A cancellation meanwhile has no effect on it."""
+    return await _despite_cancellation(asyncio.ensure_future(coroutine))
+
+
+async def _despite_cancellation(future: asyncio.Future[R]) -> R:
+    while not future.done():
+        ended = Join()
+        future.add_done_callback(lambda _, ended=ended: ended.wake())  # type: ignore[misc]
+        with suppress(asyncio.CancelledError):
+            await ended
+    return future.result()
+
+
+class CallingThread:
+    """A thread of a plain handler while it waits for the event loop to carry out one of its calls.
+
+    The loop hands the functions of steps back to it, since their connections may belong to this thread.
+
+    Args:
+        run: the run of the handler.
+        root: its branch, which stands in for that of a thread that the handler has started itself.
+    """
+
+    def __init__(self, run: HandlerRun, root: Branch) -> None:
+        self._run = run
+        self._ident = threading.get_ident()
+        self._inbox: SimpleQueue[Callable[[], None] | asyncio.Task[Any]] = SimpleQueue()
+        parent = current_branch()
+        if parent is None or parent.run is not run:
+            self._branch = Branch(run, "", NOBODY, root)
+        else:
+            self._branch = Branch(run, parent.path, None if parent.is_calling else NOBODY, parent)
+
+    def call(self, make: Callable[[CallingThread], Awaitable[R]]) -> R:
+        """Have the event loop await something as a part of this thread's branch, and return its result."""
+        self._run.loop.call_soon_threadsafe(self._start, make)
+        while not isinstance(item := self._inbox.get(), asyncio.Task):
+            item()
+        result: R = item.result()
+        return result
+
+    async def invoke(self, function: Callable[[], Any]) -> Any:
+        """Call a step's function in the thread. A thread cannot be cancelled, so this waits for its end."""
+        branch = current_branch()
+        assert branch is not None
+        run, caller = self._run, branch.caller
+
+        def call() -> Any:
+            tokens = active_branch.set(branch), current_call.set(None)
+            try:
+                return function()
+            finally:
+                active_branch.reset(tokens[0])
+                current_call.reset(tokens[1])
+
+        job, answered = _job(None, call)
+        branch.caller = self._ident
+        run.waiting.subtract(self._ident)
+        run.threads.add(branch)
+        self._inbox.put(job)
+        try:
+            return _result(await _despite_cancellation(answered))
+        finally:
+            branch.caller = caller
+            run.waiting[self._ident] += 1
+            run.threads.discard(branch)
+
+    def _start(self, make: Callable[[CallingThread], Awaitable[Any]]) -> None:
+        branch, run, gate = self._branch, self._run, self._branch.gate
+        assert gate is not None
+        active_branch.set(branch)
+        current_call.set(None)
+        watch = gate.threads.pop(self._ident, None)
+        run.waiting[self._ident] += 1
+        if branch.caller is NOBODY and not branch.is_in_step:
+            run.has_pool_threads = True
+            if isinstance(run.caller, int) and not run.waiting[run.caller]:
+                gate.threads.setdefault(run.caller, ThreadWatch(run.caller, reports_end=False))
+
+        async def carry_out() -> Any:
+            return await make(self)
+
+        def hand_back(task: asyncio.Task[Any]) -> None:
+            run.waiting.subtract(self._ident)
+            for scope in branch.scopes:
+                del scope.tasks[task]
+            gate.threads[self._ident] = (
+                watch.again() if watch else ThreadWatch(self._ident, reports_end=False)
+            )
+            self._inbox.put(task)
+            if not task.cancelled():
+                task.exception()  # the thread raises it
+
+        task: asyncio.Task[Any] = run.loop.create_task(BranchCoroutine(carry_out(), branch, is_beside=False))
+        task.add_done_callback(hand_back)
+        for scope in branch.scopes:
+            scope.tasks[task] = None
+        gate.wake()
+
+
+class HandlerThread:
+    """One thread for a plain handler and its plain providers, since a connection may belong to its thread.
+
+    Inside of its block it is taken instead of a new thread whenever it is free.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.is_busy = False
+        self.is_closed = False
+        self._name = name
+        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._inherited = contextvars.copy_context()
+        self._context = self._inherited.copy()
+
+    def __enter__(self) -> Self:
+        self.thread = threading.Thread(target=self._work, name=self._name, daemon=True)
+        self.thread.start()
+        self._token = _handler_thread.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _handler_thread.reset(self._token)
+        self._jobs.put(None)
+        self.is_closed = True
+
+    async def run(self, function: Callable[[], Any]) -> Any:
+        """Open or close a provider. Behind a handler that was stopped and runs on, nobody waits for that."""
+        job, answered = _job(self._context, function)
+        self._jobs.put(job)
+        return None if self.is_busy else _result(await answered)
+
+    def start(self, function: Callable[..., Any], *args: Any) -> asyncio.Future[_Answer]:
+        """Call a function in the caller's context, with the context variables that providers have set."""
+
+        def call() -> Any:
+            for variable, value in self._context.items():
+                if value is not self._inherited.get(variable):
+                    variable.set(value)
+            try:
+                return function(*args)
+            finally:
+                self.is_busy = False
+
+        self.is_busy = True
+        job, answered = _job(contextvars.copy_context(), call)
+        self._jobs.put(job)
+        return answered
+
+    def _work(self) -> None:
+        while job := self._jobs.get():
+            job()
+
+
+def _start_thread(function: Callable[..., Any], *args: Any, name: str) -> tuple[asyncio.Future[_Answer], int]:
+    """Returns where the function's answer arrives, and the number of its thread."""
+    branch, own = current_branch(), _handler_thread.get()
+    if own is not None and not (own.is_busy or own.is_closed):
+        answered, thread = own.start(function, *args), own.thread
+    else:
+        job, answered = _job(contextvars.copy_context(), function, *args)
+        thread = threading.Thread(target=job, name=name, daemon=True)
+        thread.start()
+    if branch is not None:
+        ended = branch.run.add_thread()
+        answered.add_done_callback(lambda _: ended(), context=contextvars.Context())
+    assert thread.ident is not None
+    return answered, thread.ident
+
+
+def _job(
+    context: contextvars.Context | None, function: Callable[..., Any], *args: Any
+) -> tuple[Callable[[], None], asyncio.Future[_Answer]]:
+    """What a thread has to call, and where its answer arrives. Without a context it is the thread's own."""
+    loop = asyncio.get_running_loop()
+    answered: asyncio.Future[_Answer] = loop.create_future()
+
+    def run() -> None:
+        answer: _Answer
+        try:
+            answer = function(*args) if context is None else context.run(function, *args), None
+        except BaseException as error:  # noqa: BLE001 - it is raised again where the caller waits
+            answer = None, error
+        if not loop.is_closed():
+            loop.call_soon_threadsafe(_answer, answered, answer)
+
+    return run, answered
+
+
+def _result(answer: _Answer) -> Any:
+    value, error = answer
+    if error is not None:
+        raise error
+    return value
+
+
+def _answer(answered: asyncio.Future[_Answer], answer: _Answer) -> None:
+    if not answered.done():
+        answered.set_result(answer)

@@ -1,0 +1,1 @@
+"""Streaming responses: server-sent events and their sources."""

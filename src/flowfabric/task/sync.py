@@ -1,0 +1,272 @@
+"""What a plain function holds as a handler: the same as an async one, without ``await``."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Awaitable, Coroutine
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypeVar, Unpack, overload
+
+from flowfabric.client.sync.children import blocking_run
+from flowfabric.contracts.budgets import UsageAlreadyApplied, UsageApplied, UsageSoftBreach
+from flowfabric.contracts.conditions import ResumeCondition
+from flowfabric.contracts.signals import ResumeSignal
+from flowfabric.contracts.streams import StreamMode
+from flowfabric.engine.event_loop import running_loop
+from flowfabric.handlers.interrupts import freeze_thread
+from flowfabric.handlers.threads import CallingThread, run_branch_in_thread
+from flowfabric.task.approvals import ApprovalWait
+from flowfabric.task.base import Claimed
+from flowfabric.task.groups import in_order, is_handler, map_items
+from flowfabric.task.reservations import Reservation
+from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal
+from flowfabric.task.steps import run_step
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+    from datetime import timedelta
+
+    from flowfabric.client.approvals import Decision
+    from flowfabric.client.submissions import SubmitOptions
+    from flowfabric.client.sync.runs import Run
+    from flowfabric.handlers import Handler
+    from flowfabric.task.task import Task
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+MAP_THREADS: Final = 64
+
+
+class SyncTask(Claimed):
+    """A ``Task`` for handlers that are plain functions: the same methods, without ``await``.
+
+    The handler runs in a thread of its own; each call waits for the event loop's answer.
+    """
+
+    _is_async = False
+
+    def __init__(self, task: Task, loop: object = None) -> None:
+        """``loop`` is accepted for programs of earlier releases. Calls go to the loop of ``task``."""
+        vars(self).update(vars(task))
+        self._task = task
+
+    @overload
+    def step(
+        self, name: str, function: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+
+    @overload
+    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+
+    def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """See ``Task.step``. A plain function runs in the handler's thread."""
+        task, call = self._task, functools.partial(function, *args, **kwargs)
+        return self._call(
+            lambda thread: run_step(task, task._journal.next_place(name), call, invoke=thread.invoke)
+        )
+
+    def with_options(self, **options: Any) -> SyncTask:
+        """See ``Task.with_options``."""
+        return SyncTask(self._task.with_options(**options))
+
+    def on_rollback(
+        self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """See ``Task.on_rollback``. A plain function will run in a thread."""
+        self._wait(self._task.on_rollback(name, function, *args, **kwargs))
+
+    def gather(self, *branches: Callable[[], Any], return_exceptions: bool = False) -> list[Any]:
+        """See ``Task.gather``. A branch is a function without arguments, and runs in a thread."""
+        return self._wait(self._task.gather(*_in_threads(branches), return_exceptions=return_exceptions))
+
+    def race(self, *branches: Callable[[], T]) -> T:
+        """See ``Task.race``. A thread cannot be cancelled: a loser ends at its next step or wait."""
+        return self._wait(self._task.race(*_in_threads(branches)))
+
+    def quorum(self, k: int, branches: Iterable[Callable[[], T]]) -> list[T]:
+        """See ``Task.quorum``."""
+        return self._wait(self._task.quorum(k, _in_threads(branches)))
+
+    def map(
+        self,
+        function_or_handler: Callable[..., Any] | str,
+        items: Iterable[Any],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool = False,
+    ) -> list[Any]:
+        """See ``Task.map``. A function runs in threads, in 64 at once unless ``concurrency`` is given."""
+        items = in_order(items, "items")  # a cursor may belong to this thread
+        if concurrency is None and not is_handler(function_or_handler):
+            concurrency = MAP_THREADS
+        return self._wait(
+            map_items(
+                self._task,
+                function_or_handler,
+                items,
+                concurrency=concurrency,
+                return_exceptions=return_exceptions,
+                invoke=run_branch_in_thread,
+            )
+        )
+
+    def wait_for_signal(self, name: str, **options: Any) -> ReceivedSignal:
+        """See ``Task.wait_for_signal``."""
+        return self._wait(self._task.wait_for_signal(name, **options))
+
+    def wait_for_approval(self, name: str = "approval", **options: Any) -> Decision:
+        """See ``Task.wait_for_approval``."""
+        return self._call(lambda thread: ApprovalWait(self._task, name, **options).decision(thread.invoke))
+
+    def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
+        """See ``Task.sleep``."""
+        self._wait(self._task.sleep(duration, name))
+
+    def suspend(
+        self, condition: ResumeCondition, waitpoints: Any, **options: Any
+    ) -> tuple[ResumeSignal, ...]:
+        """See ``Task.suspend``."""
+        return self._wait(self._task.suspend(condition, waitpoints, **options))
+
+    def create_waitpoint(self, key: str, **options: Any) -> PublishedWaitpoint:
+        """See ``Task.create_waitpoint``."""
+        return self._wait(self._task.create_waitpoint(key, **options))
+
+    def waitpoint_link(self, waitpoint: PublishedWaitpoint, name: str, **options: Any) -> str:
+        """See ``Task.waitpoint_link``."""
+        return self._task.waitpoint_link(waitpoint, name, **options)
+
+    def emit(
+        self,
+        frame_type: str,
+        payload: Any = b"",
+        *,
+        correlation_id: str | None = None,
+        mode: StreamMode | None = None,
+    ) -> None:
+        """See ``Task.emit``."""
+        self._wait(self._task.emit(frame_type, payload, correlation_id=correlation_id, mode=mode))
+
+    def note(self, /, **notes: Any) -> None:
+        """See ``Task.note``."""
+        self._wait(self._task.note(**notes))
+
+    def progress(self, percent: int | None = None, message: str | None = None) -> None:
+        """See ``Task.progress``."""
+        self._wait(self._task.progress(percent, message))
+
+    def reserve(self, budget: str | None = None, /, **amounts: int) -> SyncReservation:
+        """See ``Task.reserve``."""
+        return SyncReservation(self, self._task.reserve(budget, **amounts))
+
+    def report_usage(
+        self, budget: str | None = None, /, *others: str, **amounts: int
+    ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
+        """See ``Task.report_usage``."""
+        return self._wait(self._task.report_usage(budget, *others, **amounts))
+
+    @overload
+    def call(self, handler: Handler[..., T], input: Any = None, **options: Unpack[SubmitOptions]) -> T: ...
+
+    @overload
+    def call(self, handler: str, input: Any = None, **options: Unpack[SubmitOptions]) -> Any: ...
+
+    def call(
+        self,
+        handler: Handler[..., Any] | str,
+        input: Any = None,  # noqa: A002 - the word users know
+        **options: Unpack[SubmitOptions],
+    ) -> Any:
+        """See ``Task.call``."""
+        return self._call(lambda _: self._task.call(handler, input, **options))
+
+    @overload
+    def submit(
+        self,
+        handler: Handler[..., T],
+        input: Any = None,
+        *,
+        detach: bool = False,
+        **options: Unpack[SubmitOptions],
+    ) -> Run[T]: ...
+
+    @overload
+    def submit(
+        self, handler: str, input: Any = None, *, detach: bool = False, **options: Unpack[SubmitOptions]
+    ) -> Run[Any]: ...
+
+    def submit(
+        self,
+        handler: Handler[..., Any] | str,
+        input: Any = None,  # noqa: A002 - the word users know
+        *,
+        detach: bool = False,
+        **options: Unpack[SubmitOptions],
+    ) -> Run[Any]:
+        """See ``Task.submit``."""
+        submit = functools.partial(self._task.submit, handler, input, detach=detach, **options)
+        return self._call(lambda _: blocking_run(submit(), self._wait))
+
+    def resume_signals(self) -> tuple[ResumeSignal, ...]:
+        """See ``Task.resume_signals``."""
+        return self._wait(self._task.resume_signals())
+
+    def inputs(self, expected: Any = Any) -> dict[str, Any]:
+        """See ``Task.inputs``."""
+        return self._wait(self._task.inputs(expected))
+
+    def now(self) -> int:
+        """See ``Task.now``."""
+        return self._wait(self._task.now())
+
+    def _wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        try:
+            return self._call(lambda _: coroutine)
+        finally:
+            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+                coroutine.close()
+
+    def _call(self, make: Callable[[CallingThread], Awaitable[T]]) -> T:
+        """Have the event loop carry out a call of the async task, and block until it has ended."""
+        if running_loop() is self._run.loop:  # in an async function that a step of a plain handler calls
+            raise RuntimeError(
+                "a blocking call would stop the worker here; make this function plain, or the handler async"
+            )
+        try:
+            return CallingThread(self._run, self._journal.root).call(make)
+        finally:
+            if self._leased.lease.is_abandoned:
+                freeze_thread()
+
+
+class SyncReservation:
+    """A ``Reservation`` for handlers that are plain functions: ``with`` in place of ``async with``."""
+
+    def __init__(self, task: SyncTask, reservation: Reservation) -> None:
+        self._task = task
+        self._reservation = reservation
+
+    def settle(self, **amounts: int) -> None:
+        """See ``Reservation.settle``."""
+        self._reservation.settle(**amounts)
+
+    def __enter__(self) -> Self:
+        self._task._wait(self._reservation._enter())
+        self._reservation._open()
+        return self
+
+    def __exit__(self, raised: type[BaseException] | None, *_: object) -> None:
+        with self._reservation._at_work:
+            self._task._wait(self._reservation._leave(has_raised=raised is not None))
+
+
+def _in_threads(branches: Iterable[Callable[[], T]]) -> list[Coroutine[Any, Any, T]]:
+    functions = in_order(branches, "branches")
+    for function in functions:
+        if not callable(function) or inspect.iscoroutinefunction(function):
+            raise TypeError(
+                "a branch of a plain handler is a plain function without arguments, such as "
+                f"lambda: task.step(...), not {type(function).__name__}"
+            )
+    return [run_branch_in_thread(function, is_beside=True) for function in functions]

@@ -1,0 +1,72 @@
+"""The place in a quota of a handler that has lost its lease and has not stopped."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.contracts.executions import CancelExecutionArgs
+from flowfabric.contracts.leases import ClaimBatchArgs, ReportStopArgs, RevokeLeaseArgs
+from flowfabric.contracts.retention import TrimRetentionArgs
+from flowfabric.testing.conformance.base import StoreSuite
+from flowfabric.testing.conformance.quotas import active, limited, new_quota
+from flowfabric.testing.harness import INSTANCE, LANE, TTL_MS, WORKER
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.leases import ClaimedWork
+    from flowfabric.testing.harness import Bed
+
+CLAIMING: Final = ClaimBatchArgs(
+    lanes=(LANE,), worker_id=WORKER, worker_instance_id=INSTANCE, lease_ttl_ms=TTL_MS, reports_stops=True
+)
+
+
+async def running(bed: Bed, *, places: int) -> ClaimedWork:
+    """An execution that runs under a new quota with so many places."""
+    await new_quota(bed, cap=places)
+    await limited(bed)
+    return (await bed.execute(CLAIMING)).claims[0]
+
+
+def report(claim: ClaimedWork, *, has_stopped: bool) -> ReportStopArgs:
+    """What the holder of a claim says about its code."""
+    return ReportStopArgs(execution_id=claim.execution_id, fence=claim.fence, has_stopped=has_stopped)
+
+
+class StoppingConformance(StoreSuite):
+    """What a place that outlasts its lease needs of a store."""
+
+    async def test_a_place_is_kept_for_as_long_as_its_worker_reports(self, bed: Bed) -> None:
+        claim = await running(bed, places=1)
+        await bed.execute(CancelExecutionArgs(execution_id=claim.execution_id, reason="unwanted"))
+        for _ in range(2):  # past the instant at which an admission that nobody uses is taken back
+            await bed.advance(TTL_MS - 1)
+            await bed.execute(report(claim, has_stopped=False))
+        await bed.engine.execute_unrestricted([TrimRetentionArgs(retention_ms=0)])
+        await bed.advance(TTL_MS - 1)
+        assert await active(bed) == 1
+        await bed.advance(1)
+        assert await active(bed) == 0
+        await bed.unchanging(report(claim, has_stopped=False))
+
+    async def test_a_reclaim_beside_code_that_runs_on_takes_a_second_place(self, bed: Bed) -> None:
+        first = await running(bed, places=2)
+        await bed.execute(RevokeLeaseArgs(execution_id=first.execution_id, reason="stuck"))
+        [second] = (await bed.execute(CLAIMING)).claims
+        assert await active(bed) == 2
+        await bed.check()
+        await bed.execute(report(first, has_stopped=True))
+        assert await active(bed) == 1
+        await bed.complete(second)
+        assert await active(bed) == 0
+
+    async def test_a_revoked_lease_hands_its_place_on_once_its_code_has_stopped(self, bed: Bed) -> None:
+        first = await running(bed, places=1)
+        await bed.execute(RevokeLeaseArgs(execution_id=first.execution_id, reason="stuck"))
+        assert not (await bed.execute(CLAIMING)).claims
+        await bed.execute(report(first, has_stopped=True))
+        [second] = (await bed.execute(CLAIMING)).claims
+        await bed.execute(CancelExecutionArgs(execution_id=first.execution_id, reason="unwanted"))
+        await bed.unchanging(report(first, has_stopped=True))
+        assert await active(bed) == 1
+        await bed.execute(report(second, has_stopped=True))
+        assert await active(bed) == 0

@@ -1,0 +1,1 @@
+"""The simulation: handlers run on a manual clock, with crashes at chosen points."""

@@ -1,0 +1,569 @@
+"""An app with an empty store, a worker and a clock that skips: the real engine and worker, in virtual time.
+
+The clock moves only when nothing else does: no call of the engine is under way, no handler is at work and
+no duty is due. Then it jumps to the next instant at which one is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
+from contextvars import copy_context
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, Final, Self, cast, overload
+
+from flowfabric import errors, sync
+from flowfabric.app import FlowFabric
+from flowfabric.client.connect import open_engine
+from flowfabric.client.runs import ENDED, Run
+from flowfabric.contracts.explaining import ExplainExecutionArgs
+from flowfabric.contracts.limits import DAY_MS
+from flowfabric.contracts.workers import DeregisterWorkerArgs, MarkWorkerDeadArgs
+from flowfabric.engine.notifications.topics import claimable_topic, execution_topic, flow_topic
+from flowfabric.handlers.interrupts import freeze_thread
+from flowfabric.stores.urls import store_for
+from flowfabric.testing.clock import ClockedStore, ManualClock
+from flowfabric.testing.scratch import scratch_url
+from flowfabric.testing.simulation.activity import Activity
+from flowfabric.testing.simulation.answers import Answering, open_waits
+from flowfabric.testing.simulation.crashes import (
+    SimulatedWorker,
+    current_worker,
+    freezable_tasks,
+    freeze_if_dead,
+)
+from flowfabric.testing.simulation.timers import Timers
+from flowfabric.util.arguments import milliseconds
+from flowfabric.worker.heartbeat import Stop, renew
+
+if TYPE_CHECKING:
+    from flowfabric.engine.engine import Engine
+    from flowfabric.engine.interface import AnyEngine
+
+# ruff: noqa: SLF001 - a simulation takes the place of what an app keeps to itself: its store and its duties
+
+RECURRING_MS_MAX: Final = 400 * DAY_MS
+RECURRING_JUMPS_MAX: Final = 1_000
+"""How long, and how often, the clock jumps for a waiting test when only instants that recur are left."""
+JUMPS_MAX: Final = 20_000
+"""The same whatever the instants are: a handler may sleep in a loop without end."""
+QUIET_TURNS: Final = 12
+"""After so many turns of the event loop without a call, everybody who was woken has made one."""
+BUSY_TURNS: Final = 100
+POLL_S: Final = 0.001
+"""What has taken more than ``BUSY_TURNS`` turns takes real time, and is looked at so often."""
+CHORES_S: Final = 0.05
+"""How often duties are done while handlers are at work, or the test does something else."""
+
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+
+
+class Stuck(AssertionError):
+    """The test waits for something that can never happen. The message says what it waits for."""
+
+
+@overload
+def simulate(
+    ff: FlowFabric, *, now: datetime | None = None, concurrency: int = 16, url: str = ..., **options: Any
+) -> Simulation: ...
+
+
+@overload
+def simulate(
+    ff: sync.FlowFabric, *, now: datetime | None = None, concurrency: int = 16, url: str = ..., **options: Any
+) -> SyncSimulation: ...
+
+
+def simulate(
+    ff: FlowFabric | sync.FlowFabric,
+    *,
+    now: datetime | None = None,
+    concurrency: int = 16,
+    url: str = "memory://",
+    **options: Any,
+) -> Simulation | SyncSimulation:
+    """Give an app an empty store, a worker and a clock that skips, for an ``async with`` block.
+
+    Args:
+        ff: your app; for one of ``flowfabric.sync`` write ``with``. Its own store is not touched.
+        now: where the clock starts, with a time zone; the present when absent.
+        concurrency: how many handlers run at the same time.
+        url: where the store is made: a file, schema or prefix of its own, which is removed afterwards.
+        options: further ``WorkerOptions``. Lanes and capabilities are those that the handlers name.
+
+    Raises:
+        InvalidInput: ``now`` has no time zone.
+        RuntimeError: the app is in another simulation.
+        StoreUnusable: no store can be made at this URL.
+    """
+    if isinstance(ff, sync.FlowFabric):
+        return SyncSimulation(ff, Simulation(ff._app, now=now, concurrency=concurrency, url=url, **options))
+    return Simulation(ff, now=now, concurrency=concurrency, url=url, **options)
+
+
+@dataclass
+class _Waited:
+    """How long the test has waited for one run."""
+
+    ms: int = 0
+    jumps: int = 0
+    has_looked_again: bool = False
+
+
+class Simulation:
+    """An app in virtual time; ``simulate`` makes one.
+
+    Attributes:
+        answers: payloads by name. Every wait for such a signal or approval gets its answer at once.
+        engine: the engine over the simulation's store.
+        url: the URL of that store.
+    """
+
+    engine: Engine
+    url: str
+    _timers: Timers
+    _worker: SimulatedWorker
+
+    def __init__(
+        self, ff: FlowFabric, *, now: datetime | None = None, url: str = "memory://", **options: Any
+    ) -> None:
+        now = now or datetime.now(UTC).replace(microsecond=0)
+        if now.utcoffset() is None:
+            raise errors.InvalidInput(field="now", value=str(now), rule="a time with a zone, such as UTC")
+        self.answers: dict[str, Any] = {}
+        self.url = url
+        self._app = ff
+        self._apps: list[FlowFabric] = []
+        self._options = options
+        self._clock = ManualClock((now - _EPOCH) // timedelta(milliseconds=1))
+        self._activity = Activity(self._learn_handlers)
+        self._exits = AsyncExitStack()
+        self._changing = asyncio.Lock()
+        """Held while chores are done, the clock is moved, or the worker is replaced."""
+        self._kinds: set[str] | None = None
+        """The handlers that the worker was started with; None while there is no worker."""
+        self._takeover: asyncio.Task[None] | None = None
+        self._steering = 0
+        self._waited: defaultdict[str, _Waited] = defaultdict(_Waited)
+
+    async def __aenter__(self) -> Self:
+        if self._apps:
+            raise RuntimeError("A simulation is used once. Call simulate() again.")
+        app, self._context = self._app, copy_context()
+        async with self._exits as exits:
+            self.url = await exits.enter_async_context(scratch_url(self.url))
+            store = self._make_store()
+            self._clock.attach(store)
+            engine = await open_engine(
+                self.url,
+                store,
+                token=None,
+                namespace=app.namespace,
+                layers=(*app._layers, self._activity.layer),
+                metrics=app.metrics,
+                tracing=app.tracing,
+            )
+            exits.push_async_callback(engine.stop)
+            self.engine = cast("Engine", engine)
+            self._answering = Answering(self.engine, app.namespace)
+            self._activity.watch(engine.notifier)
+            self._app_engine, self._worker_engine = await self._connect()
+            exits.enter_context(freezable_tasks())
+            exits.callback(self._release_apps)
+            await self._adopt(app)
+            exits.push_async_callback(self._stop_worker)
+            await self._start_worker()
+            self._background = [
+                asyncio.create_task(work, name="flowfabric simulation")
+                for work in (self._serve_waiters(), self._do_chores_meanwhile())
+            ]
+            self._exits = exits.pop_all()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        async with self._exits:
+            async with self._changing:
+                for task in self._background:
+                    task.cancel()
+            await asyncio.wait(self._background)
+            if self._takeover is not None:
+                await self._takeover
+
+    @property
+    def now(self) -> datetime:
+        """The simulated time, in UTC."""
+        return _EPOCH + timedelta(milliseconds=self._clock.now_ms)
+
+    async def settle(self) -> None:
+        """Run all that can run now. No time passes."""
+        await self.advance(0)
+
+    async def advance(self, span: timedelta | float) -> None:
+        """Let seconds or a timedelta pass. Whatever is due meanwhile runs at its own instant."""
+        target = self._clock.now_ms + (milliseconds(span, "span") or 0)
+        with self._steered():
+            await self._settle()
+            while self._clock.now_ms < target:
+                await self._jump(min([target, *self._timers.upcoming.values()]))
+                await self._settle()
+
+    async def waits(self, run: Run[Any]) -> list[str]:
+        """The names of the signals and approvals that a run waits for, once all that can run has run."""
+        await self.settle()
+        return sorted({name for name, _ in await open_waits(self.engine, await run._id())})
+
+    async def crash(self) -> None:
+        """Kill the worker, and have another one take over at once.
+
+        What it ran stays where it was: no ``except`` and no ``finally`` runs. In a handler or a step this
+        call does not return.
+        """
+        takeover = self._kill()
+        await freeze_if_dead()
+        await asyncio.shield(takeover)
+
+    async def outage(self, span: timedelta | float) -> None:
+        """Kill the worker, let time pass with nobody there, then start another and run all that can run."""
+        span_ms = milliseconds(span, "span") or 0
+        with self._steered():
+            await self._learn_handlers()
+            await self._until(lambda: not self._worker.is_dead)
+            await asyncio.shield(self._kill(span_ms))
+            await self._settle()
+
+    async def deploy(self, app: FlowFabric) -> None:
+        """Run all that can run, then replace the worker by one with this app's handlers.
+
+        The app shares the store for the rest of the simulation, and its ``on_start`` functions run.
+
+        Raises:
+            InvalidInput: the app has another namespace.
+        """
+        if app.namespace != self._app.namespace:
+            rule = f"that of the simulated app, {self._app.namespace!r}"
+            raise errors.InvalidInput(field="namespace", value=repr(app.namespace), rule=rule)
+        with self._steered():
+            await self._settle()
+            async with self._changing:
+                await self._stop_worker()
+                try:
+                    await self._adopt(app)
+                finally:
+                    await self._start_worker()
+
+    # Apps and workers
+
+    def _make_store(self) -> ClockedStore:
+        """The unopened store. A subclass may wrap it."""
+        return cast("ClockedStore", store_for(self.url))
+
+    async def _connect(self) -> tuple[AnyEngine, AnyEngine]:
+        """The engine as apps reach it, and as workers do. A subclass may put a server in between."""
+        return self.engine, self.engine
+
+    async def _adopt(self, app: FlowFabric) -> None:
+        if app not in self._apps:
+            if app._engines.simulated is not None:
+                raise RuntimeError("This app is in another simulation. Leave that one first.")
+            app._engines.simulated = self._app_engine
+            self._apps.append(app)
+        await app._run_on_start()
+        scanners = app._scanners_of(self.engine)
+        assert scanners is not None
+        self._app, self._timers = app, Timers(self.engine, scanners.duties)
+
+    def _release_apps(self) -> None:
+        for app in self._apps:
+            app._engines.simulated = None
+
+    async def _start_worker(self) -> None:
+        app = self._app
+        routes = [one.policy.routing_requirements for one in app.handlers.values() if one.policy]
+        defaults = {
+            "capabilities": {name for route in routes if route for name in route.required_capabilities},
+            "release": f"simulated-{self._apps.index(app)}-{len(app.handlers)}",
+        }
+        app._engines.simulated = self._worker_engine
+        try:
+            worker = app.worker(**defaults | self._options)
+        finally:
+            app._engines.simulated = self._app_engine
+        self._kinds = set(app.handlers)
+        self._worker = started = SimulatedWorker(worker, self._context.copy())
+        await started.registered.wait()
+        await self._until(lambda: bool(worker.leases) or not self._is_calling(started), QUIET_TURNS)
+
+    async def _stop_worker(self) -> None:
+        if self._kinds is not None:
+            self._kinds = None
+            self._worker.worker.stop(at_once=True)
+            await asyncio.wait([self._worker.running])
+            self._raise_failures()
+
+    async def _learn_handlers(self) -> None:
+        """Restart an idle worker for handlers that were registered since, with their lanes and schedules."""
+        if self._kinds is not None and self._kinds != self._app.handlers.keys():
+            async with self._changing:
+                if self._kinds not in (None, set(self._app.handlers)) and not self._worker.worker.leases:
+                    await self._stop_worker()
+                    await self._start_worker()
+
+    def _kill(self, outage_ms: int = 0) -> asyncio.Task[None]:
+        """Kill the worker now. Returns the task that starts the next one."""
+        dead, is_replaced = self._worker, self._kinds is not None
+
+        async def take_over() -> None:
+            async with self._changing:
+                await self._until(lambda: not self._is_calling(dead))
+                await self.engine.execute(
+                    MarkWorkerDeadArgs(
+                        worker_instance_id=dead.worker.instance_id,
+                        namespace=self._app.namespace,
+                        reason="simulated crash",
+                    )
+                )
+                self._clock.advance(outage_ms)
+                await self._timers.fire(self._clock.now_ms)
+                if is_replaced:
+                    await self._start_worker()
+
+        if self._takeover is None or not dead.is_dead:
+            self._kinds = None
+            dead.kill()
+            self._takeover = self._context.copy().run(asyncio.create_task, take_over())
+        return self._takeover
+
+    def _is_calling(self, worker: SimulatedWorker) -> bool:
+        return any(call.worker is worker for call in self._activity.calls)
+
+    def _raise_failures(self) -> None:
+        for task in (self._worker.running, self._takeover):
+            if task is not None and task.done() and not task.cancelled():
+                task.result()
+
+    # Running all that can run
+
+    async def _settle(self) -> None:
+        await self._learn_handlers()
+        has_polled = False
+        while True:
+            await self._until(self._is_idle, QUIET_TURNS)
+            moves = self._activity.moves
+            if await self._do_chores():
+                continue
+            if not has_polled:  # in place of the worker's slow polls, for what nothing announces
+                has_polled, lanes = True, self._worker.worker.options.lanes
+                self.engine.notifier.publish(claimable_topic(self._app.namespace, lane) for lane in lanes)
+                self.engine.notifier.publish(map(execution_topic, self._running()))
+            await self._until(self._is_idle, QUIET_TURNS)
+            if moves == self._activity.moves:
+                return
+
+    def _running(self) -> list[str]:
+        return [lease.claim.execution_id for lease in self._worker.worker.leases]
+
+    def _is_idle(self) -> bool:
+        worker = self._worker
+        return not (
+            self._activity.calls
+            or self._changing.locked()
+            or worker.is_dead
+            or worker.is_at_work()
+            or self._activity.is_looking(worker)
+        )
+
+    async def _until(self, holds: Callable[[], bool], turns: int = 1) -> None:
+        """Wait until something has held for some turns of the event loop in a row."""
+        held, busy = 0, itertools.count()
+        while True:
+            self._raise_failures()
+            held = held + 1 if holds() else 0
+            if held >= turns:
+                return
+            await asyncio.sleep(0 if held or next(busy) < BUSY_TURNS else POLL_S)
+
+    async def _do_chores(self) -> bool:
+        """Renew leases, give answers, do the duties that are due. Returns whether anything came of it."""
+        async with self._changing:
+            with self._activity.calling():
+                if leases := [lease for lease in self._worker.worker.leases if not lease.over]:
+                    answers = await renew(self.engine, self._app.namespace, leases)
+                    for lease, answer in zip(leases, answers, strict=True):
+                        if isinstance(answer, (errors.StateRefusal, errors.NotFound)):
+                            lease.stop(Stop.LOST)
+                has_answered = await self._answering.give(self.answers, self._running())
+                return await self._timers.fire(self._clock.now_ms, self._running()) or has_answered
+
+    async def _do_chores_meanwhile(self) -> None:
+        """A handler that stays at work must not keep its own cancellation, or other work, from going on."""
+        done_at = None
+        while True:
+            moves = self._activity.moves
+            await asyncio.sleep(CHORES_S)
+            state = (self._activity.moves, set(self.answers))
+            if state != done_at and (moves == state[0] or self._worker.worker.is_busy):
+                with suppress(Exception):  # it happens again when the test waits, and is raised there
+                    done_at = None if await self._do_chores() else state
+
+    # Moving the clock
+
+    @contextmanager
+    def _steered(self) -> Iterator[None]:
+        """The test moves the clock itself, so it does not jump for whoever waits for a run meanwhile."""
+        if current_worker.get() is not None:
+            raise RuntimeError("This call waits for all handlers, so a handler cannot make it. Let the test.")
+        if self._app._engines.simulated is None:
+            raise RuntimeError("The simulation does not run. Use it inside of `async with simulate(ff)`.")
+        self._steering += 1
+        try:
+            yield
+        finally:
+            self._steering -= 1
+            self._activity.has_waiters.set()
+
+    async def _jump(self, instant: int) -> None:
+        """Move the clock. The worker is off the record meanwhile, or it would count as fallen silent."""
+        async with self._changing:
+            worker = self._worker.registration
+            with self._activity.calling():
+                await self.engine.execute(
+                    DeregisterWorkerArgs(
+                        worker_instance_id=worker.worker_instance_id, namespace=worker.namespace
+                    )
+                )
+                self._clock.now_ms = max(instant, self._clock.now_ms)
+                await self.engine.execute(worker)
+
+    async def _serve_waiters(self) -> None:
+        """Let time pass for as long as the test waits for a run."""
+        activity = self._activity
+        while await activity.has_waiters.wait():
+            activity.has_waiters.clear()
+            try:
+                while activity.waiters and not self._steering:
+                    await self._settle()
+                    if activity.waiters and not self._steering:
+                        await self._jump_for_waiters()
+            except Exception as error:  # noqa: BLE001 - it is raised where the test waits
+                self._waited.clear()
+                for waiter in activity.waiters:
+                    waiter.time_out(error)
+
+    async def _jump_for_waiters(self) -> None:
+        """Jump to the next instant, unless that cannot help any of those who wait."""
+        waiters, upcoming = (
+            self._activity.waiters,
+            self._timers.upcoming if self._timers.can_move_work else {},
+        )
+        waited = {waiter.topic: self._waited[waiter.topic] for waiter in waiters}
+        # Who reads a stream sees some endings only after a wait that has brought nothing.
+        readers = [one for one in waiters if one.topic.startswith(execution_topic(""))]
+        if readers := [one for one in readers if not waited[one.topic].has_looked_again]:
+            for reader in readers:
+                waited[reader.topic].has_looked_again = True
+                reader.time_out()
+            return
+        span_ms = min(upcoming.values(), default=0) - self._clock.now_ms
+        least = min(waited.values(), key=lambda one: one.jumps)
+        is_long = least.jumps >= RECURRING_JUMPS_MAX or least.ms + span_ms > RECURRING_MS_MAX
+        if not upcoming or least.jumps >= JUMPS_MAX or (is_long and not await self._timers.has_one_off()):
+            recurring = (
+                f" After {least.jumps} jumps of the clock over {least.ms // DAY_MS} days, all that is still "
+                f"to come is: {', '.join(sorted(upcoming))}."
+            )
+            reasons = {topic: await self._why_stuck(topic) for topic in waited}
+            for waiter in waiters:
+                waiter.time_out(Stuck(reasons[waiter.topic] + (recurring if upcoming else "")))
+            self._waited.clear()
+            return
+        for topic, one in waited.items():
+            self._waited[topic] = _Waited(one.ms + span_ms, one.jumps + 1)
+        await self._jump(min(upcoming.values()))
+
+    async def _why_stuck(self, topic: str) -> str:
+        identity = topic.partition("/")[2]
+        if topic == flow_topic(identity):
+            reasons = [
+                await self._why_stuck(execution_topic(member.execution_id))
+                async for member in self._app.flow_run(identity).members()
+                if member.public_state not in ENDED
+            ]
+            return " ".join([f"Flow {identity} never ends.", *reasons[:5]])
+        view = await self._app.run(identity).view()
+        if names := sorted({repr(name) for name, _ in await open_waits(self.engine, identity)}):
+            reason = f"waits for signal {', '.join(names)}."
+        else:
+            explanation = await self.engine.execute(ExplainExecutionArgs(execution_id=identity))
+            reason = "it is gone." if explanation is None else explanation.sentence
+        return f"{view.execution_kind} {identity} never ends: {reason}"
+
+
+class SyncSimulation:
+    """A ``Simulation`` of an app of ``flowfabric.sync``: the same names, without ``await``."""
+
+    def __init__(self, ff: sync.FlowFabric, simulation: Simulation) -> None:
+        self.answers = simulation.answers
+        self._portal = ff._portal
+        self._deployed: list[sync.FlowFabric] = []
+        self._simulation = simulation
+
+    def __enter__(self) -> Self:
+        self._portal.open()
+        try:
+            self._portal.call(self._simulation.__aenter__)
+        except BaseException:
+            self._portal.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            self._portal.call(self._simulation.__aexit__)
+        finally:
+            for portal in (self._portal, *(app._portal for app in self._deployed)):
+                portal.close()
+
+    @property
+    def now(self) -> datetime:
+        """The simulated time, in UTC."""
+        return self._simulation.now
+
+    @property
+    def url(self) -> str:
+        """The URL of the simulation's store."""
+        return self._simulation.url
+
+    def settle(self) -> None:
+        """See ``Simulation.settle``."""
+        self._portal.call(self._simulation.settle)
+
+    def advance(self, span: timedelta | float) -> None:
+        """See ``Simulation.advance``."""
+        self._portal.call(lambda: self._simulation.advance(span))
+
+    def waits(self, run: sync.Run[Any]) -> list[str]:
+        """See ``Simulation.waits``."""
+        return self._portal.call(lambda: self._simulation.waits(run._inner))
+
+    def crash(self) -> None:
+        """See ``Simulation.crash``."""
+        self._portal.require_outside()
+        try:
+            self._portal.call(self._simulation.crash)
+        finally:
+            if current_worker.get() is not None:
+                freeze_thread()
+
+    def outage(self, span: timedelta | float) -> None:
+        """See ``Simulation.outage``."""
+        self._portal.call(lambda: self._simulation.outage(span))
+
+    def deploy(self, app: sync.FlowFabric) -> None:
+        """See ``Simulation.deploy``."""
+        app._portal.open()
+        self._deployed.append(app)
+        self._portal.call(lambda: self._simulation.deploy(app._app))

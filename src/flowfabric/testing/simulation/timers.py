@@ -1,0 +1,109 @@
+"""The background duties of an engine, done when a simulation says so, and the instants that they wait for."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.contracts.journal import ReadJournalArgs
+from flowfabric.core import indexes
+from flowfabric.core.records import Execution, key_for
+from flowfabric.engine.duties.loop import entries_of, sweep
+from flowfabric.engine.operations.lists import load_records
+
+if TYPE_CHECKING:
+    from flowfabric.engine.duties.table import Duty
+    from flowfabric.engine.engine import Engine
+    from flowfabric.stores.base import Store
+
+_REMOVALS: Final = (indexes.RETENTION, indexes.FLOW_RETENTION, indexes.DUE_TALLY, indexes.DUE_DEDUP)
+_LEASE: Final = "lease_expiry"
+_ONE_OFF: Final = ("delayed_promoter", "execution_deadline")
+_SLEEP: Final = "a sleep in the worker"
+_LAST_MEMBER: Final = "\U0010ffff"
+
+
+class Timers:
+    """Knows duties by their indexes of instants only.
+
+    Attributes:
+        upcoming: the next instant of each duty that has one, as of the last ``fire``.
+    """
+
+    def __init__(self, engine: Engine, duties: Iterable[Duty]) -> None:
+        self.upcoming: dict[str, int] = {}
+        self._engine = engine
+        self._duties = tuple(duties)
+        self._fired_at: int | None = None
+
+    async def fire(self, now_ms: int, running: Sequence[str] = ()) -> bool:
+        """Do once what is due. Returns whether that has changed anything.
+
+        Args:
+            now_ms: the time.
+            running: the executions that the worker holds. Their sleeps are in no index.
+        """
+        upcoming: dict[str, int] = {}
+        read, has_changed = self._engine.store.read_index, False
+        for duty in self._duties:
+            if duty.whole is not None:
+                if self._fired_at != now_ms:
+                    await sweep(self._engine, duty)
+                continue
+            upto = now_ms - duty.grace_ms
+            first = await read(duty.index, duty.scope, limit=1)
+            if first and first[0][0] <= upto:
+                # An entry may stay where it is, and its duty may have got further all the same.
+                before = await self._progress(duty, upto)
+                await sweep(self._engine, duty, upto=upto)
+                has_changed |= before != await self._progress(duty, upto)
+                first = await read(duty.index, duty.scope, after=(upto, _LAST_MEMBER), limit=1)
+            if first and duty.timers and running:  # the first ones may be leases that will be renewed
+                first = await read(duty.index, duty.scope, limit=len(running) + 1)
+            for at, name, member in await entries_of(self._engine.store, duty, first):
+                is_renewed = duty.index == indexes.DUE_WORKER or (name == _LEASE and member in running)
+                if not is_renewed and now_ms < at + duty.grace_ms < indexes.FOREVER:
+                    upcoming.setdefault(name, at + duty.grace_ms)
+        for execution_id in running:
+            journal = await self._engine.execute(ReadJournalArgs(execution_id=execution_id))
+            for entry in journal.entries:
+                if now_ms < (entry.wake_at or 0) < upcoming.get(_SLEEP, indexes.FOREVER):
+                    upcoming[_SLEEP] = entry.wake_at or 0
+        self.upcoming, self._fired_at = upcoming, now_ms
+        return has_changed
+
+    async def _progress(self, duty: Duty, upto: int) -> object:
+        store = self._engine.store
+        return await store.last_event(), await store.read_index(duty.index, duty.scope, upto=upto)
+
+    @property
+    def can_move_work(self) -> bool:
+        """Whether anything is to come other than the removal of what has ended."""
+        return bool(self.upcoming.keys() - {duty.name for duty in self._duties if duty.index in _REMOVALS})
+
+    async def has_one_off(self) -> bool:
+        """Whether work sleeps or has a timeout, other than work that is held back or comes of a schedule."""
+        store = self._engine.store
+        for index in (indexes.DUE_EXECUTION, indexes.DUE_SUSPENSION):
+            async for member in members(store, index, ""):
+                [found] = await load_records(store, [key_for(Execution, member)])
+                if not isinstance(found, Execution) or _recurs(found):
+                    continue
+                if index == indexes.DUE_SUSPENSION or any(
+                    name in _ONE_OFF for _, name in indexes.timers_of(found)
+                ):
+                    return True
+        return _SLEEP in self.upcoming
+
+
+def _recurs(execution: Execution) -> bool:
+    return bool(execution.held_back_count) or "flowfabric.schedule" in execution.tags
+
+
+async def members(store: Store, index: str, scope: str) -> AsyncIterator[str]:
+    """All members of one scope of an index."""
+    after = None
+    while page := await store.read_index(index, scope, after=after):
+        for _, member in page:
+            yield member
+        after = page[-1]
