@@ -31,7 +31,7 @@ from flowfabric.server.permissions import NEEDED
 from flowfabric.server.routes import ROUTES
 from flowfabric.settings import COMMON, MUST_SAY, OTHERS, REPLACED, SERVER, WORKER, Setting
 from flowfabric.settings import DUTIES as DUTY_SETTINGS
-from flowfabric.testing.scenarios import render_scenarios
+from tests.scenarios import render_scenarios
 
 SCENARIOS = Path(__file__).parents[1] / "tests" / "scenarios.md"
 REFERENCE = Path(__file__).parent / "reference"

@@ -1,14 +1,3 @@
-"""An app over the store in memory."""
+"""These tests use an app over the memory store."""
 
-from collections.abc import AsyncIterator
-
-import pytest
-
-from flowfabric import FlowFabric
-
-
-@pytest.fixture
-async def app() -> AsyncIterator[FlowFabric]:
-    """A started app; it has no handlers yet and no worker runs."""
-    async with FlowFabric("memory://") as started:
-        yield started
+from tests.app.fixtures import app  # noqa: F401 - a fixture

@@ -23,7 +23,7 @@ from flowfabric.core.records import (
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
 from flowfabric.testing.conformance.flows import graph
-from flowfabric.testing.scenarios import ROOT
+from tests.scenarios import ROOT
 
 DAMAGE: dict[str, Callable[[Bed, Any], Awaitable[None]]] = {}
 """Invariant -> a coroutine function that breaks it in a sound flow ``ab bc``, of which a has succeeded."""

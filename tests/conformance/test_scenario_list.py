@@ -2,7 +2,7 @@
 
 import pytest
 
-from flowfabric.testing.scenarios import is_test, load_scenarios, marked_tests, render_scenarios
+from tests.scenarios import is_test, load_scenarios, marked_tests, render_scenarios
 
 SCENARIOS = load_scenarios()
 MARKED = marked_tests()

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flowfabric.contracts import ids, partitions
-from flowfabric.engine import ids as minting
+from flowfabric.engine import ids as engine_ids
 from flowfabric.errors import InvalidInput
 
 UUID = "11111111-2222-4333-8444-555555555555"
@@ -126,7 +126,7 @@ def test_every_form_of_a_uuid_becomes_the_canonical_one(form):
 
 
 def test_the_partition_comes_from_the_id_and_not_from_the_configuration():
-    execution_id = minting.new_execution_id(partitions=4)
+    execution_id = engine_ids.new_execution_id(partitions=4)
     assert ids.partition_of(ids.parse_execution_id(execution_id)) < 4
     assert ids.partition_of("{fp:900}:" + UUID) == 900
 
@@ -138,7 +138,7 @@ def test_every_execution_id_parses_into_itself(partition, value):
 
 
 def test_a_minted_id_is_canonical_and_spreads_by_its_own_uuid():
-    minted = [minting.new_execution_id() for _ in range(2000)]
+    minted = [engine_ids.new_execution_id() for _ in range(2000)]
     assert all(CANONICAL.fullmatch(execution_id) for execution_id in minted)
     assert len(set(minted)) == len(minted)
     assert len({ids.partition_of(execution_id) for execution_id in minted}) > 240
@@ -147,40 +147,42 @@ def test_a_minted_id_is_canonical_and_spreads_by_its_own_uuid():
 
 
 def test_minted_ids_sort_by_time():
-    texts = [minting.new_uuid7(now_ms) for now_ms in (1, 2, 1_700_000_000_000, 1_800_000_000_000)]
+    texts = [engine_ids.new_uuid7(now_ms) for now_ms in (1, 2, 1_700_000_000_000, 1_800_000_000_000)]
     assert texts == sorted(texts)
     assert {uuid.UUID(text).version for text in texts} == {7}
 
 
 def test_lease_and_attempt_ids_are_random_uuids():
-    for minted in (minting.new_lease_id(), minting.new_attempt_id(), minting.new_flow_id()):
+    for minted in (engine_ids.new_lease_id(), engine_ids.new_attempt_id(), engine_ids.new_flow_id()):
         assert uuid.UUID(minted).version == 4
         assert uuid.UUID(minted).variant == uuid.RFC_4122
         assert str(uuid.UUID(minted)) == minted
-    assert {minting.new_uuid4()[19] for _ in range(256)} == set("89ab"), "the two bits beside it are chance"
+    assert {engine_ids.new_uuid4()[19] for _ in range(256)} == set("89ab"), (
+        "the two bits beside it are chance"
+    )
 
 
 def test_an_id_for_a_flow_is_beside_the_flow():
-    assert ids.partition_of(minting.new_execution_id(flow_id=UUID)) == 101
+    assert ids.partition_of(engine_ids.new_execution_id(flow_id=UUID)) == 101
 
 
 def test_the_lane_partitioner_gathers_a_lane():
-    assert ids.partition_of(minting.new_execution_id(lane="default")) == 86
+    assert ids.partition_of(engine_ids.new_execution_id(lane="default")) == 86
 
 
 def test_a_partition_can_be_named():
-    assert ids.partition_of(minting.new_execution_id(partition=3)) == 3
+    assert ids.partition_of(engine_ids.new_execution_id(partition=3)) == 3
 
 
 def test_a_deterministic_id_is_the_same_each_time():
-    first = minting.deterministic_execution_id(UUID.upper(), lane="default")
-    assert first == minting.deterministic_execution_id(UUID, lane="default") == f"{{fp:86}}:{UUID}"
-    assert minting.deterministic_execution_id(UUID) == f"{{fp:101}}:{UUID}"
+    first = engine_ids.deterministic_execution_id(UUID.upper(), lane="default")
+    assert first == engine_ids.deterministic_execution_id(UUID, lane="default") == f"{{fp:86}}:{UUID}"
+    assert engine_ids.deterministic_execution_id(UUID) == f"{{fp:101}}:{UUID}"
 
 
 def test_a_deterministic_id_needs_a_uuid():
     with pytest.raises(InvalidInput):
-        minting.deterministic_execution_id("order-7")
+        engine_ids.deterministic_execution_id("order-7")
 
 
 @pytest.mark.parametrize(

@@ -17,9 +17,9 @@ from flowfabric.engine.layers import operation_name
 from flowfabric.settings import EVERYTHING, OTHERS, REPLACED
 from flowfabric.testing.conformance.callers import command_types
 from flowfabric.testing.conformance.expectations import table_text
-from flowfabric.testing.scenarios import TEST_FOLDERS
 from tests.docs.pages import FENCE, PAGES, name_of
 from tests.project.tree import ROOT
+from tests.scenarios import TEST_FOLDERS
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 

@@ -13,7 +13,7 @@ from django.utils.safestring import mark_safe
 from django.utils.text import capfirst, format_lazy
 
 from tests.integrations.test_django import configure
-from tests.stored_errors.journal import raised_by, rebuilt, stored
+from tests.task.stored_errors.journal import raised_by, rebuilt, stored
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -1,4 +1,4 @@
-"""A process of its own: ``python -m tests.transactions.clerk PART DRIVER FOLDER URL``.
+"""A process of its own: ``python -m tests.client.transactions.clerk PART DRIVER FOLDER URL``.
 
 ``work`` runs a worker. ``submit`` writes an order and submits in one transaction, and waits to be
 killed before it commits.
@@ -10,7 +10,7 @@ from pathlib import Path
 
 from flowfabric import FlowFabric
 from flowfabric.stores.postgres import PostgresStore
-from tests.transactions.parties import SCHEMA, Place
+from tests.client.transactions.parties import SCHEMA, Place
 
 
 def app_for(place: Place, url: str) -> FlowFabric:

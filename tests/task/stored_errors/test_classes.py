@@ -17,7 +17,7 @@ from flowfabric.task.exceptions import StepFailure, failure_of
 from flowfabric.task.step_values import step_bytes
 from flowfabric.task.stored_errors.records import StoredClass, StoredObject, tagged
 from tests.project.tree import ROOT
-from tests.stored_errors.journal import HeldBack, loaded, raised_by, rebuilt, stored
+from tests.task.stored_errors.journal import HeldBack, loaded, raised_by, rebuilt, stored
 
 
 @pytest.fixture
@@ -159,7 +159,7 @@ def test_a_generated_class_is_that_of_the_new_client():
 
 NEW_PROCESS = """
 import sys
-from tests.stored_errors.journal import loaded
+from tests.task.stored_errors.journal import loaded
 import botocore.session
 
 def client():

@@ -11,9 +11,9 @@ import pytest
 
 import flowfabric
 from flowfabric import FlowFabric, errors
+from tests.client.transactions.parties import Party, Place, place_for
 from tests.postgres import server
 from tests.project.tree import ROOT
-from tests.transactions.parties import Party, Place, place_for
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
@@ -36,7 +36,7 @@ async def start(place: Place) -> AsyncIterator[Start]:
         sources = str(Path(str(flowfabric.__file__)).parents[1])
         url = "" if place.is_file else server().url()
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "tests.transactions.clerk"),
+            *(sys.executable, "-m", "tests.client.transactions.clerk"),
             *(part, place.driver, str(Path(place.path).parent), url),
             stdout=asyncio.subprocess.PIPE,
             cwd=ROOT,

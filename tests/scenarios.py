@@ -17,7 +17,7 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-ROOT: Final = Path(__file__).parents[3]
+ROOT: Final = Path(__file__).parents[1]
 """The folder that holds the sources, the tests and the documentation."""
 
 LIST: Final = ROOT / "tests" / "scenarios.toml"

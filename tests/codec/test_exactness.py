@@ -31,7 +31,7 @@ from flowfabric.codec import (
     require_result_type,
 )
 from flowfabric.core.payload_marks import with_labels, without_marks
-from tests.values.samples import Charged, Event, Refunded
+from tests.codec.samples import Charged, Event, Refunded
 
 
 class Colour(enum.Enum):

@@ -24,7 +24,7 @@ from pydantic_core import PydanticCustomError
 from starlette.exceptions import HTTPException
 
 from flowfabric.task.exceptions import failure_of
-from tests.stored_errors.journal import HeldBack, raised_by, rebuilt, stored
+from tests.task.stored_errors.journal import HeldBack, raised_by, rebuilt, stored
 
 SECRET = "planted-Marker-4711"
 URL = "https://crm.example/customers?page=2"

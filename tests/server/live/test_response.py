@@ -20,7 +20,7 @@ from tests.server.conftest import CREATION, EXECUTION, ID
 from tests.server.live import Follower, Told
 from tests.server.test_executions import claim, complete, create
 from tests.server.test_flows import FLOW, add_member, open_flow
-from tests.server.test_serving import serving
+from tests.server.test_runner import serving
 
 LIFE = f"/v1/live/executions/{ID}"
 ATTEMPT = f"{LIFE}/attempts/0"

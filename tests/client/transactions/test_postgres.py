@@ -13,8 +13,8 @@ from psycopg.types.string import TextBinaryLoader
 
 from flowfabric import FlowFabric, errors
 from flowfabric.stores.postgres import transactions
+from tests.client.transactions.parties import SCHEMA, Party, Place, place_for, rows
 from tests.postgres import server
-from tests.transactions.parties import SCHEMA, Party, Place, place_for, rows
 
 DRIVERS = ("asyncpg", "psycopg", "psycopg async")
 

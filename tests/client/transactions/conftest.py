@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from flowfabric import FlowFabric, Task
-from tests.transactions.parties import DRIVERS, Party, Place, place_for
+from tests.client.transactions.parties import DRIVERS, Party, Place, place_for
 
 
 @pytest.fixture

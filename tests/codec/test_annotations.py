@@ -18,8 +18,8 @@ from starlette.concurrency import run_in_threadpool
 
 from flowfabric import Depends, FlowFabric
 from flowfabric.task.step_values import return_type
-from tests.values import samples
-from tests.values.samples import Parts, picture
+from tests.codec import samples
+from tests.codec.samples import Parts, picture
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from elsewhere import Unknown  # type: ignore[import-not-found]
 
     from flowfabric import Task
-    from tests.values.samples import Address
+    from tests.codec.samples import Address
 
 
 @dataclass

@@ -25,7 +25,7 @@ from flowfabric.codec import (
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.errors import InvalidInput
 from flowfabric.testing import simulate
-from tests.values.samples import (
+from tests.codec.samples import (
     SELF_DESCRIBING,
     TYPED,
     UNVALIDATED,

@@ -14,7 +14,7 @@ from flowfabric.testing.conformance import ProtocolConformance
 from tests.stores.builders import counter, creation
 from tests.valkey import Cluster, Server, prefix_of
 
-USERS = Path(__file__).parents[2] / "docs" / "valkey-users.acl"
+USERS = Path(__file__).parents[3] / "docs" / "valkey-users.acl"
 WORKER = {"username": "worker", "password": "change-this-password"}
 DEPLOYER = "deployer:change-this-one-too@"
 

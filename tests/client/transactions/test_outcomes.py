@@ -11,8 +11,8 @@ from flowfabric.codec import Unencodable
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.notifications import watches
 from flowfabric.worker import worker
-from tests.transactions.conftest import with_handlers
-from tests.transactions.parties import Party, Place
+from tests.client.transactions.conftest import with_handlers
+from tests.client.transactions.parties import Party, Place
 from tests.worker.stage import until_state, working
 
 PATIENCE_S = 60.0

@@ -34,7 +34,7 @@ from hypothesis import strategies as st
 from flowfabric import Fatal, Retry, SignalTimeout, errors
 from flowfabric.task.exceptions import StepFailure, failure_of
 from flowfabric.task.step_values import step_bytes
-from tests.stored_errors.journal import HeldBack, loaded, raised_by, rebuilt, stored
+from tests.task.stored_errors.journal import HeldBack, loaded, raised_by, rebuilt, stored
 
 
 class Colour(enum.Enum):
