@@ -89,12 +89,12 @@ if not TYPE_CHECKING:  # or every name would seem to be there
         "client.bulk",
         "client.submissions",
         "client.flows",
-        "client.transactions",
         "client.cron",
         "client.schedules",
         "client.declarations",
         "app",
         "task",
+        "client.transactions",
     )
 
     def __getattr__(name: str) -> object:

@@ -2,8 +2,8 @@
 
 Each subject has a module of its own, and this package offers in one place what these define. To add a
 name, define it in the module of its subject; an alias or a constant needs an annotation, as in
-``Tag: TypeAlias = ...`` and ``LIMIT: Final = ...``. To add a module, name it in both lists below: type
-checkers read the first one, and the second one is loaded when a name is asked for here.
+``Tag: TypeAlias = ...`` and ``LIMIT: Final = ...``. To add a module, add its import below for type
+checkers. At run time, modules are discovered, and imported when one of their names is first used.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
+from flowfabric.util.discovery import submodule_names
 from flowfabric.util.lazy import load_name
 
 if TYPE_CHECKING:
@@ -58,51 +59,12 @@ if TYPE_CHECKING:
     from flowfabric.contracts.tallies import *
     from flowfabric.contracts.workers import *
 else:
-    _SUBJECTS: Final = (
-        "backend",
-        "base",
-        "blocking",
-        "branches",
-        "budgets",
-        "bulk",
-        "children",
-        "conditions",
-        "counts",
-        "cursors",
-        "declarations",
-        "events",
-        "executions",
-        "explaining",
-        "filters",
-        "flows",
-        "forks",
-        "handles",
-        "history",
-        "ids",
-        "journal",
-        "keyring",
-        "lanes",
-        "leases",
-        "limits",
-        "notes",
-        "overrides",
-        "partitions",
-        "policy",
-        "questions",
-        "quotas",
-        "reads",
-        "retention",
-        "rollback",
-        "runs",
-        "schedules",
-        "signals",
-        "spending",
-        "states",
-        "streams",
-        "suspensions",
-        "tallies",
-        "workers",
-    )
+    _HELPERS: Final = frozenset({
+        "check", "cron", "durations", "packed", "pages", "predicates", "schema", "wire", "words",
+    })  # fmt: skip
+    """The modules that are no subject. Their names are not exported here."""
+
+    _SUBJECTS: Final = tuple(name for name in submodule_names(__name__) if name not in _HELPERS)
 
     _INTERNAL: Final = frozenset({
         "Detail", "EventsLimit", "FrozenMeta", "Lanes", "NewExecutions", "PayloadSchema", "Result",

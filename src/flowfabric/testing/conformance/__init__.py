@@ -12,27 +12,9 @@ is stored with what the memory store holds after the same commands, and audits a
 
 import pytest
 
-pytest.register_assert_rewrite(
-    "flowfabric.testing.conformance.quotas",
-    "flowfabric.testing.conformance.budgets",
-    "flowfabric.testing.conformance.protocol",
-    "flowfabric.testing.conformance.commands",
-    "flowfabric.testing.conformance.declarations",
-    "flowfabric.testing.conformance.events",
-    "flowfabric.testing.conformance.fences",
-    "flowfabric.testing.conformance.outbox",
-    "flowfabric.testing.conformance.flows",
-    "flowfabric.testing.conformance.lanes",
-    "flowfabric.testing.conformance.model",
-    "flowfabric.testing.conformance.overrides",
-    "flowfabric.testing.conformance.retention",
-    "flowfabric.testing.conformance.route_blockers",
-    "flowfabric.testing.conformance.scenarios",
-    "flowfabric.testing.conformance.schedules",
-    "flowfabric.testing.conformance.stopped_handlers",
-    "flowfabric.testing.conformance.waiters",
-    "flowfabric.testing.conformance.workers",
-)
+from flowfabric.util.discovery import submodule_names
+
+pytest.register_assert_rewrite(*(f"{__name__}.{name}" for name in submodule_names(__name__)))
 
 from flowfabric.testing.conformance.budgets import BudgetConformance  # noqa: E402
 from flowfabric.testing.conformance.commands import CommandConformance  # noqa: E402

@@ -1,0 +1,18 @@
+"""Finding the modules of a package, so that no list of them has to be maintained."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from pkgutil import iter_modules
+
+
+def submodule_names(package: str) -> list[str]:
+    """Return the sorted names of a package's modules and subpackages, without importing them."""
+    return sorted(module.name for module in iter_modules(import_module(package).__path__))
+
+
+def import_submodules(package: str) -> None:
+    """Import every module below a package, for the registrations that run at import time."""
+    for name in submodule_names(package):
+        if hasattr(import_module(f"{package}.{name}"), "__path__"):
+            import_submodules(f"{package}.{name}")
