@@ -7,6 +7,7 @@ level D1.
 
 import ctypes
 import hashlib
+import os
 import re
 import shutil
 import signal
@@ -30,6 +31,8 @@ from tests.servers import CannotStart, shared
 START_TIMEOUT_S = 90
 """For a machine that many share. The time limit of a test is a little more."""
 QUICK = {"appendonly": "yes", "appendfsync": "no", "save": "", "repl-diskless-sync-delay": "0"}
+PROGRAM_VARIABLE = "TEST_VALKEY"
+"""Names a ``valkey-server`` program to test instead of the wheel's."""
 SLOTS = 16_384
 FORMING_TIMEOUT_MS = "30000"
 """After which silence servers give each other up while a cluster is made. On a busy machine it never comes
@@ -88,7 +91,7 @@ class Server:
     def _spawn(self) -> subprocess.Popen[bytes]:
         with (self.folder / "output").open("ab") as output:
             return subprocess.Popen(
-                [get_binary_path(), *self._arguments()],
+                [os.environ.get(PROGRAM_VARIABLE) or get_binary_path(), *self._arguments()],
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 preexec_fn=_end_with_parent,  # noqa: PLW1509 - no thread of ours holds a lock here

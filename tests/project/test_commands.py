@@ -1,10 +1,14 @@
 """The commands a contributor types are there, and the documents name them all."""
 
 import os
+import platform
 import re
+import sys
 
 import pytest
+import yaml
 
+from tests.project import versions
 from tests.project.tree import ROOT
 
 DAILY = ["check", "test", "docs", "bench", "demo"]
@@ -42,3 +46,21 @@ def test_a_missing_command_is_seen() -> None:
 def test_a_script_can_be_run(name: str) -> None:
     assert os.access(ROOT / name, os.X_OK)
     assert (ROOT / name).read_text().startswith("#!")
+
+
+def test_the_workflow_calls_the_targets_of_ci_on_every_python_that_is_claimed():
+    jobs = yaml.safe_load((ROOT / ".github" / "workflows" / "ci.yml").read_text())["jobs"]
+    commands = [step.get("run", "") for job in jobs.values() for step in job["steps"]]
+    called = {command.split()[-1] for command in commands if command.startswith("make ")}
+    local = set(re.findall(r"(?m)^ *make ([a-z-]+)", (ROOT / ".ci" / "run").read_text()))
+    assert {"check", "test"} <= local <= called <= set(TARGETS)
+    assert jobs["test"]["strategy"]["matrix"]["python"] == versions.PYTHONS
+
+
+def test_a_program_of_another_version_is_not_tested_in_place_of_the_claimed_one():
+    major, minor = sys.version_info[:2]
+    assert versions.version_of(sys.executable, f"{major}.{minor}", "--python") == platform.python_version()
+    with pytest.raises(SystemExit, match=r"is version 3\.\d+.*Install version 3\.1, .* --python"):
+        versions.version_of(sys.executable, "3.1", "--python")
+    with pytest.raises(SystemExit, match="no-such-program cannot be run"):
+        versions.version_of("no-such-program", 8, "--valkey")

@@ -75,6 +75,10 @@ def test_the_wheel_carries_types_licence_and_command(tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         names = {re.sub(r"^flowfabric-[^/]*\.dist-info/", "", name) for name in archive.namelist()}
     assert {"flowfabric/py.typed", "licenses/LICENSE", "entry_points.txt"} <= names
+    vendor = ROOT / "src" / "flowfabric" / "server" / "ui" / "static" / "vendor"
+    scripts = [path.name.partition(".")[0] for path in vendor.glob("*.js")]
+    assert scripts
+    assert {f"licenses/{vendor.relative_to(ROOT)}/{script}.LICENSE" for script in scripts} <= names
     assert not {name for name in names if name.startswith(("tests/", "src/", "bench/"))}
 
 

@@ -1,0 +1,74 @@
+# Every job calls make targets, so a failure can be reproduced in a checkout with the same command.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 4 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make check
+      - run: make site
+      - run: make dist
+      - run: make demo
+
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14"]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: sudo apt-get update && sudo apt-get install --yes pgbouncer
+      - run: make test
+      - run: make test-rest
+      - run: make test-browser # uses the runner's Chrome
+      - run: make test-failover
+      - run: make test-pgbouncer
+
+  # Debian 12 packages the oldest Python, PostgreSQL and Valkey that we support. The image adds the newest Python.
+  versions:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    container:
+      image: python:3.14-bookworm
+      options: --init --shm-size=1g
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Install the oldest versions
+        run: |
+          sed -i 's/bookworm-updates/& bookworm-backports/' /etc/apt/sources.list.d/debian.sources
+          apt-get update
+          apt-get install --yes python3.11-venv postgresql-15 valkey-server
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make PYTHON=python3.11 test-versions
