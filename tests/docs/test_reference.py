@@ -69,7 +69,8 @@ def test_every_operation_is_tested() -> None:
     named = set(re.findall(r"\w+", code))
     in_table = {command_types()[name][0] for name in tomllib.loads(table_text())}
     for command in set(build.public_commands()) - in_table:
-        rules = ROOT / "tests" / "core" / f"test_{build.deciding_function(command).split('.')[-2]}.py"
+        *packages, module, _ = build.deciding_function(command).removeprefix("flowfabric.").split(".")
+        rules = ROOT.joinpath("tests", *packages, f"test_{module}.py")
         assert {command.__name__, operation_name(command)} & named or rules.exists(), command
 
 

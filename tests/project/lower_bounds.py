@@ -19,7 +19,7 @@ ENVIRONMENTS = {
         [
             "tests/contracts",
             "tests/server/test_wire.py",
-            "tests/server/live/test_response.py",
+            "tests/server/test_live.py",
             "tests/server/ui/test_page.py",
             "tests/server/test_sockets.py",
             "tests/observability",

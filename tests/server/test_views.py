@@ -19,9 +19,9 @@ from flowfabric.engine.ids import new_flow_id, new_uuid4
 from flowfabric.server.openapi import openapi_document
 from flowfabric.server.routes import ROUTES
 from tests.server.conftest import EXECUTION, ID
-from tests.server.live.test_response import emit
 from tests.server.test_executions import claim, complete, create
 from tests.server.test_flows import FLOW, add_member, open_flow
+from tests.server.test_live import emit
 from tests.server.test_waiting import signal, suspend, token_of
 
 VIEW = EXECUTION.replace("/v1/", "/v1/view/")
