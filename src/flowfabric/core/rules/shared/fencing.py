@@ -1,12 +1,12 @@
-"""Who may act on a running attempt.
+"""Fencing: the checks that a command comes from the holder of the current lease.
 
-A fence is the triple (lease id, lease epoch, attempt id). It is compared as a whole, on every
-store, because an epoch alone can repeat after a failover. The checks run in this order, and the
-first that fails decides the error: phase, revocation, identity.
+A fence is the triple (lease id, lease epoch, attempt id). Every store compares the whole triple, because an
+epoch alone can repeat after a failover. The checks run in this order, and the first failure determines the
+error: phase, revocation, identity.
 
-The rule this module keeps: a lease ends when somebody else gets one, when it is revoked, or with the
-execution, and not by the clock. One that has run out lets others take the work over; until they do,
-its holder goes on, and its next command makes the lease last again.
+A lease ends when a newer lease is granted, when it is revoked, or when the execution ends; time alone never
+ends it. Expiry only allows other workers to reclaim the execution. Until one does, the holder can continue,
+and its next command renews the lease.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ _encode = msgspec.msgpack.Encoder().encode
 def fence_from_parts(
     lease_id: str | None, lease_epoch: int | None, attempt_id: str | None
 ) -> LeaseFence | None:
-    """Join three optional fields into a fence.
+    """Build a fence from three optional fields, or return None if all three are None.
 
     Raises:
-        PartialFenceTriple: some of the three are given and some are not.
+        PartialFenceTriple: only some of the fields are set.
     """
     parts = (lease_id, lease_epoch, attempt_id)
     if all(part is None for part in parts):
@@ -55,7 +55,7 @@ def fence_from_parts(
 
 
 def not_active(execution: Execution) -> errors.ExecutionNotActive:
-    """The refusal for an execution that nobody runs, with what its caller needs to reconcile."""
+    """Build an ``ExecutionNotActive`` error with the state that the caller needs in order to reconcile."""
     return errors.ExecutionNotActive(
         terminal_outcome=execution.outcome,
         lease_epoch=execution.lease_epoch,
@@ -65,10 +65,10 @@ def not_active(execution: Execution) -> errors.ExecutionNotActive:
 
 
 def check_lease(work: Work, execution: Execution, fence: LeaseFence | None) -> tuple[Lease, Attempt]:
-    """Make sure that nobody else has the work by now and, with a fence, that the lease is the caller's.
+    """Return the execution's current lease and attempt, after checking them against ``fence`` if given.
 
     Raises:
-        ExecutionNotActive, LeaseRevoked, StaleLease: in this order.
+        ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
     """
     lease, attempt = execution.lease, execution.attempt
     if execution.phase is not LifecyclePhase.ACTIVE or lease is None or attempt is None:
@@ -84,17 +84,17 @@ def check_lease(work: Work, execution: Execution, fence: LeaseFence | None) -> t
 
 
 def is_stopping(execution: Execution) -> bool:
-    """Whether a rollback was asked for, and nobody has claimed the execution since."""
+    """Return whether a rollback was requested and the execution has not been claimed since."""
     return execution.rollback is not None and execution.rollback.lease_epoch == execution.lease_epoch
 
 
 def spends_for_rollback(execution: Execution) -> bool:
-    """Whether the holder of the lease runs compensations, whose spending is counted but never refused."""
+    """Return whether the lease holder is running compensations, whose usage is never refused."""
     return execution.is_undoing and not is_stopping(execution)
 
 
 def has_lapsed(work: Work, execution: Execution) -> bool:
-    """Whether the lease was revoked or is past its expiry, marked or not."""
+    """Return whether the lease is revoked or past its expiry time, even if not yet marked as expired."""
     lease = execution.lease
     if execution.phase is not LifecyclePhase.ACTIVE or lease is None:
         return False
@@ -108,13 +108,14 @@ def fenced(
     source: str = "",
     attempt_index: int | None = None,
 ) -> tuple[Lease, Attempt]:
-    """The lease and attempt that a fenced command acts on. One that was marked as expired is held again.
+    """Check a command's fence, and return the current lease and attempt.
 
-    Without a fence only an operator override passes, and only where the command has a ``source``.
-    An attempt index is compared even then, so that an override cannot hit a later attempt.
+    A lease that was marked as expired, but not reclaimed, is restored. A command without a fence is accepted
+    only if its ``source`` is an operator override. ``attempt_index`` is checked even then, so that an
+    override cannot affect a later attempt.
 
     Raises:
-        FenceRequired: no fence, and no override.
+        FenceRequired: there is neither a fence nor an operator override.
         ExecutionNotActive, LeaseRevoked, StaleLease: see ``check_lease``.
     """
     if fence is None and source != OPERATOR_OVERRIDE:
@@ -130,7 +131,7 @@ def fenced(
 
 
 def handle_of(work: Work, execution: Execution, kind: HandleKind, lease: Lease, attempt: Attempt) -> Handle:
-    """The opaque token for the holder of a lease."""
+    """Encode the opaque handle that is returned to the lease holder."""
     payload = HandlePayload(
         execution_id=execution.execution_id,
         attempt_index=attempt.attempt_index,
@@ -145,12 +146,12 @@ def handle_of(work: Work, execution: Execution, kind: HandleKind, lease: Lease, 
 
 
 def first_answer(execution: Execution, fence: LeaseFence | None, command: Command[R]) -> R | None:
-    """The answer this fence already got for this kind of command, if it gave up its lease so."""
+    """Return the stored result if the same command type has already released the lease with this fence."""
     released = execution.released
     if released is None or fence is None or released.operation != type(command).__name__:
         return None
-    given_up = released.lease_id, released.epoch, released.attempt_id
-    if (fence.lease_id, fence.lease_epoch, fence.attempt_id) != given_up:
+    released_fence = released.lease_id, released.epoch, released.attempt_id
+    if (fence.lease_id, fence.lease_epoch, fence.attempt_id) != released_fence:
         return None
     answer: R = RULES[type(command)].outcome_decoder.decode(released.outcome)
     return answer
@@ -159,7 +160,7 @@ def first_answer(execution: Execution, fence: LeaseFence | None, command: Comman
 def remember_answer(
     execution: Execution, lease: Lease, attempt: Attempt, command: Command[Any], outcome: Any
 ) -> None:
-    """Keep what the holder of a lease was answered when it gave the lease up."""
+    """Store the result of a command that released the lease, so that a retry gets the same result."""
     execution.released = ReleasedLease(
         lease_id=lease.lease_id,
         epoch=lease.epoch,

@@ -1,7 +1,7 @@
-"""Answers that are remembered where many callers may send the same thing.
+"""Deduplication records, which store the result of a request that several callers may repeat.
 
-A remembered answer belongs to a scope, which begins with the execution id, and to the digest of
-the request. It counts until its window is over, whether or not it has been removed by then.
+Each record has a scope, which starts with the execution id, and a digest of the request. A record stops
+counting when its window ends, even if it has not been deleted yet.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ _encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
 
 
 def content_digest(content: Any) -> bytes:
-    """What tells one request from another under the same key."""
+    """Return a SHA-256 digest, used to distinguish requests that have the same idempotency key."""
     return hashlib.sha256(_encode_sorted(content)).digest()
 
 
 def recall(work: Work, scope: str, dedup_key: str, digest: bytes | None = None) -> bytes | None:
-    """The remembered answer, or None.
+    """Return the result stored under a deduplication key, or None if it is missing or expired.
 
     Raises:
-        IdempotencyConflict: the key was used with other content. Without a digest nothing is compared.
+        IdempotencyConflict: ``digest`` is given and differs from the stored digest.
     """
     dedup = work.read(Dedup, f"{scope}/{dedup_key}")
     if dedup is None or dedup.expires_at <= work.now:
@@ -46,9 +46,9 @@ def recall(work: Work, scope: str, dedup_key: str, digest: bytes | None = None) 
 def remember(
     work: Work, scope: str, dedup_key: str, value: bytes, window_ms: int | None, *, digest: bytes = b""
 ) -> None:
-    """Remember an answer. The rule must have asked for it with ``recall`` before.
+    """Store a result under a deduplication key. The rule must have called ``recall`` for the key first.
 
-    Without a window it is remembered for as long as what it belongs to is kept.
+    If ``window_ms`` is None, the record is kept as long as the record that owns its scope.
     """
     work.add(
         Dedup(
@@ -63,7 +63,7 @@ def remember(
 
 @rule(ForgetDedupArgs, subject=no_subject, reads=lambda args: (key_for(Dedup, args.dedup_id),))
 def forget_dedup(work: Work, args: ForgetDedupArgs) -> Settled:
-    """Remove a remembered answer once its window is over."""
+    """Delete a deduplication record once its window has ended."""
     dedup = work.read(Dedup, args.dedup_id)
     if dedup is None:
         return Settled(action="gone")

@@ -1,13 +1,13 @@
-"""The mailbox of an execution: signals that were sent by name while nothing waited for them.
+"""An execution's mailbox, which buffers signals that were sent by name before a matching wait began.
 
-The rules this module keeps:
+Invariants:
 
-- The n-th wait for a name gets the n-th signal of that name, in the order of their arrival.
-- Work that ends while it waits leaves here what it has received and not used. Its end reports all that
-  is left.
-- An answer that was sent to a question's waitpoint, or through a link, is never taken by another waitpoint.
-- The mailbox belongs to one generation of the journal: a replay that keeps the journal finds what was
-  left in it, any other replay finds an empty one.
+- The n-th wait for a name receives the n-th signal with that name, in order of arrival.
+- If an execution ends during a wait, the signals that the wait received but did not use move to the mailbox.
+  When an execution ends, it reports all signals left in its mailbox.
+- An answer sent to a question's waitpoint, or through a link, is never delivered to another waitpoint.
+- A mailbox belongs to one journal generation. A replay that keeps the journal also keeps the mailbox; any
+  other replay starts with an empty mailbox.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 MAILBOX: Final = "mailbox"
-"""Why the mailbox is closed for all who would use it as a waitpoint."""
+"""The waitpoint key and close reason of the closed waitpoint record that stores a mailbox."""
 
 NAMES_REPORTED_MAX: Final = 10
 
@@ -43,36 +43,36 @@ _MAILBOXES: Final = uuid.UUID("1a5c740c-172a-4f75-9b41-73efad1e4607")
 
 @lru_cache(1_024)
 def mailbox_identity(execution_id: str, generation: int) -> str:
-    """The identity of the record that is the mailbox of one generation of the journal."""
+    """Return the record identity of the mailbox for one journal generation."""
     return f"{execution_id}/{uuid.uuid5(_MAILBOXES, f'{execution_id}/{generation}')}"
 
 
 def find_mailbox(work: Work, execution: Execution) -> Waitpoint | None:
-    """The mailbox, which hardly any execution has; do not change it."""
+    """Return the execution's mailbox, read-only, or None. Most executions have no mailbox."""
     identity = mailbox_identity(execution.execution_id, execution.journal_generation)
     return work.read_new(Waitpoint, identity)
 
 
 def unread_signals(work: Work, execution: Execution) -> tuple[BufferedSignal, ...]:
-    """The signals that the execution has accepted and no wait has taken."""
+    """Return the signals in the execution's mailbox, which no wait has consumed yet."""
     mailbox = find_mailbox(work, execution)
     return () if mailbox is None else mailbox.buffered
 
 
 def names_of(signals: Iterable[BufferedSignal]) -> tuple[str, ...]:
-    """The first few of their different names, to be shown."""
+    """Return up to ``NAMES_REPORTED_MAX`` distinct signal names, for display."""
     return tuple(dict.fromkeys(signal.signal_name for signal in signals))[:NAMES_REPORTED_MAX]
 
 
 def open_mailbox(work: Work, execution: Execution) -> Waitpoint:
-    """The mailbox, as a copy that may be changed; it is made when it is first needed.
+    """Return an editable copy of the execution's mailbox, creating the mailbox if necessary.
 
-    It is stored as a waitpoint that is closed and has no token, so nobody else can wait at it, and
-    programs that know no mailbox leave it alone.
+    A mailbox is stored as a closed waitpoint without a token, so it cannot be used for a wait, and releases
+    without mailbox support ignore it.
     """
-    found = find_mailbox(work, execution)
-    if found is not None:
-        return work.edit(found)
+    existing = find_mailbox(work, execution)
+    if existing is not None:
+        return work.edit(existing)
     identity = mailbox_identity(execution.execution_id, execution.journal_generation)
     mailbox = Waitpoint(
         execution_id=execution.execution_id,
@@ -91,7 +91,7 @@ def open_mailbox(work: Work, execution: Execution) -> Waitpoint:
 
 
 def take_from_mailbox(work: Work, execution: Execution, signal: BufferedSignal, waitpoint: Waitpoint) -> None:
-    """Hand a signal over to the waitpoint that has waited for it; its record then says so."""
+    """Remove a signal from the mailbox, and record on the signal which waitpoint consumed it."""
     mailbox = open_mailbox(work, execution)
     mailbox.buffered = tuple(kept for kept in mailbox.buffered if kept.sequence != signal.sequence)
     record = work.read(Signal, f"{execution.execution_id}/{signal.sequence}")
@@ -103,7 +103,7 @@ def take_from_mailbox(work: Work, execution: Execution, signal: BufferedSignal, 
 def keep_unused(
     work: Work, execution: Execution, waitpoint_key: str, signals: Iterable[BufferedSignal]
 ) -> None:
-    """Keep signals that a waitpoint has received and that no wait has used when it was closed."""
+    """Move the unconsumed signals of a closing waitpoint to the mailbox."""
     unused = tuple(replace(signal, waitpoint_key=waitpoint_key) for signal in signals)
     if unused:
         mailbox = open_mailbox(work, execution)
@@ -111,13 +111,15 @@ def keep_unused(
 
 
 def hold_answer(work: Work, execution: Execution, waitpoint: Waitpoint, *, was_open: bool) -> None:
-    """Keep the answer that was sent by name to a withdrawn question from answering the next one."""
+    """Pin a mailbox answer to its withdrawn question, so that it cannot answer the next question."""
     name = None if waitpoint.question is None or is_approval(waitpoint) else waitpoint.question.name
     for signal in unread_signals(work, execution):
-        is_for_it = was_open or signal.waitpoint_key == waitpoint.waitpoint_key
-        if signal.signal_name == name and is_for_it and not signal.only_for:
-            mailbox, held = open_mailbox(work, execution), replace(signal, only_for=waitpoint.waitpoint_id)
-            mailbox.buffered = tuple(held if one == signal else one for one in mailbox.buffered)
+        is_for_question = was_open or signal.waitpoint_key == waitpoint.waitpoint_key
+        if signal.signal_name == name and is_for_question and not signal.only_for:
+            mailbox, pinned = open_mailbox(work, execution), replace(signal, only_for=waitpoint.waitpoint_id)
+            mailbox.buffered = tuple(
+                pinned if buffered == signal else buffered for buffered in mailbox.buffered
+            )
             return
 
 
@@ -129,42 +131,42 @@ def waitpoint_for(
     *,
     is_early: bool = False,
 ) -> Waitpoint | None:
-    """The waitpoint that a signal is meant for which was sent by name; None if none waits for it.
+    """Choose the waitpoint for a signal that was sent by name, or return None if none accepts it.
 
-    The one that had it before comes first, then who asks for the name, then the one whose key it is,
-    then the one that takes any signal.
+    In order of preference: the waitpoint that held the signal before, a waitpoint that requires the signal's
+    name, a waitpoint whose key equals that name, and a waitpoint that accepts any signal.
 
     Args:
-        signal: what was sent.
-        condition: what the suspension of the waitpoints waits for.
-        satisfiers: what has met the condition so far.
-        waitpoints: in the order in which they are to be served.
-        is_early: whether it was accepted before anything waited, so that nobody can be asked any more
-            which waitpoint is meant: then it is the first.
+        signal: the signal to route.
+        condition: the resume condition of the waitpoints' suspension.
+        satisfiers: the progress made so far towards meeting the condition.
+        waitpoints: the candidate waitpoints, highest priority first.
+        is_early: whether the signal was accepted before the wait began. It is then too late to ask the sender
+            which waitpoint was meant, so an ambiguous signal goes to the first candidate.
 
     Raises:
-        InvalidInput: several waitpoints that take any signal are open, and none has the name as its key.
+        InvalidInput: several open waitpoints accept any signal, and none has the signal's name as its key.
     """
-    taking = [waitpoint for waitpoint in waitpoints if _takes(waitpoint, signal, condition, satisfiers)]
-    for found in (
-        [waitpoint for waitpoint in taking if waitpoint.waitpoint_key == signal.waitpoint_key],
-        [waitpoint for waitpoint in taking if waitpoint.required_signal_names],
-        [waitpoint for waitpoint in taking if waitpoint.waitpoint_key == signal.signal_name],
+    accepting = [waitpoint for waitpoint in waitpoints if _accepts(waitpoint, signal, condition, satisfiers)]
+    for candidates in (
+        [waitpoint for waitpoint in accepting if waitpoint.waitpoint_key == signal.waitpoint_key],
+        [waitpoint for waitpoint in accepting if waitpoint.required_signal_names],
+        [waitpoint for waitpoint in accepting if waitpoint.waitpoint_key == signal.signal_name],
     ):
-        if found:
-            return found[0]
-    if len(taking) > 1 and not is_early:
-        keys = ", ".join(sorted(waitpoint.waitpoint_key for waitpoint in taking))
+        if candidates:
+            return candidates[0]
+    if len(accepting) > 1 and not is_early:
+        keys = ", ".join(sorted(waitpoint.waitpoint_key for waitpoint in accepting))
         raise errors.InvalidInput(
             field="signal_name", value=repr(signal.signal_name), rule=f"one waitpoint's key of: {keys}"
         )
-    return taking[0] if taking else None
+    return accepting[0] if accepting else None
 
 
-def _takes(
+def _accepts(
     waitpoint: Waitpoint, signal: BufferedSignal, condition: ResumeCondition, satisfiers: Satisfiers
 ) -> bool:
-    if is_approval(waitpoint):  # what was sent before the question is no answer to it
+    if is_approval(waitpoint):  # a signal sent before an approval was requested cannot answer it
         return False
     if signal.only_for not in ("", waitpoint.waitpoint_id):
         return False
@@ -175,7 +177,7 @@ def _takes(
 
 
 def buffered_signal(signal: Signal) -> BufferedSignal:
-    """What is kept of a signal that is on record for a wait that may begin."""
+    """Convert a stored signal to the compact form that is buffered for a later wait."""
     return BufferedSignal(
         sequence=signal.sequence,
         signal_id=signal.signal_id,
@@ -187,7 +189,7 @@ def buffered_signal(signal: Signal) -> BufferedSignal:
 
 
 def arrival_of(signal: BufferedSignal, waitpoint: Waitpoint) -> Arrival:
-    """What a condition looks at in a signal that has come to a waitpoint."""
+    """Return the fields of a signal and its waitpoint that resume conditions are evaluated against."""
     return Arrival(
         signal_id=signal.signal_id,
         signal_name=signal.signal_name,

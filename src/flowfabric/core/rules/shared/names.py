@@ -1,7 +1,8 @@
-"""The namespace and the id of a new budget or quota policy.
+"""Validation of the namespace and id of a new budget or quota policy.
 
-The id of a named one, and that of a quota key, is a version 5 uuid that anybody can compute. So a namespace
-gets such an id only through a name of its own, and cannot take one that another namespace will need.
+The id of a named budget or policy, and of a quota key, is a version 5 UUID that any caller can compute. A
+namespace may therefore obtain such an id only from one of its own names, so that it cannot occupy an id that
+another namespace will need.
 """
 
 from __future__ import annotations
@@ -18,23 +19,23 @@ _VERSION_DIGIT: Final = 14
 
 
 def owner_of(work: Work, namespace: str | None) -> str:
-    """The namespace that a new record belongs to.
+    """Return the namespace for a new record: the given one, else the caller's, else the default.
 
     Raises:
-        InvalidInput: it is not the caller's.
+        InvalidInput: the caller is restricted to a different namespace.
     """
-    found = namespace or work.envelope.namespace or DEFAULT_NAMESPACE
-    work.require_namespace(found)
-    return found
+    owner = namespace or work.envelope.namespace or DEFAULT_NAMESPACE
+    work.require_namespace(owner)
+    return owner
 
 
 def require_unreserved(work: Work, namespace: str | None, name: str, field: str, new_id: str) -> None:
-    """Refuse an id that may be that of another namespace's name.
+    """Reject an id that could be derived from a name in another namespace.
 
-    An unrestricted caller who names no namespace may choose any id, as the contracts allow.
+    An unrestricted caller that specifies no namespace may choose any id, as the contracts allow.
 
     Raises:
-        InvalidInput: it is a version 5 uuid, and was not made from ``name``.
+        InvalidInput: ``new_id`` is a version 5 UUID that was not derived from ``name``.
     """
     if name in ("", new_id) and new_id[_VERSION_DIGIT] == "5" and (namespace or work.envelope.namespace):
         rule = "not a version 5 uuid, which is reserved for names; give a name, or use a random uuid"

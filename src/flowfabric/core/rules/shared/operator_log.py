@@ -1,10 +1,10 @@
-"""The operator log: who did what to whose work, and what was so before.
+"""The operator log: an audit trail of operator actions, with their actor, target and previous value.
 
-Every act of an operator is one event of the family ``operator``, committed with the act itself, so
-there is no act without its entry and no entry without its act. A request that is repeated gets its
-first answer and acts no second time, so it leaves no second entry either.
+Each action is an event of the ``operator`` family, committed together with the change itself, so the log and
+the state always agree. A repeated request returns its stored result without acting again, so it adds no
+second entry.
 
-What the duties of the engine do by themselves is no act: they only carry out what somebody said.
+The routine work of background duties is not logged, because it only executes earlier instructions.
 """
 
 from __future__ import annotations
@@ -31,15 +31,16 @@ def log_act(
     namespace: str | None = None,
     **details: str | int | None,
 ) -> None:
-    """Log an act, named in the past tense, on an execution, a flow, or else in a namespace ("" for all).
+    """Log an operator action on an execution, a flow or a namespace ("" for all namespaces).
 
-    ``details`` has ``old``, ``new``, ``reason`` and whatever names the subject; unset values are left out.
+    ``name`` is in the past tense. ``details`` holds ``old``, ``new``, ``reason`` and any fields that identify
+    the target. Values that are None or empty are omitted.
     """
     subject = execution if execution is not None else flow
-    within = namespace if subject is None else subject.namespace
-    assert within is not None, "an act has a subject or a namespace"
-    # str() turns enumerations, which stores do not know, into plain text.
-    said = {
+    event_namespace = namespace if subject is None else subject.namespace
+    assert event_namespace is not None, "an act has a subject or a namespace"
+    # str() converts enum members to plain strings, because stores cannot encode enums.
+    fields = {
         key: str(value) if isinstance(value, str) else value
         for key, value in details.items()
         if value not in (None, "")
@@ -48,11 +49,11 @@ def log_act(
         Event(
             family=Family.OPERATOR,
             name=name,
-            namespace=within,
+            namespace=event_namespace,
             execution_id="" if execution is None else execution.execution_id,
             at_ms=work.now,
             flow_id=None if subject is None else subject.flow_id,
-            data={"actor": work.envelope.actor, **said},
+            data={"actor": work.envelope.actor, **fields},
             tags={} if execution is None else execution.tags,
         )
     )
@@ -60,14 +61,14 @@ def log_act(
 
 @rule(LogActArgs, subject=no_subject)
 def log_engine_act(work: Work, args: LogActArgs) -> ActLogged:
-    """Log an act that no single commit carries out."""
+    """Log an operator action that spans several commits."""
     details: dict[str, Any] = {**args.told}
     log_act(work, args.act, namespace=args.namespace, **details)
     return ActLogged()
 
 
 def spelled(values: dict[str, int]) -> str:
-    """Named numbers as one text, in the order of the names.
+    """Format a mapping as ``name=value`` pairs, sorted by name.
 
     >>> spelled({"tokens": 5, "cents": 7})
     'cents=7 tokens=5'
@@ -75,9 +76,9 @@ def spelled(values: dict[str, int]) -> str:
     return " ".join(f"{name}={values[name]}" for name in sorted(values))
 
 
-def not_declared(what: str, name: str) -> errors.Unauthorized:
-    """The refusal for somebody who may declare only what exists already."""
+def not_declared(resource: str, name: str) -> errors.Unauthorized:
+    """Build the error for a caller whose role may declare an existing resource but not create it."""
     return errors.Unauthorized(
-        f"There is no {what} {name!r} yet, and the role submit cannot create one. "
+        f"There is no {resource} {name!r} yet, and the role submit cannot create one. "
         "Start a worker that declares it first, or use a token with the role operator."
     )

@@ -1,13 +1,14 @@
-"""Declaring settings, overriding them and removing overrides: the same for budgets, quotas and schedules.
+"""Declared values and operator overrides, shared by budgets, quotas and schedules.
 
-The rules this module keeps:
+Invariants:
 
-- A declaration never changes or removes an override, even if it comes to have the same value: an older
+- A declaration never changes or removes an override, even if it declares the same value, because an older
   release may still start.
-- A declaration that is newer than the one in force applies at once. Newer means first seen later, and the
-  absence of a schedule is older than any schedule.
-- An older declaration applies once no worker is left that has sent the one in force. Workers renew theirs
-  with each heartbeat, so a deployment and its rollback both end with what the remaining workers declare.
+- A declaration that is newer than the current one applies immediately. "Newer" means first seen later, and
+  declaring no schedule counts as older than declaring any schedule.
+- An older declaration applies once no live worker has sent the current one. Workers renew their declarations
+  with each heartbeat, so both a deployment and its rollback end with the values that the remaining workers
+  declare.
 """
 
 from __future__ import annotations
@@ -30,19 +31,19 @@ if TYPE_CHECKING:
 
 HISTORY_MAX: Final = 8
 WORKERS_MAX: Final = 3
-"""How many workers of the declaration in force are remembered. More than one, so that one may leave."""
+"""The number of workers tracked for the current declaration; more than one, in case a worker stops."""
 ABSENT: Final = b""
-"""The digest of the declaration that a handler has no schedule."""
+"""The digest that stands for a handler declaring no schedule."""
 INHERITED: Final = "differed from the declaration when the store was upgraded"
 
 
 def digest_of(*declaration: object) -> bytes:
-    """The digest that identifies a declaration."""
+    """Return the digest that identifies a declaration."""
     return content_digest(declaration)[:8]
 
 
 def new_settings(values: dict[str, SettingValue], digest: bytes) -> Settings:
-    """The settings of a record that is being created."""
+    """Return the initial settings for a new record."""
     return Settings(declared=values, digest=digest, history=(digest,))
 
 
@@ -56,16 +57,16 @@ def declare(
     declarer: Declarer,
     is_overridable: Callable[[str], bool] = lambda _setting: True,
 ) -> Settings | None:
-    """Return the settings after a declaration, or None if the declaration in force stays.
+    """Return the settings after applying a declaration, or None if the current declaration takes priority.
 
     Args:
         work: the rule's view of the store.
-        settings: the settings before.
+        settings: the current settings.
         values: the declared values.
-        digest: identifies the whole declaration, which may have more than ``values``.
-        namespace: where the workers are registered.
-        declarer: who declares.
-        is_overridable: whether an operator of an earlier release could change a setting.
+        digest: the digest of the whole declaration, which may cover more than ``values``.
+        namespace: the namespace in which the declaring workers are registered.
+        declarer: the process that sends the declaration.
+        is_overridable: returns whether an operator could change the given setting in an earlier release.
     """
     sender = (declarer.worker_instance_id,) if declarer.worker_instance_id and digest != ABSENT else ()
     if digest == settings.digest:
@@ -78,12 +79,12 @@ def declare(
     is_newer = (is_unseen and not declarer.is_renewal) or (
         _rank(settings, digest) > _rank(settings, settings.digest)
     )
-    # A declaration that no worker has sent came from a process that started after the renewing worker.
+    # If the current declaration lists no workers, it came from a process that started after this worker.
     is_from_later_start = declarer.is_renewal and not settings.workers
     if not is_newer and (is_from_later_start or _living_workers(work, settings, namespace)):
         return None
 
-    overrides = {one.setting: one for one in settings.overrides}
+    overrides = {entry.setting: entry for entry in settings.overrides}
     if settings.may_hide_overrides:
         for setting, stored in settings.declared.items():
             if is_overridable(setting) and setting not in overrides and stored != values.get(setting, 0):
@@ -100,8 +101,8 @@ def declare(
 
 
 def override(work: Work, settings: Settings, changes: Mapping[str, SettingValue], reason: str) -> Settings:
-    """Return the settings with an operator's values. A change back to the declared value ends an override."""
-    overrides, in_force = {one.setting: one for one in settings.overrides}, settings.in_force
+    """Return the settings with an operator's overrides. Restoring a declared value removes its override."""
+    overrides, in_force = {entry.setting: entry for entry in settings.overrides}, settings.in_force
     for setting, value in changes.items():
         declared = settings.declared.get(setting)
         if value == in_force.get(setting):
@@ -123,26 +124,26 @@ def override(work: Work, settings: Settings, changes: Mapping[str, SettingValue]
 def remove_overrides(
     settings: Settings, names: Sequence[str], is_setting: Callable[[str], bool]
 ) -> tuple[Settings, tuple[Override, ...]]:
-    """Return the settings without the named overrides, or without any if none is named, and those removed.
+    """Return the settings without the named overrides (all, if ``names`` is empty), and the removed ones.
 
     Raises:
-        InvalidInput: a name is not that of a setting.
+        InvalidInput: one of the names is not a setting.
     """
     for name in names:
         if not is_setting(name):
-            overridden = ", ".join(one.setting for one in settings.overrides) or "none"
+            overridden = ", ".join(entry.setting for entry in settings.overrides) or "none"
             rule = f"the name of a setting that can be overridden; overridden now: {overridden}"
             raise errors.InvalidInput(field="settings", value=repr(name[:64]), rule=rule)
-    removed = tuple(one for one in settings.overrides if not names or one.setting in names)
+    removed = tuple(entry for entry in settings.overrides if not names or entry.setting in names)
     return replace(
-        settings, overrides=tuple(one for one in settings.overrides if one not in removed)
+        settings, overrides=tuple(entry for entry in settings.overrides if entry not in removed)
     ), removed
 
 
 def differences(
     before: Mapping[str, SettingValue], after: Mapping[str, SettingValue]
 ) -> dict[str, str | None]:
-    """The details ``old`` and ``new`` of an entry in the operators' log.
+    """Format the changed settings as the ``old`` and ``new`` fields of an operator log entry.
 
     >>> differences({"a": 1, "b": 2}, {"a": 1, "b": 3, "c": 4})
     {'old': 'b=2', 'new': 'b=3 c=4'}
@@ -155,24 +156,35 @@ def differences(
 
 
 def overridden(overrides: Sequence[Override]) -> str:
-    """The settings of some overrides, for the operators' log."""
-    return " ".join(one.setting for one in overrides)
+    """Format the names of the overridden settings for the operator log."""
+    return " ".join(entry.setting for entry in overrides)
 
 
 def remembered_commands(record: Record) -> list[str]:
-    """The types of the latest commands about a record, the latest last."""
-    return [one.operation for one in (*record.earlier_requests, record.last_request) if one is not None]
+    """Return the type names of the most recent commands applied to a record, oldest first."""
+    return [
+        request.operation
+        for request in (*record.earlier_requests, record.last_request)
+        if request is not None
+    ]
 
 
 def _rank(settings: Settings, digest: bytes | None) -> int:
-    """Higher for a newer declaration."""
+    """Return a sort key that is higher for newer declarations."""
     if digest == ABSENT:
         return -2
     return settings.history.index(digest) if digest in settings.history else -1
 
 
 def _living_workers(work: Work, settings: Settings, namespace: str) -> tuple[str, ...]:
-    """The commit does not rest on the registrations, which every heartbeat rewrites."""
+    """Return the ids of the live workers that sent the current declaration.
+
+    Registrations are read without a version check, because every heartbeat rewrites them.
+    """
     identities = [worker_identity(namespace, instance_id) for instance_id in settings.workers]
-    found = work.read_all(WorkerRegistration, identities, unchecked=True)
-    return tuple(one.worker_instance_id for one in found if one is not None and one.expires_at > work.now)
+    registrations = work.read_all(WorkerRegistration, identities, unchecked=True)
+    return tuple(
+        worker.worker_instance_id
+        for worker in registrations
+        if worker is not None and worker.expires_at > work.now
+    )

@@ -1,7 +1,7 @@
-"""The steps that rules are made of. Every change of an execution's state goes through one of these.
+"""State transitions, the building blocks of rules. Every change to an execution's state uses one of them.
 
-The rule this module keeps: each step leaves the record in a legal situation together with the
-events that belong to it. Index rows follow from the record, so no step mentions an index.
+Each transition leaves the record in a valid state and publishes the corresponding events. Index rows are
+derived from the record, so transitions never update an index.
 """
 
 from __future__ import annotations
@@ -48,22 +48,25 @@ ENDED: dict[TerminalOutcome, tuple[AttemptLifecycle, str]] = {
     TerminalOutcome.EXPIRED: (AttemptLifecycle.ENDED_FAILURE, "expired"),
     TerminalOutcome.SKIPPED: (AttemptLifecycle.ENDED_CANCELLED, "dependency_impossible"),
 }
-"""What the outcome of an execution makes of its attempt, and why the attempt's stream closes."""
+"""The final attempt state and the stream close reason for each execution outcome."""
 
 CHANGED: Final = "changed"
-"""What the messages are about that tell of a member: that it ended, or runs again."""
+"""The ``about`` value of outbox messages that report that a flow member has ended or was replayed."""
 
 MEMBER_ENDED: Final = "ended"
-"""The cause of the message that a member has ended."""
+"""The ``cause`` of the outbox message that reports that a flow member has ended."""
 
 DEPENDENCIES_UNRESOLVED: Final = " dependencies unresolved"
-"""What a blocker says behind the number of open dependencies."""
+"""The suffix of a dependency blocker's detail, which follows the number of unresolved dependencies."""
 
 
 SUSPECT_LOSSES: Final = 2
-"""After so many lost leases in a row it may be the work that ends its workers: it runs alone from then on."""
+"""The number of consecutive lost leases after which an execution is suspected of crashing its workers.
+
+From then on, the execution runs alone in its process.
+"""
 LOSS_PAUSE_MS: Final = 5_000
-"""How long it waits after the next one. The pause doubles each time after that."""
+"""The reclaim delay after the first lost lease beyond ``SUSPECT_LOSSES``. Each further loss doubles it."""
 LOSS_PAUSE_MS_MAX: Final = 3_600_000
 
 
@@ -76,7 +79,7 @@ def publish(
     /,
     **data: str | int | None,
 ) -> None:
-    """Publish an event about an execution. Its data is either ``named``, or the keywords."""
+    """Publish an event about an execution. The event data is ``named`` if given, else the keywords."""
     work.events.append(
         Event(
             family=family,
@@ -109,16 +112,16 @@ def publish_lease(work: Work, execution: Execution, name: str, **more: str | int
 
 
 def publish_tags(work: Work, execution: Execution, name: str, tags: dict[str, str]) -> None:
-    """Publish which tags an execution got, or went away with."""
+    """Publish an event listing the tags that were attached to an execution or deleted with it."""
     if tags:
         publish(work, execution, Family.TAG, name, dict(in_order(tags)))
 
 
 def tell_flow(work: Work, execution: Execution, cause: str) -> None:
-    """Owe the flow of a member, or the parent of a child, the news that it has ended or runs again.
+    """Queue an outbox message for the execution's flow or parent, reporting its end or replay.
 
-    The identity holds the generation, which ends once and is reopened once, so the message is new
-    without having been looked for.
+    The message's identity includes the generation. A generation ends once and is reopened once, so the
+    message is always new and need not be read first.
     """
     if execution.flow_id is not None or execution.parent is not None:
         cause = f"{cause}/{execution.replay_count}"
@@ -126,7 +129,7 @@ def tell_flow(work: Work, execution: Execution, cause: str) -> None:
 
 
 def _wake_schedule(work: Work, execution: Execution) -> None:
-    """Make the execution's schedule due if one of its times waits for this end."""
+    """Make the execution's schedule due if a queued run is waiting for this execution to end."""
     name = execution.schedule
     schedule = None if name is None else work.read(Schedule, schedule_identity(execution.namespace, name))
     if schedule is not None and any(
@@ -139,10 +142,10 @@ def _wake_schedule(work: Work, execution: Execution) -> None:
 def cancel_children(
     work: Work, parent: Execution, reason: str, group: ChildGroup | None = None, *, rollback: bool = True
 ) -> None:
-    """Have the children of one group cancelled, or all that are not detached, by a message."""
+    """Queue an outbox message that cancels one group of children, or all attached children."""
     if not parent.next_child:
         return
-    first, behind = (0, parent.next_child) if group is None else (group.first, group.first + group.size)
+    first, end = (0, parent.next_child) if group is None else (group.first, group.first + group.size)
     message = Message(
         execution_id=parent.execution_id,
         about="children",
@@ -150,7 +153,7 @@ def cancel_children(
         due_at=work.now,
         position=first,
         cancellation=ChildCancellation(
-            behind=behind,
+            behind=end,
             reason=reason,
             lease_epoch=parent.lease_epoch,
             spares_detached=group is None,
@@ -162,52 +165,56 @@ def cancel_children(
 
 
 def keep_shared_effects(work: Work, completed: Execution) -> None:
-    """Note that a sharer of compensations has completed, where it outlasts its replay and its retention."""
+    """Record that an execution with shared compensations has completed, so that they never run.
+
+    The mark is stored on the root original, where it survives the replay or deletion of ``completed``.
+    """
     root = work.read(Execution, completed.first_original_id or completed.execution_id)
     if root is not None and completed.journal_id not in root.completed_journals:
         work.edit(root).completed_journals += (completed.journal_id,)
 
 
 def forget_awaited(execution: Execution) -> None:
-    """The handler goes on or has ended, so what it has waited for wakes it no more."""
+    """Clear the execution's wake-up conditions, because its handler has resumed or ended."""
     execution.awaited_signals = execution.awaited_groups = execution.awaited_headroom = ()
     execution.awaited_executions = ()
 
 
 def mark_transition(work: Work, execution: Execution) -> None:
-    """Stamp a change of state."""
+    """Set the execution's transition and mutation timestamps to the current time."""
     execution.last_transition_at = execution.last_mutation_at = work.now
 
 
 def time_blocker(until_ms: int, reason: BlockingReason) -> Blocker:
-    """A blocker that goes away by itself."""
+    """Return a blocker that expires at ``until_ms``."""
     return Blocker(
         kind=BlockerKind.TIME, reason=reason, detail=f"delayed until {until_ms}", until_ms=until_ms
     )
 
 
 def delay_blocker(work: Work, until_ms: int, reason: BlockingReason) -> Blocker | None:
-    """A blocker until an instant, or None if the instant is not in the future."""
+    """Return a blocker that expires at ``until_ms``, or None if that time is not in the future."""
     return time_blocker(until_ms, reason) if until_ms > work.now else None
 
 
 def pause_blocker(reason: str) -> Blocker:
-    """A blocker that an operator sets and takes away."""
+    """Return the blocker for an execution that an operator has paused."""
     return Blocker(kind=BlockerKind.OPERATOR, reason=BlockingReason.PAUSED_BY_OPERATOR, detail=reason)
 
 
 def add_blocker(execution: Execution, blocker: Blocker) -> None:
-    """Block for one more reason; a blocker of the same kind is replaced."""
+    """Add a blocker to the execution, replacing any blocker of the same kind."""
     others = [other for other in execution.blockers if other.kind is not blocker.kind]
-    for place, other in enumerate(others):
+    for index, other in enumerate(others):
         if other.kind is BlockerKind.ROUTE and other.until_ms is None and other.check_at is None:
-            # Behind another blocker, a registering worker does not find it: check once it is alone again.
-            others[place] = replace(other, check_at=execution.last_transition_at)
+            # A registering worker misses executions that also have another blocker, so check again once the
+            # route blocker is the only one left.
+            others[index] = replace(other, check_at=execution.last_transition_at)
     execution.blockers = (*others, blocker)
 
 
 def dependency_blocker(execution: Execution) -> Blocker | None:
-    """The blocker of an execution whose dependencies are not all met; None if nothing is open."""
+    """Return a blocker for the execution's unresolved dependencies, or None if it need not wait."""
     if execution.unresolved_dependencies == 0 or execution.rollback is not None:
         return None
     return Blocker(
@@ -218,12 +225,12 @@ def dependency_blocker(execution: Execution) -> Blocker | None:
 
 
 def remove_blocker(execution: Execution, kind: BlockerKind) -> None:
-    """Take one blocker away; the others stay."""
+    """Remove the execution's blocker of the given kind, keeping its other blockers."""
     execution.blockers = tuple(blocker for blocker in execution.blockers if blocker.kind is not kind)
 
 
 def extend_lease(work: Work, execution: Execution, lease_ttl_ms: int, *, alone: bool | None = None) -> Lease:
-    """Extend the lease. It never gets shorter, and keeps its id and epoch."""
+    """Extend the lease, keeping its id and epoch. The expiry time never moves earlier."""
     lease = execution.lease
     assert lease is not None
     renewed = replace(
@@ -240,9 +247,9 @@ def extend_lease(work: Work, execution: Execution, lease_ttl_ms: int, *, alone: 
 
 
 def regain_lease(work: Work, execution: Execution) -> tuple[Lease, Attempt]:
-    """Hold an expired lease again that nobody else has taken over: it has lasted all the time.
+    """Restore an expired lease that has not been reclaimed, as if it had never expired.
 
-    So the attempt's stream is open again, and its time is over when it would have been.
+    This reopens the attempt's stream and restores the attempt's original timeout.
     """
     lease, attempt = execution.lease, execution.attempt
     assert lease is not None
@@ -274,17 +281,17 @@ def lapse_lease(
 ) -> None:
     """Mark the lease as expired or revoked. The execution stays active until it is reclaimed or ended.
 
-    The attempt's time stops where its lease ran out. An expired lease also closes the attempt's stream,
-    so that readers do not wait for a worker that is gone.
+    The attempt's timeout clock stops at the end of the lease. Expiry also closes the attempt's stream, so
+    that readers do not wait for a dead worker.
 
     Args:
-        work: what the rule may change.
-        execution: a copy.
-        state: what becomes of the lease.
-        reason: why it was revoked.
-        grace_ms: how long nobody reclaims it by himself.
-        by_operator: whether somebody took it away. Otherwise its holder has fallen silent, which work that
-            ends its process brings about again and again; so it waits longer each time.
+        work: the rule's view of the store.
+        execution: an editable copy of the execution.
+        state: the new lease state, ``EXPIRED`` or ``REVOKED``.
+        reason: the reason for a revocation.
+        grace_ms: how long to delay automatic reclaiming.
+        by_operator: whether an operator revoked the lease. Otherwise the worker stopped responding. An
+            execution that crashes its process causes this repeatedly, so the delay grows with each loss.
     """
     lease, attempt = execution.lease, execution.attempt
     assert lease is not None
@@ -298,8 +305,8 @@ def lapse_lease(
         lease, state=state, ended_at=work.now, revoke_reason=reason, reclaimable_at=reclaimable_at
     )
     if attempt.timeout_at is not None:
-        left = max(0, attempt.timeout_at - min(lease.expires_at, work.now))
-        attempt = replace(attempt, timeout_at=None, timeout_ms=left)
+        remaining_ms = max(0, attempt.timeout_at - min(lease.expires_at, work.now))
+        attempt = replace(attempt, timeout_at=None, timeout_ms=remaining_ms)
     if state is LeaseState.EXPIRED:
         attempt = replace(attempt, stream_closed_at=work.now, stream_closed_reason="lease_expired")
     execution.attempt = attempt
@@ -308,19 +315,19 @@ def lapse_lease(
 
 
 def _pause_after_losses_ms(losses: int) -> int:
-    """How long work waits whose holders fell silent so often in a row; not at all after the first two."""
+    """Return the reclaim delay after ``losses`` consecutive lost leases. The first two have no delay."""
     if losses <= SUSPECT_LOSSES:
         return 0
     return min(LOSS_PAUSE_MS << min(losses - SUSPECT_LOSSES - 1, 16), LOSS_PAUSE_MS_MAX)
 
 
 def forget_losses(execution: Execution) -> None:
-    """Count lost leases anew, because the execution has got further."""
+    """Reset the counts of lost leases, because the execution has made progress."""
     execution.lost_leases = execution.lost_alone = 0
 
 
 def release_lease(work: Work, execution: Execution, reason: str) -> None:
-    """Take the lease back, free its place in the quota, and subtract the time used from the timeout."""
+    """Release the lease and its quota slot, and subtract the elapsed time from the attempt's timeout."""
     attempt = execution.attempt
     if execution.lease is None or attempt is None:
         return
@@ -335,7 +342,7 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
 
 
 def give_admission_back(work: Work, execution: Execution) -> None:
-    """Free the lease's place in the quota: at once, unless its code may still run; see ``rules.stopping``."""
+    """Free the lease's quota slot, with a delay if the handler may still run; see ``leases.stopped``."""
     lease, quota_id = execution.lease, execution.quota_id
     if lease is None or quota_id is None or execution.admitted_round is None:
         return
@@ -354,7 +361,7 @@ def give_admission_back(work: Work, execution: Execution) -> None:
 
 
 def interrupt_attempt(work: Work, execution: Execution, suspension_id: str) -> None:
-    """Put the current attempt aside; the next claim continues it."""
+    """Suspend the current attempt, so that the next claim continues it."""
     assert execution.attempt is not None
     execution.attempt = replace(
         execution.attempt,
@@ -368,7 +375,7 @@ def interrupt_attempt(work: Work, execution: Execution, suspension_id: str) -> N
 def suspend_attempt(
     work: Work, execution: Execution, suspension_id: str, waitpoint_id: str, reason: BlockingReason
 ) -> None:
-    """Take the lease back and let the execution wait for signals, an operator or a deadline."""
+    """Release the lease and suspend the execution until a signal, an operator or a timeout resumes it."""
     release_lease(work, execution, "suspend")
     forget_losses(execution)
     interrupt_attempt(work, execution, suspension_id)
@@ -380,14 +387,14 @@ def suspend_attempt(
 
 
 def close_waitpoints(work: Work, execution: Execution, waitpoint_ids: tuple[str, ...], reason: str) -> None:
-    """Close those of the waitpoints that are open. What came too early for a wait is not lost by it."""
+    """Close the given waitpoints. Signals buffered at a pending waitpoint move to the mailbox."""
     identities = [f"{execution.execution_id}/{waitpoint_id}" for waitpoint_id in waitpoint_ids]
     for waitpoint in work.read_all(Waitpoint, identities):
         if waitpoint is None or waitpoint.state == WaitpointState.CLOSED:
             continue
         if waitpoint.state == WaitpointState.PENDING:
             keep_unused(work, execution, waitpoint.waitpoint_key, waitpoint.buffered)
-        waitpoint = work.edit(waitpoint)  # noqa: PLW2901 - from here on it is the copy
+        waitpoint = work.edit(waitpoint)  # noqa: PLW2901 - rebinds the name to the editable copy
         waitpoint.state = WaitpointState.CLOSED
         waitpoint.closed_at = work.now
         waitpoint.close_reason = reason
@@ -407,9 +414,9 @@ def end_attempt(
     failure_reason: str = "",
     failure_category: str = "",
 ) -> None:
-    """End the current attempt for good, and with it its frame stream.
+    """End the current attempt and close its frame stream.
 
-    Waitpoints stay open: a token that was handed out before a retry or a reclaim is still good.
+    Waitpoints stay open, so tokens issued before a retry or a reclaim remain valid.
     """
     attempt = execution.attempt
     if attempt is None or attempt.ended_at is not None:
@@ -427,16 +434,16 @@ def end_attempt(
 
 
 def make_runnable(work: Work, execution: Execution, blocker: Blocker | None = None) -> None:
-    """Let the execution wait for a worker, or for what blocks it to go away first.
+    """Move the execution to the runnable phase, with an optional blocker.
 
-    An edge that was added during a run has not interrupted it, and holds it back from now on; so
-    does a pause that an operator has asked for meanwhile.
+    A dependency or an operator's pause that was added while the execution ran takes effect now, as a further
+    blocker.
     """
     execution.phase = LifecyclePhase.RUNNABLE
     execution.suspended_reason = BlockingReason.NONE
-    for found in (blocker, dependency_blocker(execution)):
-        if found is not None:
-            add_blocker(execution, found)
+    for new_blocker in (blocker, dependency_blocker(execution)):
+        if new_blocker is not None:
+            add_blocker(execution, new_blocker)
     if execution.pause_reason is not None:
         add_blocker(execution, pause_blocker(execution.pause_reason))
         execution.pause_reason = None
@@ -455,9 +462,9 @@ def end_execution(
 ) -> None:
     """End the execution. This is the only way into the terminal phase.
 
-    The lease, grant, blockers, open waitpoints and running attempt go, and the completion event
-    is published in the same commit. A member's flow is told by a message, which resolves the edges
-    that leave it. A suspension is closed by the caller, which knows why.
+    Release the lease, clear the grant and blockers, close the open waitpoints and the attempt, and publish
+    the completion event, all in one commit. For a flow member, an outbox message resolves its outgoing edges.
+    The caller must close any suspension, because only the caller has the close reason.
     """
     state, default_reason = ENDED[outcome]
     stream_reason = stream_reason or default_reason
@@ -507,7 +514,7 @@ def end_execution(
         execution.waiters_due_at = work.now
     if outcome is not TerminalOutcome.SUCCESS:
         execution.reason_id = reason_id_of(execution)
-        # A rollback has cancelled them when it began; those that it has submitted since are compensations.
+        # A rollback cancels the children when it begins. Children submitted after that are compensations.
         if execution.rollback is None or not execution.rollback.is_finished:
             cancel_children(work, execution, f"its parent has ended as {outcome}")
     elif execution.first_original_id is not None:
@@ -517,10 +524,10 @@ def end_execution(
 
 
 def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) -> None:
-    """Let an ended execution run again in a new attempt, which the next claim opens.
+    """Make a finished execution runnable again. The next claim starts a new attempt.
 
-    How it ended is forgotten, and it has all its retries and reclaims again: otherwise one that
-    had used them up would fail at its first stumble. Its deadline counts again, too.
+    The outcome is cleared and the deadline restarts. The retry and reclaim counts are reset, because an
+    execution that had exhausted them would otherwise end at its first failure.
     """
     execution.outcome = TerminalOutcome.NONE
     execution.continuation = Continuation.REPLAY
@@ -530,7 +537,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     execution.retry_reason = f"replayed by {work.envelope.actor}" if work.envelope.actor else "replayed"
     execution.failure_reason = execution.failure_category = ""
     if not keep_journal or (execution.rollback is not None and execution.rollback.is_finished):
-        keep_journal = False  # it would tell of what was undone
+        keep_journal = False  # the journal records steps that have been undone
         execution.compensations, execution.rollback, execution.is_undone_elsewhere = 0, None, False
     if execution.rollback is None:
         execution.cancellation_reason = execution.cancelled_by = ""
