@@ -1,11 +1,11 @@
-"""Keeping executions from being claimed by hand, and letting them go again.
+"""Manual blocking, unblocking and pausing of executions.
 
-The rule this module keeps: each reason is a blocker of its own. Adding one never replaces a
-dependency or a delay, and taking one away never takes another.
+Each reason is a separate blocker. Adding a blocker never replaces a dependency or a delay, and removing a
+blocker leaves the others in place.
 
-A route blocker also ends when a capable worker is registered. A worker that registers later looks for
-blocked work; one that registered earlier is found by a single check, ``ROUTE_CHECK_MS`` after the block
-or when the last of the other blockers is gone.
+A route blocker is also removed when a capable worker is registered. A worker that registers after the block
+searches for blocked executions. A worker that registered earlier is found by a single check, which runs
+``ROUTE_CHECK_MS`` after the block or when the last other blocker is removed.
 """
 
 from __future__ import annotations
@@ -56,19 +56,22 @@ KIND_OF_REASON: Final[dict[str, BlockerKind]] = {
     BlockingReason.PAUSED_BY_OPERATOR: BlockerKind.OPERATOR,
     BlockingReason.PAUSED_BY_POLICY: BlockerKind.LANE,
 }
-"""The reasons that may be set and taken away by hand."""
+"""The blocker kind for each blocking reason that callers may set and remove manually."""
 
 ROUTE_CHECK_MS: Final = 5_000
-"""Long enough that a scheduler which disagrees with the registry does not block and unblock in a loop."""
+"""The delay before a route blocker is checked against the worker registry.
+
+It is long enough that a scheduler that disagrees with the registry causes no tight block/unblock loop.
+"""
 
 
 @rule(BlockExecutionArgs, idempotent=False)
 def block_execution(work: Work, args: BlockExecutionArgs) -> BlockExecutionResult:
-    """Block a runnable execution for one more reason.
+    """Add a blocker to a runnable execution.
 
     Raises:
-        ExecutionNotFound, ExecutionNotActive (it has ended), ExecutionNotEligible (it is not
-        runnable), InvalidBlockingReason: in this order.
+        ExecutionNotFound, ExecutionNotActive (already ended), ExecutionNotEligible (not runnable),
+        InvalidBlockingReason: checked in this order.
     """
     before = public_state(work.execution(args.execution_id))
     execution = block_for_reason(work, args.execution_id, args.blocking_reason, args.blocking_detail or "")
@@ -85,7 +88,7 @@ def block_execution(work: Work, args: BlockExecutionArgs) -> BlockExecutionResul
 
 
 def block_for_reason(work: Work, execution_id: str, reason: str, detail: str, code: str = "") -> Execution:
-    """Add the blocker of a reason that may be set by hand, with the caller's own code for it, if any."""
+    """Add the blocker for a manually set reason. ``code`` is the caller's own optional reason code."""
     execution = work.execution(execution_id)
     if is_terminal(execution):
         raise not_active(execution)
@@ -118,30 +121,30 @@ def _kind_of(reason: str) -> BlockerKind:
 
 @rule(UnblockExecutionArgs, idempotent=False)
 def unblock_execution(work: Work, args: UnblockExecutionArgs) -> UnblockExecutionResult:
-    """Take one reason away. What was held back for lack of headroom is held back again at its claim.
+    """Remove one blocker. If a budget or quota still lacks headroom, the next claim blocks it again.
 
     Raises:
-        ExecutionNotFound: there is no such execution.
-        ExecutionNotEligible: it is not runnable, or this reason does not block it.
-        InvalidBlockingReason: this reason cannot be taken away.
+        ExecutionNotFound: the execution does not exist.
+        ExecutionNotEligible: the execution is not runnable, or is not blocked for the expected reason.
+        InvalidBlockingReason: the expected reason cannot be removed manually.
     """
     execution = work.execution(args.execution_id)
     if execution.phase is not LifecyclePhase.RUNNABLE:
         raise errors.ExecutionNotEligible(execution_id=args.execution_id, lifecycle_phase=execution.phase)
     expected = args.expected_blocking_reason
     if expected is None:
-        wanted = set(KIND_OF_REASON.values())
+        kinds = set(KIND_OF_REASON.values())
     else:
-        wanted = {one.kind for one in execution.blockers if one.code and one.code == expected}
-        wanted = wanted or {_kind_of(expected)}
-    found = [blocker for blocker in execution.blockers if blocker.kind in wanted]
-    if not found:
+        kinds = {blocker.kind for blocker in execution.blockers if blocker.code and blocker.code == expected}
+        kinds = kinds or {_kind_of(expected)}
+    matching = [blocker for blocker in execution.blockers if blocker.kind in kinds]
+    if not matching:
         raise errors.ExecutionNotEligible(
             execution_id=args.execution_id, blocked_by=",".join(b.reason for b in execution.blockers)
         )
     execution, before = work.edit(execution), public_state(execution)
-    gone = min(found, key=lambda blocker: BLOCKER_ORDER[blocker.kind])
-    remove_blocker(execution, gone.kind)
+    removed = min(matching, key=lambda blocker: BLOCKER_ORDER[blocker.kind])
+    remove_blocker(execution, removed.kind)
     mark_transition(work, execution)
     log_act(
         work,
@@ -149,7 +152,7 @@ def unblock_execution(work: Work, args: UnblockExecutionArgs) -> UnblockExecutio
         execution=execution,
         old=before,
         new=public_state(execution),
-        blocking_reason=gone.reason,
+        blocking_reason=removed.reason,
     )
     return ExecutionUnblocked()
 
@@ -172,9 +175,16 @@ def unblock_route(work: Work, args: UnblockRouteArgs) -> Settled:
 
 
 def route_blocker(execution: Execution) -> Blocker | None:
-    """The blocker that waits for a capable worker. Work that a worker held back waits for a time instead."""
-    found = (one for one in execution.blockers if one.kind is BlockerKind.ROUTE and one.until_ms is None)
-    return next(found, None)
+    """Return the execution's blocker that waits for a capable worker, or None.
+
+    The route blocker of a held-back execution is excluded, because it expires at a set time instead.
+    """
+    blockers = (
+        blocker
+        for blocker in execution.blockers
+        if blocker.kind is BlockerKind.ROUTE and blocker.until_ms is None
+    )
+    return next(blockers, None)
 
 
 # Pausing
@@ -182,10 +192,10 @@ def route_blocker(execution: Execution) -> Blocker | None:
 
 @rule(PauseExecutionArgs, idempotent=False)
 def pause_execution(work: Work, args: PauseExecutionArgs) -> PauseExecutionResult:
-    """Keep an execution from being claimed, now or as soon as it is runnable again.
+    """Pause an execution so that it is not claimed. A running or suspended execution pauses once runnable.
 
     Raises:
-        ExecutionNotFound, ExecutionNotActive (it has ended): in this order.
+        ExecutionNotFound, ExecutionNotActive (already ended): checked in this order.
     """
     execution = work.execution(args.execution_id)
     if is_terminal(execution):
@@ -205,7 +215,7 @@ def pause_execution(work: Work, args: PauseExecutionArgs) -> PauseExecutionResul
 
 @rule(UnpauseExecutionArgs, idempotent=False)
 def unpause_execution(work: Work, args: UnpauseExecutionArgs) -> UnpauseExecutionResult:
-    """End a pause. An execution that is not paused stays as it is."""
+    """Unpause an execution. Do nothing if it is not paused."""
     execution = work.execution(args.execution_id)
     paused = any(blocker.kind is BlockerKind.OPERATOR for blocker in execution.blockers)
     if paused or execution.pause_reason is not None:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 FLOW_CASCADE: Final = "flow_cascade"
 SYSTEM_TIMEOUT: Final = "system_timeout"
 UNFENCED: Final = frozenset({OPERATOR_OVERRIDE, FLOW_CASCADE, SYSTEM_TIMEOUT})
-"""Sources that may cancel running work without holding its lease."""
+"""The cancellation sources that may cancel a running execution without holding its lease."""
 
 TIMEOUT: Final = "timeout"
 """The failure category of an attempt that took too long."""
@@ -43,11 +43,11 @@ TIMEOUT: Final = "timeout"
 
 @rule(CancelExecutionArgs, idempotent=False)
 def cancel_execution(work: Work, args: CancelExecutionArgs) -> CancelExecutionResult:
-    """Cancel an execution that has not ended. Repeating it gives the first answer.
+    """Cancel an unfinished execution. Cancelling it again returns the same result.
 
     Raises:
-        ExecutionNotFound, PartialFenceTriple, ExecutionNotActive (it ended otherwise),
-        FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: in this order.
+        ExecutionNotFound, PartialFenceTriple, ExecutionNotActive (ended with another outcome),
+        FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
     """
     execution = work.execution(args.execution_id)
     fence = fence_from_parts(args.lease_id, args.lease_epoch, args.attempt_id)
@@ -78,9 +78,10 @@ def cancel_execution(work: Work, args: CancelExecutionArgs) -> CancelExecutionRe
 
 
 def cancel(work: Work, execution: Execution, reason: str, source: str, *, rollback: bool = True) -> None:
-    """Cancel an execution that has not ended, with its suspension, attempt and lease.
+    """Cancel an unfinished execution, ending its suspension, attempt and lease.
 
-    One that has compensations ends only after them, and one that runs them already is left alone.
+    With ``rollback``, an execution that has compensations ends only after they have run, and an execution
+    that is already rolling back is left unchanged.
     """
     if rollback and execution.rollback is not None:
         return
@@ -91,7 +92,7 @@ def cancel(work: Work, execution: Execution, reason: str, source: str, *, rollba
     if rollback and roll_back_first(work, execution, TerminalOutcome.CANCELLED):
         return
     if is_stopping(execution):
-        execution.rollback = None  # nothing was undone, so a replay may go on with the journal
+        execution.rollback = None  # nothing was undone, so a replay may keep the journal
     end_attempt(
         work,
         execution,
@@ -113,10 +114,10 @@ def _cancelled(execution: Execution) -> ExecutionCancelled:
 
 @rule(ExpireExecutionArgs)
 def expire_execution(work: Work, args: ExpireExecutionArgs) -> ExpireExecutionResult:
-    """Act on a deadline or an attempt timeout that is due; anything else changes nothing.
+    """Enforce an execution deadline or an attempt timeout. Do nothing if it is not due.
 
-    An attempt that takes too long uses a retry while the policy has one left. The deadline of the
-    execution ends it whatever it is doing.
+    A timed-out attempt is retried if the retry policy allows it. The execution deadline ends the execution in
+    any phase.
     """
     execution = find(work, args)
     if execution is None or not _is_due(work, execution, args.expire_reason):
@@ -146,7 +147,7 @@ def expire_execution(work: Work, args: ExpireExecutionArgs) -> ExpireExecutionRe
 
 
 def _is_due(work: Work, execution: Execution, reason: ExpireReason) -> bool:
-    """Whether the deadline that a scanner found is still set and has struck."""
+    """Return whether the deadline or timeout that a duty found is still set and has passed."""
     if is_terminal(execution):
         return False
     due_at = execution.deadline_at if reason is ExpireReason.EXECUTION_DEADLINE else _timeout_of(execution)
@@ -154,9 +155,10 @@ def _is_due(work: Work, execution: Execution, reason: ExpireReason) -> bool:
 
 
 def _timeout_of(execution: Execution) -> int | None:
-    """When the attempt times out. Only leased time counts, so a lease that ends earlier prevents it.
+    """Return when the attempt times out, or None if it has no timeout or its lease expires first.
 
-    After an outage both instants have passed, and nobody may have marked the lease as lapsed yet.
+    Only leased time counts towards the timeout. After an outage, both times may have passed before the lease
+    has been marked as expired.
     """
     attempt, lease = execution.attempt, execution.lease
     if attempt is None or lease is None or attempt.timeout_at is None:

@@ -1,6 +1,6 @@
-"""How an attempt ends: complete and fail.
+"""Completing and failing an attempt.
 
-Repeating one of these with the same fence gives the first answer again and changes nothing.
+Repeating either command with the same fence returns the first result and changes nothing.
 """
 
 from __future__ import annotations
@@ -44,18 +44,18 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 COMPLETED: Final = "completed"
-"""Why the lease of completed work was given up."""
+"""The lease release reason for an execution that completed."""
 RETRIED: Final = "failed_retry_scheduled"
-"""Why the lease of work was given up that has failed and gets another attempt."""
+"""The lease release reason for a failed attempt that will be retried."""
 
 
 @rule(CompleteExecutionArgs)
 def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecutionResult:
-    """End the execution well and keep its result."""
+    """Complete the execution and store its result, or finish its rollback if one is in progress."""
     execution = work.execution(args.execution_id)
-    answered = first_answer(execution, args.fence, args)
-    if answered is not None:
-        return answered
+    stored_result = first_answer(execution, args.fence, args)
+    if stored_result is not None:
+        return stored_result
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
     execution = work.edit(execution)
     if args.unreached_steps:
@@ -83,15 +83,15 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
 
 @rule(FailExecutionArgs)
 def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
-    """End the attempt with a failure: another attempt if the policy has one left, else the end."""
+    """Fail the attempt. Schedule a retry if the policy allows one; otherwise fail the execution."""
     execution = work.execution(args.execution_id)
-    answered = first_answer(execution, args.fence, args)
-    if answered is not None:
-        return answered
+    stored_result = first_answer(execution, args.fence, args)
+    if stored_result is not None:
+        return stored_result
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
     next_policy = parse_policy(args.next_attempt_policy_json)
     execution = work.edit(execution)
-    if execution.rollback is None:  # or else the attempt has those of the failure that is rolled back
+    if execution.rollback is None:  # during a rollback, keep the details of the original failure
         _keep_failure_details(work, execution, args)
     policy = (
         None if execution.rollback or args.is_final else retry_policy_of(execution, args.retry_policy_json)
@@ -119,7 +119,7 @@ def _keep_failure_details(work: Work, execution: Execution, args: FailExecutionA
 
 
 def retry_policy_of(execution: Execution, fallback_json: str = "") -> RetryPolicy | None:
-    """The stored retry policy; the caller's only where none is stored."""
+    """Return the execution's stored retry policy, or parse ``fallback_json`` if it has none."""
     stored = None if execution.policy is None else execution.policy.retry_policy
     return stored if stored is not None else parse_retry_policy(fallback_json)
 
@@ -135,7 +135,7 @@ def schedule_retry(
     release_reason: str = RETRIED,
     stream_reason: str = "attempt_failure",
 ) -> RetryScheduled:
-    """End the attempt, and wait before the next one is opened at its claim."""
+    """End the failed attempt and delay the execution for its backoff. The next claim starts the retry."""
     if delay_ms is None:
         delay_ms = retry_delay_ms(policy.backoff, execution.retry_count, work.envelope.random)
     delay_until = min(work.now + delay_ms, SAFE_INTEGER_MAX)

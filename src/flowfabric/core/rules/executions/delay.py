@@ -1,7 +1,7 @@
-"""Work that gives its lease up on its own account: for a time, for its dependencies, or for other code.
+"""Voluntary lease release: a worker delays an execution, or holds it back until other code is deployed.
 
-The same attempt continues afterwards, and its frame stream stays open. Repeating one of these
-with the same fence gives the first answer again and changes nothing.
+The next claim continues the same attempt, whose frame stream stays open. Repeating either command with the
+same fence returns the first result and changes nothing.
 """
 
 from __future__ import annotations
@@ -45,22 +45,21 @@ WAITING_CHILDREN = "waiting_children"
 HELD_BACK = "held_back"
 
 HOLD_BACK_MS: Final = 1_000
-"""The pause after work was held back for the first time. It doubles each time after that."""
+"""The delay after an execution is held back for the first time. It doubles on each repetition."""
 HOLD_BACK_MS_MAX: Final = 3_600_000
 
 
 @rule(DelayExecutionArgs)
 def delay_execution(work: Work, args: DelayExecutionArgs) -> DelayExecutionResult:
-    """Put running work to sleep. An instant that has passed makes it claimable at once.
+    """Release the lease and delay the execution. If ``delay_until`` has passed, it is claimable at once.
 
     Raises:
-        ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked,
-        StaleLease: in this order.
+        ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
     """
     execution = work.execution(args.execution_id)
-    answered = first_answer(execution, args.fence, args)
-    if answered is not None:
-        return answered
+    stored_result = first_answer(execution, args.fence, args)
+    if stored_result is not None:
+        return stored_result
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
     execution = work.edit(execution)
     blocker = delay_blocker(work, args.delay_until, BlockingReason.WAITING_FOR_DELAY)
@@ -72,15 +71,15 @@ def delay_execution(work: Work, args: DelayExecutionArgs) -> DelayExecutionResul
 
 @rule(HoldBackExecutionArgs)
 def hold_back_execution(work: Work, args: HoldBackExecutionArgs) -> HoldBackExecutionResult:
-    """Let running work wait for a worker with other code.
+    """Release the lease of an execution that this worker's code cannot run, and retry it with backoff.
 
     Raises:
-        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: in this order.
+        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
     """
     execution = work.execution(args.execution_id)
-    answered = first_answer(execution, args.fence, args)
-    if answered is not None:
-        return answered
+    stored_result = first_answer(execution, args.fence, args)
+    if stored_result is not None:
+        return stored_result
     lease, attempt = fenced(work, execution, args.fence, attempt_index=args.attempt_index)
     execution = work.edit(execution)
     times = execution.held_back_count
@@ -103,7 +102,7 @@ def hold_back_execution(work: Work, args: HoldBackExecutionArgs) -> HoldBackExec
 
 
 def give_lease_up(work: Work, execution: Execution, reason: str, blocker: Blocker | None = None) -> None:
-    """Let the execution wait for its next claim, which continues the attempt."""
+    """Release the lease and make the execution runnable. The next claim continues the same attempt."""
     release_lease(work, execution, reason)
     interrupt_attempt(work, execution, reason)
     make_runnable(work, execution, blocker)
@@ -111,7 +110,7 @@ def give_lease_up(work: Work, execution: Execution, reason: str, blocker: Blocke
 
 @rule(PromoteDelayedArgs)
 def promote_delayed(work: Work, args: PromoteDelayedArgs) -> PromoteDelayedResult:
-    """Take away what blocks only until an instant that has come. Other blockers stay."""
+    """Remove the execution's timed blockers that have expired, keeping its other blockers."""
     execution = find(work, args)
     if execution is None or execution.phase is not LifecyclePhase.RUNNABLE:
         return DelayedNotPromoted(reason="not_runnable" if execution else "execution_not_found")
@@ -128,11 +127,13 @@ def promote_delayed(work: Work, args: PromoteDelayedArgs) -> PromoteDelayedResul
 
 @rule(RetryHeldBackArgs)
 def retry_held_back(work: Work, args: RetryHeldBackArgs) -> Settled:
-    """Let a worker with other code have work at once that was held back. What nobody held back stays."""
+    """Unblock a held-back execution immediately for a worker that runs a different release."""
     execution = find(work, args)
     if execution is None:
         return Settled(action="gone")
-    is_held = any(one.kind is BlockerKind.ROUTE and one.until_ms is not None for one in execution.blockers)
+    is_held = any(
+        blocker.kind is BlockerKind.ROUTE and blocker.until_ms is not None for blocker in execution.blockers
+    )
     if execution.held_back_by == args.release or not is_held:
         return Settled(action="kept")
     execution = work.edit(execution)

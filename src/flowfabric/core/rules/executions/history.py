@@ -1,4 +1,4 @@
-"""Reading what has happened to one execution, page by page."""
+"""Paginated queries for an execution's attempts and signals."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ if TYPE_CHECKING:
 
 @rule(ListAttemptsArgs, query=True)
 def list_attempts(work: Work, args: ListAttemptsArgs) -> ListAttemptsPage:
-    """A page of attempts, the earliest first."""
+    """Return a page of the execution's attempts, oldest first."""
     execution = work.execution(args.execution_id)
     if execution.attempt is None:
         return ListAttemptsPage(attempts=())
     first = 0 if args.cursor is None else args.cursor + 1
-    behind = min(execution.attempt_count, first + args.limit)
-    latest = execution.attempt.attempt_index  # which is kept in the execution itself
-    earlier = [f"{args.execution_id}/{index}" for index in range(first, min(behind, latest))]
+    end = min(execution.attempt_count, first + args.limit)
+    latest = execution.attempt.attempt_index  # the latest attempt is stored in the execution record
+    earlier = [f"{args.execution_id}/{index}" for index in range(first, min(end, latest))]
     attempts = [past.attempt for past in work.read_all(PastAttempt, earlier) if past is not None]
-    if first <= latest < behind:
+    if first <= latest < end:
         attempts.append(execution.attempt)
     tracebacks = tracebacks_of(work, execution, attempts) if args.with_tracebacks else [""] * len(attempts)
     return ListAttemptsPage(
@@ -40,27 +40,28 @@ def list_attempts(work: Work, args: ListAttemptsArgs) -> ListAttemptsPage:
             project(AttemptInfo, attempt, attempt_state=attempt.state, failure_traceback=traceback)
             for attempt, traceback in zip(attempts, tracebacks, strict=True)
         ),
-        next_cursor=behind - 1 if first < behind < execution.attempt_count else None,
+        next_cursor=end - 1 if first < end < execution.attempt_count else None,
     )
 
 
 def tracebacks_of(work: Work, execution: Execution, attempts: list[Attempt]) -> list[str]:
-    """The traceback of each attempt; empty where there is none."""
+    """Return each attempt's traceback, or an empty string for an attempt that has none."""
     identities = [f"{execution.execution_id}/{attempt.attempt_index}" for attempt in attempts]
-    return ["" if found is None else found.text for found in work.read_all(Traceback, identities)]
+    return ["" if record is None else record.text for record in work.read_all(Traceback, identities)]
 
 
 @rule(ListSignalsArgs, query=True)
 def list_signals(work: Work, args: ListSignalsArgs) -> ListSignalsPage:
-    """A page of signals in the order in which they arrived."""
+    """Return a page of the execution's signals, in order of arrival."""
     execution = work.execution(args.execution_id)
     first = 1 if args.cursor is None else args.cursor + 1
     last = min(execution.signal_count, first + args.limit - 1)
     identities = [f"{args.execution_id}/{sequence}" for sequence in range(first, last + 1)]
-    signals = [found for found in work.read_all(Signal, identities) if found is not None]
+    signals = [signal for signal in work.read_all(Signal, identities) if signal is not None]
     return ListSignalsPage(
         signals=tuple(
-            project(SignalInfo, one, payload=one.payload if args.with_payloads else None) for one in signals
+            project(SignalInfo, signal, payload=signal.payload if args.with_payloads else None)
+            for signal in signals
         ),
         next_cursor=last if first <= last < execution.signal_count else None,
     )

@@ -1,4 +1,4 @@
-"""Point reads. They are rules like all others and change nothing."""
+"""Read-only rules that return information about a single execution."""
 
 from __future__ import annotations
 
@@ -42,15 +42,15 @@ if TYPE_CHECKING:
 
 
 class NamesExecution(Protocol):
-    """A command about one execution."""
+    """A command that has an ``execution_id``."""
 
     @property
     def execution_id(self) -> str:
-        """Which one."""
+        """The id of the target execution."""
 
 
 def find(work: Work, args: NamesExecution) -> Execution | None:
-    """The execution, or None if there is none in the caller's namespace."""
+    """Return the command's execution, or None if it does not exist in the caller's namespace."""
     execution = work.read(Execution, args.execution_id)
     namespace = work.envelope.namespace
     if execution is None or execution.removing_since is not None:
@@ -60,7 +60,7 @@ def find(work: Work, args: NamesExecution) -> Execution | None:
 
 @rule(DescribeExecutionArgs, query=True)
 def describe_execution(work: Work, args: DescribeExecutionArgs) -> ExecutionSnapshot | None:
-    """One execution with its attempt, lease and waitpoint."""
+    """Return a snapshot of an execution with its attempt, lease and waitpoint, or None if not found."""
     execution = find(work, args)
     if execution is None:
         return None
@@ -102,7 +102,7 @@ def _lease_summary(execution: Execution) -> LeaseSummary | None:
 
 @rule(ReadExecutionInfoArgs, query=True)
 def read_execution_info(work: Work, args: ReadExecutionInfoArgs) -> ExecutionInfo | None:
-    """One execution with all seven state words."""
+    """Return an execution's details, including its full state vector, or None if not found."""
     execution = find(work, args)
     if execution is None:
         return None
@@ -118,9 +118,10 @@ def read_execution_info(work: Work, args: ReadExecutionInfoArgs) -> ExecutionInf
 
 
 def shown_detail(work: Work, execution: Execution) -> str:
-    """A line for operators that goes with ``blocking_reason``; empty when nothing blocks.
+    """Return the operator-facing detail for ``blocking_reason``, or "" if the execution is not blocked.
 
-    Of a suspended execution it names each open waitpoint, for clients that answer it, and the reason code.
+    For a suspended execution, the detail includes the reason code and the id of each open waitpoint, which
+    clients need in order to send a signal.
     """
     suspension = current_suspension(work, execution)
     if suspension is None:
@@ -129,24 +130,24 @@ def shown_detail(work: Work, execution: Execution) -> str:
 
 
 def current_attempt_index(execution: Execution) -> int:
-    """The index of the current attempt; 0 before the first claim."""
+    """Return the index of the current attempt, or 0 before the first claim."""
     return 0 if execution.attempt is None else execution.attempt.attempt_index
 
 
 @rule(ReadExecutionStateArgs, query=True)
 def read_execution_state(work: Work, args: ReadExecutionStateArgs) -> PublicState | None:
-    """The one word that users see."""
+    """Return an execution's public state, or None if the execution is not found."""
     execution = find(work, args)
     return None if execution is None else public_state(seen_in_lane(work, execution))
 
 
 def first_result(args: NamesExecution) -> tuple[Key, ...]:
-    """Few executions are replayed, so the result of the first generation is loaded along."""
+    """Return the key of the first generation's result, to prefetch it. Few executions are replayed."""
     return (key_for(ExecutionResult, f"{args.execution_id}/0"),)
 
 
 def result_of(work: Work, execution: Execution) -> ExecutionResult | None:
-    """The result of the latest generation, if there is one."""
+    """Return the result record of the execution's latest generation, or None if it has no result."""
     if not execution.has_result:
         return None
     return work.read(ExecutionResult, f"{execution.execution_id}/{execution.replay_count}")
@@ -154,7 +155,7 @@ def result_of(work: Work, execution: Execution) -> ExecutionResult | None:
 
 @rule(ReadExecutionContextArgs, reads=lambda args: (key_for(Payload, args.execution_id),), query=True)
 def read_execution_context(work: Work, args: ReadExecutionContextArgs) -> ExecutionContext:
-    """What a handler is given."""
+    """Return the input, kind and tags that an execution's handler receives."""
     execution = work.execution(args.execution_id)
     payload = work.read(Payload, args.execution_id)
     return ExecutionContext(
@@ -166,7 +167,7 @@ def read_execution_context(work: Work, args: ReadExecutionContextArgs) -> Execut
 
 @rule(ReadRunArgs, reads=first_result, query=True)
 def read_run(work: Work, args: ReadRunArgs) -> RunView:
-    """How an execution stands and, once it has ended, how it ended."""
+    """Return an execution's state and progress and, once it has ended, its result or failure."""
     execution = work.execution(args.execution_id)
     result = result_of(work, execution) if is_terminal(execution) else None
     payload, traceback = None, ""

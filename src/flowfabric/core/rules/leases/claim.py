@@ -1,8 +1,8 @@
-"""Giving executions to workers: a new attempt, the same attempt again, or a reclaimed one.
+"""Claiming an execution for a worker, which starts, resumes or reclaims an attempt.
 
-Which of the three it is follows from the record: ``continuation`` for a runnable execution, a
-lapsed lease for an active one. The epoch grows with every lease; only a new attempt gets a new
-index and id.
+The execution record determines which: a runnable execution follows its ``continuation``, and an active
+execution with an expired or revoked lease is reclaimed. Every new lease increments the epoch, but only a new
+attempt gets a new index and id.
 """
 
 from __future__ import annotations
@@ -57,11 +57,11 @@ ATTEMPT_TYPE_OF: Final = {
 NO_ID: Final = "00000000-0000-0000-0000-000000000000"
 
 LOST_ALONE_MAX: Final = 5
-"""How often in a row a process may die that runs nothing but one execution, before that has failed."""
+"""The number of consecutive process crashes, while running alone, after which an execution fails."""
 
 
 class Claimant(msgspec.Struct, frozen=True, kw_only=True):
-    """The worker that gets a lease, and the ids that were minted for it."""
+    """The worker that receives a lease, with the ids generated for the lease and the attempt."""
 
     worker_id: str
     worker_instance_id: str
@@ -70,22 +70,26 @@ class Claimant(msgspec.Struct, frozen=True, kw_only=True):
     lease_ttl_ms: int
     policy_json: str = ""
     attempt_timeout_ms: int | None = None
-    """Applies where no policy limits the attempt."""
+    """The attempt timeout to use if the execution's policy sets none."""
     reports_stops: bool = False
 
 
-def held(outcome: ClaimCandidateResult) -> ClaimCandidateResult:
-    """What has to be remembered of a claim: whatever changes the lease is remembered in its place."""
+def _compact_claim(outcome: ClaimCandidateResult) -> ClaimCandidateResult:
+    """Reduce a claim's result to the part that must be stored for a repeated request.
+
+    The rest is rebuilt from the execution. This is safe because any command that changes the lease replaces
+    the stored result.
+    """
     return CandidateHeld(resumed=outcome.work.resumed) if isinstance(outcome, CandidateClaimed) else outcome
 
 
-def claimed_again(
+def _expand_claim(
     work: Work, args: ClaimCandidateArgs, outcome: ClaimCandidateResult
 ) -> ClaimCandidateResult:
-    """The answer to a claim from what is remembered of it.
+    """Rebuild the full result of a repeated claim from its stored, compact form.
 
     Raises:
-        ExecutionNotEligible: the lease has been taken back since, as when the flow was cancelled.
+        ExecutionNotEligible: the lease has since been released, for example because the flow was cancelled.
     """
     if not isinstance(outcome, CandidateHeld):
         return outcome
@@ -100,24 +104,25 @@ def claimed_again(
 @rule(
     ClaimCandidateArgs,
     reads=lambda args: (key_for(Payload, args.execution_id),),
-    compact=held,
-    expand=claimed_again,
+    compact=_compact_claim,
+    expand=_expand_claim,
 )
 def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResult:
-    """Claim what an index offered, whichever way it has to be claimed.
+    """Claim an execution found in the claim index, by starting, resuming or reclaiming an attempt.
 
     Raises:
-        ExecutionNotFound, ExecutionNotEligible: it is gone, or something happened to it meanwhile.
-        GrantAlreadyExists: it is reserved for a worker.
-        CapabilityMismatch: this worker may not run it.
-        BudgetExceeded, AdmissionMissing and others: see ``headroom.admit``.
+        ExecutionNotFound, ExecutionNotEligible: the execution was deleted or changed after the index was
+        read.
+        GrantAlreadyExists: a grant reserves the execution for a worker.
+        CapabilityMismatch: this worker lacks a required capability.
+        BudgetExceeded, AdmissionMissing and others: see ``admission.admit``.
     """
     execution = work.edit(work.execution(args.execution_id))
     if execution.lane_id != args.lane_id:
         raise errors.ExecutionNotEligible(execution_id=args.execution_id, lane_id=execution.lane_id)
     version, offered = execution.version, args.versions.get(execution.execution_kind, 1)
     if args.kinds and (execution.execution_kind not in args.kinds or version > offered):
-        execution.set_version(version)  # names the kind, too, where an earlier release has not
+        execution.set_version(version)  # also adds the kind requirement, which earlier releases omitted
         return CandidateLeft()
     if execution.rollback is not None and put_behind_children(work, execution):
         return CandidateLeft()
@@ -157,10 +162,10 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
 
 @rule(ReadNextClaimArgs, reads=lambda args: (key_for(Payload, args.execution_id),), query=True)
 def read_next_claim(work: Work, args: ReadNextClaimArgs) -> ClaimedWork:
-    """Describe a claim of the execution under a lease that does not exist.
+    """Return the data that a claim of the execution would return, with a placeholder lease.
 
     Raises:
-        ExecutionNotFound: there is no such execution.
+        ExecutionNotFound: the execution does not exist.
     """
     execution, payload = work.execution(args.execution_id), work.read(Payload, args.execution_id)
     assert payload is not None
@@ -182,20 +187,20 @@ def read_next_claim(work: Work, args: ReadNextClaimArgs) -> ClaimedWork:
         worker_id="",
         worker_instance_id="",
     )
-    pretended = replace(execution, lease=lease, attempt=attempt, deadline_at=None)
-    claim = claimed_work(work, pretended, payload, resumed=True)
+    as_if_claimed = replace(execution, lease=lease, attempt=attempt, deadline_at=None)
+    claim = claimed_work(work, as_if_claimed, payload, resumed=True)
     return replace(claim, version=execution.version, lost_leases=0, closed_budget_ids=())
 
 
 def refuse_granted(work: Work, execution: Execution) -> None:
-    """Refuse an execution for which a live grant exists."""
+    """Raise ``GrantAlreadyExists`` if the execution has an unexpired grant."""
     grant = execution.grant
     if grant is not None and grant.expires_at > work.now:
         raise errors.GrantAlreadyExists(execution_id=execution.execution_id, expires_at=grant.expires_at)
 
 
 def require_reclaimable(work: Work, execution: Execution) -> None:
-    """Refuse an execution whose lease has not lapsed, whose grace runs, or which is paused."""
+    """Raise ``ExecutionNotReclaimable`` if the lease is held or in its grace period, or a pause is set."""
     lease = execution.lease
     if execution.phase is not LifecyclePhase.ACTIVE or lease is None or lease.state is LeaseState.HELD:
         raise errors.ExecutionNotReclaimable(execution_id=execution.execution_id)
@@ -210,7 +215,7 @@ def require_reclaimable(work: Work, execution: Execution) -> None:
 
 
 def reclaim_cap(execution: Execution, default: int | None = None) -> int:
-    """How often the execution may be reclaimed. A policy that says so wins over the caller's number."""
+    """Return the maximum number of reclaims. The execution's policy takes precedence over ``default``."""
     policy = execution.policy
     if policy is not None and (policy.max_reclaim_count is not None or policy.timeout_policy is not None):
         return policy.reclaim_cap
@@ -218,13 +223,13 @@ def reclaim_cap(execution: Execution, default: int | None = None) -> int:
 
 
 def is_given_up(execution: Execution, default_cap: int | None = None) -> bool:
-    """Whether nobody takes the execution over any more: too many have done so, or it ends its processes."""
+    """Return whether the execution has been reclaimed, or has crashed its process, too many times."""
     reclaimed_too_often = execution.reclaim_count >= reclaim_cap(execution, default_cap)
     return reclaimed_too_often or execution.lost_alone >= LOST_ALONE_MAX
 
 
 def start_attempt(work: Work, execution: Execution, claimant: Claimant) -> Lease:
-    """Open the attempt that is due (first, retry or replay) and lease it."""
+    """Start the next attempt (the first, a retry or a replay) and grant its lease."""
     _admit(work, execution)
     _open_attempt(work, execution, claimant, ATTEMPT_TYPE_OF[execution.continuation], execution.retry_reason)
     execution.retry_reason = ""
@@ -234,7 +239,7 @@ def start_attempt(work: Work, execution: Execution, claimant: Claimant) -> Lease
 
 
 def resume_attempt(work: Work, execution: Execution, claimant: Claimant) -> Lease:
-    """Continue the interrupted attempt under a new lease. What it waited for goes to the journal."""
+    """Continue the interrupted attempt under a new lease, and journal the outcome of its wait."""
     _admit(work, execution)
     journal_resumption(work, execution)
     assert execution.attempt is not None
@@ -255,35 +260,35 @@ def resume_attempt(work: Work, execution: Execution, claimant: Claimant) -> Leas
 
 
 def reclaim_attempt(work: Work, execution: Execution, claimant: Claimant) -> Lease:
-    """Take a lapsed lease over: the old attempt is interrupted for good, a new one begins."""
+    """Take over an expired or revoked lease: end the old attempt as interrupted, and start a new one."""
     _admit(work, execution)
-    lapsed = execution.lease
-    assert lapsed is not None
+    old_lease = execution.lease
+    assert old_lease is not None
     end_attempt(
-        work, execution, AttemptLifecycle.INTERRUPTED_RECLAIMED, "reclaimed", failure_reason=lapsed.state
+        work, execution, AttemptLifecycle.INTERRUPTED_RECLAIMED, "reclaimed", failure_reason=old_lease.state
     )
-    _open_attempt(work, execution, claimant, AttemptType.RECLAIM, f"lease_{lapsed.state}")
+    _open_attempt(work, execution, claimant, AttemptType.RECLAIM, f"lease_{old_lease.state}")
     execution.reclaim_count += 1
     lease = _grant_lease(work, execution, claimant)
     publish_lease(
         work,
         execution,
         "reclaimed",
-        previous_epoch=lapsed.epoch,
-        previous_worker_instance_id=lapsed.worker_instance_id,
+        previous_epoch=old_lease.epoch,
+        previous_worker_instance_id=old_lease.worker_instance_id,
     )
     return lease
 
 
 def fail_at_reclaim_cap(work: Work, execution: Execution) -> None:
-    """End an execution that has been reclaimed as often as it may be, or has ended its process too often."""
+    """Fail an execution that has reached its reclaim limit or has crashed its process too often."""
     poison = f"its process died {execution.lost_alone} times while it ran nothing else"
     reason = poison if execution.lost_alone >= LOST_ALONE_MAX else "max_reclaims_exceeded"
     fail_for_good(work, execution, reason, "infra_crash", by_holder=False)
 
 
 def _admit(work: Work, execution: Execution) -> None:
-    """Refuse what its flow, its lane, a budget or a quota keeps from workers."""
+    """Raise if the execution's flow, lane, budgets or quota do not allow a claim."""
     if execution.flow_id is not None:
         refuse_cancelled_flow(work, execution)
     refuse_claim_in_lane(work, execution)
@@ -294,7 +299,7 @@ def _admit(work: Work, execution: Execution) -> None:
 def _open_attempt(
     work: Work, execution: Execution, claimant: Claimant, kind: AttemptType, cause: str
 ) -> None:
-    """Begin a new attempt. The one before it is kept as a record of its own."""
+    """Start a new attempt, and move the previous attempt to a ``PastAttempt`` record."""
     previous = execution.attempt
     if previous is not None:
         work.add(PastAttempt(execution_id=execution.execution_id, attempt=previous))
@@ -317,7 +322,7 @@ def _open_attempt(
 
 
 def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
-    """Give the execution to a worker: active, leased, the current attempt running."""
+    """Grant a new lease to the worker, make the execution active, and start the attempt's timeout."""
     attempt = execution.attempt
     assert attempt is not None
     execution.lease_epoch += 1
@@ -348,7 +353,7 @@ def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
 
 
 def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed: bool) -> ClaimedWork:
-    """What the holder of a lease is told, with everything that a handler needs."""
+    """Build the claim result, which has all the data that the worker needs to run the handler."""
     lease, attempt = execution.lease, execution.attempt
     assert lease is not None
     assert attempt is not None
@@ -372,17 +377,17 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         journal_format=execution.journal_format,
     )
     has_time_limit = execution.deadline_at is not None or attempt.timeout_at is not None
-    has_past = (
+    has_history = (
         lease.epoch != 1 or execution.replay_count or execution.notes_version or execution.compensations
     )
-    if not (has_time_limit or has_past):
+    if not (has_time_limit or has_history):
         return claim
     closed = closed_budget_ids(work, execution)
     approvals = open_approvals(work, execution) if closed else ()
     return replace(
         claim,
         closed_budget_ids=closed,
-        approval_groups=tuple({group: None for one in approvals for group in one.groups}),
+        approval_groups=tuple({group: None for approval in approvals for group in approval.groups}),
         resumed=resumed,
         execution_deadline_at=execution.deadline_at,
         attempt_timeout_at=attempt.timeout_at,

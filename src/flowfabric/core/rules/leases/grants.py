@@ -1,7 +1,7 @@
-"""Grants: short-lived tickets that keep an execution for one worker.
+"""Grants: short-lived reservations of an execution for one worker.
 
-A grant is bound to the worker, not to its instance, so that another process of the same worker
-may use it. It is used up by the claim, and worth nothing from its expiry instant on.
+A grant is bound to the worker id, not the instance id, so another process of the same worker may use it. The
+claim consumes the grant. A grant is invalid from its expiry time onwards.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ PAUSED = "paused_by_operator"
 
 @rule(IssueClaimGrantArgs)
 def issue_claim_grant(work: Work, args: IssueClaimGrantArgs) -> IssueClaimGrantOutcome:
-    """Keep a waiting execution for one worker; the claim itself comes later.
+    """Reserve a claimable execution for one worker, which claims it with a later command.
 
     Raises:
         ExecutionNotFound, ExecutionNotEligible, GrantAlreadyExists, ExecutionNotInEligibleSet,
-        CapabilityMismatch: in this order.
-        BudgetExceeded, AdmissionMissing and others: see ``headroom.admit``.
+        CapabilityMismatch: checked in this order.
+        BudgetExceeded, AdmissionMissing and others: see ``admission.admit``.
     """
     execution = work.execution(args.execution_id)
     if not is_eligible(execution):
@@ -66,14 +66,14 @@ def issue_claim_grant(work: Work, args: IssueClaimGrantArgs) -> IssueClaimGrantO
 
 @rule(IssueReclaimGrantArgs)
 def issue_reclaim_grant(work: Work, args: IssueReclaimGrantArgs) -> IssueReclaimGrantOutcome:
-    """Keep an execution whose lease has lapsed for one worker.
+    """Reserve an execution with an expired or revoked lease for one worker.
 
-    It is asked for by name, so the grace that holds automatic reclaiming back does not count. A
-    lease that is past its expiry and not marked yet is marked here.
+    The request is explicit, so the grace period that delays automatic reclaiming does not apply. A lease that
+    is past its expiry time is marked as expired here if necessary.
 
     Raises:
         ExecutionNotFound, ExecutionNotEligible (the lane is paused or disabled),
-        GrantAlreadyExists: refusals, in this order; the rest are outcomes.
+        GrantAlreadyExists: checked in this order. Other refusals are returned as results.
     """
     execution = work.execution(args.execution_id)
     detail = _obstacle(work, execution, args)
@@ -98,7 +98,7 @@ def issue_reclaim_grant(work: Work, args: IssueReclaimGrantArgs) -> IssueReclaim
 
 
 def _obstacle(work: Work, execution: Execution, args: IssueReclaimGrantArgs) -> str:
-    """Why this worker may not reclaim the execution; empty if it may."""
+    """Return the reason why this worker may not reclaim the execution, or "" if it may."""
     if not has_lapsed(work, execution):
         return NOT_RECLAIMABLE
     if execution.pause_reason is not None:
@@ -125,16 +125,16 @@ def _grant(work: Work, kind: GrantKind, args: IssueClaimGrantArgs | IssueReclaim
 
 
 def has_grant(execution: Execution, kind: GrantKind, worker_id: str) -> bool:
-    """Whether the execution is, or was until its grant expired, kept for this worker."""
+    """Return whether the execution has a grant of this kind for this worker, expired or not."""
     grant = execution.grant
     return grant is not None and grant.kind == kind and grant.worker_id == worker_id
 
 
 def require_grant(work: Work, execution: Execution, kind: GrantKind, worker_id: str) -> None:
-    """Refuse a worker for which the execution is not kept.
+    """Raise unless this worker has an unexpired grant of this kind for the execution.
 
     Raises:
-        InvalidClaimGrant, ClaimGrantExpired: in this order.
+        InvalidClaimGrant, ClaimGrantExpired: checked in this order.
     """
     if not has_grant(execution, kind, worker_id):
         raise errors.InvalidClaimGrant(execution_id=execution.execution_id, worker_id=worker_id)
@@ -143,5 +143,5 @@ def require_grant(work: Work, execution: Execution, kind: GrantKind, worker_id: 
 
 
 def grant_expired(work: Work, execution: Execution) -> bool:
-    """Whether the execution's grant is worth nothing any more."""
+    """Return whether the execution's grant is missing or expired."""
     return execution.grant is None or execution.grant.expires_at <= work.now

@@ -1,7 +1,8 @@
-"""Keeping a lease, and losing it: renewal, expiry, revocation.
+"""Lease renewal, expiry and revocation.
 
-A lease that has run out is marked as expired, so that others may take the work over. Until they do, it
-stays on record and in the index of claimable work, and its holder may renew it. A revoked one is gone.
+A lease that is past its expiry time is marked as expired, so that other workers can reclaim the execution.
+Until then the lease stays stored, the execution is in the claim index, and the holder may still renew the
+lease. A revoked lease cannot be renewed.
 """
 
 from __future__ import annotations
@@ -40,12 +41,12 @@ GONE = {LeaseState.EXPIRED: "already_expired", LeaseState.REVOKED: "already_revo
 
 @rule(RenewLeaseArgs)
 def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
-    """Extend a lease, also one that has run out while nobody else has taken the work over.
+    """Extend a lease, even if it has expired, provided that the execution has not been reclaimed.
 
-    It never gets shorter, and its epoch stays.
+    The expiry time never moves earlier, and the epoch does not change.
 
     Raises:
-        ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: in this order.
+        ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
     """
     execution = work.execution(args.execution_id)
     fenced(work, execution, args.fence, attempt_index=args.attempt_index)
@@ -55,7 +56,7 @@ def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
 
 @rule(ExpireLeaseArgs)
 def expire_lease(work: Work, args: ExpireLeaseArgs) -> MarkLeaseExpiredResult:
-    """Mark a lease that has lapsed; it is reclaimed automatically once its grace is over."""
+    """Mark an overdue lease as expired. The execution is reclaimed automatically after a grace period."""
     execution = find(work, args)
     if execution is None:
         return LeaseMarkNotNeeded(reason="execution_not_found")
@@ -70,7 +71,7 @@ def expire_lease(work: Work, args: ExpireLeaseArgs) -> MarkLeaseExpiredResult:
 
 @rule(EndReclaimGraceArgs)
 def end_reclaim_grace(work: Work, args: EndReclaimGraceArgs) -> Settled:
-    """Let an expired lease be reclaimed automatically from now on, if its grace is over."""
+    """Allow an expired lease to be reclaimed automatically, if its grace period has ended."""
     execution = find(work, args)
     lease = None if execution is None else execution.lease
     if execution is None or lease is None or lease.reclaimable_at is None:
@@ -83,11 +84,11 @@ def end_reclaim_grace(work: Work, args: EndReclaimGraceArgs) -> Settled:
 
 @rule(RevokeLeaseArgs, idempotent=False)
 def revoke_lease(work: Work, args: RevokeLeaseArgs) -> RevokeLeaseResult:
-    """Take the lease from its holder. The execution can be reclaimed at once, without a grace.
+    """Revoke the current lease. The execution can be reclaimed immediately, without a grace period.
 
     Raises:
-        ExecutionNotFound: there is no such execution.
-        StaleLease: another lease or worker instance holds it than the caller expects.
+        ExecutionNotFound: the execution does not exist.
+        StaleLease: the current lease id or worker instance differs from the expected one.
     """
     execution = work.execution(args.execution_id)
     lease = execution.lease
@@ -107,7 +108,7 @@ def revoke_lease(work: Work, args: RevokeLeaseArgs) -> RevokeLeaseResult:
     if lease.expires_at <= work.now:
         lapse_lease(work, execution, LeaseState.EXPIRED)
         return LeaseAlreadyGone(reason=GONE[LeaseState.EXPIRED])
-    if lease.reports_stop:  # the code that runs on keeps the place, so a reclaim needs another one
+    if lease.reports_stop:  # a handler that is still running keeps its quota slot; a reclaim needs another
         give_admission_back(work, execution)
     lapse_lease(work, execution, LeaseState.REVOKED, reason=args.reason, by_operator=True)
     log_act(

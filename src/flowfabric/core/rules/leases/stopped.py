@@ -1,9 +1,9 @@
-"""The place in a quota of a handler that has lost its lease and has not stopped yet.
+"""Quota slots of handlers that have lost their lease but have not stopped yet.
 
-When a cancellation, a time limit or an operator takes a lease away, its worker learns of that later, and a
-thread may run on for long. So ``give_admission_back`` delays the release until the lease would have run out.
-The worker delays it further while the code runs, and makes it due when the code has stopped. A dead worker
-does neither, so it keeps the place no longer than it would have kept the lease.
+When a cancellation, a timeout or an operator ends a lease, the worker finds out only later, and a thread may
+keep running for a long time. ``give_admission_back`` therefore delays the release of the slot until the lease
+would have expired. The worker extends this delay while the handler runs, and ends it when the handler stops.
+A dead worker does neither, so it holds the slot no longer than it would have held the lease.
 """
 
 from __future__ import annotations
@@ -31,24 +31,25 @@ def _reads(args: ReportStopArgs) -> tuple[Key, ...]:
 
 @rule(ReportStopArgs, subject=no_subject, reads=_reads)
 def report_stop(work: Work, args: ReportStopArgs) -> ReportStopResult:
-    """Keep or free the place of a lease that was taken away. For any other lease nothing changes.
+    """Extend or free the quota slot still held for a lost lease. Do nothing for any other lease.
 
     Raises:
-        ExecutionNotFound: there is no such execution.
+        ExecutionNotFound: the execution does not exist.
     """
     execution = work.execution(args.execution_id)
     release = work.read(PendingRelease, _release_identity(args))
     held_for = None if release is None else release.held_for
     if release is None or held_for is None or held_for.lease_id != args.fence.lease_id:
         return StopReported()
-    if release.due_at <= work.now:  # its place may have been given away already
+    if release.due_at <= work.now:  # the slot may already have been reassigned
         return StopReported()
     lease = execution.lease
     if not args.has_stopped:
-        if 3 * (release.due_at - work.now) <= 2 * held_for.ttl_ms:  # as rarely as a lease is renewed
+        # Extend the hold only as often as a lease is renewed, to limit writes.
+        if 3 * (release.due_at - work.now) <= 2 * held_for.ttl_ms:
             work.edit(release).due_at = work.now + held_for.ttl_ms
     elif lease is not None and lease.lease_id == held_for.lease_id:
-        # It was revoked and nobody has reclaimed it: the next worker gets the place, as after a crash.
+        # The lease was revoked and not yet reclaimed, so the next worker inherits the slot, as after a crash.
         work.remove(release)
         execution = work.edit(execution)
         execution.admitted_round, execution.stopping_round = release.round, None
