@@ -185,7 +185,7 @@ def test_the_mailbox_is_bounded_and_says_what_to_do(book, monkeypatch):
         send(book, execution_id)
     with book.refuses(errors.SignalLimitExceeded) as caught:
         send(book, execution_id)
-    assert "2 signals are kept that nothing has waited for" in str(caught[0])
+    assert "2 unread signals are already buffered" in str(caught[0])
     assert "max_signals_per_execution" not in str(caught[0])
     wait(book, execution_id, fence)
     assert send(book, execution_id) is KEPT

@@ -1,11 +1,11 @@
-"""Approvals: waitpoints that count one vote for each person until there is a decision.
+"""Approvals: waitpoints that count one vote per person until a decision is reached.
 
-The rules this module keeps:
+Invariants:
 
-- An answer is a signal, and is checked here whichever command brings it.
-- Only the deciding answer wakes the handler. Its commit closes the waitpoint and journals all answers that
-  count, whether the execution waits, runs, or has lost its worker.
-- The terms are those of the first request: code that is deployed later cannot change an open approval.
+- A vote is a signal, and is validated here regardless of which command delivers it.
+- Only the deciding vote wakes the handler. Its commit closes the waitpoint and journals all counted votes,
+  whether the execution is suspended, is running, or has lost its worker.
+- The terms are fixed by the first request, so a later deployment cannot change an open approval.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def _request_keys(args: RequestApprovalArgs) -> tuple[Key, ...]:
 
 @rule(RequestApprovalArgs, reads=_request_keys)
 def request_approval(work: Work, args: RequestApprovalArgs) -> ApprovalRequested:
-    """Open an approval unless it is open or over, and say who has still to answer.
+    """Open an approval unless it is already open or finished, and return the people yet to answer.
 
     Raises:
         ExecutionNotActive, LeaseRevoked, StaleLease: see ``fenced``.
@@ -111,10 +111,10 @@ def _new_approval(work: Work, execution: Execution, args: RequestApprovalArgs) -
 
 
 def _reopen(work: Work, execution: Execution, waitpoint: Waitpoint, args: RequestApprovalArgs) -> Waitpoint:
-    """Open an approval again that was closed undecided, or decided by answers that nobody can read."""
-    question, place = waitpoint.question, (args.journal_name, args.journal_ordinal)
+    """Reopen an approval that was closed without a decision, or whose votes the handler cannot decode."""
+    question, journal_key = waitpoint.question, (args.journal_name, args.journal_ordinal)
     assert question is not None
-    if waitpoint.close_reason in OUTCOMES and question.place == place:
+    if waitpoint.close_reason in OUTCOMES and question.place == journal_key:
         return waitpoint
     reasons = {answer.sequence: answer.reason for answer in args.unreadable}
     for signal in _answers(work, waitpoint):
@@ -124,21 +124,21 @@ def _reopen(work: Work, execution: Execution, waitpoint: Waitpoint, args: Reques
     waitpoint = open_again(work, execution, waitpoint)
     waitpoint.required_signal_names = (args.name,)
     votes = tuple(vote for vote in question.votes if vote.sequence not in reasons)
-    waitpoint.question = replace(question, votes=votes, place=place)
+    waitpoint.question = replace(question, votes=votes, place=journal_key)
     if is_decided(waitpoint.question):
         record_decision(work, execution, waitpoint)
     return waitpoint
 
 
 def require_say(work: Work, waitpoint: Waitpoint, person: str, name: str) -> None:
-    """Refuse an answer that comes too late, or from somebody who is not asked."""
+    """Raise if an answer is past the deadline, is from an ineligible person, or has the wrong name."""
     question = waitpoint.question
     assert question is not None
     if is_overdue(question, work.now):
         raise errors.WaitpointClosed(waitpoint_id=waitpoint.waitpoint_id)
     if not may_answer(question, person, work.now):
         raise errors.Unauthorized(
-            f"{person!r} has no say in {question.name!r}. Answer under the name of somebody who is asked."
+            f"{person!r} is not allowed to answer {question.name!r}. Answer as one of its approvers."
         )
     if name != question.name:
         raise errors.InvalidInput(field="signal_name", value=repr(name), rule=f"must be {question.name!r}")
@@ -149,7 +149,7 @@ class _Verdict(msgspec.Struct):
 
 
 def count_vote(waitpoint: Waitpoint, person: str, sequence: int, payload: bytes | None) -> SignalEffect:
-    """Count an answer in place of the person's earlier one. The waitpoint must be a copy."""
+    """Count a person's vote, replacing their earlier vote. ``waitpoint`` must be an editable copy."""
     try:
         approved = msgspec.json.decode(payload or b"", type=_Verdict).approved
     except (msgspec.DecodeError, ValueError, RecursionError):
@@ -163,7 +163,7 @@ def count_vote(waitpoint: Waitpoint, person: str, sequence: int, payload: bytes 
 
 
 def record_decision(work: Work, execution: Execution, waitpoint: Waitpoint) -> None:
-    """Journal the answers, close the approval, and wake the handler. Both records must be copies."""
+    """Journal the votes, close the approval and wake the handler. Both records must be editable copies."""
     assert waitpoint.question is not None
     answers = [resume_signal(signal) for signal in _answers(work, waitpoint)]
     is_checked = bool(waitpoint.payload_schema)

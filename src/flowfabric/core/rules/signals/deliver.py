@@ -1,14 +1,14 @@
-"""Signals: one way in for all of them, whatever the state of the waitpoint they are sent to.
+"""Signal delivery. All signals take the same path, regardless of the state of their waitpoint.
 
-The rules this module keeps:
+Invariants:
 
-- Who sends to a waitpoint presents its token. Who sends by name may signal the execution as a whole;
-  what nothing waits for yet is kept in the mailbox.
-- The token is checked before anything is said about the waitpoint; an unknown one looks like a
-  wrong token.
-- An accepted signal is recorded once, under the next sequence number of its execution. In the same
-  change it is evaluated, if the waitpoint's suspension is the current one, or kept for later.
-- A signal that was received before is answered with the first one's id, even after the wait is over.
+- A signal sent to a waitpoint must carry the waitpoint's token. A signal sent by name addresses the whole
+  execution, and is buffered in the mailbox if no wait matches it yet.
+- The token is checked before any information about the waitpoint is revealed: an unknown waitpoint gives the
+  same error as a wrong token.
+- An accepted signal is stored once, with the execution's next sequence number. The same commit evaluates the
+  signal if its waitpoint belongs to the current suspension, and buffers it otherwise.
+- A duplicate signal returns the id of the original, even after the wait has ended.
 """
 
 from __future__ import annotations
@@ -95,11 +95,11 @@ if TYPE_CHECKING:
 APPROVAL_CATEGORY: Final = "approval"
 APPROVAL_SOURCE: Final = "operator"
 _SIGNAL_NAMESPACE: Final = uuid.UUID("6f1d2a53-3c0e-5b5e-9a7e-3f2b8a4d9c10")
-"""Under which ids of signals are made that their sender did not name."""
+"""The UUID namespace for generating the id of a signal whose sender supplied none."""
 
 
 class Incoming(msgspec.Struct, frozen=True, kw_only=True):
-    """A signal that is about to be received, whichever command brought it."""
+    """The fields of an incoming signal, common to all commands that deliver signals."""
 
     signal_id: str
     signal_name: str
@@ -113,7 +113,7 @@ class Incoming(msgspec.Struct, frozen=True, kw_only=True):
     target_scope: str = "waitpoint"
     created_at: int | None = None
     dedup_ttl_ms: int | None = None
-    """How long the key of the sender holds; None for as long as the execution is kept."""
+    """How long the idempotency key is kept. None keeps it as long as the execution."""
     resume_delay_ms: int | None = None
     max_signals_per_execution: int | None = None
     signal_maxlen: int | None = None
@@ -125,53 +125,56 @@ def _incoming(args: DeliverSignalArgs | BufferSignalArgs | SendSignalArgs) -> In
 
 
 def _signal_keys(args: DeliverSignalArgs | BufferSignalArgs) -> tuple[Key, ...]:
-    """What every signal reads besides its execution, so that all of it is loaded together."""
-    place = f"{args.execution_id}/{args.waitpoint_id}"
-    remembered = (args.idempotency_key,) if args.idempotency_key else ()
+    """Return the keys that a signal delivery reads besides the execution, to load them together."""
+    identity = f"{args.execution_id}/{args.waitpoint_id}"
+    dedup_keys = (args.idempotency_key,) if args.idempotency_key else ()
     return (
         key_for(Keyring, KEYRING_ID),
-        key_for(Waitpoint, place),
-        *(key_for(Dedup, f"{sender_key_scope(place)}/{dedup_key}") for dedup_key in remembered),
+        key_for(Waitpoint, identity),
+        *(key_for(Dedup, f"{sender_key_scope(identity)}/{dedup_key}") for dedup_key in dedup_keys),
     )
 
 
-def _own_key(args: DeliverSignalArgs | BufferSignalArgs | SendSignalArgs) -> tuple[Key, ...]:
-    """What remembers the signal by its id, which hardly ever comes twice."""
+def _signal_id_key(args: DeliverSignalArgs | BufferSignalArgs | SendSignalArgs) -> tuple[Key, ...]:
+    """Return the key of the deduplication record for the signal's id, which is almost always new."""
     return (key_for(Dedup, f"{_id_scope(args.execution_id)}/{args.signal_id}"),)
 
 
-@rule(DeliverSignalArgs, reads=_signal_keys, creates=_own_key)
+@rule(DeliverSignalArgs, reads=_signal_keys, creates=_signal_id_key)
 def deliver_signal(work: Work, args: DeliverSignalArgs) -> DeliverSignalResult:
-    """Receive a signal: evaluate it, or keep it for the suspension that its waitpoint waits for.
+    """Deliver a signal to a waitpoint: evaluate it now, or buffer it until the waitpoint becomes active.
 
     Raises:
-        ExecutionNotFound: there is no such execution in the caller's namespace.
-        MissingToken, InvalidToken, TokenExpired, HmacSecretNotInitialized, InvalidSecret: the
-            token does not open this waitpoint.
-        IdempotencyConflict: the key was used for another signal.
+        ExecutionNotFound: the execution does not exist in the caller's namespace.
+        MissingToken, InvalidToken, TokenExpired, HmacSecretNotInitialized, InvalidSecret: the token is not
+            valid for this waitpoint.
+        IdempotencyConflict: the idempotency key was used for a different signal.
         TargetNotSignalable: the execution has ended.
-        WaitpointClosed: the wait is over.
-        InvalidInput: the payload has another type than the one that is waited for.
-        SignalLimitExceeded: the execution, or the waitpoint's buffer, has its maximum.
+        WaitpointClosed: the waitpoint is closed or has expired.
+        InvalidInput: the payload does not match the waitpoint's schema.
+        SignalLimitExceeded: the execution has reached its signal limit, or the waitpoint's buffer is full.
     """
-    return _with_token(work, args)
+    return _receive_with_token(work, args)
 
 
-@rule(BufferSignalArgs, reads=_signal_keys, creates=_own_key)
+@rule(BufferSignalArgs, reads=_signal_keys, creates=_signal_id_key)
 def buffer_signal(work: Work, args: BufferSignalArgs) -> BufferSignalResult:
-    """Receive a signal for a waitpoint that is expected to be pending.
+    """Deliver a signal to a waitpoint that is expected to be pending.
 
-    If a suspension has activated the waitpoint meanwhile, the signal is evaluated as any other is.
+    If a suspension has already activated the waitpoint, the signal is evaluated normally.
 
     Raises:
-        ExecutionNotFound and the others: see ``deliver_signal``.
+        ExecutionNotFound and others: see ``deliver_signal``.
     """
-    outcome = _with_token(work, args)
+    outcome = _receive_with_token(work, args)
     return outcome if isinstance(outcome, SignalDuplicate) else SignalBuffered(signal_id=outcome.signal_id)
 
 
-def _sent_keys(args: SendSignalArgs) -> tuple[Key, ...]:
-    """What a signal most likely needs: the first wait for its name, and its key in the first generation."""
+def _send_keys(args: SendSignalArgs) -> tuple[Key, ...]:
+    """Return the keys that ``send_signal`` probably needs, to prefetch them.
+
+    These are the first wait for the signal's name, and its idempotency key in the first journal generation.
+    """
     wait = f"{args.execution_id}/{first_wait_id(args.execution_id, args.signal_name)}"
     keys = key_for(Suspension, wait), key_for(Waitpoint, wait)
     if not args.idempotency_key:
@@ -180,24 +183,24 @@ def _sent_keys(args: SendSignalArgs) -> tuple[Key, ...]:
     return *keys, key_for(Dedup, f"{scope}/{args.idempotency_key}")
 
 
-@rule(SendSignalArgs, reads=_sent_keys, creates=_own_key)
+@rule(SendSignalArgs, reads=_send_keys, creates=_signal_id_key)
 def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
-    """Receive a signal by its name, whether or not anything waits for it yet.
+    """Deliver a signal by name, buffering it in the mailbox if no wait matches it yet.
 
-    A key that is known is answered as the first time, also after the wait and after the end.
+    A repeated idempotency key returns the original signal's id, even after the wait or execution has ended.
 
     Raises:
-        ExecutionNotFound: there is no such execution in the caller's namespace.
+        ExecutionNotFound: the execution does not exist in the caller's namespace.
         ExecutionNotActive: the execution has ended.
-        IdempotencyConflict: the key was used for another signal.
-        InvalidInput: several waitpoints take it equally well, its name is neither declared nor waited
-            for where names are declared, or its payload has another type.
-        Unauthorized: the sender may send declared signals only, or has no say in this approval.
+        IdempotencyConflict: the idempotency key was used for a different signal.
+        InvalidInput: several waitpoints match equally well, the handler declares signals and this name is
+            neither declared nor awaited, or the payload does not match its schema.
+        Unauthorized: the sender may send only declared signals, or may not answer this approval.
         Contention: see ``_declared_signals``.
-        SignalLimitExceeded: the execution, or its mailbox, has its maximum.
+        SignalLimitExceeded: the execution has reached its signal limit, or its mailbox is full.
     """
     execution = work.execution(args.execution_id)
-    if execution.suspension_id is None:  # a cached copy is likely to be older than the wait: have it loaded
+    if execution.suspension_id is None:  # a cached copy probably predates the wait, so force a reload
         work.read_unchecked(Execution, args.execution_id)
     work.load(*wait_keys(execution))
     incoming = _incoming(args)
@@ -213,20 +216,22 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
             f"Only an operator may send {name!r} by name. Declare it with @ff.handler(signals=...)."
         )
     opened = open_waitpoints(work, args.execution_id, execution.open_waitpoint_ids)
-    if any(is_approval(one) and one.waitpoint_key == name for one in opened):
+    if any(is_approval(candidate) and candidate.waitpoint_key == name for candidate in opened):
         waitpoint = find_question(work, execution, name, args.source_identity)
     else:
-        waitpoint = _awaiting(work, execution, incoming)
+        waitpoint = _matching_waitpoint(work, execution, incoming)
     if schemas is not None:
         _require_declared(schemas, incoming, waitpoint, opened)
     return _accept(work, execution, waitpoint or open_mailbox(work, execution), incoming, sender)
 
 
 def _declared_signals(work: Work, execution: Execution, args: SendSignalArgs) -> dict[str, str] | None:
-    """The run's own signals or, if it has none and was never claimed, those that its kind has by now.
+    """Return the schemas of the execution's declared signals by name, or None if it declares none.
+
+    An execution that has no schemas and was never claimed uses the current declaration of its kind.
 
     Raises:
-        Contention: the sender may send declared signals only, and nobody knows yet which those are.
+        Contention: the sender may send only declared signals, and no worker has published them yet.
     """
     policy = execution.policy
     if execution.attempt_count == 0 and (policy is None or policy.signal_schemas is None):
@@ -243,48 +248,51 @@ def _declared_signals(work: Work, execution: Execution, args: SendSignalArgs) ->
 
 
 def _require_declared(
-    schemas: dict[str, str], incoming: Incoming, taker: Waitpoint | None, opened: list[Waitpoint]
+    schemas: dict[str, str], incoming: Incoming, recipient: Waitpoint | None, opened: list[Waitpoint]
 ) -> None:
-    """Refuse a name that is neither declared nor waited for, and a payload of another type.
+    """Raise if the signal's name is neither declared nor awaited, or its payload violates the schema.
 
-    The type that a wait asks for wins over the declared one, which may be of an earlier release.
+    A wait's own schema takes precedence over the declared schema, which may come from an earlier release.
     """
     name = incoming.signal_name
-    known = {*schemas, *(awaited for waitpoint in opened for awaited in _names_at(waitpoint))}
-    if taker is None and name not in known:
+    known = {*schemas, *(awaited for waitpoint in opened for awaited in _awaited_names(waitpoint))}
+    if recipient is None and name not in known:
         names = ", ".join(map(repr, sorted(known))) or "none"
         raise errors.InvalidInput(
             field="signal_name", value=repr(name), rule=f"a signal that is declared or waited for: {names}"
         )
-    if schemas.get(name) and not (taker and taker.payload_schema):
-        misfit = payload_misfit(schemas[name], incoming.payload, incoming.payload_encoding)
-        if misfit is not None:
-            raise errors.InvalidInput(field="payload", rule=misfit)
+    if schemas.get(name) and not (recipient and recipient.payload_schema):
+        problem = payload_misfit(schemas[name], incoming.payload, incoming.payload_encoding)
+        if problem is not None:
+            raise errors.InvalidInput(field="payload", rule=problem)
 
 
-def _names_at(waitpoint: Waitpoint) -> tuple[str, ...]:
-    """What is waited for there. Between two runs of a handler only the key tells, which is ``name:n``."""
+def _awaited_names(waitpoint: Waitpoint) -> tuple[str, ...]:
+    """Return the signal names that a waitpoint waits for.
+
+    Between two runs of the handler, the name is available only from the waitpoint key, ``name:n``.
+    """
     key = waitpoint.waitpoint_key
     return waitpoint.required_signal_names or (key.rpartition(":")[0] or key,)
 
 
-def _awaiting(work: Work, execution: Execution, incoming: Incoming) -> Waitpoint | None:
-    """The waitpoint of the open suspension that a signal of this name is meant for."""
+def _matching_waitpoint(work: Work, execution: Execution, incoming: Incoming) -> Waitpoint | None:
+    """Return the waitpoint of the open suspension that should receive this signal, or None."""
     suspension = current_suspension(work, execution)
     if suspension is None:
         return None
     waitpoints = active_waitpoints(work, suspension)
-    signal = _essence(execution.signal_count + 1, incoming)
+    signal = _as_buffered(execution.signal_count + 1, incoming)
     return waitpoint_for(signal, resume_condition(suspension), suspension.satisfiers, waitpoints)
 
 
 @rule(DeliverApprovalSignalArgs, reads=keyring_key)
 def deliver_approval_signal(work: Work, args: DeliverApprovalSignalArgs) -> DeliverSignalResult:
-    """Receive an operator's decision. The operator may do so without having been sent a token.
+    """Deliver an operator's approval decision to a waitpoint. The operator needs no token.
 
     Raises:
-        ExecutionNotFound, WaitpointNotFound: there is no such execution or waitpoint.
-        InvalidInput: the execution is in another lane.
+        ExecutionNotFound, WaitpointNotFound: the execution or the waitpoint does not exist.
+        InvalidInput: the execution is in a different lane.
         TokenExpired, HmacSecretNotInitialized, InvalidSecret: the waitpoint's own token is not valid.
         TargetNotSignalable, WaitpointClosed, SignalLimitExceeded, IdempotencyConflict: see
             ``deliver_signal``.
@@ -326,7 +334,7 @@ def deliver_approval_signal(work: Work, args: DeliverApprovalSignalArgs) -> Deli
 
 @rule(ObserveSignalsArgs, subject=no_subject)
 def observe_signals(work: Work, args: ObserveSignalsArgs) -> ObservedSignals:
-    """The signals that ended the attempt's last suspension, in the order of their arrival.
+    """Return the signals that ended the attempt's last suspension, in order of arrival.
 
     Raises:
         ExecutionNotActive, LeaseRevoked, StaleLease: a fence was given and is not the
@@ -343,21 +351,21 @@ def observe_signals(work: Work, args: ObserveSignalsArgs) -> ObservedSignals:
     return ObservedSignals(signals=satisfying_signals(work, suspension))
 
 
-def _with_token(work: Work, args: DeliverSignalArgs | BufferSignalArgs) -> DeliverSignalResult:
-    """Receive a signal whose sender presents a token. A personal one proves the name, and works once."""
+def _receive_with_token(work: Work, args: DeliverSignalArgs | BufferSignalArgs) -> DeliverSignalResult:
+    """Check the sender's token and receive the signal. A personal token proves identity and works once."""
     execution, incoming = work.execution(args.execution_id), _incoming(args)
-    found = find_waitpoint(work, args.execution_id, args.waitpoint_id)
+    addressed = find_waitpoint(work, args.execution_id, args.waitpoint_id)
     token, person = args.waitpoint_token, args.source_identity
-    waitpoint = check_token(keyring(work), execution.namespace, found, token, work.now, person=person)
+    waitpoint = check_token(keyring(work), execution.namespace, addressed, token, work.now, person=person)
     if is_personal(waitpoint, token):
         incoming = msgspec.structs.replace(incoming, idempotency_key=f"person:{person}", dedup_ttl_ms=None)
     elif waitpoint.question is not None and not is_for_anybody(waitpoint.question):
-        raise errors.Unauthorized("This approval is asked of people by name. Use the link of one of them.")
+        raise errors.Unauthorized("This approval has named approvers. Use an approver's personal link.")
     return receive(work, execution, waitpoint, incoming)
 
 
 def minted_signal_id(execution_id: str, cause: str) -> SignalId:
-    """The id of a signal that nobody named: the same cause always gives the same id."""
+    """Derive a deterministic signal id from the execution and a cause, for a signal sent without an id."""
     return str(uuid.uuid5(_SIGNAL_NAMESPACE, f"{execution_id}/{cause}"))
 
 
@@ -367,7 +375,7 @@ def minted_signal_id(execution_id: str, cause: str) -> SignalId:
 def receive(
     work: Work, execution: Execution, waitpoint: Waitpoint, incoming: Incoming
 ) -> DeliverSignalResult:
-    """Receive a signal that was sent to a waitpoint, by somebody who is known to be entitled."""
+    """Receive a signal at a waitpoint. The caller must already have authorised the sender."""
     earlier = received_before(work, execution.execution_id, waitpoint.identity, incoming)
     if earlier is not None:
         return SignalDuplicate(existing_signal_id=earlier)
@@ -378,7 +386,7 @@ def receive(
 
 
 def received_before(work: Work, execution_id: str, key_holder: str, incoming: Incoming) -> SignalId | None:
-    """The id under which this signal, or one with its idempotency key, was received."""
+    """Return the id of an earlier signal with the same id or idempotency key, or None."""
     if recall(work, _id_scope(execution_id), incoming.signal_id) is not None:
         return incoming.signal_id
     if not incoming.idempotency_key:
@@ -390,14 +398,15 @@ def received_before(work: Work, execution_id: str, key_holder: str, incoming: In
 def _accept(
     work: Work, execution: Execution, waitpoint: Waitpoint, incoming: Incoming, key_holder: str
 ) -> SignalAccepted:
-    """Record a signal, and do what it brings about.
+    """Store a signal, then evaluate or buffer it, and resume the execution if its condition is met.
 
-    Its key holds for the waitpoint it was sent to, or for all that is sent by name.
+    The idempotency key is scoped to ``key_holder``: the addressed waitpoint, or the mailbox for a signal sent
+    by name.
     """
     if is_approval(waitpoint):
         require_say(work, waitpoint, incoming.source_identity, incoming.signal_name)
     require_fitting(waitpoint, incoming.signal_name, incoming.payload, incoming.payload_encoding)
-    _require_room(execution, waitpoint, incoming)
+    _check_signal_limits(execution, waitpoint, incoming)
     execution, waitpoint = work.edit(execution), work.edit(waitpoint)
     sequence = next_sequence(execution)
     waitpoint.signal_count += 1
@@ -405,7 +414,7 @@ def _accept(
     if is_approval(waitpoint):
         effect = count_vote(waitpoint, incoming.source_identity, sequence, incoming.payload)
     else:
-        effect = _evaluate_or_keep(work, execution, waitpoint, _essence(sequence, incoming))
+        effect = _evaluate_or_buffer(work, execution, waitpoint, _as_buffered(sequence, incoming))
     record_signal(work, execution, waitpoint, incoming, sequence=sequence, effect=effect)
     received_id = incoming.signal_id.encode()
     remember(work, _id_scope(execution.execution_id), incoming.signal_id, received_id, None)
@@ -434,7 +443,7 @@ def _id_scope(execution_id: str) -> str:
 
 
 def _content_digest(incoming: Incoming) -> bytes:
-    """What a sender says, without what it mints anew when it says it again."""
+    """Return a digest of the signal's content, ignoring the fields that a retry generates again."""
     content = (
         incoming.signal_name,
         incoming.signal_category,
@@ -447,7 +456,7 @@ def _content_digest(incoming: Incoming) -> bytes:
 
 
 def _require_signalable(work: Work, execution: Execution, waitpoint: Waitpoint) -> None:
-    """Refuse a waitpoint that is closed, is past its time, or belongs to a suspension that is over."""
+    """Raise if the execution has ended, or the waitpoint is closed, expired or in an ended suspension."""
     if is_terminal(execution):
         raise errors.TargetNotSignalable(
             execution_id=execution.execution_id, terminal_outcome=execution.outcome
@@ -462,37 +471,37 @@ def _require_signalable(work: Work, execution: Execution, waitpoint: Waitpoint) 
         raise errors.WaitpointClosed(waitpoint_id=waitpoint.waitpoint_id)
 
 
-def _require_room(execution: Execution, waitpoint: Waitpoint, incoming: Incoming) -> None:
-    """Refuse a signal above the execution's cap, or above what its waitpoint may keep."""
+def _check_signal_limits(execution: Execution, waitpoint: Waitpoint, incoming: Incoming) -> None:
+    """Raise if the execution has reached its signal limit or the waitpoint's buffer is full."""
     cap = _signal_cap(execution, incoming.max_signals_per_execution)
     if cap and execution.signal_count >= cap:
         raise errors.SignalLimitExceeded(received=execution.signal_count, max_signals_per_execution=cap)
     kept, kept_max = len(waitpoint.buffered), incoming.signal_maxlen or SIGNAL_STREAM_LENGTH
     if kept >= kept_max:
         raise errors.SignalLimitExceeded(
-            f"{kept} signals are kept that nothing has waited for, and {kept_max} is the most. "
-            "Send again when the execution has waited for some of them.",
+            f"{kept} unread signals are already buffered, and the limit is {kept_max}. "
+            "Send the signal again after the execution has read some of them.",
             kept=kept,
             signal_maxlen=kept_max,
         )
 
 
-def _signal_cap(execution: Execution, asked: int | None) -> int:
-    """How many signals the execution may receive in all: the smaller of both caps; 0 is none."""
-    own = None if execution.policy is None else execution.policy.max_signals_per_execution
-    caps = [cap for cap in (own, asked) if cap is not None]
+def _signal_cap(execution: Execution, requested_cap: int | None) -> int:
+    """Return the execution's signal limit: the lower of the policy's and the caller's. 0 means no limit."""
+    policy_cap = None if execution.policy is None else execution.policy.max_signals_per_execution
+    caps = [cap for cap in (policy_cap, requested_cap) if cap is not None]
     if not caps:
         return SIGNALS_PER_EXECUTION_MAX
     return min((cap for cap in caps if cap), default=0)
 
 
 def next_sequence(execution: Execution) -> int:
-    """Take the next sequence number. The execution must be a copy that may be changed."""
+    """Allocate the next signal sequence number. ``execution`` must be an editable copy."""
     execution.signal_count += 1
     return execution.signal_count
 
 
-def _essence(sequence: int, incoming: Incoming) -> BufferedSignal:
+def _as_buffered(sequence: int, incoming: Incoming) -> BufferedSignal:
     return BufferedSignal(
         sequence=sequence,
         signal_id=incoming.signal_id,
@@ -503,10 +512,10 @@ def _essence(sequence: int, incoming: Incoming) -> BufferedSignal:
     )
 
 
-def _evaluate_or_keep(
+def _evaluate_or_buffer(
     work: Work, execution: Execution, waitpoint: Waitpoint, signal: BufferedSignal
 ) -> SignalEffect:
-    """Apply the signal to the current suspension, or keep it where it has come too early."""
+    """Evaluate the signal against the current suspension, or buffer it if the waitpoint is not active."""
     if waitpoint.state != WaitpointState.ACTIVE:
         waitpoint.buffered = (*waitpoint.buffered, signal)
         waitpoint.expires_at = None
@@ -528,7 +537,7 @@ def record_signal(
     sequence: int,
     effect: SignalEffect,
 ) -> None:
-    """Put a signal on record and tell about it."""
+    """Store a signal record and publish its ``delivered`` event."""
     work.add(
         Signal(
             execution_id=waitpoint.execution_id,

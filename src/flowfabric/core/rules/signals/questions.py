@@ -1,4 +1,4 @@
-"""Answering open questions by their names, and taking people out of approvals."""
+"""Answering an open question by name, and revoking a person's right to answer an approval."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ REVOKED_MAX: Final = 256
 
 @rule(AnswerQuestionArgs)
 def answer_question(work: Work, args: AnswerQuestionArgs) -> DeliverSignalResult:
-    """Receive a person's answer. Unlike a signal it is never kept for a question that is asked later.
+    """Deliver a person's answer. Unlike a signal, an answer is never buffered for a later question.
 
     Raises:
-        ExecutionNotFound, ExecutionNotActive: there is no such execution, or it has ended.
+        ExecutionNotFound, ExecutionNotActive: the execution does not exist or has ended.
         WaitpointNotFound, WaitpointClosed: no such question is open, or its deadline has passed.
-        Unauthorized: the person is not asked, or was revoked.
-        InvalidInput: the payload does not fit, or several open questions have this name.
+        Unauthorized: the person is not among the approvers, or has been revoked.
+        InvalidInput: the payload does not match the schema, or several open questions have this name.
     """
     execution, by = work.execution(args.execution_id), args.by or work.envelope.actor
     incoming = Incoming(
@@ -51,7 +51,7 @@ def answer_question(work: Work, args: AnswerQuestionArgs) -> DeliverSignalResult
         payload=args.payload,
         payload_encoding="json",
     )
-    # Before the look-up: by the time a request is repeated, the next question may have the same name.
+    # Deduplicate before the lookup: when a request is retried, a later question may have the same name.
     if (earlier := received_before(work, args.execution_id, "", incoming)) is not None:
         return SignalDuplicate(existing_signal_id=earlier)
     waitpoint, question = _require_question(work, execution, args.name, by)
@@ -69,12 +69,12 @@ def answer_question(work: Work, args: AnswerQuestionArgs) -> DeliverSignalResult
 
 @rule(RevokeAnswerArgs, idempotent=False)
 def revoke_answer(work: Work, args: RevokeAnswerArgs) -> AnswerRevoked:
-    """Drop a person's answer and refuse their later ones, by link or otherwise.
+    """Discard a person's vote and reject their later answers, including answers sent through a link.
 
     Raises:
         ExecutionNotFound, ExecutionNotActive, WaitpointNotFound: see ``answer_question``.
-        InvalidInput: the question is no approval, or does not name the person.
-        LimitExceeded: too many people were revoked.
+        InvalidInput: the question is not an approval, or the person is not one of its approvers.
+        LimitExceeded: too many people have been revoked from this approval.
     """
     execution = work.execution(args.execution_id)
     waitpoint, question = _require_question(work, execution, args.name, args.person)
@@ -110,7 +110,7 @@ def _require_question(work: Work, execution: Execution, name: str, person: str) 
     waitpoint = find_question(work, execution, name, person)
     if waitpoint is None or waitpoint.question is None:
         raise errors.WaitpointNotFound(
-            f"No question {name!r} is open: it is decided, or not asked yet. "
+            f"No question {name!r} is open: it is already decided or has not been asked yet. "
             "`flowfabric approvals` lists the open ones.",
             execution_id=execution.execution_id,
         )

@@ -1,4 +1,4 @@
-"""What happens when a suspension's deadline strikes: one of five behaviours, chosen beforehand."""
+"""Suspension timeouts: applying the configured ``TimeoutBehavior`` when a suspension's deadline passes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ OUTCOME_OF: Final = {
 
 @rule(ExpireSuspensionArgs)
 def expire_suspension(work: Work, args: ExpireSuspensionArgs) -> ExpireSuspensionResult:
-    """Act on a suspension's deadline, if it has really struck."""
+    """Apply a suspension's timeout behaviour if its deadline has passed."""
     execution = work.read(Execution, args.execution_id)
     namespace = work.envelope.namespace
     if execution is None or (namespace is not None and execution.namespace != namespace):
@@ -66,7 +66,7 @@ def _apply_behavior(
     else:
         abandon_suspension(work, execution, f"timed_out_{behavior}")
         outcome, reason = OUTCOME_OF[behavior], f"suspension_timeout:{behavior}"
-        if execution.rollback is not None:  # it was a compensation that waited
+        if execution.rollback is not None:  # the wait that timed out was inside a compensation
             fail_for_good(work, execution, reason, "timeout", by_holder=False)
         elif not roll_back_first(work, execution, outcome, reason, "timeout"):
             end_execution(
@@ -81,7 +81,7 @@ def _apply_behavior(
 
 
 def _inject_timeout_signal(work: Work, execution: Execution, suspension: Suspension) -> str:
-    """Record the signal from which the resumed worker learns that nobody answered."""
+    """Store a timeout signal for the resumed handler to read, and return the signal's id."""
     waitpoint = find_waitpoint(work, execution.execution_id, suspension.waitpoint_ids[0])
     assert waitpoint is not None
     incoming = Incoming(
@@ -99,7 +99,7 @@ def _inject_timeout_signal(work: Work, execution: Execution, suspension: Suspens
 
 
 def _escalate(work: Work, execution: Execution, suspension: Suspension) -> None:
-    """Hand the wait over to people: it has no deadline any more, and still takes signals."""
+    """Escalate the suspension to operator review: remove its deadline and keep accepting signals."""
     suspension.reason_code = SuspensionReasonCode.WAITING_FOR_OPERATOR_REVIEW
     suspension.timeout_at = None
     suspension.timeout_behavior = ""

@@ -1,6 +1,7 @@
-"""Payloads of the wrong type: refused where they are sent, and put aside where that came too late.
+"""Validation of signal payloads against a waitpoint's schema.
 
-A wrong answer never ends the work: whoever has sent it may correct it, and the wait goes on.
+An invalid payload is rejected when it is sent or, if the signal was already accepted, set aside later. It
+never fails the execution: the wait continues, and the sender can send a corrected signal.
 """
 
 from __future__ import annotations
@@ -20,17 +21,18 @@ if TYPE_CHECKING:
 
 
 def require_fitting(waitpoint: Waitpoint, name: str, payload: bytes | None, encoding: str | None) -> None:
-    """Refuse a payload that is not of the type that the waitpoint asks for.
+    """Validate a signal's payload against the waitpoint's schema.
 
     Raises:
-        InvalidInput: the rule says where it is wrong, such as ``$.cents: expected int, got str``.
+        InvalidInput: the payload does not match. The message locates the problem, for example
+            ``$.cents: expected int, got str``.
     """
-    misfit = _misfit(waitpoint, name, payload, encoding)
-    if misfit is not None:
-        raise errors.InvalidInput(field="payload", rule=misfit)
+    problem = _schema_error(waitpoint, name, payload, encoding)
+    if problem is not None:
+        raise errors.InvalidInput(field="payload", rule=problem)
 
 
-def _misfit(waitpoint: Waitpoint, name: str, payload: bytes | None, encoding: str | None) -> str | None:
+def _schema_error(waitpoint: Waitpoint, name: str, payload: bytes | None, encoding: str | None) -> str | None:
     names = waitpoint.required_signal_names
     if not waitpoint.payload_schema or (names and name not in names):
         return None
@@ -38,19 +40,19 @@ def _misfit(waitpoint: Waitpoint, name: str, payload: bytes | None, encoding: st
 
 
 def fits(work: Work, execution: Execution, signal: BufferedSignal, waitpoint: Waitpoint) -> bool:
-    """Whether a signal that came before its wait has the type that is asked for; else it is put aside."""
+    """Return whether a buffered signal matches the waitpoint's schema. If not, set the signal aside."""
     if not waitpoint.payload_schema:
         return True
     record = work.read(Signal, f"{execution.execution_id}/{signal.sequence}")
     assert record is not None
-    misfit = _misfit(waitpoint, record.signal_name, record.payload, record.payload_encoding)
-    if misfit is not None:
-        put_aside(work, execution, record, misfit)
-    return misfit is None
+    problem = _schema_error(waitpoint, record.signal_name, record.payload, record.payload_encoding)
+    if problem is not None:
+        put_aside(work, execution, record, problem)
+    return problem is None
 
 
 def put_aside(work: Work, execution: Execution, signal: Signal, reason: str) -> None:
-    """Let an accepted signal count for nothing, and its sender correct it under the same key."""
+    """Set an accepted signal aside: publish the reason, and free its idempotency key for a correction."""
     holders = (
         mailbox_identity(execution.execution_id, execution.journal_generation),
         f"{execution.execution_id}/{signal.waitpoint_id}",
@@ -72,5 +74,5 @@ def put_aside(work: Work, execution: Execution, signal: Signal, reason: str) -> 
 
 
 def sender_key_scope(holder: str) -> str:
-    """Where the keys of senders are remembered: for a waitpoint, or for all that is sent by name."""
+    """Return the deduplication scope for senders' idempotency keys at a waitpoint or a mailbox."""
     return f"{holder}/signal_key"

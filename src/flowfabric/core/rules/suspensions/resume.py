@@ -1,10 +1,10 @@
-"""An open suspension: what has met its condition, and everything that ends it.
+"""Applying signals to an open suspension, and ending the suspension.
 
-The rules this module keeps:
+Invariants:
 
-- A suspension is closed exactly once, with its waitpoints, whatever ends it.
-- Its outcome is in the journal from the commit on that ends it.
-- A waitpoint outlives its suspension only where the resume policy says so; it is pending again then.
+- A suspension is closed exactly once, together with its waitpoints, however it ends.
+- The commit that ends a suspension also writes its outcome to the journal.
+- A waitpoint outlives its suspension only if the resume policy keeps it open; it then becomes pending again.
 """
 
 from __future__ import annotations
@@ -43,16 +43,16 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 RESUMED: Final = "resumed"
-"""Why a suspension is closed that signals or an operator have ended."""
+"""The close reason of a suspension that signals or an operator resumed."""
 
 TIMED_OUT: Final = "timed_out_auto_resume"
-"""Why a suspension is closed whose attempt goes on without an answer."""
+"""The close reason of a suspension that timed out and resumed its attempt without a signal."""
 
 OUTCOMES: Final = (RESUMED, TIMED_OUT)
-"""Why a waitpoint is closed whose wait has an outcome, so that nothing can wait there again."""
+"""The close reasons that mean that a wait has an outcome, so its waitpoint cannot be reused."""
 
 
-# What has come
+# Evaluating signals
 
 
 def apply_to_suspension(
@@ -62,7 +62,7 @@ def apply_to_suspension(
     signal: BufferedSignal,
     condition: ResumeCondition,
 ) -> SignalEffect:
-    """Evaluate one signal against a suspension. Both records must be copies that may be changed."""
+    """Evaluate one signal against a suspension. ``suspension`` and ``waitpoint`` must be editable copies."""
     applied = apply_signal(condition, suspension.satisfiers, arrival_of(signal, waitpoint))
     suspension.satisfiers = applied.satisfiers
     suspension.last_signal_at = work.now
@@ -73,38 +73,38 @@ def apply_to_suspension(
 
 
 def resume_condition(suspension: Suspension) -> ResumeCondition:
-    """What the suspension waits for."""
+    """Decode the suspension's resume condition."""
     condition: ResumeCondition = decoder_of(ResumeCondition).decode(suspension.condition)
     return condition
 
 
 def awaited(work: Work, suspension: Suspension) -> str:
-    """What a suspension waits for, with the ids of its waitpoints: by them an answer is sent."""
+    """Describe a suspension's unmet conditions, with the waitpoint ids needed to send a signal."""
     condition = resume_condition(suspension)
     if isinstance(condition, (OperatorOnly, TimeoutOnly)):
-        wanted = "an operator" if isinstance(condition, OperatorOnly) else "its deadline"
-        return f"waitpoint {suspension.waitpoint_ids[0]} awaiting {wanted}"
+        target = "an operator" if isinstance(condition, OperatorOnly) else "its deadline"
+        return f"waitpoint {suspension.waitpoint_ids[0]} awaiting {target}"
     unmet = list(unmet_nodes(condition, suspension.satisfiers))
-    told: list[str] = []
+    descriptions: list[str] = []
     for waitpoint in active_waitpoints(work, suspension):
         names = " or ".join(map(repr, waitpoint.required_signal_names))
         for node in unmet:
             if waitpoint.waitpoint_key in node.waitpoint_keys:
-                # Branches that wait side by side are woken by anything; each waitpoint knows its own name.
+                # With concurrent waits the condition matches any signal, so use the waitpoint's signal names.
                 is_named = names and node.signal_name is None and node.needed == 1
-                wanted = f"the signal {names}" if is_named else node.in_words()
-                told.append(f"waitpoint {waitpoint.waitpoint_id} awaiting {wanted}")
-    return "; ".join(told)
+                target = f"the signal {names}" if is_named else node.in_words()
+                descriptions.append(f"waitpoint {waitpoint.waitpoint_id} awaiting {target}")
+    return "; ".join(descriptions)
 
 
 def resume_policy(suspension: Suspension) -> ResumePolicy:
-    """What happens when the suspension ends."""
+    """Decode the suspension's resume policy."""
     policy: ResumePolicy = decoder_of(ResumePolicy).decode(suspension.policy)
     return policy
 
 
 def keeps_signals(suspension: Suspension) -> bool:
-    """True if signals of this suspension may count again, for a later one on the same waitpoint."""
+    """Return whether this suspension's signals can count towards a later wait on the same waitpoint."""
     policy = resume_policy(suspension)
     kept = not policy.consume_matched_signals or policy.retain_signal_buffer_until_closed
     return kept and not policy.close_waitpoint_on_resume
@@ -115,10 +115,10 @@ def keeps_signals(suspension: Suspension) -> bool:
 
 @rule(ResumeExecutionArgs, idempotent=False)
 def resume_execution(work: Work, args: ResumeExecutionArgs) -> ResumeExecutionResult:
-    """End a suspension without a signal: at an operator's word, or the system's.
+    """Resume a suspended execution without a signal, at the request of an operator or the system.
 
     Raises:
-        ExecutionNotSuspended: there is nothing to end.
+        ExecutionNotSuspended: the execution has no open suspension.
     """
     execution = work.execution(args.execution_id)
     if execution.phase is not LifecyclePhase.SUSPENDED or execution.suspension_id is None:
@@ -139,9 +139,9 @@ def resume(
     delay_ms: int | None = 0,
     closer_signal_id: str | None = None,
 ) -> None:
-    """End the suspension and let the execution wait for a worker, who continues its attempt.
+    """End the suspension and make the execution runnable. The next claim continues its attempt.
 
-    A delay of None stands for that of the resume policy.
+    If ``delay_ms`` is None, the resume policy's delay is used.
     """
     suspension_id = execution.suspension_id
     policy = end_suspension(work, execution, reason, closer_signal_id=closer_signal_id)
@@ -159,10 +159,9 @@ def resume(
 def end_suspension(
     work: Work, execution: Execution, reason: str, *, closer_signal_id: str | None = None
 ) -> ResumePolicy:
-    """Close the current suspension because its attempt goes on. Returns the policy that was followed.
+    """Close the current suspension so that its attempt can continue, and return its resume policy.
 
-    The outcome goes to the journal in the same commit: whatever happens to the execution from now on,
-    a later run of its handler finds the signals.
+    The outcome is journalled in the same commit, so every later re-run of the handler finds the signals.
     """
     suspension = current_suspension(work, execution)
     assert suspension is not None
@@ -171,8 +170,8 @@ def end_suspension(
     if reason == RESUMED:
         suspension.satisfied_at = work.now
     kept, is_checked = set(), True
-    for found in active_waitpoints(work, suspension):
-        waitpoint = work.edit(found)
+    for active in active_waitpoints(work, suspension):
+        waitpoint = work.edit(active)
         is_checked = is_checked and bool(waitpoint.payload_schema)
         waitpoint.satisfied_at = suspension.satisfied_at
         if not policy.close_waitpoint_on_resume:
@@ -192,7 +191,7 @@ def end_suspension(
 
 
 def active_waitpoints(work: Work, suspension: Suspension) -> list[Waitpoint]:
-    """The waitpoints at which the suspension takes signals, in the order of their bindings."""
+    """Return the suspension's active waitpoints, in binding order."""
     identities = [f"{suspension.execution_id}/{waitpoint_id}" for waitpoint_id in suspension.waitpoint_ids]
     return [
         waitpoint
@@ -202,7 +201,7 @@ def active_waitpoints(work: Work, suspension: Suspension) -> list[Waitpoint]:
 
 
 def _return_to_pending(waitpoint: Waitpoint, suspension: Suspension, policy: ResumePolicy) -> None:
-    """Let a waitpoint wait for the next suspension, with those signals that may count again."""
+    """Make a waitpoint pending again, keeping the signals that may count towards its next suspension."""
     matched = set(suspension.satisfier_signals)
     waitpoint.state = WaitpointState.PENDING
     waitpoint.suspension_id = None
@@ -221,7 +220,7 @@ def _return_to_pending(waitpoint: Waitpoint, suspension: Suspension, policy: Res
 
 
 def abandon_suspension(work: Work, execution: Execution, reason: str) -> None:
-    """Close the current suspension because its execution ends. What has come for it is kept for a replay."""
+    """Close the suspension of an ending execution, and move its signals to the mailbox for a replay."""
     suspension = current_suspension(work, execution)
     if suspension is None:
         return
@@ -233,17 +232,20 @@ def abandon_suspension(work: Work, execution: Execution, reason: str) -> None:
 
 
 def _close(work: Work, execution: Execution, suspension: Suspension, reason: str, kept: set[str]) -> None:
-    """Close the current suspension, and those of its waitpoints that do not outlive it."""
+    """Close the current suspension and all of its waitpoints except the ids in ``kept``."""
     suspension.closed_at = work.now
     suspension.close_reason = reason
     close_waitpoints(
-        work, execution, tuple(one for one in suspension.waitpoint_ids if one not in kept), reason
+        work,
+        execution,
+        tuple(waitpoint_id for waitpoint_id in suspension.waitpoint_ids if waitpoint_id not in kept),
+        reason,
     )
     execution.suspension_id = execution.waitpoint_id = None
 
 
 def current_suspension(work: Work, execution: Execution) -> Suspension | None:
-    """The suspension that is open, if there is one."""
+    """Return the execution's open suspension, or None."""
     if execution.suspension_id is None:
         return None
     suspension = work.read(Suspension, f"{execution.execution_id}/{execution.suspension_id}")

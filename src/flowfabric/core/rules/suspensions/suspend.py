@@ -1,6 +1,6 @@
-"""Suspending an execution: it waits for signals, an operator or a time, and no worker is held.
+"""Suspending an execution, so that it waits for signals, an operator or a timeout without holding a worker.
 
-Signals that came before the suspension count, through the same evaluator as those that come after.
+Signals that arrived before the suspension count too, and are evaluated in the same way as later signals.
 """
 
 from __future__ import annotations
@@ -96,45 +96,46 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def _suspension_keys(args: SuspendExecutionArgs) -> tuple[Key, ...]:
-    """What a suspension reads besides its execution, so that all of it is loaded together."""
-    place = args.execution_id
-    remembered = (args.idempotency_key,) if args.idempotency_key else ()
+    """Return the keys that ``suspend_execution`` reads besides the execution, to load them together."""
+    execution_id = args.execution_id
+    dedup_keys = (args.idempotency_key,) if args.idempotency_key else ()
     return (
         key_for(Keyring, KEYRING_ID),
-        key_for(Suspension, f"{place}/{args.suspension_id}"),
-        *(key_for(Dedup, f"{_dedup_scope(args)}/{dedup_key}") for dedup_key in remembered),
-        *(key_for(Waitpoint, f"{place}/{binding.waitpoint_id}") for binding in args.waitpoints),
+        key_for(Suspension, f"{execution_id}/{args.suspension_id}"),
+        *(key_for(Dedup, f"{_dedup_scope(args)}/{dedup_key}") for dedup_key in dedup_keys),
+        *(key_for(Waitpoint, f"{execution_id}/{binding.waitpoint_id}") for binding in args.waitpoints),
     )
 
 
 def _new_keys(args: SuspendExecutionArgs) -> tuple[Key, ...]:
-    fresh = [one.waitpoint_id for one in args.waitpoints if isinstance(one, FreshWaitpoint)]
+    fresh = [binding.waitpoint_id for binding in args.waitpoints if isinstance(binding, FreshWaitpoint)]
     suspension = key_for(Suspension, f"{args.execution_id}/{args.suspension_id}")
-    return suspension, *(key_for(Waitpoint, f"{args.execution_id}/{one}") for one in fresh)
+    return suspension, *(key_for(Waitpoint, f"{args.execution_id}/{waitpoint_id}") for waitpoint_id in fresh)
 
 
 @rule(SuspendExecutionArgs, reads=_suspension_keys, creates=_new_keys)
 def suspend_execution(work: Work, args: SuspendExecutionArgs) -> SuspendExecutionResult:
-    """Give the lease up and wait; or go on at once, if early signals meet the condition already.
+    """Release the lease and suspend the execution, unless buffered signals already meet the condition.
 
-    Repeating it with the same fence and suspension id, or with the same idempotency key, gives
-    the first answer again and changes nothing.
+    Repeating the command with the same fence and suspension id, or with the same idempotency key, returns the
+    first result and changes nothing.
 
     Raises:
-        IdempotencyConflict: the key was used for another suspension.
-        InvalidInput: the request breaks a rule of ``validate_suspend``, or its keys do not fit.
-        AlreadySuspended: the execution waits already.
+        IdempotencyConflict: the idempotency key was used for a different suspension.
+        InvalidInput: the request fails ``validate_suspend``, or its waitpoint keys do not match the
+            condition.
+        AlreadySuspended: the execution is already suspended.
         FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: see ``fenced``.
         InvalidLeaseForSuspend: the attempt index is not the current one.
-        WaitpointNotFound, WaitpointNotPending, PendingWaitpointExpired, WaitpointNotTokenBound: a
-        pending waitpoint cannot be used.
-        WaitpointAlreadyExists, LimitExceeded, HmacSecretNotInitialized, InvalidSecret: a fresh
-            one cannot be opened.
+        WaitpointNotFound, WaitpointNotPending, PendingWaitpointExpired, WaitpointNotTokenBound: a pending
+            waitpoint cannot be used.
+        WaitpointAlreadyExists, LimitExceeded, HmacSecretNotInitialized, InvalidSecret: a new waitpoint
+            cannot be opened.
     """
     execution = work.execution(args.execution_id)
-    answered = _earlier_answer(work, execution, args)
-    if answered is not None:
-        return answered
+    stored_result = _stored_result(work, execution, args)
+    if stored_result is not None:
+        return stored_result
     validate_suspend(args, work.now)
     lease, attempt = _require_suspendable(work, execution, args)
     execution = work.edit(execution)
@@ -146,7 +147,7 @@ def suspend_execution(work: Work, args: SuspendExecutionArgs) -> SuspendExecutio
     work.add(suspension)
     execution.suspension_id = args.suspension_id
     handle = handle_of(work, execution, HandleKind.SUSPENDED, lease, attempt)
-    outcome = _wait_or_go_on(work, execution, suspension, bound, handle)
+    outcome = _suspend_unless_satisfied(work, execution, suspension, bound, handle)
     _remember_under_key(work, args, suspension, outcome)
     if isinstance(outcome, ExecutionSuspended):
         remember_answer(execution, lease, attempt, args, outcome)
@@ -156,35 +157,35 @@ def suspend_execution(work: Work, args: SuspendExecutionArgs) -> SuspendExecutio
 def _put_unreadable_aside(
     work: Work, execution: Execution, unreadable: UnreadableSignal, suspension: Suspension
 ) -> None:
-    """Put the signal aside that has ended the wait before, and open its waitpoints again."""
+    """Set aside the undecodable signal that ended the previous wait, and reopen that wait's waitpoints."""
     if (signal := unreadable_signal(work, execution, unreadable, suspension)) is not None:
         put_aside(work, execution, signal, unreadable.reason)
     for waitpoint_id in suspension.waitpoint_ids:
-        answered = find_waitpoint(work, execution.execution_id, waitpoint_id)
-        if answered is not None and answered.state == WaitpointState.CLOSED:
-            open_again(work, execution, answered)
+        waitpoint = find_waitpoint(work, execution.execution_id, waitpoint_id)
+        if waitpoint is not None and waitpoint.state == WaitpointState.CLOSED:
+            open_again(work, execution, waitpoint)
 
 
 def unreadable_signal(
     work: Work, execution: Execution, unreadable: UnreadableSignal, suspension: Suspension
 ) -> Signal | None:
-    """Find the signal that the handler could not read. The new suspension gets the time that was left."""
-    before = None
+    """Return the signal that the handler could not decode, and give ``suspension`` the previous deadline."""
+    previous = None
     if execution.resumed_suspension_id is not None:
-        before = work.read(Suspension, f"{execution.execution_id}/{execution.resumed_suspension_id}")
-    # Journals of earlier programs do not say which one it was.
-    latest = before.satisfier_signals[-1:] if before is not None else ()
+        previous = work.read(Suspension, f"{execution.execution_id}/{execution.resumed_suspension_id}")
+    # Journals written by earlier releases do not record the signal's sequence number.
+    latest = previous.satisfier_signals[-1:] if previous is not None else ()
     sequence = unreadable.sequence or sum(latest)
-    is_successor = before is not None and sequence in latest and before.continuation_metadata_pointer
-    if suspension.timeout_at is not None and before is not None and is_successor:
-        suspension.timeout_at = before.timeout_at
+    is_successor = previous is not None and sequence in latest and previous.continuation_metadata_pointer
+    if suspension.timeout_at is not None and previous is not None and is_successor:
+        suspension.timeout_at = previous.timeout_at
     return work.read(Signal, f"{execution.execution_id}/{sequence}")
 
 
-def _earlier_answer(
+def _stored_result(
     work: Work, execution: Execution, args: SuspendExecutionArgs
 ) -> SuspendExecutionResult | None:
-    """What this request was answered before: told by its key, or by the fence it gave up."""
+    """Return the stored result of a repeated request, found by its idempotency key or its fence."""
     if args.idempotency_key:
         value = recall(work, _dedup_scope(args), args.idempotency_key, _request_digest(args))
         if value is not None:
@@ -209,8 +210,8 @@ def _dedup_scope(args: SuspendExecutionArgs) -> str:
 
 
 def _request_digest(args: SuspendExecutionArgs) -> bytes:
-    """What was asked for, without what whoever asks again makes anew: ids, and instants from now on."""
-    asked = replace(
+    """Return a digest of the request, ignoring the ids and timestamps that a retry generates again."""
+    normalised = replace(
         args,
         now=None,
         suspension_id="",
@@ -220,11 +221,11 @@ def _request_digest(args: SuspendExecutionArgs) -> bytes:
             for binding in args.waitpoints
         ),
     )
-    return content_digest(asked)
+    return content_digest(normalised)
 
 
 def dedup_window_ms(now: int, timeout_at: int | None) -> int:
-    """How long the answer to a suspension is remembered."""
+    """Return how long the result of a suspend request is kept for deduplication."""
     if timeout_at is None:
         return SUSPEND_DEDUP_MS_MAX
     return min(max(timeout_at - now, 0) + SUSPEND_DEDUP_SLACK_MS, SUSPEND_DEDUP_MS_MAX)
@@ -233,7 +234,7 @@ def dedup_window_ms(now: int, timeout_at: int | None) -> int:
 def _require_suspendable(
     work: Work, execution: Execution, args: SuspendExecutionArgs
 ) -> tuple[Lease, Attempt]:
-    """Refuse everyone but the holder of the attempt's lease, and a suspension that was there before."""
+    """Raise unless the caller holds the current attempt's lease and the suspension id is unused."""
     if args.fence is not None and execution.phase is LifecyclePhase.SUSPENDED:
         raise errors.AlreadySuspended(execution_id=args.execution_id)
     lease, attempt = fenced(work, execution, args.fence)
@@ -268,7 +269,7 @@ def _new_suspension(work: Work, execution: Execution, args: SuspendExecutionArgs
 def suspension_deadline(
     work: Work, execution: Execution, timeout_at: int | None, behavior: TimeoutBehavior
 ) -> tuple[int | None, TimeoutBehavior]:
-    """The suspension's own deadline; the execution's policy has one for those without."""
+    """Return the suspension's deadline and timeout behaviour, with the execution's policy as fallback."""
     policy = None if execution.policy is None else execution.policy.suspension_policy
     if timeout_at is not None or policy is None or policy.default_timeout_ms is None:
         return timeout_at, behavior
@@ -284,7 +285,7 @@ Bound = tuple[Waitpoint, WaitpointToken]
 def _bind_waitpoints(
     work: Work, execution: Execution, args: SuspendExecutionArgs, suspension: Suspension
 ) -> list[Bound]:
-    """Open the fresh waitpoints and activate the pending ones, in the order of their bindings."""
+    """Open the new waitpoints and activate the pending waitpoints, in binding order."""
     bound: list[Bound] = []
     for binding in args.waitpoints:
         if isinstance(binding, UsePendingWaitpoint):
@@ -305,7 +306,7 @@ def _bind_waitpoints(
 
 
 def open_fresh(work: Work, execution: Execution, binding: FreshWaitpoint) -> Bound:
-    """Open a waitpoint together with the wait for it."""
+    """Create a waitpoint that is active from the start, and return it with its token."""
     assert execution.attempt is not None
     waitpoint = Waitpoint(
         execution_id=execution.execution_id,
@@ -323,12 +324,12 @@ def open_fresh(work: Work, execution: Execution, binding: FreshWaitpoint) -> Bou
 def use_pending(
     work: Work, execution: Execution, binding: UsePendingWaitpoint, suspension: Suspension
 ) -> Bound:
-    """A waitpoint that was published before, as a copy that may be changed."""
+    """Return an editable copy of a previously published, pending waitpoint, with its token."""
     waitpoint = find_waitpoint(work, execution.execution_id, binding.waitpoint_id)
     if waitpoint is None:
         raise errors.WaitpointNotFound(waitpoint_id=binding.waitpoint_id)
     if parse_journal_pointer(suspension.continuation_metadata_pointer) is not None:
-        waitpoint = _wait_where_time_is_over(work, execution, waitpoint, suspension)
+        waitpoint = _reopen_or_time_out(work, execution, waitpoint, suspension)
     if waitpoint.state != WaitpointState.PENDING:
         raise errors.WaitpointNotPending(waitpoint_id=binding.waitpoint_id, state=waitpoint.state)
     if is_expired(waitpoint, work.now):
@@ -341,13 +342,14 @@ def use_pending(
     return waitpoint, valid_token(work, execution, waitpoint)
 
 
-def _wait_where_time_is_over(
+def _reopen_or_time_out(
     work: Work, execution: Execution, waitpoint: Waitpoint, suspension: Suspension
 ) -> Waitpoint:
-    """The waitpoint, open again if nothing but time, an operator or the end of the work has closed it.
+    """Reopen a waitpoint that was closed without an outcome, and time out the wait if it has expired.
 
-    A handler that runs again has the waitpoint from its journal and cannot take another one. If nobody has
-    answered it in its time, that is the outcome: the wait has no more time, and is told so.
+    Expiry, an operator or the end of the execution may have closed the waitpoint. A re-run handler reads the
+    waitpoint from its journal and cannot use another. If no signal arrived before the waitpoint expired, the
+    suspension's deadline is set to now, so that the handler sees a timeout.
     """
     if waitpoint.state == WaitpointState.CLOSED and waitpoint.close_reason not in OUTCOMES:
         waitpoint = open_again(work, execution, waitpoint)
@@ -362,9 +364,9 @@ def _wait_where_time_is_over(
 
 
 def require_fitting_keys(condition: ResumeCondition, waitpoints: list[Waitpoint]) -> None:
-    """Refuse waitpoints that the condition cannot tell apart, and keys that nothing stands for.
+    """Raise if waitpoint keys are duplicated, or if the condition refers to a key without a waitpoint.
 
-    The contract's own check cannot see the key of a pending waitpoint, which only its record has.
+    The command's own validation cannot do this, because a pending waitpoint's key is only in its record.
     """
     keys = [waitpoint.waitpoint_key for waitpoint in waitpoints]
     if len(set(keys)) < len(keys):
@@ -378,15 +380,15 @@ def require_fitting_keys(condition: ResumeCondition, waitpoints: list[Waitpoint]
             raise errors.InvalidInput(field="waitpoints", rule=rule_broken)
 
 
-# Going to wait, or not
+# Suspending or continuing
 
 
-def _wait_or_go_on(
+def _suspend_unless_satisfied(
     work: Work, execution: Execution, suspension: Suspension, bound: list[Bound], handle: Handle
 ) -> SuspendExecutionResult:
-    """Evaluate what came early, then suspend unless that was enough.
+    """Evaluate the buffered signals, then suspend the execution unless they meet the condition.
 
-    With a resume delay the lease is given up even then: to wait is what the caller asked for.
+    If the resume policy has a delay, the lease is released even then, because the caller asked to wait.
     """
     details = _details(suspension, bound)
     delay_ms = resume_policy(suspension).resume_delay_ms or 0
@@ -429,10 +431,10 @@ def _details(suspension: Suspension, bound: list[Bound]) -> SuspendOutcomeDetail
 def apply_early_signals(
     work: Work, execution: Execution, suspension: Suspension, waitpoints: list[Waitpoint]
 ) -> str | None:
-    """Evaluate what came early, in its order. Returns the id of the signal that met the condition.
+    """Evaluate buffered signals in arrival order. Return the id of the signal that met the condition.
 
-    What was sent to a waitpoint has only this one; what was sent by name is left in the mailbox
-    if this suspension does not wait for it.
+    A signal sent to a waitpoint is evaluated only at that waitpoint. A signal sent by name stays in the
+    mailbox if this suspension does not wait for it.
     """
     condition = resume_condition(suspension)
     early: list[tuple[BufferedSignal, Waitpoint | None]] = [
@@ -446,19 +448,19 @@ def apply_early_signals(
         for waitpoint in waitpoints:
             waitpoint.buffered = ()
     for signal, addressed in early:
-        taker = addressed or waitpoint_for(
+        recipient = addressed or waitpoint_for(
             signal, condition, suspension.satisfiers, waitpoints, is_early=True
         )
-        if taker is None:
+        if recipient is None:
             continue
         if addressed is None:
-            take_from_mailbox(work, execution, signal, taker)
-        if not fits(work, execution, signal, taker):
-            taker.buffered = tuple(kept for kept in taker.buffered if kept != signal)
+            take_from_mailbox(work, execution, signal, recipient)
+        if not fits(work, execution, signal, recipient):
+            recipient.buffered = tuple(kept for kept in recipient.buffered if kept != signal)
             continue
         if addressed is None and keeps_signals(suspension):
-            taker.buffered = (*taker.buffered, signal)
-        effect = apply_to_suspension(work, suspension, taker, signal, condition)
+            recipient.buffered = (*recipient.buffered, signal)
+        effect = apply_to_suspension(work, suspension, recipient, signal, condition)
         if effect is SignalEffect.RESUME_CONDITION_SATISFIED:
             return signal.signal_id
     return None

@@ -1,12 +1,12 @@
-"""Waitpoints: opening them before and with a suspension, closing them, and reading about them.
+"""Opening, closing and reading waitpoints. A waitpoint is opened either before or with its suspension.
 
-The rules this module keeps:
+Invariants:
 
-- A waitpoint id is used once per execution, and the records of closed waitpoints stay.
-- A waitpoint is open until its wait is over, its execution has ended, or its time is over without a
-  signal: what has been accepted does not expire.
-- A replay that keeps the journal opens the waitpoints again that the journal has handed out, under
-  their old tokens: the links are with people already.
+- A waitpoint id is used once per execution, and the records of closed waitpoints are kept.
+- A waitpoint stays open until its wait ends, its execution ends, or it expires without a signal. A waitpoint
+  that has accepted a signal does not expire.
+- A replay that keeps the journal reopens the waitpoints published in that journal with their old tokens,
+  because links with those tokens have already been sent to people.
 """
 
 from __future__ import annotations
@@ -61,41 +61,40 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 OPEN_WAITPOINTS_MAX: Final = 256
-"""How many waitpoints of one execution may be pending or active at once."""
+"""The maximum number of pending or active waitpoints per execution."""
 
 NEVER_COMMITTED: Final = "never_committed"
-"""Why a pending waitpoint is closed that no suspension has used in its time."""
+"""The close reason of a pending waitpoint that expired before a suspension used it."""
 
 
 def keyring_key(args: object) -> tuple[Key, ...]:
-    """The key of the key ring, for rules that sign or verify."""
+    """Return the key ring's record key, for rules that sign or verify tokens."""
     return (key_for(Keyring, KEYRING_ID),)
 
 
 def keyring(work: Work) -> Keyring | None:
-    """The store's key ring, or None before the first key is seeded."""
+    """Return the store's key ring, or None before the first key is seeded."""
     return work.read(Keyring, KEYRING_ID)
 
 
 def find_waitpoint(work: Work, execution_id: str, waitpoint_id: str) -> Waitpoint | None:
-    """The waitpoint of this execution with this id."""
     return work.read(Waitpoint, f"{execution_id}/{waitpoint_id}")
 
 
 def is_expired(waitpoint: Waitpoint, now: int) -> bool:
-    """True for a pending waitpoint that nobody has answered in its time, whether or not it is closed yet."""
+    """Return whether a pending waitpoint is past its expiry time without having received a signal."""
     if waitpoint.state != WaitpointState.PENDING or waitpoint.buffered:
         return False
     return waitpoint.expires_at is not None and waitpoint.expires_at <= now
 
 
 def open_waitpoint(work: Work, execution: Execution, waitpoint: Waitpoint) -> WaitpointToken:
-    """Sign a new waitpoint and add it. The execution must be a copy that may be changed.
+    """Store a new waitpoint and return its signed token. ``execution`` must be an editable copy.
 
     Raises:
-        WaitpointAlreadyExists: the id has been used.
-        LimitExceeded: too many waitpoints are open.
-        HmacSecretNotInitialized, InvalidSecret: nothing can be signed.
+        WaitpointAlreadyExists: the waitpoint id has already been used.
+        LimitExceeded: the execution has too many open waitpoints.
+        HmacSecretNotInitialized, InvalidSecret: there is no usable signing key.
     """
     if find_waitpoint(work, waitpoint.execution_id, waitpoint.waitpoint_id) is not None:
         raise errors.WaitpointAlreadyExists(waitpoint_id=waitpoint.waitpoint_id)
@@ -108,7 +107,7 @@ def open_waitpoint(work: Work, execution: Execution, waitpoint: Waitpoint) -> Wa
 
 
 def valid_token(work: Work, execution: Execution, waitpoint: Waitpoint) -> WaitpointToken:
-    """The waitpoint's token; a new one if the key of the old one verifies nothing any more."""
+    """Return the waitpoint's token, signing a new token if the original signing key has expired."""
     ring = keyring(work)
     key = find_key(ring, waitpoint.token_kid)
     if key is None or not verifies(key, work.now):
@@ -117,7 +116,7 @@ def valid_token(work: Work, execution: Execution, waitpoint: Waitpoint) -> Waitp
 
 
 def ask_at(work: Work, waitpoint: Waitpoint, binding: WaitpointBinding, wait: Suspension) -> None:
-    """Store what a wait asks for on its waitpoint, which must be a copy that may be changed."""
+    """Store a wait's payload schema and question on its waitpoint, which must be an editable copy."""
     waitpoint.payload_schema = binding.payload_schema or waitpoint.payload_schema
     if binding.prompt is not None and not is_approval(waitpoint):
         waitpoint.question = Question(
@@ -131,35 +130,39 @@ def ask_at(work: Work, waitpoint: Waitpoint, binding: WaitpointBinding, wait: Su
 
 
 def find_question(work: Work, execution: Execution, name: str, person: str) -> Waitpoint | None:
-    """The open question with this name or waitpoint id; of several, the one that the person may answer.
+    """Return the waitpoint of the open question with this name or waitpoint id, or None.
+
+    If several questions match, choose the question that ``person`` may answer.
 
     Raises:
-        InvalidInput: they may answer several, and a guess could approve the wrong thing.
+        InvalidInput: the person may answer several of them, and a guess could approve the wrong request.
     """
     named = [
         (waitpoint, question)
         for waitpoint in open_waitpoints(work, execution.execution_id, execution.open_waitpoint_ids)
         if (question := open_question(waitpoint)) and name in (question.name, waitpoint.waitpoint_id)
     ]
-    found = [pair for pair in named if may_answer(pair[1], person, work.now)] or named[:1]
-    if len(found) > 1:
-        ids = ", ".join(waitpoint.waitpoint_id for waitpoint, _ in found)
+    matches = [pair for pair in named if may_answer(pair[1], person, work.now)] or named[:1]
+    if len(matches) > 1:
+        ids = ", ".join(waitpoint.waitpoint_id for waitpoint, _ in matches)
         raise errors.InvalidInput(
             field="name", value=repr(name), rule=f"several open questions have it; give one id of: {ids}"
         )
-    return found[0][0] if found else None
+    return matches[0][0] if matches else None
 
 
 def reopen_published(work: Work, execution: Execution) -> None:
-    """Open the waitpoints again that the journal has handed out, for as long as they were open at first."""
-    identities = [f"{execution.execution_id}/{found}" for found in execution.published_waitpoint_ids]
+    """Reopen the closed waitpoints that were published in the journal, each for its original lifetime."""
+    identities = [
+        f"{execution.execution_id}/{waitpoint_id}" for waitpoint_id in execution.published_waitpoint_ids
+    ]
     for waitpoint in work.read_all(Waitpoint, identities):
         if waitpoint is not None and waitpoint.state == WaitpointState.CLOSED:
             open_again(work, execution, waitpoint)
 
 
 def open_again(work: Work, execution: Execution, waitpoint: Waitpoint) -> Waitpoint:
-    """Let a closed waitpoint wait for its suspension as on the first day. Both may be changed."""
+    """Make a closed waitpoint pending again, and return an editable copy. ``execution`` must be editable."""
     waitpoint = work.edit(waitpoint)
     has_waited = waitpoint.activated_at is not None
     if waitpoint.expires_at is not None:
@@ -175,13 +178,13 @@ def open_again(work: Work, execution: Execution, waitpoint: Waitpoint) -> Waitpo
 
 @rule(CreatePendingWaitpointArgs, reads=keyring_key, idempotent=False)
 def create_pending_waitpoint(work: Work, args: CreatePendingWaitpointArgs) -> CreatePendingWaitpointResult:
-    """Open a waitpoint ahead of its suspension. Signals that come early are kept for it.
+    """Open a waitpoint ahead of its suspension. Signals that arrive early are buffered at the waitpoint.
 
-    A place in the journal has one waitpoint: whoever publishes there again gets the first.
+    Each journal key has one waitpoint: publishing again under the same key returns the existing waitpoint.
 
     Raises:
-        JournalMismatch: the place in the journal is taken by something else.
-        ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not own the attempt.
+        JournalMismatch: the journal key holds a different kind of entry.
+        ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
         WaitpointAlreadyExists, LimitExceeded, HmacSecretNotInitialized, InvalidSecret: see
             ``open_waitpoint``.
     """
@@ -224,7 +227,7 @@ def _created(waitpoint: Waitpoint, token: WaitpointToken) -> PendingWaitpointCre
 
 @rule(CloseWaitpointArgs)
 def close_waitpoint(work: Work, args: CloseWaitpointArgs) -> CloseWaitpointResult:
-    """Close a waitpoint for good. Closing a closed one changes nothing.
+    """Close a waitpoint. Do nothing if it is already closed.
 
     Raises:
         WaitpointNotFound: the execution has no such waitpoint.
@@ -255,14 +258,15 @@ def close_waitpoint(work: Work, args: CloseWaitpointArgs) -> CloseWaitpointResul
     reads=lambda args: (key_for(Waitpoint, args.waitpoint_identity),),
 )
 def expire_waitpoint(work: Work, args: ExpireWaitpointArgs) -> Settled:
-    """Close a pending waitpoint whose time is over; the scanner's half of creating one."""
+    """Close a pending waitpoint that has expired. Called by a background duty."""
     waitpoint = work.read(Waitpoint, args.waitpoint_identity)
     execution = None if waitpoint is None else work.read(Execution, waitpoint.execution_id)
     if waitpoint is None or execution is None or waitpoint.state != WaitpointState.PENDING:
         return Settled(action="gone")
     if not is_expired(waitpoint, work.now):
         if waitpoint.buffered and waitpoint.expires_at is not None:
-            # Programs that let answers expire have left it; without it, nobody looks here again.
+            # Earlier releases left the expiry set after a signal arrived. Clear it, so that the duty does not
+            # return to this waitpoint.
             work.edit(waitpoint).expires_at = None
         return Settled(action="kept")
     close_waitpoints(work, work.edit(execution), (waitpoint.waitpoint_id,), NEVER_COMMITTED)
@@ -275,10 +279,10 @@ def _token_keys(args: ReadWaitpointTokenArgs) -> tuple[Key, ...]:
 
 @rule(ReadWaitpointTokenArgs, query=True, reads=_token_keys)
 def read_waitpoint_token(work: Work, args: ReadWaitpointTokenArgs) -> WaitpointToken | None:
-    """The token of an open waitpoint; None when it is closed or unknown.
+    """Return the token of an open waitpoint, or None if the waitpoint is closed, expired or unknown.
 
     Raises:
-        TokenExpired: the key that signed it is past its grace or has been removed.
+        TokenExpired: the signing key is past its grace period or has been removed.
     """
     execution = work.execution(args.execution_id)
     waitpoint = find_waitpoint(work, args.execution_id, args.waitpoint_id)
@@ -289,10 +293,12 @@ def read_waitpoint_token(work: Work, args: ReadWaitpointTokenArgs) -> WaitpointT
 
 @rule(ListPendingWaitpointsArgs, query=True)
 def list_pending_waitpoints(work: Work, args: ListPendingWaitpointsArgs) -> ListPendingWaitpointsResult:
-    """A page of the pending and active waitpoints of an execution, and what lies in its mailbox."""
+    """Return a page of an execution's open waitpoints. The first page also lists its mailbox signals."""
     execution = work.execution(args.execution_id)
     after = args.after or ""
-    waitpoint_ids = sorted(found for found in execution.open_waitpoint_ids if found > after)
+    waitpoint_ids = sorted(
+        waitpoint_id for waitpoint_id in execution.open_waitpoint_ids if waitpoint_id > after
+    )
     shown = open_waitpoints(work, args.execution_id, waitpoint_ids)
     limit = PENDING_WAITPOINTS_PAGE if args.limit is None else args.limit
     page = shown[:limit]
@@ -307,9 +313,11 @@ def list_pending_waitpoints(work: Work, args: ListPendingWaitpointsArgs) -> List
 
 
 def open_waitpoints(work: Work, execution_id: str, waitpoint_ids: Iterable[str]) -> list[Waitpoint]:
-    """Those of some pending or active waitpoints whose time is not over."""
-    found = work.read_all(Waitpoint, [f"{execution_id}/{waitpoint_id}" for waitpoint_id in waitpoint_ids])
-    return [waitpoint for waitpoint in found if waitpoint is not None and not is_expired(waitpoint, work.now)]
+    """Load the given pending or active waitpoints, omitting any that have expired."""
+    records = work.read_all(Waitpoint, [f"{execution_id}/{waitpoint_id}" for waitpoint_id in waitpoint_ids])
+    return [
+        waitpoint for waitpoint in records if waitpoint is not None and not is_expired(waitpoint, work.now)
+    ]
 
 
 def _info(waitpoint: Waitpoint) -> PendingWaitpointInfo:
