@@ -1,14 +1,13 @@
-"""Building the graph of a flow: edges, and the policies of the joins they lead to.
+"""Building a flow's graph: adding edges and setting join policies.
 
-The rules this module keeps:
+Invariants:
 
-- A staged edge holds its downstream back from the same commit on, so no crash leaves an edge that
-  is in the graph and does not count.
-- Staging never decides a join: the next edge may be on its way. Applying does, and adding edges
-  together does it once, after the last of them.
-- Either end of an edge may have ended before, because a quick worker may be done with a member
-  while its flow is still being built. A downstream that has ended waits for nothing; it follows its
-  join again if it is replayed.
+- A staged edge blocks its downstream member in the same commit, so a crash cannot leave an edge that is in
+  the graph but not counted.
+- Staging an edge never decides a join, because more edges may follow. Applying an edge can decide it, and
+  ``add_edges`` evaluates each join once, after adding the last edge.
+- Either member of a new edge may already have ended, because a fast worker can finish a member while the flow
+  is still being built. A finished downstream member does not wait; its join applies again if it is replayed.
 """
 
 from __future__ import annotations
@@ -91,41 +90,41 @@ if TYPE_CHECKING:
 
 @rule(StageDependencyEdgeArgs, subject=flow_subject)
 def stage_dependency_edge(work: Work, args: StageDependencyEdgeArgs) -> StageDependencyEdgeResult:
-    """Put an edge into the graph. Asking for the same edge again gives the first answer.
+    """Stage an edge in the flow's graph. Staging the same edge again returns the first result.
 
     Raises:
-        SelfReferencingEdge, FlowNotFound, DependencyAlreadyExists (with other ends),
+        SelfReferencingEdge, FlowNotFound, DependencyAlreadyExists (the id connects other members),
         FlowAlreadyTerminal, FlowSealed, StaleGraphRevision, ExecutionNotInFlow, FlowTooLarge,
-        CycleDetected: in this order.
+        CycleDetected: checked in this order.
     """
-    asked = NewEdge(
+    new_edge = NewEdge(
         edge_id=args.edge_id,
         upstream_execution_id=args.upstream_execution_id,
         downstream_execution_id=args.downstream_execution_id,
         data_passing_ref=args.data_passing_ref,
     )
-    _refuse_self_reference(asked)
+    _refuse_self_reference(new_edge)
     flow = the_flow(work, args.flow_id)
-    existing = _same_edge(work, flow, asked, args.dependency_kind)
+    existing = _same_edge(work, flow, new_edge, args.dependency_kind)
     if existing is not None:
         return EdgeStaged(edge_id=args.edge_id, new_graph_revision=existing.staged_revision)
     require_open(work, flow)
     _require_revision(flow, args.expected_graph_revision)
     flow = work.edit(flow)
-    require_members(work, flow, [asked.upstream_execution_id, asked.downstream_execution_id])
-    edge = _link(work, flow, asked, args.dependency_kind)
+    require_members(work, flow, [new_edge.upstream_execution_id, new_edge.downstream_execution_id])
+    edge = _link(work, flow, new_edge, args.dependency_kind)
     refuse_cycles(work, flow, [edge], GRAPH_WALK_MAX)
     _hold_back(work, flow, edge.downstream_execution_id)
     upstream = work.read(Execution, edge.upstream_execution_id)
     if upstream is not None and is_terminal(upstream):
-        count_member(work, upstream)  # it is not the last of its branch any more
+        count_member(work, upstream)  # the upstream member is no longer a sink
         resolve_later(work, upstream)
     return EdgeStaged(edge_id=args.edge_id, new_graph_revision=flow.graph_revision)
 
 
-def _refuse_self_reference(asked: NewEdge) -> None:
-    if asked.upstream_execution_id == asked.downstream_execution_id:
-        raise errors.SelfReferencingEdge(execution_id=asked.upstream_execution_id)
+def _refuse_self_reference(new_edge: NewEdge) -> None:
+    if new_edge.upstream_execution_id == new_edge.downstream_execution_id:
+        raise errors.SelfReferencingEdge(execution_id=new_edge.upstream_execution_id)
 
 
 def _require_revision(flow: Flow, expected: int | None) -> None:
@@ -133,19 +132,19 @@ def _require_revision(flow: Flow, expected: int | None) -> None:
         raise errors.StaleGraphRevision(expected=expected, current=flow.graph_revision)
 
 
-def _same_edge(work: Work, flow: Flow, asked: NewEdge, kind: str | None = None) -> Edge | None:
-    """The edge with this id, if it is the one that is asked for.
+def _same_edge(work: Work, flow: Flow, new_edge: NewEdge, kind: str | None = None) -> Edge | None:
+    """Return the stored edge that matches ``new_edge``, or None if its id is unused.
 
     Raises:
-        DependencyAlreadyExists: the id belongs to another edge.
+        DependencyAlreadyExists: the id belongs to a different edge.
     """
-    edge = find_edge(work, flow, asked.edge_id)
+    edge = find_edge(work, flow, new_edge.edge_id)
     if edge is None:
         return None
     same = (edge.upstream_execution_id, edge.downstream_execution_id, edge.data_passing_ref) == (
-        asked.upstream_execution_id,
-        asked.downstream_execution_id,
-        asked.data_passing_ref,
+        new_edge.upstream_execution_id,
+        new_edge.downstream_execution_id,
+        new_edge.data_passing_ref,
     )
     if not same or kind not in (None, edge.dependency_kind):
         raise errors.DependencyAlreadyExists(
@@ -156,24 +155,24 @@ def _same_edge(work: Work, flow: Flow, asked: NewEdge, kind: str | None = None) 
     return edge
 
 
-def _link(work: Work, flow: Flow, asked: NewEdge, kind: str = SUCCESS_ONLY) -> Edge:
-    """Put a new edge between two members. ``flow`` is a copy that may be changed."""
-    upstream_id, downstream_id = asked.upstream_execution_id, asked.downstream_execution_id
+def _link(work: Work, flow: Flow, new_edge: NewEdge, kind: str = SUCCESS_ONLY) -> Edge:
+    """Create an edge between two members. ``flow`` must be an editable copy."""
+    upstream_id, downstream_id = new_edge.upstream_execution_id, new_edge.downstream_execution_id
     upstream, downstream = _node(work, flow, upstream_id), _node(work, flow, downstream_id)
     if max(len(upstream.outgoing), len(downstream.incoming)) >= EDGES_PER_NODE_MAX:
-        raise errors.FlowTooLarge(edge_id=asked.edge_id, edges_per_node_max=EDGES_PER_NODE_MAX)
-    upstream.outgoing = (*upstream.outgoing, Link(asked.edge_id, downstream_id))
-    downstream.incoming = (*downstream.incoming, Link(asked.edge_id, upstream_id))
+        raise errors.FlowTooLarge(edge_id=new_edge.edge_id, edges_per_node_max=EDGES_PER_NODE_MAX)
+    upstream.outgoing = (*upstream.outgoing, Link(new_edge.edge_id, downstream_id))
+    downstream.incoming = (*downstream.incoming, Link(new_edge.edge_id, upstream_id))
     flow.graph_revision += 1
     flow.edge_count += 1
     flow.last_mutation_at = work.now
     edge = Edge(
         flow_id=flow.flow_id,
         namespace=flow.namespace,
-        edge_id=asked.edge_id,
+        edge_id=new_edge.edge_id,
         upstream_execution_id=upstream_id,
         downstream_execution_id=downstream_id,
-        data_passing_ref=asked.data_passing_ref,
+        data_passing_ref=new_edge.data_passing_ref,
         dependency_kind=kind,
         created_at=work.now,
         staged_revision=flow.graph_revision,
@@ -183,21 +182,21 @@ def _link(work: Work, flow: Flow, asked: NewEdge, kind: str = SUCCESS_ONLY) -> E
 
 
 def _node(work: Work, flow: Flow, execution_id: str) -> FlowNode:
-    """A copy of the member's node that may be changed; a new one if it has no edges yet."""
+    """Return an editable copy of the member's graph node, or a new node if it has no edges yet."""
     return work.edit(
         work.read(FlowNode, execution_id) or FlowNode(execution_id=execution_id, flow_id=flow.flow_id)
     )
 
 
 def _group(work: Work, flow: Flow, execution_id: str) -> EdgeGroup:
-    """A copy of the member's join that may be changed; a new one if it has none yet."""
+    """Return an editable copy of the member's join, or a new join if it has none yet."""
     return work.edit(
         work.read(EdgeGroup, execution_id) or EdgeGroup(execution_id=execution_id, flow_id=flow.flow_id)
     )
 
 
 def _hold_back(work: Work, flow: Flow, execution_id: str) -> None:
-    """Count one more edge in the join; one that needs every upstream is undecided again."""
+    """Count a new edge in the member's join and block the member. A satisfied all-of join reopens."""
     group = _group(work, flow, execution_id)
     flow.short_joins -= is_short(group)
     group.total += 1
@@ -212,11 +211,11 @@ def _hold_back(work: Work, flow: Flow, execution_id: str) -> None:
 
 @rule(ApplyDependencyToChildArgs, subject=edge_subject)
 def apply_dependency_to_child(work: Work, args: ApplyDependencyToChildArgs) -> ApplyDependencyToChildResult:
-    """Confirm a staged edge. If its upstream has ended, it is resolved here and now.
+    """Confirm a staged edge, and resolve it immediately if its upstream member has already ended.
 
     Raises:
-        FlowNotFound: there is no such flow.
-        InvalidDependency: no such edge was staged, or it has other ends.
+        FlowNotFound: the flow does not exist.
+        InvalidDependency: no edge with this id was staged, or it connects other members.
     """
     flow = the_flow(work, args.flow_id)
     edge = find_edge(work, flow, args.edge_id)
@@ -235,24 +234,24 @@ def apply_dependency_to_child(work: Work, args: ApplyDependencyToChildArgs) -> A
     return DependencyApplied(unsatisfied_count=open_dependencies(group))
 
 
-# Many at once
+# Adding edges in bulk
 
 
 @rule(AddEdgesArgs, subject=flow_subject)
 def add_edges(work: Work, args: AddEdgesArgs) -> AddEdgesResult:
-    """Add edges with the policies of their joins, and seal the graph if asked to. All or nothing.
+    """Atomically add edges and join policies to a flow, and optionally seal its graph.
 
     Raises:
-        FlowNotFound, FlowAlreadyTerminal, FlowSealed, StaleGraphRevision: in this order.
-        InvalidInput: a join's policy is fixed, or it asks for more upstreams than there are.
+        FlowNotFound, FlowAlreadyTerminal, FlowSealed, StaleGraphRevision: checked in this order.
+        InvalidInput: a join's policy can no longer be changed, or requires more upstreams than the join has.
         SelfReferencingEdge, DependencyAlreadyExists, ExecutionNotInFlow, CycleDetected, FlowTooLarge:
             see ``stage_dependency_edge``.
     """
     flow = the_flow(work, args.flow_id)
     require_open(work, flow)
     _require_revision(flow, args.expected_graph_revision)
-    for asked in args.edges:
-        _refuse_self_reference(asked)
+    for new_edge in args.edges:
+        _refuse_self_reference(new_edge)
     downstreams = dict.fromkeys([edge.downstream_execution_id for edge in args.edges])
     joins = downstreams | dict.fromkeys([group.downstream_execution_id for group in args.groups])
     ids = list(dict.fromkeys([edge.upstream_execution_id for edge in args.edges]) | joins)
@@ -260,17 +259,22 @@ def add_edges(work: Work, args: AddEdgesArgs) -> AddEdgesResult:
         *[key_for(kind, member) for kind in (Execution, FlowNode, EdgeGroup) for member in ids],
         *[key_for(Edge, f"{flow.identity}/{edge.edge_id}") for edge in args.edges],
     )
-    ended = {one.execution_id: one for one in require_members(work, flow, ids) if is_terminal(one)}
-    for named in args.groups:
-        _set_policy(work, flow, named.downstream_execution_id, named.policy)
+    ended = {
+        member.execution_id: member for member in require_members(work, flow, ids) if is_terminal(member)
+    }
+    for join in args.groups:
+        _set_policy(work, flow, join.downstream_execution_id, join.policy)
 
     flow, revision = work.edit(flow), flow.graph_revision
-    edges = {asked.edge_id: _same_edge(work, flow, asked) or _link(work, flow, asked) for asked in args.edges}
+    edges = {
+        new_edge.edge_id: _same_edge(work, flow, new_edge) or _link(work, flow, new_edge)
+        for new_edge in args.edges
+    }
     added = [edge for edge in edges.values() if edge.staged_revision > revision]
     refuse_cycles(work, flow, added, FLOW_NODES_MAX)
     for edge in added:
         _hold_back(work, flow, edge.downstream_execution_id)
-        if edge.upstream_execution_id in ended:  # it is not the last of its branch any more
+        if edge.upstream_execution_id in ended:  # the upstream member is no longer a sink
             count_member(work, ended[edge.upstream_execution_id])
     for edge in edges.values():
         if edge.applied_at is None:
@@ -280,7 +284,7 @@ def add_edges(work: Work, args: AddEdgesArgs) -> AddEdgesResult:
 
     for member in joins:
         group = stored(work, EdgeGroup, member)
-        if is_short(group):  # it would never be decided
+        if is_short(group):  # the join could never be decided
             limit = f"at most {group.total}, the incoming edges of {member}"
             raise errors.InvalidInput(
                 field="policy.k", value=str(needed(group.policy, group.total)), rule=limit
@@ -305,11 +309,11 @@ def _seal(work: Work, flow: Flow) -> None:
 
 @rule(SetEdgeGroupPolicyArgs, subject=lambda args: key_for(EdgeGroup, args.downstream_execution_id))
 def set_edge_group_policy(work: Work, args: SetEdgeGroupPolicyArgs) -> SetEdgeGroupPolicyResult:
-    """Say how the edges to a member are joined. It is fixed once the first of them is staged.
+    """Set a member's join policy. The policy is fixed once the member's first incoming edge is staged.
 
     Raises:
-        FlowNotFound, FlowAlreadyTerminal, FlowSealed, ExecutionNotInFlow: in this order.
-        InvalidInput: the member has incoming edges already, and another policy.
+        FlowNotFound, FlowAlreadyTerminal, FlowSealed, ExecutionNotInFlow: checked in this order.
+        InvalidInput: the member already has incoming edges under a different policy.
     """
     flow = the_flow(work, args.flow_id)
     require_open(work, flow)
@@ -335,7 +339,7 @@ def _set_policy(work: Work, flow: Flow, execution_id: str, policy: EdgeDependenc
 
 @rule(DescribeEdgeArgs, subject=flow_subject, query=True)
 def describe_edge(work: Work, args: DescribeEdgeArgs) -> EdgeSnapshot | None:
-    """One edge, or None."""
+    """Return a snapshot of an edge, or None if the flow or the edge does not exist."""
     flow = find_flow(work, args.flow_id)
     edge = None if flow is None else find_edge(work, flow, args.edge_id)
     return None if edge is None else _snapshot(edge)
@@ -343,10 +347,10 @@ def describe_edge(work: Work, args: DescribeEdgeArgs) -> EdgeSnapshot | None:
 
 @rule(ListEdgesArgs, subject=flow_subject, query=True)
 def list_edges(work: Work, args: ListEdgesArgs) -> EdgeList:
-    """The edges at one side of a member; none for an execution without edges or an unknown flow.
+    """Return a member's incoming or outgoing edges. The list is empty for an unknown flow.
 
     Raises:
-        StoreCorrupt: an edge that the member's node names is gone or has other ends.
+        StoreCorrupt: an edge listed in the member's node is missing or connects other members.
     """
     flow = find_flow(work, args.flow_id)
     outgoing = isinstance(args.direction, OutgoingEdges)

@@ -1,4 +1,4 @@
-"""Finding one's way in a flow: its records, its state, its members, and the walk over its edges."""
+"""Helpers that read a flow's records, derive its state and traverse its graph."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 DROPPED: Final = "dropped"
-"""How a member is counted that was cancelled because no join needed it any more."""
+"""The counted outcome of a member that was cancelled because no join needed it any more."""
 
 OPEN: Final = "open"
 RUNNING: Final = "running"
@@ -39,20 +39,20 @@ FAILED: Final = "failed"
 CANCELLED: Final = "cancelled"
 
 GOOD: Final = frozenset({TerminalOutcome.SUCCESS, DROPPED})
-"""The ends of members that are no failure."""
+"""The member outcomes that do not count as failures."""
 
 
 STEPS_LOADED_ALONE: Final = 16
-"""How deep the graph is walked before all of it is loaded."""
+"""The depth to which the graph is loaded level by level, before all remaining nodes are loaded at once."""
 
 
 def flow_subject(command: Any) -> Key:
-    """The subject of every command that names one flow."""
+    """Return the record key of the flow that a command targets."""
     return key_for(Flow, flow_identity(command.flow_id))
 
 
 def find_flow(work: Work, flow_id: str) -> Flow | None:
-    """The flow, or None if there is none in the caller's namespace."""
+    """Return the flow, or None if it does not exist in the caller's namespace."""
     flow = work.read(Flow, flow_identity(flow_id))
     namespace = work.envelope.namespace
     if flow is None or flow.removing_since is not None:
@@ -61,10 +61,10 @@ def find_flow(work: Work, flow_id: str) -> Flow | None:
 
 
 def the_flow(work: Work, flow_id: str) -> Flow:
-    """The flow.
+    """Return the flow with this id.
 
     Raises:
-        FlowNotFound: there is none, or it belongs to another namespace.
+        FlowNotFound: the flow does not exist in the caller's namespace.
     """
     flow = find_flow(work, flow_id)
     if flow is None:
@@ -73,17 +73,17 @@ def the_flow(work: Work, flow_id: str) -> Flow:
 
 
 def flow_of(work: Work, execution: Execution) -> Flow | None:
-    """The flow of a member, even if it is being removed."""
+    """Return the execution's flow, even if the flow is being deleted, or None for a non-member."""
     return None if execution.flow_id is None else work.read(Flow, flow_identity(execution.flow_id))
 
 
 def progress_of(work: Work, flow: Flow) -> FlowProgress:
-    """How the members of a flow have ended."""
+    """Return the flow's progress record, which counts the outcomes of its members."""
     return stored(work, FlowProgress, flow.identity)
 
 
 def stored(work: Work, record_type: type[AnyRecord], identity: str) -> AnyRecord:
-    """A record that another one refers to, or ``StoreCorrupt``."""
+    """Return a record that another record refers to. Raise ``StoreCorrupt`` if it is missing."""
     record = work.read(record_type, identity)
     if record is None:
         raise errors.StoreCorrupt(record=key_for(record_type, identity))
@@ -91,17 +91,17 @@ def stored(work: Work, record_type: type[AnyRecord], identity: str) -> AnyRecord
 
 
 def stored_all(work: Work, record_type: type[AnyRecord], identities: list[str]) -> list[AnyRecord]:
-    """The same for several, which are loaded together."""
-    found = zip(identities, work.read_all(record_type, identities), strict=True)
-    return [record or stored(work, record_type, identity) for identity, record in found]
+    """Load several referenced records together. Raise ``StoreCorrupt`` if any is missing."""
+    pairs = zip(identities, work.read_all(record_type, identities), strict=True)
+    return [record or stored(work, record_type, identity) for identity, record in pairs]
 
 
 def flow_state(flow: Flow, progress: FlowProgress) -> str:
-    """The public state of a flow: a pure function, so that nothing can leave it stale.
+    """Derive a flow's public state. The state is never stored, so it cannot become stale.
 
-    Whether a failure counts is told by what followed: a join that needed the failed member has
-    skipped its downstream, and so on to a member that no other depends on. So only those are judged.
-    A flow that ends when idle is judged whenever all its members have ended, so a new member reopens it.
+    Only sinks (members without outgoing edges) determine failure: if a join needed a failed member, its
+    downstream member is skipped, and the skip propagates to a sink. A flow with ``ends_when_idle`` is
+    finished whenever all its members have ended, so adding a member reopens it.
     """
     if flow.cancelled_at is not None:
         return CANCELLED
@@ -113,10 +113,10 @@ def flow_state(flow: Flow, progress: FlowProgress) -> str:
 
 
 def require_open(work: Work, flow: Flow) -> None:
-    """Refuse a flow that takes no members and edges any more.
+    """Raise if the flow no longer accepts members and edges.
 
     Raises:
-        FlowAlreadyTerminal, FlowSealed: it has ended, or its graph is closed.
+        FlowAlreadyTerminal, FlowSealed: the flow has ended, or its graph is sealed.
     """
     if not flow.is_closed:
         return
@@ -127,7 +127,7 @@ def require_open(work: Work, flow: Flow) -> None:
 
 
 def restart_retention(work: Work, flow: Flow) -> None:
-    """Bring forward the retention check of a flow that is being closed: it is no longer kept as idle."""
+    """Bring forward the retention check of a closing flow, since idle retention no longer applies."""
     progress = progress_of(work, flow)
     if progress.retention_from is not None and progress.retention_from > work.now:
         work.edit(progress).retention_from = work.now
@@ -136,31 +136,34 @@ def restart_retention(work: Work, flow: Flow) -> None:
 def read_graph(
     work: Work, flow: Flow, record_type: type[AnyRecord], identities: list[str]
 ) -> list[AnyRecord | None]:
-    """Members, nodes, edges or joins of a flow, stored or derived. ``spill`` it before changing one."""
+    """Read a flow's member, node, edge or join records, deriving them if the graph is inline.
+
+    Call ``spill`` before modifying any of the records.
+    """
     if flow.graph is not None and (progress := progress_of(work, flow)).is_inline:
         return list(map(derive(flow, progress, record_type).get, identities))
     return work.read_all(record_type, identities)
 
 
 def members_of(work: Work, flow: Flow, *, first: int = 0, limit: int = FLOW_NODES_MAX) -> list[FlowMember]:
-    """Members of a flow from a position on, in the order in which they were added.
+    """Return up to ``limit`` flow members from position ``first``, in the order in which they were added.
 
     Raises:
-        StoreCorrupt: one of them is gone.
+        StoreCorrupt: a member record is missing.
     """
     positions = range(first, min(flow.node_count, first + limit))
     members = read_graph(work, flow, FlowMember, [f"{flow.identity}/{position}" for position in positions])
-    found = [member for member in members if member is not None]
-    if len(found) < len(positions):
-        raise errors.StoreCorrupt(record=flow.key, members=len(found), expected=len(positions))
-    return found
+    present = [member for member in members if member is not None]
+    if len(present) < len(positions):
+        raise errors.StoreCorrupt(record=flow.key, members=len(present), expected=len(positions))
+    return present
 
 
 def require_members(work: Work, flow: Flow, execution_ids: list[str]) -> list[Execution]:
-    """These executions, which must be members of the flow.
+    """Load the given executions, and check that each is a member of the flow.
 
     Raises:
-        ExecutionNotInFlow: the first one that is not.
+        ExecutionNotInFlow: an execution is missing or is not a member.
     """
     members = []
     for execution_id, execution in zip(execution_ids, work.read_all(Execution, execution_ids), strict=True):
@@ -171,23 +174,22 @@ def require_members(work: Work, flow: Flow, execution_ids: list[str]) -> list[Ex
 
 
 def find_edge(work: Work, flow: Flow, edge_id: str) -> Edge | None:
-    """The edge of a flow with this id."""
     return read_graph(work, flow, Edge, [f"{flow.identity}/{edge_id}"])[0]
 
 
 def edges_of(work: Work, flow: Flow, execution_id: str, *, outgoing: bool) -> list[Edge]:
-    """The edges at one side of a member, in the order in which they were staged.
+    """Return a member's outgoing or incoming edges, in the order in which they were staged.
 
     Raises:
-        StoreCorrupt: an edge that the member's node names is gone or has other ends.
+        StoreCorrupt: an edge listed in the member's node is missing or connects other members.
     """
     [node] = read_graph(work, flow, FlowNode, [execution_id])
     if node is None or node.flow_id != flow.flow_id:
         return []
     links = node.outgoing if outgoing else node.incoming
-    found = read_graph(work, flow, Edge, [f"{flow.identity}/{link.edge_id}" for link in links])
+    records = read_graph(work, flow, Edge, [f"{flow.identity}/{link.edge_id}" for link in links])
     edges = []
-    for link, edge in zip(links, found, strict=True):
+    for link, edge in zip(links, records, strict=True):
         ends = (execution_id, link.execution_id) if outgoing else (link.execution_id, execution_id)
         if edge is None or (edge.upstream_execution_id, edge.downstream_execution_id) != ends:
             raise errors.StoreCorrupt(
@@ -198,22 +200,23 @@ def edges_of(work: Work, flow: Flow, execution_id: str, *, outgoing: bool) -> li
 
 
 def refuse_cycles(work: Work, flow: Flow, edges: Sequence[Edge], nodes_max: int) -> None:
-    """Refuse edges that close a cycle. They are in the nodes of the graph already.
+    """Raise if the new edges, which must already be linked into the graph's nodes, create a cycle.
 
-    A cycle has an edge that leads on at both ends, and all of it is reached from there. Most graphs
-    are built from their sources on, one edge at a time, and then one look at both ends is enough.
+    An edge can be in a cycle only if its upstream has incoming edges and its downstream has outgoing edges,
+    so the search starts only from such edges. Most graphs are built from their sources one edge at a time,
+    and then reading the two nodes is enough.
 
     Raises:
-        CycleDetected: they close a cycle, or more nodes than ``nodes_max`` are reached from them.
+        CycleDetected: the edges create a cycle, or more than ``nodes_max`` nodes are reachable from them.
     """
-    uppers = work.read_all(FlowNode, [edge.upstream_execution_id for edge in edges])
-    lowers = work.read_all(FlowNode, [edge.downstream_execution_id for edge in edges])
+    upstreams = work.read_all(FlowNode, [edge.upstream_execution_id for edge in edges])
+    downstreams = work.read_all(FlowNode, [edge.downstream_execution_id for edge in edges])
     inner = [
         edge
-        for edge, upper, lower in zip(edges, uppers, lowers, strict=True)
-        if upper is not None and upper.incoming and lower is not None and lower.outgoing
+        for edge, upstream, downstream in zip(edges, upstreams, downstreams, strict=True)
+        if upstream is not None and upstream.incoming and downstream is not None and downstream.outgoing
     ]
-    reached = _reached(work, flow, {edge.downstream_execution_id for edge in inner}, nodes_max)
+    reached = _reachable(work, flow, {edge.downstream_execution_id for edge in inner}, nodes_max)
     too_many = len(reached) > nodes_max
     cyclic: set[str] = set()
     try:
@@ -229,31 +232,31 @@ def refuse_cycles(work: Work, flow: Flow, edges: Sequence[Edge], nodes_max: int)
             )
 
 
-def _reached(work: Work, flow: Flow, starts: set[str], nodes_max: int) -> dict[str, list[str]]:
-    """Where one gets to from the members, with the members that follow each.
+def _reachable(work: Work, flow: Flow, starts: set[str], nodes_max: int) -> dict[str, list[str]]:
+    """Return the members reachable from ``starts``, each mapped to its direct successors.
 
-    Every step may be a load and a new run of the rule, so a deep graph is loaded as a whole.
+    Each level may cost a load and another run of the rule, so a deep graph is loaded all at once.
     """
     reached: dict[str, list[str]] = {}
-    front = list(starts)
+    frontier = list(starts)
     for depth in count():
-        if not front or len(reached) > nodes_max:
+        if not frontier or len(reached) > nodes_max:
             break
         if depth == STEPS_LOADED_ALONE:
             members = members_of(work, flow)
             work.read_all(FlowNode, [member.execution_id for member in members])
-        for execution_id, node in zip(front, work.read_all(FlowNode, front), strict=True):
+        for execution_id, node in zip(frontier, work.read_all(FlowNode, frontier), strict=True):
             reached[execution_id] = [] if node is None else [link.execution_id for link in node.outgoing]
-        following = dict.fromkeys(name for execution_id in front for name in reached[execution_id])
-        front = [name for name in following if name not in reached]
+        following = dict.fromkeys(name for execution_id in frontier for name in reached[execution_id])
+        frontier = [name for name in following if name not in reached]
     return reached
 
 
 def refuse_cancelled_flow(work: Work, execution: Execution) -> None:
-    """Refuse to give out a member that its cancelled flow is about to cancel.
+    """Reject the claim of a member that is about to be cancelled with its flow.
 
     Raises:
-        ExecutionNotEligible: the flow was cancelled, and its policy does not spare this member.
+        ExecutionNotEligible: the flow was cancelled, and its cancellation policy covers this member.
     """
     flow = flow_of(work, execution)
     if flow is not None and flow.cancelled_at is not None and cancels(flow, execution):
@@ -261,7 +264,7 @@ def refuse_cancelled_flow(work: Work, execution: Execution) -> None:
 
 
 def cancels(flow: Flow, execution: Execution) -> bool:
-    """Whether the cancelled flow's policy cancels this member. One that rolls back is left to do so."""
+    """Return whether the flow's cancellation policy covers this member. A rollback is never cancelled."""
     if execution.rollback is not None:
         return False
     if flow.cancellation_policy == FlowCancellationPolicy.CANCEL_ALL:

@@ -1,12 +1,12 @@
-"""Joins: what the end of a member does to those that depend on it.
+"""Joins: propagating a flow member's outcome to its downstream members.
 
-The rules this module keeps:
+Invariants:
 
-- An edge moves the counts of its group once, when it leaves ``pending``.
-- A group is decided once. Upstreams that end later are counted and decide nothing.
-- An edge that was staged and not applied does not take part yet: those beside it may be on their way.
-- Nothing reaches further than one commit is allowed to: what an end means for others travels as a
-  message, in pieces of a bounded number of edges, and a skipped member writes one of its own.
+- An edge updates the counts of its join (``EdgeGroup``) once, when it leaves the ``pending`` state.
+- A join is decided once. Upstream members that end later are counted but do not change the decision.
+- An edge that is staged but not yet applied is not resolved, because more edges of its join may follow.
+- The size of each commit is bounded. An outcome propagates through outbox messages, each of which handles a
+  limited number of edges, and a skipped member queues its own message.
 """
 
 from __future__ import annotations
@@ -70,10 +70,10 @@ SATISFIED: Final = "satisfied"
 IMPOSSIBLE: Final = "impossible"
 
 STAGED_GRACE_MS: Final = 15_000
-"""How long an edge to an upstream that has ended waits to be applied before it is resolved anyway."""
+"""How long a staged edge with a finished upstream waits to be applied before it is resolved anyway."""
 
 JOIN_DECIDED: Final = "join_decided"
-"""Who cancels an upstream that no join waits for any more."""
+"""The cancellation source for an upstream member that no join needs any more."""
 
 DEPENDENCY_IMPOSSIBLE: Final = "dependency_impossible"
 
@@ -82,39 +82,39 @@ DEPENDENCY_IMPOSSIBLE: Final = "dependency_impossible"
 
 
 def needed(policy: EdgeDependencyPolicy, total: int) -> int:
-    """How many of so many upstreams have to succeed."""
+    """Return how many of ``total`` upstream members must succeed under a join policy."""
     if isinstance(policy, AllOfEdges):
         return total
     return policy.k if isinstance(policy, QuorumOfEdges) else 1
 
 
 def verdict_of(group: EdgeGroup) -> EdgeGroupState:
-    """What the counts of a group say.
+    """Return the state that a join's counts imply: satisfied, impossible or pending.
 
-    A quorum that is larger than the group so far waits for more edges, whatever has failed.
+    A join whose quorum exceeds its current number of edges stays pending, regardless of failures.
     """
-    wanted = needed(group.policy, group.total)
-    if group.satisfied >= wanted:
+    required = needed(group.policy, group.total)
+    if group.satisfied >= required:
         return EdgeGroupState.SATISFIED
-    if wanted <= group.total and group.failed + group.skipped > group.total - wanted:
+    if required <= group.total and group.failed + group.skipped > group.total - required:
         return EdgeGroupState.IMPOSSIBLE
     return EdgeGroupState.PENDING
 
 
 def is_short(group: EdgeGroup) -> bool:
-    """Whether the group asks for more successes than it has edges so far."""
+    """Return whether the join requires more successes than it has edges so far."""
     return group.total > 0 and needed(group.policy, group.total) > group.total
 
 
 def open_dependencies(group: EdgeGroup) -> int:
-    """How many successes the group still waits for. Without edges there is nothing to wait for."""
+    """Return how many more successes the join needs: 0 if it is decided or has no edges."""
     if group.state is not EdgeGroupState.PENDING or group.total == 0:
         return 0
     return needed(group.policy, group.total) - group.satisfied
 
 
 def settle_edge(work: Work, edge: Edge, upstream: Execution) -> None:
-    """Take the end of the upstream down in a pending edge and in the counts of its group."""
+    """Record the upstream member's outcome in a pending edge and in the counts of the edge's join."""
     edge = work.edit(edge)
     group = work.edit(stored(work, EdgeGroup, edge.downstream_execution_id))
     edge.upstream_outcome = upstream.outcome
@@ -129,7 +129,7 @@ def settle_edge(work: Work, edge: Edge, upstream: Execution) -> None:
 
 
 def judge(work: Work, execution_id: str) -> bool:
-    """Decide a join if its counts allow it, and let its member follow. Says whether that was skipped."""
+    """Evaluate a member's join, and unblock or skip the member. Return whether it was skipped."""
     group = work.edit(stored(work, EdgeGroup, execution_id))
     if group.state is EdgeGroupState.PENDING:
         group.state = verdict_of(group)
@@ -147,7 +147,7 @@ def judge(work: Work, execution_id: str) -> bool:
 
 
 def wait_for(work: Work, child: Execution, successes: int) -> None:
-    """Set how many successes a member still waits for, and block or release it if it is runnable."""
+    """Set how many upstream successes a member still needs, and update its blocker if it is runnable."""
     child.unresolved_dependencies = successes
     if child.phase is not LifecyclePhase.RUNNABLE:
         return
@@ -175,7 +175,7 @@ def _skip(work: Work, child: Execution) -> None:
 
 
 def _release_upstreams(work: Work, group: EdgeGroup) -> None:
-    """Send every upstream that is still at work a message that this join does not wait for it."""
+    """Queue an outbox message for each unfinished upstream member that the decided join no longer needs."""
     if isinstance(group.policy, AllOfEdges) or _lets_run(group.policy):
         return
     cause = f"unneeded/{group.execution_id}"
@@ -189,34 +189,34 @@ def _release_upstreams(work: Work, group: EdgeGroup) -> None:
 
 
 def _incoming(work: Work, group: EdgeGroup, state: str) -> list[Edge]:
-    """Those edges of a join that are in this state."""
+    """Return the join's incoming edges that are in the given state."""
     links = stored(work, FlowNode, group.execution_id).incoming
     return [edge for edge in edges_at(work, group.flow_id, links) if edge.state == state]
 
 
 def edges_at(work: Work, flow_id: str, links: Iterable[Link]) -> list[Edge]:
-    """The edges that a node names, in its order.
+    """Load the edges that a node's links refer to, in the same order.
 
     Raises:
-        StoreCorrupt: an edge is gone.
+        StoreCorrupt: an edge record is missing.
     """
     return stored_all(work, Edge, [f"{flow_identity(flow_id)}/{link.edge_id}" for link in links])
 
 
 def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) -> tuple[int, int]:
-    """Let edges follow their upstream, as far as it has ended or runs again.
+    """Resolve the given outgoing edges of a member that has ended, or reopen them if it was replayed.
 
     Returns:
-        How many edges were resolved, and how many members were skipped because of it.
+        The number of edges resolved, and the number of downstream members skipped as a result.
     """
     if upstream.flow_id is None:
         return 0, 0
     flow = flow_identity(upstream.flow_id)
-    work.load(*[key for link in links for key in _keys_behind(flow, link)])
+    work.load(*[key for link in links for key in _downstream_keys(flow, link)])
     has_ended, downstreams = is_terminal(upstream), []
-    for found in edges_at(work, upstream.flow_id, links):
-        edge = found
-        if edge.state == IMPOSSIBLE and not _is_lost(upstream):
+    for stored_edge in edges_at(work, upstream.flow_id, links):
+        edge = stored_edge
+        if edge.state == IMPOSSIBLE and not _ended_unsuccessfully(upstream):
             group = stored(work, EdgeGroup, edge.downstream_execution_id)
             if group.state is EdgeGroupState.PENDING:  # the upstream was replayed before the join was decided
                 edge = _reopen_edge(work, edge, work.edit(group))
@@ -230,13 +230,13 @@ def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) ->
     return len(downstreams), sum([judge(work, execution_id) for execution_id in dict.fromkeys(downstreams)])
 
 
-def _keys_behind(flow: str, link: Link) -> tuple[Key, ...]:
+def _downstream_keys(flow: str, link: Link) -> tuple[Key, ...]:
     edge = key_for(Edge, f"{flow}/{link.edge_id}")
     return edge, key_for(EdgeGroup, link.execution_id), key_for(Execution, link.execution_id)
 
 
 def resolve_later(work: Work, upstream: Execution) -> None:
-    """Have the edges of an upstream that has ended resolved after a while if nobody applies them."""
+    """Queue a delayed message that resolves a finished upstream's edges in case they are never applied."""
     message = Message(
         execution_id=upstream.execution_id,
         about=CHANGED,
@@ -251,36 +251,36 @@ def resolve_later(work: Work, upstream: Execution) -> None:
 
 
 def count_member(work: Work, member: Execution) -> None:
-    """Bring the flow's counts in line with how this member stands."""
+    """Update the flow's outcome counts to match this member's current state."""
     assert member.flow_id is not None
     identity = flow_identity(member.flow_id)
     work.load(*counting_keys(member))
-    place = stored(work, FlowMember, f"{identity}/{member.flow_position}")
+    entry = stored(work, FlowMember, f"{identity}/{member.flow_position}")
     progress = stored(work, FlowProgress, identity)
-    word = counted_as(member)
-    lost_sink = word not in GOOD and is_lost_sink(member, work.read(FlowNode, member.execution_id))
-    if (place.counted, place.lost_sink) == (word, lost_sink):
+    outcome = counted_as(member)
+    lost_sink = outcome not in GOOD and is_lost_sink(member, work.read(FlowNode, member.execution_id))
+    if (entry.counted, entry.lost_sink) == (outcome, lost_sink):
         return
     progress = work.edit(progress)
     progress.counted_at = work.now
-    progress.lost_sinks += lost_sink - place.lost_sink
+    progress.lost_sinks += lost_sink - entry.lost_sink
     counts = dict(progress.outcomes)
-    counts[place.counted] = counts.get(place.counted, 0) - 1
-    counts[word] = counts.get(word, 0) + 1
+    counts[entry.counted] = counts.get(entry.counted, 0) - 1
+    counts[outcome] = counts.get(outcome, 0) + 1
     progress.outcomes = {name: count for name, count in counts.items() if name and count}
-    place = work.edit(place)
-    place.counted, place.lost_sink = word, lost_sink
+    entry = work.edit(entry)
+    entry.counted, entry.lost_sink = outcome, lost_sink
 
 
 def counting_keys(member: Execution) -> tuple[Key, ...]:
-    """What ``count_member`` reads."""
+    """Return the keys of the records that ``count_member`` reads."""
     identity = flow_identity(member.flow_id)
-    place = key_for(FlowMember, f"{identity}/{member.flow_position}")
-    return place, key_for(FlowProgress, identity), key_for(FlowNode, member.execution_id)
+    member_key = key_for(FlowMember, f"{identity}/{member.flow_position}")
+    return member_key, key_for(FlowProgress, identity), key_for(FlowNode, member.execution_id)
 
 
 def counted_as(member: Execution) -> str:
-    """The word under which a member is counted; empty while it has not ended."""
+    """Return the outcome under which the flow counts a member, or "" if the member has not ended."""
     if not is_terminal(member):
         return ""
     if member.outcome is TerminalOutcome.CANCELLED and member.cancelled_by == JOIN_DECIDED:
@@ -289,16 +289,16 @@ def counted_as(member: Execution) -> str:
 
 
 def is_lost_sink(member: Execution, node: FlowNode | None) -> bool:
-    """Whether the end of this member is a failure of its flow: nothing that follows could bear with it."""
-    word = counted_as(member)
-    return bool(word) and word not in GOOD and (node is None or not node.outgoing)
+    """Return whether a member ended unsuccessfully and has no outgoing edges, which fails its flow."""
+    outcome = counted_as(member)
+    return bool(outcome) and outcome not in GOOD and (node is None or not node.outgoing)
 
 
 def cancel_if_unneeded(work: Work, member: Execution) -> None:
-    """Cancel a member that has not ended, if each join that its edges lead to can do without it.
+    """Cancel an unfinished member if none of its downstream joins needs it any more.
 
-    One that runs again after it had ended leads to none of them: its edges are resolved, and who
-    replayed it wants it to run.
+    A replayed member is not cancelled: its edges are already resolved, and the replay was explicitly
+    requested.
     """
     node = work.read(FlowNode, member.execution_id)
     if is_terminal(member) or node is None or member.flow_id is None:
@@ -321,19 +321,19 @@ def _lets_run(policy: EdgeDependencyPolicy) -> bool:
 
 
 def edge_subject(command: ResolveDependencyArgs | ApplyDependencyToChildArgs) -> Key:
-    """The edge that a command names."""
+    """Return the record key of the edge that a command targets."""
     return key_for(Edge, f"{flow_identity(command.flow_id)}/{command.edge_id}")
 
 
 @rule(ReadParentResultsArgs, query=True)
 def read_parent_results(work: Work, args: ReadParentResultsArgs) -> ParentResults:
-    """Read what the satisfied edges that ask for a result hand down.
+    """Return the results of the upstream members whose satisfied edges pass data to this execution.
 
-    The result is that of the generation that satisfied the edge, so a replay of the upstream does
-    not change what a running downstream reads.
+    Each result comes from the generation that satisfied the edge, so replaying an upstream member does not
+    change the inputs of a running downstream member.
 
     Raises:
-        ExecutionNotFound: there is no such execution.
+        ExecutionNotFound: the execution does not exist.
     """
     execution = work.execution(args.execution_id)
     if execution.flow_id is None and execution.inputs_of is not None:
@@ -359,51 +359,55 @@ def read_parent_results(work: Work, args: ReadParentResultsArgs) -> ParentResult
     )
 
 
-# Running again
+# Replays
 
 
 def reopen_join(work: Work, child: Execution) -> None:
-    """Prepare the join before an ended member for its replay.
+    """Re-evaluate the join of a finished member that is about to be replayed.
 
-    A join that had become impossible looks at its upstreams again: one that runs again is waited
-    for, one that has succeeded meanwhile counts.
+    If the join was impossible, its failed upstreams are checked again: the join waits for an upstream that is
+    running again, and counts an upstream that has since succeeded.
 
     Raises:
         FlowAlreadyTerminal: the flow was cancelled.
-        DepsNotSatisfied: the upstreams have not been replayed, so it would be skipped again.
+        DepsNotSatisfied: the failed upstreams have not been replayed, so the member would be skipped again.
     """
     flow = flow_of(work, child)
     if flow is None:
         return
     if flow.cancelled_at is not None:
         raise errors.FlowAlreadyTerminal(flow_id=child.flow_id)
-    group = work.read(EdgeGroup, child.execution_id)  # no join of an inline graph is impossible
+    group = work.read(EdgeGroup, child.execution_id)  # an inline graph never has an impossible join
     if group is None or group.state is not EdgeGroupState.IMPOSSIBLE:
         return
     group = work.edit(group)
-    lost = _incoming(work, group, IMPOSSIBLE)
-    upstreams = work.read_all(Execution, [edge.upstream_execution_id for edge in lost])
-    for edge, upstream in zip(lost, upstreams, strict=True):
-        if upstream is None or _is_lost(upstream):
+    impossible_edges = _incoming(work, group, IMPOSSIBLE)
+    upstreams = work.read_all(Execution, [edge.upstream_execution_id for edge in impossible_edges])
+    for edge, upstream in zip(impossible_edges, upstreams, strict=True):
+        if upstream is None or _ended_unsuccessfully(upstream):
             continue
         reopened = _reopen_edge(work, edge, group)
         if is_terminal(upstream):
             settle_edge(work, reopened, upstream)
     group.state, group.decided_at = verdict_of(group), None
     if group.state is EdgeGroupState.IMPOSSIBLE:
-        still = [found.execution_id for found in upstreams if found is not None and _is_lost(found)]
-        raise errors.DepsNotSatisfied(execution_id=child.execution_id, upstream_execution_id=still[0])
+        failed_ids = [
+            member.execution_id
+            for member in upstreams
+            if member is not None and _ended_unsuccessfully(member)
+        ]
+        raise errors.DepsNotSatisfied(execution_id=child.execution_id, upstream_execution_id=failed_ids[0])
     if group.state is EdgeGroupState.SATISFIED:
         group.decided_at = work.now
     child.unresolved_dependencies = open_dependencies(group)
 
 
-def _is_lost(upstream: Execution) -> bool:
+def _ended_unsuccessfully(upstream: Execution) -> bool:
     return is_terminal(upstream) and upstream.outcome is not TerminalOutcome.SUCCESS
 
 
 def _reopen_edge(work: Work, edge: Edge, group: EdgeGroup) -> Edge:
-    """Take a lost edge out of the counts again."""
+    """Reset an impossible edge to pending, and subtract it from its join's counts."""
     if edge.upstream_outcome == TerminalOutcome.SKIPPED:
         group.skipped -= 1
     else:

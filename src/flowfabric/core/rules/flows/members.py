@@ -1,4 +1,4 @@
-"""Flows and their members: creating, adding, labelling, cancelling, reading."""
+"""Rules that create, cancel, tag and read flows, and add members to them."""
 
 from __future__ import annotations
 
@@ -72,19 +72,19 @@ if TYPE_CHECKING:
 
 REASON_CHARS_SHOWN: Final = 200
 MEMBERS_SHOWN_MAX: Final = 1_000
-"""How many members one rule reads to name them or to show their joins."""
+"""The maximum number of members that one rule reads in order to list their ids or joins."""
 
 CANCELLING = frozenset({FlowCancellationPolicy.CANCEL_ALL, FlowCancellationPolicy.CANCEL_PENDING})
-"""The policies that reach members."""
+"""The flow cancellation policies that also cancel members."""
 
 
 @rule(CreateFlowArgs, subject=flow_subject)
 def create_flow(work: Work, args: CreateFlowArgs) -> CreateFlowResult:
-    """Open a flow. One that exists stays as it is.
+    """Create a flow. Do nothing if it already exists.
 
     Raises:
-        InvalidInput: the namespace is not the caller's, or the id is in use in another one.
-        Contention: a flow with this id is being removed.
+        InvalidInput: the namespace is not the caller's, or the flow id is in use in another namespace.
+        Contention: a flow with this id is being deleted.
     """
     work.require_namespace(args.namespace)
     existing = work.read(Flow, flow_identity(args.flow_id))
@@ -120,12 +120,12 @@ def create_flow(work: Work, args: CreateFlowArgs) -> CreateFlowResult:
 
 @rule(AddExecutionToFlowArgs)
 def add_execution_to_flow(work: Work, args: AddExecutionToFlowArgs) -> AddExecutionToFlowResult:
-    """Make an execution a member. One that has ended already is counted at once.
+    """Add an execution to a flow. If the execution has already ended, its outcome is counted immediately.
 
     Raises:
-        InvalidInput: the execution is in another partition or another namespace.
-        FlowNotFound, ExecutionNotFound, AlreadyMemberOfDifferentFlow: in this order.
-        FlowAlreadyTerminal, FlowSealed, FlowTooLarge: the flow takes no more members.
+        InvalidInput: the execution is in a different partition or namespace from the flow.
+        FlowNotFound, ExecutionNotFound, AlreadyMemberOfDifferentFlow: checked in this order.
+        FlowAlreadyTerminal, FlowSealed, FlowTooLarge: the flow accepts no more members.
     """
     require_partition(args.flow_id, args.execution_id)
     flow = the_flow(work, args.flow_id)
@@ -144,7 +144,7 @@ def add_execution_to_flow(work: Work, args: AddExecutionToFlowArgs) -> AddExecut
 
 
 def require_partition(flow_id: str, execution_id: str) -> None:
-    """Refuse an execution that is not in the flow's partition."""
+    """Raise ``InvalidInput`` if the execution is not in the flow's partition."""
     partition = partition_of(flow_identity(flow_id))
     if partition_of(execution_id) != partition:
         raise errors.InvalidInput(
@@ -153,7 +153,7 @@ def require_partition(flow_id: str, execution_id: str) -> None:
 
 
 def add_member(work: Work, flow: Flow, execution: Execution, name: str = "") -> None:
-    """Give an execution the next place in an open flow. Both are copies that may be changed."""
+    """Append an execution to an open flow's members. Both records must be editable copies."""
     if execution.namespace != flow.namespace:
         raise errors.InvalidInput(
             field="execution_id", value=execution.execution_id, rule=f"in namespace {flow.namespace!r}"
@@ -177,12 +177,12 @@ def add_member(work: Work, flow: Flow, execution: Execution, name: str = "") -> 
 
 @rule(CancelFlowHeaderArgs, subject=flow_subject)
 def cancel_flow_header(work: Work, args: CancelFlowHeaderArgs) -> CancelFlowHeader:
-    """Mark the flow as cancelled, and send the message that cancels the members which its policy reaches.
+    """Mark the flow as cancelled, and queue the message that cancels the members its policy covers.
 
-    From this commit on such members are not given out any more; they are cancelled one by one.
+    From this commit onwards those members cannot be claimed. They are then cancelled one by one.
 
     Raises:
-        FlowNotFound: there is no such flow.
+        FlowNotFound: the flow does not exist.
     """
     flow = the_flow(work, args.flow_id)
     ids = tuple(member.execution_id for member in members_of(work, flow, limit=MEMBERS_SHOWN_MAX))
@@ -220,7 +220,7 @@ def cancel_flow_header(work: Work, args: CancelFlowHeaderArgs) -> CancelFlowHead
     reads=lambda args: (key_for(FlowMember, args.member_id),),
 )
 def cancel_flow_member(work: Work, args: CancelFlowMemberArgs) -> Settled:
-    """Cancel one member of a cancelled flow, and take it off the flow's list if it is there."""
+    """Cancel one member of a cancelled flow, and clear the member's pending cancellation request."""
     member = work.read(FlowMember, args.member_id)
     if member is None:
         return Settled(action="gone")
@@ -241,11 +241,11 @@ def cancel_flow_member(work: Work, args: CancelFlowMemberArgs) -> Settled:
 
 @rule(SetFlowTagsArgs, subject=flow_subject, idempotent=False)
 def set_flow_tags(work: Work, args: SetFlowTagsArgs) -> SetFlowTagsResult:
-    """Add or replace tags. A flow that has ended can be tagged too.
+    """Add or replace a flow's tags, even if the flow has ended.
 
     Raises:
-        FlowNotFound: there is no such flow.
-        InvalidInput: it would have too many tags.
+        FlowNotFound: the flow does not exist.
+        InvalidInput: the flow would have too many tags.
     """
     flow, tags = the_flow(work, args.flow_id), args.tags
     merged = in_order({**flow.tags, **tags})
@@ -262,7 +262,7 @@ def set_flow_tags(work: Work, args: SetFlowTagsArgs) -> SetFlowTagsResult:
 
 @rule(DescribeFlowArgs, subject=flow_subject, query=True)
 def describe_flow(work: Work, args: DescribeFlowArgs) -> FlowSnapshot | None:
-    """One flow with the joins of its first members, in their order."""
+    """Return a snapshot of a flow with the joins of its first ``MEMBERS_SHOWN_MAX`` members, or None."""
     flow = find_flow(work, args.flow_id)
     if flow is None:
         return None
@@ -291,10 +291,10 @@ def describe_flow(work: Work, args: DescribeFlowArgs) -> FlowSnapshot | None:
 
 @rule(ListFlowMembersArgs, subject=flow_subject, query=True)
 def list_flow_members(work: Work, args: ListFlowMembersArgs) -> ListFlowMembersPage | None:
-    """A page of members with their joins; None if there is no such flow.
+    """Return a page of a flow's members with their joins, or None if the flow does not exist.
 
     Raises:
-        StoreCorrupt: a member, or its execution, is gone.
+        StoreCorrupt: a member record or its execution is missing.
     """
     flow = find_flow(work, args.flow_id)
     if flow is None:

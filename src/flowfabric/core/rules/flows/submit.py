@@ -52,15 +52,15 @@ if TYPE_CHECKING:
 
 
 INLINE_SIZE_MAX: Final = 128
-"""How many members and edges an inline graph has together. Every claim of a member reads all of it."""
+"""The maximum number of members plus edges in an inline graph. Every member's claim reads the whole graph."""
 
 
-def _touched(args: SubmitFlowArgs) -> tuple[Key, ...]:
-    """The keys to load together: new records, and the members' declarations, budgets and quota policies.
+def _read_keys(args: SubmitFlowArgs) -> tuple[Key, ...]:
+    """Return the keys to prefetch: new records, and the members' declarations, budgets and quota policies.
 
-    Were it asked for member by member, the rule would run once more for each of them.
+    Loading them on demand would run the rule once more for each member.
     """
-    keys = list(_made(args))
+    keys = list(_new_keys(args))
     for execution in args.executions:
         if execution.declared_parts:
             keys.append(declarations_key(execution.namespace, execution.execution_kind))
@@ -69,7 +69,7 @@ def _touched(args: SubmitFlowArgs) -> tuple[Key, ...]:
 
 
 def _limit_keys(execution: CreateExecutionArgs) -> list[Key]:
-    """The budgets and the quota policy that a member names."""
+    """Return the keys of the budgets and the quota policy that a member refers to."""
     policy = resolve_names(execution.policy, execution.namespace)
     if policy is None:
         return []
@@ -79,8 +79,8 @@ def _limit_keys(execution: CreateExecutionArgs) -> list[Key]:
     return keys
 
 
-def _made(args: SubmitFlowArgs) -> tuple[Key, ...]:
-    """What is new, as far as it is read before it is written."""
+def _new_keys(args: SubmitFlowArgs) -> tuple[Key, ...]:
+    """Return the keys of the new records that the rule reads before it creates them."""
     members = [execution.execution_id for execution in args.executions]
     flow = flow_identity(args.flow_id)
     keys = [key_for(Flow, flow), *[key_for(Execution, member) for member in members]]
@@ -90,41 +90,46 @@ def _made(args: SubmitFlowArgs) -> tuple[Key, ...]:
     return tuple(keys)
 
 
-@rule(SubmitFlowArgs, subject=flow_subject, reads=_touched, creates=_made)
+@rule(SubmitFlowArgs, subject=flow_subject, reads=_read_keys, creates=_new_keys)
 def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
-    """Create the flow, its members and its graph, all or nothing. A flow that exists stays as it is.
+    """Atomically create a flow with its members and graph. Repeating the submission changes nothing.
 
     Raises:
-        IdempotencyConflict: the flow exists, and not because of this very submission.
-        InvalidInput: an execution exists already, or is in another partition or namespace; or see
-            ``create_flow`` and ``add_edges``, which say what else is refused.
+        IdempotencyConflict: a different submission has already created a flow with this id.
+        InvalidInput: a member's execution already exists, or is in a different partition or namespace. See
+            ``create_flow`` and ``add_edges`` for further errors.
     """
     opening = CreateFlowArgs(flow_id=args.flow_id, flow_kind=args.flow_kind, namespace=args.namespace)
     created = create_flow(work, opening)
     flow = the_flow(work, args.flow_id)
     if isinstance(created, FlowExists):
-        inputs = [without_marks(asked.input_payload, asked.payload_encoding) for asked in args.executions]
-        digests = [hashlib.sha256(asked.input_payload).digest() for asked in args.executions]
+        inputs = [
+            without_marks(submission.input_payload, submission.payload_encoding)
+            for submission in args.executions
+        ]
+        digests = [hashlib.sha256(submission.input_payload).digest() for submission in args.executions]
         if flow.submission_sha256 not in (
             submission_digest(args, digests, "digests"),
-            # Earlier releases wrote no marks, and the first digested the inputs whole.
+            # Earlier releases wrote no payload marks, and the first release hashed the raw inputs.
             submission_digest(args, [hashlib.sha256(data).digest() for data in inputs], "digests"),
             submission_digest(args, inputs),
         ):
             raise errors.IdempotencyConflict(flow_id=args.flow_id)
         return created
-    ids = tuple(asked.execution_id for asked in args.executions)
+    ids = tuple(submission.execution_id for submission in args.executions)
     names = (*args.member_names, *[""] * len(ids))[: len(ids)]
     flow, members = work.edit(flow), []
     flow.graph = _inline_graph(args, ids, names)
-    executions = [with_declaration(work, asked) for asked in args.executions]
-    lanes = {key_for(Lane, lane_identity(asked.namespace, asked.lane_id)) for asked in executions}
-    work.load(*lanes, *{key for asked in executions for key in _limit_keys(asked)})
-    for asked, name in zip(executions, names, strict=True):
-        if isinstance(create_execution(work, asked), ExecutionDuplicate):
-            raise errors.InvalidInput(field="execution_id", value=asked.execution_id, rule="is in use")
-        require_partition(args.flow_id, asked.execution_id)
-        member = work.edit(work.execution(asked.execution_id))
+    executions = [with_declaration(work, submission) for submission in args.executions]
+    lanes = {
+        key_for(Lane, lane_identity(submission.namespace, submission.lane_id)) for submission in executions
+    }
+    work.load(*lanes, *{key for submission in executions for key in _limit_keys(submission)})
+    for submission, name in zip(executions, names, strict=True):
+        if isinstance(create_execution(work, submission), ExecutionDuplicate):
+            raise errors.InvalidInput(field="execution_id", value=submission.execution_id, rule="is in use")
+        require_partition(args.flow_id, submission.execution_id)
+        member = work.edit(work.execution(submission.execution_id))
         add_member(work, flow, member, name)
         members.append(member)
     flow.submission_sha256 = submission_digest(args, [member.input_sha256 for member in members], "digests")
@@ -147,9 +152,10 @@ def _may_be_inline(args: SubmitFlowArgs) -> bool:
 
 
 def _inline_graph(args: SubmitFlowArgs, ids: tuple[str, ...], names: tuple[str, ...]) -> InlineGraph | None:
-    """The graph, if it can be inline and is plainly sound. ``add_edges`` judges all others.
+    """Return the inline form of a graph that is eligible and trivially valid, else None.
 
-    Edges that lead from earlier members to later ones close no cycle.
+    A graph whose edges all lead from earlier to later members has no cycle. Any other graph is validated by
+    ``add_edges``.
     """
     joins = {edge.downstream_execution_id for edge in args.edges}
     if not _may_be_inline(args) or any(group.downstream_execution_id not in joins for group in args.groups):
@@ -166,15 +172,16 @@ def _inline_graph(args: SubmitFlowArgs, ids: tuple[str, ...], names: tuple[str, 
 
 
 def submission_digest(args: SubmitFlowArgs, inputs: list[bytes], *form: str) -> bytes:
-    """A digest of the flow that is asked for, without the ids of edges, which are minted anew.
+    """Return a digest of a flow submission, ignoring edge ids, which a retry generates again.
 
-    ``inputs`` stand for those of the members, and ``form`` says how, so that no two forms can be equal.
+    ``inputs`` replaces the members' input payloads. ``form`` labels their representation, so that digests of
+    different representations cannot collide.
     """
     content = (
         args.flow_kind,
         [
-            (asked.execution_id, request_digest(msgspec.structs.replace(asked, input_payload=data)))
-            for asked, data in zip(args.executions, inputs, strict=True)
+            (submission.execution_id, request_digest(msgspec.structs.replace(submission, input_payload=data)))
+            for submission, data in zip(args.executions, inputs, strict=True)
         ],
         [
             (edge.upstream_execution_id, edge.downstream_execution_id, edge.data_passing_ref)
