@@ -36,7 +36,7 @@ from flowfabric.core.records import (
     kind_of,
     quota_identity,
 )
-from flowfabric.core.rules.admission import LOOK_AGAIN_MS
+from flowfabric.core.rules.admission import RECHECK_MS
 from flowfabric.core.rules.quotas.manage import ADMISSION_GRACE_MS
 from flowfabric.core.state import Situation
 from flowfabric.engine.operations import unblock
@@ -343,7 +343,7 @@ async def test_work_that_could_not_be_let_go_is_let_go_later(block):
         await bed.settle()
         assert await claim_some(bed) == []
         store.kept = frozenset()
-        await bed.advance(LOOK_AGAIN_MS)
+        await bed.advance(RECHECK_MS)
         assert waiting[0] in await claim_some(bed)
         await bed.check()
 

@@ -1,14 +1,14 @@
-"""Who may be claimed: the headroom of budgets and the admission of quota policies.
+"""Admission control: checking budgets and quota policies before an execution is claimed.
 
-The rules this module keeps:
+Invariants:
 
-- No lease is given while a budget that the execution is attached to is closed, or without the
-  admission of its quota policy. The commit of the claim rests on both. Budgets make two exceptions: an
-  execution with an open approval has people to notify, and one with a lasting reservation has to settle it.
-  Their claims name the closed budgets, and the worker begins nothing else.
-- Work that is refused is blocked, so that it leaves the claimable work and costs nothing. That
-  commit rests on the record that refused it, so no headroom that returns can overlook it.
-- An execution without budgets and quota policy reads nothing for all of this.
+- No lease is granted while one of the execution's budgets is closed, or without an admission from its quota
+  policy. The claim's commit checks the versions of both. Budgets allow two exceptions: an execution with an
+  open approval must notify people, and an execution with a lasting reservation must settle it. Such claims
+  list the closed budgets, and the worker starts no other work for the execution.
+- A refused execution is blocked, so it leaves the claim index and costs nothing. The blocking commit checks
+  the version of the budget or quota, so a concurrent increase in headroom cannot miss the execution.
+- An execution without budgets or a quota policy needs no extra reads.
 """
 
 from __future__ import annotations
@@ -65,14 +65,17 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 RECLAIM_LATER_MS: Final = 15_000
-"""How long a lapsed lease is not reclaimed again after there was no headroom for it."""
+"""The delay before retrying a reclaim that was refused for lack of budget or quota headroom."""
 
-LOOK_AGAIN_MS: Final = 5_000
-"""When to look again after some were unblocked. One that is cancelled before its claim takes no room,
-and nobody else would tell the others."""
+RECHECK_MS: Final = 5_000
+"""The delay before checking a quota's waiters again after some were unblocked.
+
+An unblocked execution that is cancelled before its claim leaves its slot unused, and no other event would
+wake the remaining waiters.
+"""
 
 WINDOW_STEP_MS: Final = 20
-"""The shortest pause between two looks at a window that moves all the time."""
+"""The minimum interval between checks of a rate-limit window that frees capacity continuously."""
 
 BUDGET_BREACHED: Final = "budget_exceeded"
 
@@ -80,10 +83,11 @@ BUDGET_BREACHED: Final = "budget_exceeded"
 def require_known(
     work: Work, policy: ExecutionPolicy | None, namespace: str, *, may_share: bool = False
 ) -> tuple[str, ...]:
-    """Refuse a policy that names a budget or quota that its namespace lacks, so that typos show at once.
+    """Raise if a policy refers to a budget or quota missing from the namespace, to catch typos early.
 
-    Neither is ever removed, so the commit does not rest on their records, which every claim may change.
-    With ``may_share``, shareable budgets of another namespace are accepted, and their ids returned.
+    Budgets and quotas are never deleted, so the commit does not check their versions, which any claim may
+    change. With ``may_share``, shareable budgets from another namespace are accepted, and their ids are
+    returned.
     """
     if policy is None:
         return ()
@@ -105,11 +109,11 @@ def require_known(
 
 
 def admit(work: Work, execution: Execution) -> None:
-    """Let a lease be given, and remember the admission that it uses. ``execution`` is a copy.
+    """Check budgets and quota for a claim, and record its admission. ``execution`` must be editable.
 
     Raises:
-        BudgetNotFound, BudgetExceeded, QuotaPolicyNotFound, AdmissionMissing: in this order.
-        RateLimitExceeded, ConcurrencyLimitExceeded: there is no admission and no room for one.
+        BudgetNotFound, BudgetExceeded, QuotaPolicyNotFound, AdmissionMissing: checked in this order.
+        RateLimitExceeded, ConcurrencyLimitExceeded: the execution has no admission, and the quota is full.
     """
     require_headroom(work, execution)
     policy = execution.policy
@@ -118,7 +122,7 @@ def admit(work: Work, execution: Execution) -> None:
 
 
 def require_headroom(work: Work, execution: Execution) -> None:
-    """Refuse a claim for which there is no headroom. See ``admit``."""
+    """Raise if the execution's budgets or quota do not allow a claim. See ``admit`` for the errors."""
     policy = execution.policy
     if policy is None:
         return
@@ -136,21 +140,25 @@ def require_headroom(work: Work, execution: Execution) -> None:
 
 
 def closed_budget_ids(work: Work, execution: Execution) -> tuple[str, ...]:
-    """The closed budgets in spite of which an execution is claimed."""
+    """Return the ids of the execution's closed budgets, for a claim that was allowed despite them."""
     if execution.policy is None or not execution.policy.budget_ids or execution.is_undoing:
         return ()
     budgets = work.read_all(Budget, map(budget_identity, execution.policy.budget_ids))
-    return tuple(one.budget_id for one in budgets if one and _is_closed_for(work, execution, one))
+    return tuple(budget.budget_id for budget in budgets if budget and _is_closed_for(work, execution, budget))
 
 
 def open_approvals(work: Work, execution: Execution) -> list[Waitpoint]:
-    """The waitpoints of the approvals that an execution has asked for and that are not decided."""
+    """Return the waitpoints of the execution's undecided approvals."""
     opened = open_waitpoints(work, execution.execution_id, execution.open_waitpoint_ids)
     return [waitpoint for waitpoint in opened if is_approval(waitpoint)]
 
 
 def _is_closed_for(work: Work, execution: Execution, budget: Budget) -> bool:
-    """Reservations alone do not close a budget for a child whose ancestor holds one and may wait for it."""
+    """Return whether a budget is closed for this execution.
+
+    If an ancestor holds a lasting reservation, it may be waiting for this child, so reservations alone do not
+    close the budget for the child.
+    """
     if budget.closed_at is None:
         return False
     ancestor_id = execution.parent_id
@@ -173,7 +181,7 @@ def _is_exempt(work: Work, execution: Execution) -> bool:
 
 def _has_lasting_reservation(work: Work, execution_id: str) -> bool:
     cost = work.read_unchecked(ExecutionCost, execution_id)
-    return cost is not None and any(one.is_lasting for one in cost.reservations)
+    return cost is not None and any(reservation.is_lasting for reservation in cost.reservations)
 
 
 def _require_admission(work: Work, execution: Execution, quota_policy_id: str) -> None:
@@ -181,12 +189,13 @@ def _require_admission(work: Work, execution: Execution, quota_policy_id: str) -
     admission = work.read(Admission, admission_identity(quota_id, execution.execution_id))
     if admission is not None and admission.round == execution.lease_epoch + 1:
         return
-    own = work.read(QuotaPolicy, quota_identity(quota_id))
-    quota = own or work.read(QuotaPolicy, quota_identity(quota_policy_id))  # of a key that is not in use
+    key_quota = work.read(QuotaPolicy, quota_identity(quota_id))
+    # An idle quota key has no record of its own, so fall back to its policy.
+    quota = key_quota or work.read(QuotaPolicy, quota_identity(quota_policy_id))
     if quota is None or quota.namespace != execution.namespace:
         raise errors.QuotaPolicyNotFound(quota_policy_id=quota_policy_id)
     keyed = {"quota_key": execution.quota_key} if execution.quota_key else {}
-    if own is None or not quota.waiting or has_room(work, quota, execution):
+    if key_quota is None or not quota.waiting or has_room(work, quota, execution):
         raise errors.AdmissionMissing(
             quota_policy_id=quota_policy_id, execution_id=execution.execution_id, **keyed
         )
@@ -204,28 +213,28 @@ def _require_admission(work: Work, execution: Execution, quota_policy_id: str) -
 
 @rule(BlockForHeadroomArgs)
 def block_for_headroom(work: Work, args: BlockForHeadroomArgs) -> BlockedForHeadroom:
-    """Block an execution until there is headroom for it, if there is none now."""
+    """Block an execution if its budgets or quota have no headroom, until headroom becomes available."""
     execution = work.execution(args.execution_id)
     held = work.edit(execution)
     adopt_policy(held, args.policies.get(held.execution_kind))
     refusal = _refusal_of(work, held)
-    lapsed = held.lease is not None and held.lease.state is not LeaseState.HELD
+    is_lease_lost = held.lease is not None and held.lease.state is not LeaseState.HELD
     granted = held.grant is not None and held.grant.expires_at > work.now
-    if refusal is None or granted or not (lapsed or is_eligible(held)):
+    if refusal is None or granted or not (is_lease_lost or is_eligible(held)):
         work.discard()
         return BlockedForHeadroom(action="room" if refusal is None else "gone")
-    if lapsed:
+    if is_lease_lost:
         assert held.lease is not None
         held.lease = replace(held.lease, reclaimable_at=work.now + RECLAIM_LATER_MS)
         return BlockedForHeadroom(action="later")
     if waits_for := refusal.details.get("budget_id"):
-        what, kind, reason = "budget", BlockerKind.BUDGET, BlockingReason.WAITING_FOR_BUDGET
+        label, kind, reason = "budget", BlockerKind.BUDGET, BlockingReason.WAITING_FOR_BUDGET
         subject = key_for(Budget, budget_identity(waits_for))
     else:
-        what, kind, reason = "quota policy", BlockerKind.QUOTA, BlockingReason.WAITING_FOR_QUOTA
+        label, kind, reason = "quota policy", BlockerKind.QUOTA, BlockingReason.WAITING_FOR_QUOTA
         waits_for = refusal.details["quota_policy_id"]
         subject = key_for(QuotaPolicy, quota_identity(waits_for))
-    detail = _words(refusal, what, waits_for)
+    detail = _blocker_detail(refusal, label, waits_for)
     add_blocker(held, Blocker(kind=kind, reason=reason, detail=detail, waits_for=waits_for))
     held.held_back = True
     mark_transition(work, held)
@@ -233,7 +242,7 @@ def block_for_headroom(work: Work, args: BlockForHeadroomArgs) -> BlockedForHead
 
 
 def _refusal_of(work: Work, execution: Execution) -> errors.FlowFabricError | None:
-    """Why there is no headroom; None if there is, or if the quota policy was not asked yet."""
+    """Return the error that would refuse a claim, or None if there is headroom or no admission yet."""
     try:
         require_headroom(work, execution)
     except errors.AdmissionMissing:
@@ -243,9 +252,9 @@ def _refusal_of(work: Work, execution: Execution) -> errors.FlowFabricError | No
     return None
 
 
-def _words(refusal: errors.FlowFabricError, what: str, subject_id: str) -> str:
-    """What operators read: which budget or policy it is, and what it lacks."""
-    named = f"{what} {refusal.details.get('name') or subject_id}"
+def _blocker_detail(refusal: errors.FlowFabricError, label: str, subject_id: str) -> str:
+    """Format a blocker's detail for operators: the budget or quota policy, and the limit it has reached."""
+    named = f"{label} {refusal.details.get('name') or subject_id}"
     if key := refusal.details.get("quota_key"):
         named += f", key {key!r}"
     if isinstance(refusal, errors.NotFound):
@@ -259,10 +268,10 @@ def _words(refusal: errors.FlowFabricError, what: str, subject_id: str) -> str:
 
 @rule(UnblockWaiterArgs)
 def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> Settled:
-    """Take away the blocker that waits for this headroom. Other blockers stay."""
+    """Wake or unblock an execution that waits for a specific budget or quota, keeping its other blockers."""
     execution = find(work, args)
-    if execution is not None and any(one.budget_id == args.waits_for for one in execution.awaited_headroom):
-        if _is_refused_unclaimed(work, execution, args.waits_for):
+    if execution is not None and any(wait.budget_id == args.waits_for for wait in execution.awaited_headroom):
+        if _must_cancel_waiter(work, execution, args.waits_for):
             cancel(work, work.edit(execution), f"budget {args.waits_for} is spent", BUDGET_BREACHED)
         else:
             wake(work, work.edit(execution), HEADROOM)
@@ -277,8 +286,11 @@ def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> Settled:
     return Settled(action="unblocked")
 
 
-def _is_refused_unclaimed(work: Work, execution: Execution, budget_id: str) -> bool:
-    """Whether a budget would cancel this waiter for its reservation, but is closed, so it cannot ask."""
+def _must_cancel_waiter(work: Work, execution: Execution, budget_id: str) -> bool:
+    """Return whether a closed ``CANCEL`` budget can never fit this waiter's reservation.
+
+    The waiter must then be cancelled directly, because it cannot be claimed to retry the reservation.
+    """
     if execution.policy is None or budget_id not in (execution.policy.budget_ids or ()):
         return False
     identity = budget_identity(budget_id)
@@ -286,15 +298,15 @@ def _is_refused_unclaimed(work: Work, execution: Execution, budget_id: str) -> b
     if budget is None or usage is None or budget.closed_at is None or execution.is_undoing:
         return False
     return budget.on_hard_limit is OnHardLimit.CANCEL and any(
-        one.budget_id == budget_id and not fits_once_settled(budget, usage, one.dimension, one.amount)
-        for one in execution.awaited_headroom
-        if not one.until_open
+        wait.budget_id == budget_id and not fits_once_settled(budget, usage, wait.dimension, wait.amount)
+        for wait in execution.awaited_headroom
+        if not wait.until_open
     )
 
 
 @rule(CancelForBudgetArgs)
 def cancel_for_budget(work: Work, args: CancelForBudgetArgs) -> Settled:
-    """Cancel an execution that a breached budget is attached to."""
+    """Cancel an execution because one of its budgets was breached."""
     execution = find(work, args)
     if execution is None or is_terminal(execution) or execution.is_undoing:
         return Settled(action="gone")
@@ -302,14 +314,14 @@ def cancel_for_budget(work: Work, args: CancelForBudgetArgs) -> Settled:
     return Settled(action="cancelled")
 
 
-# Those that wait
+# Bookkeeping for waiters
 
 
 @rule(
     SettleBudgetHeadroomArgs, subject=no_subject, reads=lambda args: (key_for(Budget, args.budget_identity),)
 )
 def settle_budget_headroom(work: Work, args: SettleBudgetHeadroomArgs) -> Settled:
-    """Note what was done, unless there is something new to do since it was begun."""
+    """Mark a budget's wake-up or cancellation pass as done, unless another was requested since it began."""
     budget = work.read(Budget, args.budget_identity)
     if budget is None or budget.turn != args.turn:
         return Settled(action="busy")
@@ -328,19 +340,19 @@ def settle_budget_headroom(work: Work, args: SettleBudgetHeadroomArgs) -> Settle
     query=True,
 )
 def read_room(work: Work, args: ReadRoomArgs) -> RoomLeft:
-    """How many more would be admitted now, up to a page."""
+    """Return how many more executions a quota would admit now, up to the page size."""
     quota = work.read(QuotaPolicy, args.quota_identity)
     if quota is None:
         return RoomLeft(room=0, turn=0, waiting=False, due=False)
-    most = args.page
+    capacity = args.page
     if quota.concurrent_max:
-        most = min(most, max(0, quota.concurrent_max - quota.active))
-    room_to_resume = most if quota.copy_of else None
+        capacity = min(capacity, max(0, quota.concurrent_max - quota.active))
+    room_to_resume = capacity if quota.copy_of else None
     if quota.requests_max:
-        most = min(most, quota.requests_max)
-    full = (ahead for ahead in range(most) if window_frees_at(work, quota, ahead) > work.now)
+        capacity = min(capacity, quota.requests_max)
+    full = (ahead for ahead in range(capacity) if window_frees_at(work, quota, ahead) > work.now)
     return RoomLeft(
-        room=next(full, most),
+        room=next(full, capacity),
         room_to_resume=room_to_resume,
         turn=quota.turn,
         waiting=quota.waiting,
@@ -354,10 +366,10 @@ def read_room(work: Work, args: ReadRoomArgs) -> RoomLeft:
     reads=lambda args: (key_for(QuotaPolicy, args.quota_identity),),
 )
 def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> Settled:
-    """Note who was unblocked. A policy for which nobody seems to wait is looked at once more.
+    """Record a pass that unblocked a quota's waiters, and schedule the next pass.
 
-    From the commit that takes ``waiting`` away on nobody is held back any more, so a look after it
-    cannot miss anyone.
+    If no waiters seem to be left, clear ``waiting`` and schedule one final pass. No execution is blocked on
+    the quota after that commit, so the final pass cannot miss any.
     """
     quota = work.read(QuotaPolicy, args.quota_identity)
     if quota is None or quota.turn != args.turn:
@@ -365,7 +377,7 @@ def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> Settled:
     quota = work.edit(quota)
     if args.more:
         quota.waiting = True
-        quota.waking_at = _next_look(work, quota, args.unblocked)
+        quota.waking_at = _next_check_at(work, quota, args.unblocked)
         return Settled(action="done")
     if not quota.waiting:
         quota.waking_at = None
@@ -375,13 +387,13 @@ def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> Settled:
     return Settled(action="more")
 
 
-def _next_look(work: Work, quota: QuotaPolicy, unblocked: int) -> int | None:
-    """When there may be room for others; None if only an admission that is given back makes some."""
+def _next_check_at(work: Work, quota: QuotaPolicy, unblocked: int) -> int | None:
+    """Return when to check a quota's waiters next, or None if only a released admission can free a slot."""
     if not has_concurrency_room(quota):
         return None
     ahead = min(unblocked, max(quota.requests_max - 1, 0))
     frees_at = window_frees_at(work, quota, ahead)
     if frees_at > work.now:
-        again = max(frees_at, work.now + WINDOW_STEP_MS)
-        return min(again, work.now + LOOK_AGAIN_MS) if unblocked else again
-    return work.now + LOOK_AGAIN_MS
+        check_at = max(frees_at, work.now + WINDOW_STEP_MS)
+        return min(check_at, work.now + RECHECK_MS) if unblocked else check_at
+    return work.now + RECHECK_MS

@@ -1,7 +1,7 @@
-"""What executions cost, and their own limits.
+"""The costs of executions, and per-execution cost limits.
 
-The rule this module keeps: an amount counts for its execution and for all its ancestors in one commit, which
-is possible because they share a partition. So a limit bounds a whole tree, wherever its members run.
+An amount is added to its execution and to all ancestors in one commit, which is possible because they share a
+partition. A limit therefore bounds a whole tree of executions, wherever they run.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 STEPS_MAX: Final = 200
-"""For how many steps of one execution the cost is kept apart."""
+"""The maximum number of steps per execution whose costs are tracked separately."""
 
 
 def _cost_keys(args: RecordCostArgs | ReadCostArgs) -> tuple[Key, ...]:
@@ -40,11 +40,11 @@ def _cost_keys(args: RecordCostArgs | ReadCostArgs) -> tuple[Key, ...]:
 
 @rule(RecordCostArgs, subject=no_subject, reads=_cost_keys)
 def record_cost(work: Work, args: RecordCostArgs) -> RecordCostResult:
-    """Count what was spent already, and say whether a limit is passed.
+    """Record a cost that was already incurred, and report whether a limit is now exceeded.
 
     Raises:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
-        InvalidInput: a sum is above 2**53-1, or there are too many dimensions.
+        InvalidInput: a total exceeds 2**53-1, or there are too many dimensions.
     """
     execution = work.execution(args.execution_id, unchecked=True)
     check_lease(work, execution, args.fence)
@@ -60,7 +60,7 @@ def record_cost(work: Work, args: RecordCostArgs) -> RecordCostResult:
 
 @rule(ReadCostArgs, reads=_cost_keys, query=True)
 def read_cost(work: Work, args: ReadCostArgs) -> Cost:
-    """What an execution and its tree have cost."""
+    """Return an execution's own cost, and its total cost including descendants."""
     limits = work.execution(args.execution_id).limits
     cost = work.read(ExecutionCost, args.execution_id)
     return (
@@ -71,30 +71,30 @@ def read_cost(work: Work, args: ReadCostArgs) -> Cost:
 
 
 def costs_up_from(work: Work, execution_id: str) -> list[ExecutionCost]:
-    """The costs of an execution and of its ancestors, as copies that may be changed."""
+    """Return editable copies of the cost records of an execution and its ancestors, nearest first."""
     costs: list[ExecutionCost] = []
-    following: str | None = execution_id
-    while following is not None and len(costs) <= CHILD_DEPTH_MAX:
-        cost = work.read(ExecutionCost, following)
+    next_id: str | None = execution_id
+    while next_id is not None and len(costs) <= CHILD_DEPTH_MAX:
+        cost = work.read(ExecutionCost, next_id)
         if cost is None:
-            execution = work.read(Execution, following)
+            execution = work.read(Execution, next_id)
             if execution is None or execution.removing_since is not None:
                 break
             cost = ExecutionCost(
-                execution_id=following,
+                execution_id=next_id,
                 namespace=execution.namespace,
                 parent_id=execution.parent_id,
                 limits=execution.limits,
             )
-        if costs and cost.namespace != costs[0].namespace:  # the parent is gone, and another has its id
+        if costs and cost.namespace != costs[0].namespace:  # the parent was deleted and its id reused
             break
         costs.append(work.edit(cost))
-        following = cost.parent_id
+        next_id = cost.parent_id
     return costs
 
 
 def add_cost(costs: list[ExecutionCost], deltas: Deltas, step: str) -> None:
-    """Count amounts for the first of ``costs_up_from``, and in the trees of all."""
+    """Add amounts to the own cost of ``costs[0]``, and to the tree totals of every record in ``costs``."""
     own = costs[0]
     own.own = without_zeros(added(own.own, deltas))
     if step in own.steps or (step and len(own.steps) < STEPS_MAX):
@@ -104,9 +104,9 @@ def add_cost(costs: list[ExecutionCost], deltas: Deltas, step: str) -> None:
 
 
 def passed_limit(spender: Execution, costs: list[ExecutionCost], more: Deltas) -> OverLimit | None:
-    """The nearest limit that is passed with so much more; None if there is none.
+    """Return the nearest cost limit that adding ``more`` would exceed, or None.
 
-    The limits of an execution that is rolled back, and of its ancestors, do not bound its compensations.
+    Compensations are exempt from the limits of the execution being rolled back and of its ancestors.
     """
     if spends_for_rollback(spender):
         link = None if spender.rollback else spender.parent
@@ -122,7 +122,7 @@ def passed_limit(spender: Execution, costs: list[ExecutionCost], more: Deltas) -
 
 
 def change_limits(work: Work, execution: Execution, limits: Deltas) -> None:
-    """Set the limits that are named; the others stay. ``execution`` is a copy."""
+    """Set the given cost limits, keeping the others. ``execution`` must be an editable copy."""
     limits = {**execution.limits, **limits}
     require_dimensions(limits)
     execution.policy = replace(execution.policy or ExecutionPolicy(), limits=limits)

@@ -1,7 +1,7 @@
-"""Finding, opening, closing, resetting and reading budgets.
+"""Looking up, opening, closing, resetting and reading budgets.
 
-While a budget is closed, no work that it is attached to is claimed. The commit that opens it also
-schedules the unblocking of its waiters.
+While a budget is closed, the executions attached to it cannot be claimed. The commit that reopens a budget
+also schedules the unblocking of the executions that wait for it.
 """
 
 from __future__ import annotations
@@ -29,37 +29,37 @@ if TYPE_CHECKING:
 
 
 class NamesBudget(Protocol):
-    """A command about one budget."""
+    """A command that has a ``budget_id``."""
 
     @property
     def budget_id(self) -> str:
-        """Which one."""
+        """The id of the target budget."""
 
 
 def budget_subject(args: NamesBudget) -> Key:
-    """The subject of commands about what a budget allows."""
+    """Return the key of the budget record, the subject of commands about a budget's settings."""
     return key_for(Budget, budget_identity(args.budget_id))
 
 
 def usage_subject(args: NamesBudget) -> Key:
-    """The subject of commands about what was spent."""
+    """Return the key of the budget's usage record, the subject of commands about spending."""
     return key_for(BudgetUsage, budget_identity(args.budget_id))
 
 
 def usage_keys(args: NamesBudget) -> tuple[Key, ...]:
-    """The key of a budget's counters, for commands that read them."""
+    """Return the key of the budget's usage record as a tuple, for a rule's ``reads``."""
     return (usage_subject(args),)
 
 
 def find_budget(work: Work, budget_id: str) -> Budget | None:
-    """The budget, or None if there is none in the caller's namespace."""
+    """Return the budget, or None if it does not exist in the caller's namespace."""
     budget = work.read(Budget, budget_identity(budget_id))
     namespace = work.envelope.namespace
     return None if budget is None or namespace not in (None, budget.namespace) else budget
 
 
 def the_budget(work: Work, budget_id: str) -> Budget:
-    """The budget with this id, in the caller's namespace."""
+    """Return the budget with this id in the caller's namespace, or raise ``BudgetNotFound``."""
     budget = find_budget(work, budget_id)
     if budget is None:
         raise errors.BudgetNotFound(budget_id=budget_id)
@@ -67,12 +67,12 @@ def the_budget(work: Work, budget_id: str) -> Budget:
 
 
 def counts_for(budget: Budget, execution: Execution) -> bool:
-    """Whether the budget is in the execution's namespace, or was attached to it from outside."""
+    """Return whether the budget is in the execution's namespace, or is attached as a shared budget."""
     return budget.namespace == execution.namespace or budget.budget_id in execution.shared_budget_ids
 
 
 def budget_of(work: Work, execution: Execution, budget_id: str) -> Budget:
-    """The budget that an execution spends from, or ``BudgetNotFound``."""
+    """Return a budget that the execution is allowed to spend from, or raise ``BudgetNotFound``."""
     budget = work.read(Budget, budget_identity(budget_id))
     if budget is None or not (
         counts_for(budget, execution) or (budget.is_shareable and work.envelope.namespace is None)
@@ -82,10 +82,10 @@ def budget_of(work: Work, execution: Execution, budget_id: str) -> Budget:
 
 
 def the_usage(work: Work, budget: Budget) -> BudgetUsage:
-    """The counters of a budget.
+    """Return a budget's usage record.
 
     Raises:
-        StoreCorrupt: they are gone. Nothing may be taken for «nothing was spent».
+        StoreCorrupt: the usage record is missing. This must never be treated as zero usage.
     """
     usage = work.read(BudgetUsage, budget.identity)
     if usage is None:
@@ -94,17 +94,17 @@ def the_usage(work: Work, budget: Budget) -> BudgetUsage:
 
 
 def require_dimensions(amounts: dict[str, int]) -> None:
-    """Refuse more dimensions than a budget may have: every report reads and writes all of them."""
+    """Raise if there are too many dimensions. Every usage report reads and writes all of them."""
     if len(amounts) > DIMENSIONS_MAX:
         rule_text = f"at most {DIMENSIONS_MAX} in one budget"
         raise errors.InvalidInput(field="dimensions", value=next(reversed(amounts)), rule=rule_text)
 
 
-# Open and closed
+# Opening and closing
 
 
 def exhausted_dimension(budget: Budget, usage: dict[str, int]) -> str:
-    """A dimension whose hard limit is reached and enforced; empty if there is none."""
+    """Return a dimension that has reached its enforced hard limit, or "" if there is none."""
     if budget.enforcement_mode is not EnforcementMode.STRICT:
         return ""
     reached = (name for name, limit in budget.hard_limits.items() if limit and usage.get(name, 0) >= limit)
@@ -112,20 +112,20 @@ def exhausted_dimension(budget: Budget, usage: dict[str, int]) -> str:
 
 
 def fits(budget: Budget, usage: dict[str, int], dimension: str, amount: int) -> bool:
-    """Whether so much more passes no hard limit that is enforced."""
+    """Return whether ``amount`` can be added to the usage without exceeding an enforced hard limit."""
     limit = budget.hard_limits.get(dimension, 0) if budget.enforcement_mode is EnforcementMode.STRICT else 0
     return not limit or usage.get(dimension, 0) + amount <= limit
 
 
 def fits_once_settled(budget: Budget, usage: BudgetUsage, dimension: str, amount: int) -> bool:
-    """Whether so much more would fit if the open reservations cost nothing."""
+    """Return whether ``amount`` would fit the hard limit if all open reservations were settled at zero."""
     return fits(budget, usage.usage, dimension, amount - usage.reserved.get(dimension, 0))
 
 
 def open_or_close(work: Work, budget: Budget, usage: BudgetUsage) -> None:
-    """Let the budget follow its counters after they, or its limits, have changed for the better.
+    """Open or close a budget to match its usage, after the usage has dropped or the limits have changed.
 
-    ``budget`` is a copy that may be changed. One that a refused report has closed opens again.
+    This also reopens a budget that a refused report closed. ``budget`` must be an editable copy.
     """
     exhausted = exhausted_dimension(budget, usage.usage)
     if exhausted:
@@ -137,7 +137,7 @@ def open_or_close(work: Work, budget: Budget, usage: BudgetUsage) -> None:
 
 
 def close_budget(work: Work, budget: Budget, dimension: str) -> None:
-    """Have nothing claimed that the budget is attached to. ``budget`` is a copy."""
+    """Close a budget, so that its executions cannot be claimed. ``budget`` must be an editable copy."""
     if budget.closed_at is None:
         budget.closed_at, budget.closed_dimension = work.now, dimension
 
@@ -147,7 +147,7 @@ def close_budget(work: Work, budget: Budget, dimension: str) -> None:
 
 @rule(ResetBudgetArgs, subject=budget_subject, reads=usage_keys, idempotent=False)
 def reset_budget(work: Work, args: ResetBudgetArgs) -> ResetBudgetResult:
-    """Begin a new period, because an operator wants it."""
+    """Reset a budget at an operator's request, starting a new period."""
     budget = work.edit(the_budget(work, args.budget_id))
     spent = the_usage(work, budget).usage
     _begin_period(work, budget)
@@ -161,7 +161,7 @@ def reset_budget(work: Work, args: ResetBudgetArgs) -> ResetBudgetResult:
     reads=lambda args: (key_for(Budget, args.budget_identity), key_for(BudgetUsage, args.budget_identity)),
 )
 def roll_budget(work: Work, args: RollBudgetArgs) -> Settled:
-    """Begin a new period if it is time to."""
+    """Start a new budget period if the scheduled reset is due."""
     budget = work.read(Budget, args.budget_identity)
     if budget is None or budget.next_reset_at is None:
         return Settled(action="gone")
@@ -172,12 +172,12 @@ def roll_budget(work: Work, args: RollBudgetArgs) -> Settled:
 
 
 def log_budget_act(work: Work, budget: Budget, act: str, /, **details: Any) -> None:
-    """Write an act on a budget to the operators' log."""
+    """Write an action on a budget to the operator log."""
     log_act(work, act, namespace=budget.namespace, budget_id=budget.budget_id, name=budget.name, **details)
 
 
 def _begin_period(work: Work, budget: Budget) -> None:
-    """Set the usage to zero. ``budget`` is a copy that may be changed."""
+    """Start a new period with zero usage. ``budget`` must be an editable copy."""
     budget.period += 1
     budget.last_reset_at = budget.last_updated_at = work.now
     budget.next_reset_at = next_reset_at(budget, work.now)
@@ -190,7 +190,7 @@ def _begin_period(work: Work, budget: Budget) -> None:
 
 
 def next_reset_at(budget: Budget, now: int) -> int | None:
-    """The next instant of the schedule, which counts from the creation and never drifts."""
+    """Return the next reset time, or None. Resets are counted from the creation time, so they never drift."""
     interval_ms = budget.reset_interval_ms
     if not interval_ms:
         return None
@@ -203,7 +203,7 @@ def next_reset_at(budget: Budget, now: int) -> int | None:
 
 @rule(GetBudgetStatusArgs, subject=budget_subject, reads=usage_keys, query=True)
 def get_budget_status(work: Work, args: GetBudgetStatusArgs) -> BudgetStatus:
-    """A budget with its counters."""
+    """Return a budget's settings and current usage."""
     budget = the_budget(work, args.budget_id)
     usage = the_usage(work, budget)
     return project(

@@ -1,11 +1,12 @@
-"""Reserving before a paid call, and settling after it.
+"""Usage reservations: reserving an amount before a paid call, and settling the actual amount afterwards.
 
-The rules this module keeps:
+Invariants:
 
-- A reservation counts as usage from the commit that checks it against the limit. Settling corrects the
-  amount. So a worker that dies in between leaves the whole amount counted, and no duty has to keep the limit.
-- A reservation stands in the ledger of the period in which it was made, and never changes another one.
-- A budget cancels work only for what is spent. A reservation that others are in the way of waits for them.
+- A reservation counts as usage from the commit that checks it against the limit, and settling corrects the
+  amount. If the worker dies in between, the full amount stays counted, so the limit holds without a duty.
+- A reservation belongs to the ledger of the period in which it was made, and never affects another period.
+- A budget cancels executions only because of settled spending. A reservation that is blocked only by other
+  open reservations waits for them to be settled.
 """
 
 from __future__ import annotations
@@ -70,11 +71,11 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 RESERVATIONS_MAX: Final = 1_000
-"""How many reservations one run of a handler may hold in one account."""
+"""The maximum number of reservations under one lease in a single budget ledger or cost record."""
 UNSETTLED_KEPT: Final = 32
-"""How many reservations of earlier leases can still be settled by a worker that was only slow."""
+"""The number of reservations kept from earlier leases, so that a slow worker can still settle them."""
 RECHECK_MS_MIN: Final = 60_000
-"""The shortest pause between two checks of a waiting execution's reservations. It grows with the wait."""
+"""The minimum interval between checks of a waiting execution's reservations. It grows with the wait."""
 
 
 def _account_keys(args: ReserveUsageArgs | SettleUsageArgs) -> tuple[Key, ...]:
@@ -88,14 +89,15 @@ def _account_keys(args: ReserveUsageArgs | SettleUsageArgs) -> tuple[Key, ...]:
     ReserveUsageArgs, subject=no_subject, reads=lambda args: (*_account_keys(args), execution_subject(args))
 )
 def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
-    """Count amounts if they fit. While any hard limit of the account is passed, nothing fits.
+    """Reserve amounts against a budget or the execution's cost limits, if they fit.
 
-    What a rollback reserves is counted whether or not it fits.
+    Every reservation is refused while any hard limit is exceeded. Reservations made during a rollback are
+    always accepted.
 
     Raises:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
-        BudgetNotFound: there is no such budget.
-        InvalidInput: a sum is above 2**53-1, or there are too many dimensions or reservations.
+        BudgetNotFound: the budget does not exist.
+        InvalidInput: a total exceeds 2**53-1, or there are too many dimensions or reservations.
     """
     execution = work.execution(args.execution_id, unchecked=True)
     lease, attempt = check_lease(work, execution, args.fence)
@@ -109,31 +111,31 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
     )
     if args.budget_id is None:
         costs = costs_up_from(work, args.execution_id)
-        answer: ReserveUsageResult | None = None
-        if _find(costs[0], args.reservation_id) is not None:
-            answer = UsageCounted()
+        result: ReserveUsageResult | None = None
+        if _find_reservation(costs[0], args.reservation_id) is not None:
+            result = UsageCounted()
         elif not args.is_forced:
-            answer = passed_limit(execution, costs, args.amounts)
-        if answer is not None:
+            result = passed_limit(execution, costs, args.amounts)
+        if result is not None:
             work.discard()
-            return answer
+            return result
         add_cost(costs, args.amounts, args.step)
-        _hold(costs[0], reservation)
+        _add_reservation(costs[0], reservation)
         return UsageCounted()
 
     budget = budget_of(work, execution, args.budget_id)
-    if _find(_current_ledger(work, budget, args.execution_id), args.reservation_id):
+    if _find_reservation(_current_ledger(work, budget, args.execution_id), args.reservation_id):
         return UsageCounted()
     amounts = known_amounts(budget, args.amounts) if args.known_dimensions_only else args.amounts
     usage = work.edit(the_usage(work, budget))
-    lacking = [
+    exceeded = [
         name for name in budget.hard_limits if not fits(budget, usage.usage, name, amounts.get(name, 0))
     ]
-    if lacking and amounts and not (args.is_forced or spends_for_rollback(execution)):
-        return _refuse(work, Report(budget, args.execution_id, amounts), usage, lacking, args.own_amounts)
+    if exceeded and amounts and not (args.is_forced or spends_for_rollback(execution)):
+        return _refuse(work, Report(budget, args.execution_id, amounts), usage, exceeded, args.own_amounts)
     ledger = ledger_of(work, budget, args.execution_id)
-    _lapse(usage, ledger, _still_open(work, execution, ledger))
-    _hold(ledger, replace(reservation, amounts=amounts))
+    _mark_spent(usage, ledger, _still_open(work, execution, ledger))
+    _add_reservation(ledger, replace(reservation, amounts=amounts))
     ledger.lease_expires_at = lease.expires_at
     usage.reserved = without_zeros(added(usage.reserved, amounts))
     _change_usage(work, budget, usage, ledger, amounts)
@@ -142,28 +144,28 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
 
 @rule(SettleUsageArgs, subject=no_subject, reads=_account_keys)
 def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
-    """Count what was spent in full, and free the rest. A reservation that is over changes nothing.
+    """Replace a reservation with the amounts actually spent. Do nothing if it is no longer stored.
 
     Raises:
-        BudgetNotFound: there is no such budget.
-        InvalidInput: a sum is above 2**53-1, or there are too many dimensions.
+        BudgetNotFound: the budget does not exist.
+        InvalidInput: a total exceeds 2**53-1, or there are too many dimensions.
     """
     if args.budget_id is None:
         cost = work.read(ExecutionCost, args.execution_id)
-        reservation = _find(cost, args.reservation_id)
+        reservation = _find_reservation(cost, args.reservation_id)
         if cost is not None and reservation is not None and work.envelope.namespace in (None, cost.namespace):
             costs = costs_up_from(work, args.execution_id)
             add_cost(costs, added(args.spent, negated(reservation.amounts)), reservation.step)
-            _drop(costs[0], reservation)
+            _remove_reservation(costs[0], reservation)
         return UsageSettled()
 
     budget = find_budget(work, args.budget_id)
-    if budget is None:  # it may be attached from outside the caller's namespace
+    if budget is None:  # it may be a shared budget from another namespace
         spender = work.read_unchecked(Execution, args.execution_id)
         if spender is None or work.envelope.namespace != spender.namespace:
             raise errors.BudgetNotFound(budget_id=args.budget_id)
         budget = budget_of(work, spender, args.budget_id)
-    reservation = _find(_current_ledger(work, budget, args.execution_id), args.reservation_id)
+    reservation = _find_reservation(_current_ledger(work, budget, args.execution_id), args.reservation_id)
     if reservation is None:
         return UsageSettled()
     spent = known_amounts(budget, args.spent) if reservation.known_dimensions_only else args.spent
@@ -171,7 +173,7 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
     settled_before = added(usage.usage, negated(usage.reserved))
     if not reservation.has_lapsed:
         usage.reserved = without_zeros(added(usage.reserved, negated(reservation.amounts)))
-    _drop(ledger, reservation)
+    _remove_reservation(ledger, reservation)
     _change_usage(work, budget, usage, ledger, added(spent, negated(reservation.amounts)))
     if spent:
         settled = added(usage.usage, negated(usage.reserved))
@@ -182,7 +184,7 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
 
 @rule(LapseReservationsArgs, subject=no_subject, reads=lambda args: (key_for(BudgetLedger, args.ledger_id),))
 def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
-    """Mark the reservations of ended leases and attempts as spent. The usage stays as it is."""
+    """Treat the reservations of ended leases and attempts as spent. The total usage does not change."""
     ledger = work.read(BudgetLedger, args.ledger_id)
     if ledger is None or not ledger.open_reservations:
         return Settled(action="gone")
@@ -198,18 +200,21 @@ def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
     if len(kept) == len(ledger.open_reservations):
         return Settled(action="kept")
     usage = work.edit(the_usage(work, budget))
-    _lapse(usage, ledger, kept)
+    _mark_spent(usage, ledger, kept)
     _wake_refused(work, budget, usage)
     return Settled(action="lapsed")
 
 
-def _refuse(work: Work, report: Report, usage: BudgetUsage, lacking: list[str], own: Deltas) -> OverLimit:
-    """Do what the budget says about amounts that do not fit. What can never fit is only denied."""
+def _refuse(work: Work, report: Report, usage: BudgetUsage, exceeded: list[str], own: Deltas) -> OverLimit:
+    """Apply the budget's ``on_hard_limit`` action to a reservation that does not fit.
+
+    An amount that exceeds the limit by itself can never fit, so it is always just denied.
+    """
     budget = report.budget
-    too_large = [name for name in lacking if report.deltas.get(name, 0) > budget.hard_limits[name]]
+    too_large = [name for name in exceeded if report.deltas.get(name, 0) > budget.hard_limits[name]]
     needed = added(report.deltas, own)
-    spent = [name for name in lacking if not fits_once_settled(budget, usage, name, needed.get(name, 0))]
-    dimension = (too_large or spent or lacking)[0]
+    spent = [name for name in exceeded if not fits_once_settled(budget, usage, name, needed.get(name, 0))]
+    dimension = (too_large or spent or exceeded)[0]
     action = OnHardLimit.DENY if too_large else budget.on_hard_limit
     if action is OnHardLimit.CANCEL and not spent:
         action = OnHardLimit.PAUSE
@@ -227,7 +232,7 @@ def _refuse(work: Work, report: Report, usage: BudgetUsage, lacking: list[str], 
 
 
 def _wake_refused(work: Work, budget: Budget, usage: BudgetUsage) -> None:
-    """Wake the waiters of a budget that cancels, if so much is spent by now that one may never fit."""
+    """Wake the waiters of a ``CANCEL`` budget if settled spending leaves no room for one of them."""
     if budget.on_hard_limit is OnHardLimit.CANCEL and not all(
         fits_once_settled(budget, usage, name, amount) for name, amount in budget.largest_wanted.items()
     ):
@@ -239,7 +244,10 @@ def _wake_refused(work: Work, budget: Budget, usage: BudgetUsage) -> None:
 def _change_usage(
     work: Work, budget: Budget, usage: BudgetUsage, ledger: BudgetLedger, deltas: Deltas
 ) -> None:
-    """Change usage and ledger, both copies. The budget, on which claims rest, is written only if need be."""
+    """Apply ``deltas`` to the usage and ledger records, which must be editable copies.
+
+    The budget record is written only when necessary, because writing it conflicts with concurrent claims.
+    """
     may_be_awaited = budget.closed_at is not None or not all(
         fits(budget, usage.usage, name, amount) for name, amount in budget.largest_wanted.items()
     )
@@ -255,47 +263,51 @@ def _current_ledger(work: Work, budget: Budget, spender: str) -> BudgetLedger | 
     return work.read(BudgetLedger, ledger_identity(budget.budget_id, budget.period, spender))
 
 
-def _find(account: BudgetLedger | ExecutionCost | None, reservation_id: str) -> UsageReservation | None:
+def _find_reservation(
+    account: BudgetLedger | ExecutionCost | None, reservation_id: str
+) -> UsageReservation | None:
     held = () if account is None else account.reservations
-    return next((one for one in held if one.reservation_id == reservation_id), None)
+    return next((entry for entry in held if entry.reservation_id == reservation_id), None)
 
 
-def _hold(account: BudgetLedger | ExecutionCost, reservation: UsageReservation) -> None:
-    own = [one for one in account.reservations if one.lease_epoch == reservation.lease_epoch]
-    earlier = [one for one in account.reservations if one.lease_epoch != reservation.lease_epoch]
-    lasting = [one for one in earlier if one.is_lasting][-RESERVATIONS_MAX:]
-    unsettled = [one for one in earlier if not one.is_lasting][-UNSETTLED_KEPT:]
+def _add_reservation(account: BudgetLedger | ExecutionCost, reservation: UsageReservation) -> None:
+    own = [entry for entry in account.reservations if entry.lease_epoch == reservation.lease_epoch]
+    earlier = [entry for entry in account.reservations if entry.lease_epoch != reservation.lease_epoch]
+    lasting = [entry for entry in earlier if entry.is_lasting][-RESERVATIONS_MAX:]
+    unsettled = [entry for entry in earlier if not entry.is_lasting][-UNSETTLED_KEPT:]
     if len(own) >= RESERVATIONS_MAX:
         advice = f"at most {RESERVATIONS_MAX} at a time in one handler; give task.map a concurrency"
         raise errors.InvalidInput(field="reservations", value=len(own) + 1, rule=advice)
     account.reservations = (*lasting, *unsettled, *own, reservation)
 
 
-def _drop(account: BudgetLedger | ExecutionCost, reservation: UsageReservation) -> None:
+def _remove_reservation(account: BudgetLedger | ExecutionCost, reservation: UsageReservation) -> None:
     account.reservations = tuple(
-        one for one in account.reservations if one.reservation_id != reservation.reservation_id
+        entry for entry in account.reservations if entry.reservation_id != reservation.reservation_id
     )
 
 
 def _still_open(work: Work, execution: Execution | None, ledger: BudgetLedger) -> set[str]:
-    """The ids of the open reservations whose lease holds, or, for lasting ones, whose attempt goes on."""
+    """Return the ids of open reservations whose lease is held or, if lasting, whose attempt continues."""
     if execution is None or has_lapsed(work, execution):
         return set()
     lease, attempt = execution.lease, execution.attempt
     if attempt is None or attempt.ended_at is not None:
         return set()
     return {
-        one.reservation_id
-        for one in ledger.open_reservations
-        if one.attempt_index == attempt.attempt_index or (lease and one.lease_epoch == lease.epoch)
+        reservation.reservation_id
+        for reservation in ledger.open_reservations
+        if reservation.attempt_index == attempt.attempt_index
+        or (lease and reservation.lease_epoch == lease.epoch)
     }
 
 
-def _lapse(usage: BudgetUsage, ledger: BudgetLedger, kept: set[str]) -> None:
-    """Show all reservations but some as spent. Both records are copies."""
-    for one in ledger.open_reservations:
-        if one.reservation_id not in kept:
-            usage.reserved = without_zeros(added(usage.reserved, negated(one.amounts)))
+def _mark_spent(usage: BudgetUsage, ledger: BudgetLedger, kept: set[str]) -> None:
+    """Mark all open reservations except ``kept`` as spent. Both records must be editable copies."""
+    for reservation in ledger.open_reservations:
+        if reservation.reservation_id not in kept:
+            usage.reserved = without_zeros(added(usage.reserved, negated(reservation.amounts)))
     ledger.reservations = tuple(
-        one if one.reservation_id in kept else replace(one, has_lapsed=True) for one in ledger.reservations
+        reservation if reservation.reservation_id in kept else replace(reservation, has_lapsed=True)
+        for reservation in ledger.reservations
     )

@@ -1,4 +1,4 @@
-"""The settings of a budget: creating and declaring it, changing its limits, and removing overrides."""
+"""Budget settings: creating and declaring a budget, overriding its limits, and removing overrides."""
 
 from __future__ import annotations
 
@@ -43,16 +43,16 @@ if TYPE_CHECKING:
 
 HARD: Final = "hard."
 SOFT: Final = "soft."
-"""The settings of a dimension are ``hard.<dimension>`` and ``soft.<dimension>``."""
+"""Setting name prefixes: each dimension has the settings ``hard.<dimension>`` and ``soft.<dimension>``."""
 
 
 @rule(CreateBudgetArgs, subject=budget_subject, reads=usage_keys)
 def create_budget(work: Work, args: CreateBudgetArgs) -> CreateBudgetResult:
-    """Create a budget. One that exists with the same declared values stays as it is, with its overrides.
+    """Create a budget. An existing budget with the same declared values is kept, with its overrides.
 
     Raises:
-        InvalidInput: the namespace is not the caller's, or the id is not the one of the name.
-        BudgetConflict: the id belongs to a budget with another definition.
+        InvalidInput: the namespace is not the caller's, or the id is not derived from the name.
+        BudgetConflict: a budget with this id exists with a different definition.
     """
     namespace, existing = _find_own(work, args)
     values = _declared_values(args)
@@ -69,7 +69,7 @@ def create_budget(work: Work, args: CreateBudgetArgs) -> CreateBudgetResult:
         name=args.name,
         created_at=work.now,
         last_updated_at=work.now,
-        waking_at=work.now,  # work may wait for it to exist
+        waking_at=work.now,  # executions may already be waiting for this budget to exist
         joining_at=work.now + LEDGERS_JOINED_EVERY_MS,
     )
     _store(work, budget, overrides.new_settings(values, overrides.digest_of(values)))
@@ -86,7 +86,7 @@ def create_budget(work: Work, args: CreateBudgetArgs) -> CreateBudgetResult:
     idempotent=False,
 )
 def declare_budget(work: Work, args: DeclareBudgetArgs) -> Declared:
-    """Create a budget, or apply its newly declared values. Usage and overrides stay.
+    """Create a budget or update its declared values, keeping its usage and overrides.
 
     Raises:
         InvalidInput: see ``create_budget``.
@@ -122,15 +122,15 @@ def declare_budget(work: Work, args: DeclareBudgetArgs) -> Declared:
 
 @rule(ChangeBudgetLimitsArgs, subject=budget_subject, reads=usage_keys, idempotent=False)
 def change_budget_limits(work: Work, args: ChangeBudgetLimitsArgs) -> BudgetLimitsChanged:
-    """Override limits. They hold from the next report and the next claim on.
+    """Override a budget's limits, with effect from the next usage report and the next claim.
 
     Raises:
-        BudgetNotFound: there is no such budget.
-        InvalidInput: it would have too many dimensions.
+        BudgetNotFound: the budget does not exist.
+        InvalidInput: the budget would have too many dimensions.
     """
     budget = work.edit(the_budget(work, args.budget_id))
     old_hard, old_soft = budget.hard_limits, budget.soft_limits
-    # The command has both limits of each dimension; only those that differ are the operator's.
+    # The command carries both limits of each dimension. Only the changed limits become overrides.
     changes: dict[str, SettingValue] = {}
     for dimension, hard, soft in zip(args.dimensions, args.hard_limits, args.soft_limits, strict=True):
         if hard != old_hard.get(dimension):
@@ -139,7 +139,7 @@ def change_budget_limits(work: Work, args: ChangeBudgetLimitsArgs) -> BudgetLimi
             changes[SOFT + dimension] = soft
     _apply(work, budget, overrides.override(work, _settings_of(budget), changes, args.reason))
     require_dimensions(budget.hard_limits)
-    # Also without a change: a budget that a refused report has closed opens again.
+    # Even if no limit changed, reopen a budget that a refused report closed.
     open_or_close(work, budget, the_usage(work, budget))
     log_budget_act(
         work,
@@ -156,11 +156,11 @@ def change_budget_limits(work: Work, args: ChangeBudgetLimitsArgs) -> BudgetLimi
 
 @rule(RemoveBudgetOverridesArgs, subject=budget_subject, reads=usage_keys, idempotent=False)
 def remove_budget_overrides(work: Work, args: RemoveBudgetOverridesArgs) -> OverridesRemoved:
-    """Return to the declared limits.
+    """Remove overrides from a budget, restoring its declared limits.
 
     Raises:
-        BudgetNotFound: there is no such budget.
-        InvalidInput: a name is not that of a limit.
+        BudgetNotFound: the budget does not exist.
+        InvalidInput: a setting name is not one of the budget's limits.
     """
     budget = the_budget(work, args.budget_id)
     before = _settings_of(budget)
@@ -180,7 +180,7 @@ def remove_budget_overrides(work: Work, args: RemoveBudgetOverridesArgs) -> Over
 
 
 def _find_own(work: Work, args: CreateBudgetArgs) -> tuple[str, Budget | None]:
-    """The namespace that a command creates its budget in, and that budget if it exists."""
+    """Return the namespace for the command's budget, and the existing budget or None."""
     namespace = owner_of(work, args.namespace)
     if args.name and args.budget_id != budget_id_of(namespace, args.name):
         raise errors.InvalidInput(field="budget_id", value=args.budget_id, rule="the id of the name")
@@ -202,7 +202,7 @@ def _declared_values(args: CreateBudgetArgs) -> dict[str, SettingValue]:
 def _values(
     budget: Budget | CreateBudgetArgs, hard: dict[str, int], soft: dict[str, int]
 ) -> dict[str, SettingValue]:
-    # Programs that know only one of the two words have to read the record.
+    # Store FAIL as its synonym DENY, so that releases that support only DENY can read the record.
     on_hard_limit = OnHardLimit.DENY if budget.on_hard_limit is OnHardLimit.FAIL else budget.on_hard_limit
     return {
         "scope_type": budget.scope_type,
@@ -217,7 +217,10 @@ def _values(
 
 
 def _settings_of(budget: Budget) -> Settings:
-    """A budget of format 1 or 2 has only the values in force. A reset hides when they last changed."""
+    """Return the budget's settings, deriving them from the effective values for store formats 1 and 2.
+
+    Those formats cannot show when the values last changed, because a reset also sets ``last_updated_at``.
+    """
     return budget.settings or Settings(
         declared=_values(budget, budget.hard_limits, budget.soft_limits),
         may_hide_overrides=budget.last_updated_at != budget.created_at
@@ -226,7 +229,7 @@ def _settings_of(budget: Budget) -> Settings:
 
 
 def _apply(work: Work, budget: Budget, settings: Settings) -> None:
-    """Store the settings, and open or close the budget if other values are in force. It is a copy."""
+    """Store the settings on an editable budget, and open or close it if its effective values changed."""
     has_changed = settings.in_force != _settings_of(budget).in_force
     _store(work, budget, settings)
     if has_changed:
@@ -245,5 +248,6 @@ def _store(work: Work, budget: Budget, settings: Settings) -> None:
     budget.on_hard_limit = OnHardLimit(str(values["on_hard_limit"]))
     budget.on_soft_limit = OnSoftLimit(str(values["on_soft_limit"]))
     budget.reset_interval_ms = int(values["reset_interval_ms"])
-    if budget.next_reset_at is None or budget.next_reset_at > work.now:  # a reset that is due still happens
+    # Do not skip a reset that is already due.
+    if budget.next_reset_at is None or budget.next_reset_at > work.now:
         budget.next_reset_at = next_reset_at(budget, work.now)

@@ -1,16 +1,16 @@
-"""Counting what is spent, and taking it back.
+"""Reporting and releasing budget usage.
 
-The rules this module keeps:
+Invariants:
 
-- The usage of a period is the sum of its ledgers: each report changes both, in one commit.
-- A report is checked before it counts, and one that would pass a hard limit is refused: its sender
-  asks before it spends. What was spent already counts in any case, or the limit would never be
-  reached by those who know the price only afterwards; it is told as a breach all the same.
-- What a rollback spends counts beyond any limit, and is told as a soft breach, so that it goes on.
-- A release touches the ledger of the current period only, so it never takes from a period that
-  did not hold the spend.
-- The ledgers of executions that are gone are joined into one, so a budget that is never reset does
-  not keep one for each of them.
+- A period's usage is the sum of its ledgers. Each report updates both in one commit.
+- A report made before spending is refused if it would exceed a hard limit. A report of an amount already
+  spent is always counted, since otherwise callers that learn the price only afterwards would never reach the
+  limit. It still returns a breach.
+- Usage during a rollback is counted beyond any limit and returns a soft breach, so the rollback continues.
+- A release changes only the current period's ledger, so it never subtracts from a period that did not include
+  the spending.
+- The ledgers of deleted executions are merged, so a budget that is never reset does not accumulate one ledger
+  per execution.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ APPLIED: Final = b"applied"
 
 
 class Report(msgspec.Struct, frozen=True):
-    """Who has spent how much of what, or is about to."""
+    """A usage report: the amounts that a spender has spent, or is about to spend, from a budget."""
 
     budget: Budget
     spender: str
@@ -89,7 +89,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 def _report_keys(args: ReportUsageArgs) -> tuple[Key, ...]:
-    """What a report is sure to read."""
+    """Return the keys of the records that ``report_usage`` always reads."""
     return (*_admin_keys(args), execution_subject(args))
 
 
@@ -98,15 +98,15 @@ def _admin_keys(args: ReportUsageArgs | ReportUsageAdminArgs) -> tuple[Key, ...]
 
 
 def dedup_keys(budget_id: str, dedup_key: str | None) -> tuple[Key, ...]:
-    """The record that remembers a report with this key."""
+    """Return the key of a usage report's deduplication record, or no keys if ``dedup_key`` is empty."""
     return (key_for(Dedup, "/".join(remembered_as(budget_id, dedup_key, ""))),) if dedup_key else ()
 
 
 def remembered_as(budget_id: str, dedup_key: str | None, request_id: str) -> tuple[str, str]:
-    """The scope and the key under which a report is remembered, in the partition of the budget.
+    """Return the scope and key of a usage report's deduplication record, in the budget's partition.
 
-    A report without a key has its request id for one: so many report at once that a lost answer
-    may be asked for when the record has forgotten it.
+    A report without a ``dedup_key`` uses its request id. A budget receives so many concurrent reports that
+    the usage record's own request history may have dropped a report by the time it is retried.
     """
     if dedup_key:
         return f"{budget_identity(budget_id)}/usage", dedup_key
@@ -115,17 +115,16 @@ def remembered_as(budget_id: str, dedup_key: str | None, request_id: str) -> tup
 
 @rule(ReportUsageArgs, subject=usage_subject, reads=_report_keys, idempotent=False)
 def report_usage(work: Work, args: ReportUsageArgs) -> ReportUsageResult:
-    """Count what the holder of a lease has spent.
+    """Count usage reported by the holder of an execution's lease.
 
-    A report that races the loss of the lease counts, because the money was spent: the commit does
-    not rest on the lease.
+    A report that races with the loss of the lease still counts, because the money was spent. The commit
+    therefore does not check the execution's version.
 
     Raises:
-        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller
-            does not hold the lease.
-        BudgetNotFound: there is no such budget.
-        IdempotencyConflict: the key was used for another report.
-        InvalidInput: a sum is above 2**53-1, or the budget has too many dimensions in this period.
+        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
+        BudgetNotFound: the budget does not exist.
+        IdempotencyConflict: the deduplication key was used for a different report.
+        InvalidInput: a total exceeds 2**53-1, or the budget has too many dimensions in this period.
     """
     execution = work.execution(args.execution_id, unchecked=True)
     check_lease(work, execution, args.fence)
@@ -134,17 +133,17 @@ def report_usage(work: Work, args: ReportUsageArgs) -> ReportUsageResult:
         return UsageApplied()
     is_exempt = spends_for_rollback(execution)
     report = Report(budget, args.execution_id, deltas, already_spent=args.already_spent or is_exempt)
-    answer = count_report(work, report, args.dedup_key)
-    if is_exempt and isinstance(answer, UsageHardBreach):
+    result = count_report(work, report, args.dedup_key)
+    if is_exempt and isinstance(result, UsageHardBreach):
         return UsageSoftBreach(
-            dimension=answer.dimension, current_usage=answer.current_usage, soft_limit=answer.hard_limit
+            dimension=result.dimension, current_usage=result.current_usage, soft_limit=result.hard_limit
         )
-    return answer
+    return result
 
 
 @rule(ReportUsageAdminArgs, subject=usage_subject, reads=_admin_keys, idempotent=False)
 def report_usage_admin(work: Work, args: ReportUsageAdminArgs) -> ReportUsageResult:
-    """Count what was spent outside of any execution.
+    """Count usage that does not belong to any execution.
 
     Raises:
         BudgetNotFound, IdempotencyConflict, InvalidInput: see ``report_usage``.
@@ -154,7 +153,7 @@ def report_usage_admin(work: Work, args: ReportUsageAdminArgs) -> ReportUsageRes
 
 
 def summed(dimensions: tuple[str, ...], deltas: tuple[int, ...]) -> Deltas:
-    """One number for each dimension, so that one that is named twice cannot slip past a limit."""
+    """Sum the deltas by dimension, so that a repeated dimension cannot bypass a limit."""
     total: Counter[str] = Counter()
     for dimension, delta in zip(dimensions, deltas, strict=True):
         total[dimension] += delta
@@ -162,7 +161,7 @@ def summed(dimensions: tuple[str, ...], deltas: tuple[int, ...]) -> Deltas:
 
 
 def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsageResult:
-    """Check a report against the limits, then count it. What was spent already counts beyond them, too."""
+    """Check a report against the limits and count it. Amounts already spent count even over a limit."""
     budget, deltas = report.budget, report.deltas
     scope, key = remembered_as(budget.budget_id, dedup_key, work.envelope.request_id)
     digest = content_digest((report.spender, sorted(deltas.items())))
@@ -173,7 +172,7 @@ def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsa
     after = usage.usage if was_counted else added(usage.usage, deltas)
     over = _enforced_limit(report, after)
     if was_counted:
-        # Its sender may have died before it knew, and must not go on while the limit is passed.
+        # The sender may have crashed before it got the result, and must not continue while over the limit.
         return _hard_breach(report, after, over) if over else UsageAlreadyApplied()
     usage = work.edit(usage)
     if over and not report.already_spent:
@@ -190,19 +189,19 @@ def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsa
 
 
 def _enforced_limit(report: Report, after: Deltas) -> str:
-    """The dimension whose hard limit forbids to go on; empty if none does.
+    """Return the dimension whose enforced hard limit forbids further spending, or "" if there is none.
 
-    A report that asks is judged by what it names. Once money is spent beyond any limit of a budget,
-    nothing more of it may be spent, in whatever dimension.
+    A report made before spending is checked only in its own dimensions. A report of an amount already spent
+    is checked in all dimensions, because exceeding any limit stops all spending from the budget.
     """
     if report.budget.enforcement_mode is not EnforcementMode.STRICT:
         return ""
-    looked_at = {**report.deltas, **after} if report.already_spent else report.deltas
-    return _first_over(report.budget.hard_limits, after, looked_at)
+    checked = {**report.deltas, **after} if report.already_spent else report.deltas
+    return _first_over(report.budget.hard_limits, after, checked)
 
 
 def ledger_of(work: Work, budget: Budget, spender: str) -> BudgetLedger:
-    """A copy of a spender's ledger in the current period, or a new one. It may be changed."""
+    """Return an editable copy of a spender's ledger for the current period, creating it if necessary."""
     ledger = work.read(BudgetLedger, ledger_identity(budget.budget_id, budget.period, spender))
     if ledger is None:
         ledger = BudgetLedger(
@@ -215,17 +214,16 @@ def ledger_of(work: Work, budget: Budget, spender: str) -> BudgetLedger:
 
 
 def known_amounts(budget: Budget, amounts: Deltas) -> Deltas:
-    """The amounts of those dimensions that the budget names."""
+    """Filter amounts to the dimensions that the budget defines."""
     return {name: amount for name, amount in amounts.items() if name in budget.hard_limits}
 
 
 def negated(amounts: Deltas) -> Deltas:
-    """What takes these amounts back."""
     return {name: -amount for name, amount in amounts.items()}
 
 
 def added(amounts: Deltas, deltas: Deltas) -> Deltas:
-    """The sums by dimension. Too many or too large ones are ``InvalidInput``."""
+    """Add ``deltas`` to ``amounts``. Raise ``InvalidInput`` for too many dimensions or an overflow."""
     total = {**amounts, **{name: amounts.get(name, 0) + delta for name, delta in deltas.items()}}
     require_dimensions(total)
     for name in deltas:
@@ -235,13 +233,16 @@ def added(amounts: Deltas, deltas: Deltas) -> Deltas:
 
 
 def _first_over(limits: Deltas, usage: Deltas, deltas: Deltas) -> str:
-    """The first dimension of a report that is above its limit; empty if there is none."""
+    """Return the first dimension in ``deltas`` whose usage exceeds its limit, or "" if there is none."""
     over = (name for name, delta in deltas.items() if delta and 0 < limits.get(name, 0) < usage.get(name, 0))
     return next(over, "")
 
 
 def refuse(work: Work, report: Report, usage: BudgetUsage, dimension: str) -> UsageHardBreach:
-    """Note a report that would have passed a hard limit. ``usage`` is a copy that may be changed."""
+    """Refuse a report that would exceed a hard limit, and apply the budget's ``on_hard_limit`` action.
+
+    ``usage`` must be an editable copy.
+    """
     budget = report.budget
     note_refusal(work, report, usage, dimension)
     if budget.on_hard_limit is not OnHardLimit.DENY and budget.closed_at is None:
@@ -251,14 +252,14 @@ def refuse(work: Work, report: Report, usage: BudgetUsage, dimension: str) -> Us
 
 
 def note_refusal(work: Work, report: Report, usage: BudgetUsage, dimension: str) -> None:
-    """Count and publish a breach that was prevented. ``usage`` is a copy that may be changed."""
+    """Count and publish a prevented hard-limit breach. ``usage`` must be an editable copy."""
     usage.breach_count += 1
     usage.last_breach_at, usage.last_breach_dimension = work.now, dimension
     _publish(work, report, "hard_breach", dimension, report.budget.hard_limits[dimension])
 
 
 def _cancel_attached(work: Work, budget: Budget) -> None:
-    """Have all work cancelled that the breached budget is attached to, if that is what it says."""
+    """Schedule the cancellation of a breached budget's executions, if ``on_hard_limit`` is ``CANCEL``."""
     if budget.on_hard_limit is OnHardLimit.CANCEL:
         breached = work.edit(budget)
         breached.cancelling_at = work.now
@@ -275,7 +276,7 @@ def _hard_breach(report: Report, usage: Deltas, dimension: str) -> UsageHardBrea
 
 
 def judge(work: Work, report: Report, usage: BudgetUsage, before: Deltas, after: Deltas) -> ReportUsageResult:
-    """Note and say which limit is passed. A hard one that is not enforced is no more than a soft one."""
+    """Record and return any breach by a counted report. An unenforced hard limit gives a soft breach."""
     budget = report.budget
     hard = _first_over(budget.hard_limits, after, report.deltas)
     if hard:
@@ -299,7 +300,7 @@ def judge(work: Work, report: Report, usage: BudgetUsage, before: Deltas, after:
 def _publish_breaches(
     work: Work, report: Report, name: str, limits: Deltas, *, before: Deltas, after: Deltas
 ) -> None:
-    """Publish an event for each limit that this very report has passed."""
+    """Publish an event for each limit that this report is the first to exceed."""
     for dimension in report.deltas:
         limit = limits.get(dimension, 0)
         if limit and before.get(dimension, 0) <= limit < after[dimension]:
@@ -325,12 +326,12 @@ def _publish(work: Work, report: Report, name: str, dimension: str, limit: int) 
     )
 
 
-# Taking back
+# Releasing and correcting usage
 
 
 @rule(ReleaseBudgetArgs, subject=usage_subject, reads=lambda args: (budget_subject(args),), idempotent=False)
 def release_budget(work: Work, args: ReleaseBudgetArgs) -> ReleaseBudgetResult:
-    """Take back what an execution has spent in the current period."""
+    """Subtract an execution's settled spending in the current period from the budget's usage."""
     budget = the_budget(work, args.budget_id)
     ledger = work.read(BudgetLedger, ledger_identity(args.budget_id, budget.period, args.execution_id))
     if ledger is None:
@@ -339,7 +340,7 @@ def release_budget(work: Work, args: ReleaseBudgetArgs) -> ReleaseBudgetResult:
     released = added(ledger.spent, negated(ledger.reserved))
     usage.usage = {name: spent - released.get(name, 0) for name, spent in usage.usage.items()}
     usage.revision += 1
-    if ledger.open_reservations:  # these calls are still to be paid
+    if ledger.open_reservations:  # keep the reservations of calls that have not been settled yet
         ledger = work.edit(ledger)
         ledger.spent, ledger.reservations = ledger.reserved, ledger.open_reservations
     else:
@@ -353,7 +354,7 @@ def release_budget(work: Work, args: ReleaseBudgetArgs) -> ReleaseBudgetResult:
     CorrectBudgetUsageArgs, subject=no_subject, reads=lambda args: (budget_subject(args), usage_subject(args))
 )
 def correct_budget_usage(work: Work, args: CorrectBudgetUsageArgs) -> Settled:
-    """Set the usage to the sum of the ledgers, unless either has changed since they were added up."""
+    """Set a budget's usage to the sum of its ledgers, unless the usage changed after they were summed."""
     budget = the_budget(work, args.budget_id)
     usage = the_usage(work, budget)
     if usage.revision != args.revision or budget.period != args.period:
@@ -368,20 +369,20 @@ def correct_budget_usage(work: Work, args: CorrectBudgetUsageArgs) -> Settled:
 
 
 def without_zeros(usage: Deltas) -> Deltas:
-    """The dimensions of which anything is used."""
+    """Drop the dimensions whose amount is zero."""
     return {name: amount for name, amount in usage.items() if amount}
 
 
 @rule(ForgetLedgersArgs, subject=no_subject, reads=lambda args: (key_for(Budget, args.budget_identity),))
 def forget_ledgers(work: Work, args: ForgetLedgersArgs) -> Settled:
-    """Remove ledgers of a past period, which nothing refers to any more; join those of the current one."""
+    """Delete a batch of ledgers from a past period, or merge a batch from the current period."""
     budget = work.read(Budget, args.budget_identity)
     if budget is None or args.period > budget.period:
         return Settled(action="done")
-    found = work.read_all(BudgetLedger, args.ledger_ids)
-    ledgers = [one for one in found if one is not None and one.period == args.period]
+    records = work.read_all(BudgetLedger, args.ledger_ids)
+    ledgers = [record for record in records if record is not None and record.period == args.period]
     if args.period == budget.period:
-        _join(work, budget, ledgers)
+        _merge_ledgers(work, budget, ledgers)
     else:
         for ledger in ledgers:
             work.remove(ledger)
@@ -394,10 +395,10 @@ def forget_ledgers(work: Work, args: ForgetLedgersArgs) -> Settled:
     return Settled(action="more" if budget.oldest_period < budget.period else "done")
 
 
-def _join(work: Work, budget: Budget, ledgers: list[BudgetLedger]) -> None:
-    """Keep what executions that are gone have spent in one ledger, so that their number never grows."""
+def _merge_ledgers(work: Work, budget: Budget, ledgers: list[BudgetLedger]) -> None:
+    """Merge the ledgers of deleted executions into one, so that the number of ledgers stays bounded."""
     for ledger in ledgers:
         if ledger.spender not in (ADMIN, FORGOTTEN) and not ledger.open_reservations:
-            joined = ledger_of(work, budget, FORGOTTEN)
-            joined.spent = added(joined.spent, ledger.spent)
+            merged = ledger_of(work, budget, FORGOTTEN)
+            merged.spent = added(merged.spent, ledger.spent)
             work.remove(ledger)

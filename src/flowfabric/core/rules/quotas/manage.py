@@ -1,14 +1,15 @@
-"""Quota policies: admitting claims, and taking admissions back.
+"""Quota policies: admitting claims and releasing admissions.
 
-The rules this module keeps:
+Invariants:
 
-- ``active`` is the number of admissions on record.
-- The ring of the latest admissions has as many places as the window may have admissions. The place
-  that the next one takes holds the oldest that counts, so no window ever has more.
-- An execution is held back only on a policy that is marked as ``waiting`` and has no room, and the
-  commit that holds it back rests on the policy. So no admission that is given back can overlook it.
-- The admission of code that is still stopping stays on record, so a retry beside it needs a second place.
-- A key is counted in a copy of its policy, which is made at its first admission and removed when idle.
+- ``active`` equals the number of stored admissions.
+- The rate limit uses a ring buffer of admission times, with one entry per admission allowed in the window.
+  The next admission overwrites the oldest entry, so no window can exceed the limit.
+- An execution is blocked only on a policy that is full and marked as ``waiting``, and the blocking commit
+  checks the policy's version. Releasing an admission therefore cannot miss a blocked execution.
+- A handler that is still stopping keeps its admission, so a concurrent retry needs a second slot.
+- Each quota key is counted in its own copy of the policy, created at its first admission and deleted when
+  idle.
 """
 
 from __future__ import annotations
@@ -59,47 +60,47 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 INSTANTS_PER_PIECE: Final = 128
-"""How many instants of the ring one record holds."""
+"""The number of ring buffer entries stored in one ``QuotaWindow`` record."""
 
 ADMISSION_GRACE_MS: Final = 30_000
-"""How long an admission may wait for the claim that it was given for."""
+"""How long an admission stays reserved for its claim before it is released as unused."""
 
 KEY_KEPT_MS: Final = 60_000
-"""How long the copy of a policy outlasts its window, so that a key in steady use is not made anew."""
+"""How long a quota key's record outlives its window, so that a key in steady use is not recreated."""
 
 
 class NamesQuotaPolicy(Protocol):
-    """A command about one quota policy."""
+    """A command that has a ``quota_policy_id``."""
 
     @property
     def quota_policy_id(self) -> str:
-        """Which one."""
+        """The id of the target quota policy."""
 
 
 def quota_subject(args: NamesQuotaPolicy) -> Key:
-    """The subject of commands about one quota policy."""
+    """Return the record key of the quota policy that a command targets."""
     return key_for(QuotaPolicy, quota_identity(args.quota_policy_id))
 
 
-def _asked_id(args: CheckAdmissionArgs | ReleaseAdmissionArgs) -> str:
+def _target_quota_id(args: CheckAdmissionArgs | ReleaseAdmissionArgs) -> str:
     key = args.quota_key if isinstance(args, CheckAdmissionArgs) else None
     return quota_key_id_of(args.quota_policy_id, key)
 
 
 def _admission_keys(args: CheckAdmissionArgs | ReleaseAdmissionArgs) -> tuple[Key, ...]:
-    admission = admission_identity(_asked_id(args), args.execution_id)
+    admission = admission_identity(_target_quota_id(args), args.execution_id)
     return (key_for(Admission, admission), execution_subject(args))
 
 
 def find_quota(work: Work, quota_policy_id: str) -> QuotaPolicy | None:
-    """The quota policy, or None if there is none in the caller's namespace."""
+    """Return the quota policy, or None if it does not exist in the caller's namespace."""
     quota = work.read(QuotaPolicy, quota_identity(quota_policy_id))
     namespace = work.envelope.namespace
     return None if quota is None or namespace not in (None, quota.namespace) else quota
 
 
 def the_quota(work: Work, quota_policy_id: str) -> QuotaPolicy:
-    """The quota policy with this id, in the caller's namespace."""
+    """Return the quota policy with this id in the caller's namespace, or raise ``QuotaPolicyNotFound``."""
     quota = find_quota(work, quota_policy_id)
     if quota is None:
         raise errors.QuotaPolicyNotFound(quota_policy_id=quota_policy_id)
@@ -111,7 +112,7 @@ def the_quota(work: Work, quota_policy_id: str) -> QuotaPolicy:
 
 @rule(ReadQuotaPolicyLimitsArgs, subject=quota_subject, query=True)
 def read_quota_policy_limits(work: Work, args: ReadQuotaPolicyLimitsArgs) -> QuotaPolicyLimits | None:
-    """The limits of a quota policy, or None if there is none."""
+    """Return a quota policy's limits and current use, or None if the policy does not exist."""
     quota = find_quota(work, args.quota_policy_id)
     if quota is None:
         return None
@@ -130,45 +131,47 @@ def read_quota_policy_limits(work: Work, args: ReadQuotaPolicyLimitsArgs) -> Quo
     )
 
 
-# Room
+# Capacity
 
 
 def has_concurrency_room(quota: QuotaPolicy) -> bool:
-    """Whether one more may be active."""
+    """Return whether the quota's concurrency limit allows another admission."""
     return not quota.concurrent_max or quota.active < quota.concurrent_max
 
 
 def window_frees_at(work: Work, quota: QuotaPolicy, ahead: int = 0) -> int:
-    """From when on the window takes one more admission, after ``ahead`` others. 0 for at once.
+    """Return the earliest time at which the rate limit allows an admission after ``ahead`` others.
+
+    0 means immediately.
 
     Raises:
-        StoreCorrupt: a piece of the ring is gone. That is not the same as an empty window.
+        StoreCorrupt: a record of the ring buffer is missing. This must not be treated as an empty window.
     """
     number = quota.window_position + ahead
     if not quota.requests_max or number < quota.requests_max:
         return 0
-    piece, place = divmod(number % quota.requests_max, INSTANTS_PER_PIECE)
+    piece, offset = divmod(number % quota.requests_max, INSTANTS_PER_PIECE)
     identity = f"{quota.identity}/{piece}"
     window = work.read(QuotaWindow, identity)
-    if window is None or place >= len(window.instants):
+    if window is None or offset >= len(window.instants):
         raise errors.StoreCorrupt(record=key_for(QuotaWindow, identity))
-    admitted_at = window.instants[place]
-    # One that is still to come was written before the clock was set back by far. The clock is
-    # believed again, and with it that nothing was admitted in the window that it shows.
+    admitted_at = window.instants[offset]
+    # An entry in the future was written before the clock was set far back. Trust the current clock, and
+    # assume that nothing was admitted in the current window.
     return 0 if admitted_at > work.now else admitted_at + quota.window_ms
 
 
 def has_room(work: Work, quota: QuotaPolicy, execution: Execution) -> bool:
-    """Whether an execution would be admitted now."""
+    """Return whether the quota would admit the execution now."""
     return has_concurrency_room(quota) and (
         not execution.counts_in_window or window_frees_at(work, quota) <= work.now
     )
 
 
-def _take_place_in_window(work: Work, quota: QuotaPolicy) -> None:
-    """Write the instant of an admission over the one that no longer counts. ``quota`` is a copy."""
+def _record_in_window(work: Work, quota: QuotaPolicy) -> None:
+    """Write the current time over the oldest ring buffer entry. ``quota`` must be an editable copy."""
     if quota.requests_max:
-        piece, place = divmod(quota.window_position % quota.requests_max, INSTANTS_PER_PIECE)
+        piece, offset = divmod(quota.window_position % quota.requests_max, INSTANTS_PER_PIECE)
         window = work.read(QuotaWindow, f"{quota.identity}/{piece}")
         if window is None:
             window = QuotaWindow(
@@ -176,14 +179,14 @@ def _take_place_in_window(work: Work, quota: QuotaPolicy) -> None:
             )
             work.add(window)
         window = work.edit(window)
-        window.instants = (*window.instants[:place], work.now, *window.instants[place + 1 :])
+        window.instants = (*window.instants[:offset], work.now, *window.instants[offset + 1 :])
     quota.admitted += 1
     if quota.copy_of:
         quota.forget_at = work.now + KEY_KEPT_MS + (quota.window_ms if quota.requests_max else 0)
 
 
 def resize_window(work: Work, quota: QuotaPolicy, requests_max: int) -> None:
-    """Rewrite the ring for another limit, with the latest instants that fit. ``quota`` is a copy."""
+    """Resize the ring buffer for a new rate limit, keeping the newest entries. ``quota`` must be editable."""
     windows = _windows(work, quota)
     ring = [instant for window in windows for instant in window.instants]
     oldest = quota.window_position % quota.requests_max if ring else 0
@@ -205,10 +208,10 @@ def resize_window(work: Work, quota: QuotaPolicy, requests_max: int) -> None:
 
 
 def _windows(work: Work, quota: QuotaPolicy) -> list[QuotaWindow]:
-    """All pieces of the ring, in order."""
+    """Return the records that make up the quota's ring buffer, in order."""
     pieces = -(-min(quota.window_position, quota.requests_max) // INSTANTS_PER_PIECE)
-    found = work.read_all(QuotaWindow, [f"{quota.identity}/{piece}" for piece in range(pieces)])
-    return [window for window in found if window is not None]
+    records = work.read_all(QuotaWindow, [f"{quota.identity}/{piece}" for piece in range(pieces)])
+    return [window for window in records if window is not None]
 
 
 # Admitting
@@ -216,27 +219,27 @@ def _windows(work: Work, quota: QuotaPolicy) -> list[QuotaWindow]:
 
 @rule(
     CheckAdmissionArgs,
-    subject=lambda args: key_for(QuotaPolicy, quota_identity(_asked_id(args))),
+    subject=lambda args: key_for(QuotaPolicy, quota_identity(_target_quota_id(args))),
     reads=_admission_keys,
 )
 def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResult:
-    """Admit the next claim of an execution. Asking again for the same claim counts nothing.
+    """Admit an execution's next claim under a quota. Repeating the request for that claim counts once.
 
-    The commit rests on the execution. Whoever asks late, when another has claimed it meanwhile,
-    would else take a place that nobody uses and that is missed until it is settled.
+    The commit checks the execution's version. Otherwise a late request, made after another worker has claimed
+    the execution, would occupy an unused slot until the admission is settled.
 
     Raises:
-        QuotaPolicyNotFound, ExecutionNotFound: there is no such policy, or execution.
-        InvalidQuotaSpec: the caller believes in other limits than the policy has.
+        QuotaPolicyNotFound, ExecutionNotFound: the policy or the execution does not exist.
+        InvalidQuotaSpec: the limits in the request differ from the policy's limits.
         ExecutionNotEligible: the execution cannot be claimed now.
     """
-    quota = find_quota(work, _asked_id(args)) or _copy_for_key(work, args)
+    quota = find_quota(work, _target_quota_id(args)) or _copy_for_key(work, args)
     _refuse_other_limits(quota, args)
     execution = execution_under(work, quota, args.execution_id)
     claim_round = execution.admitted_round
     if claim_round is None:
-        lapsed = execution.lease is not None and execution.lease.state is not LeaseState.HELD
-        if not (lapsed or is_eligible(execution)):
+        is_lease_lost = execution.lease is not None and execution.lease.state is not LeaseState.HELD
+        if not (is_lease_lost or is_eligible(execution)):
             raise errors.ExecutionNotEligible(execution_id=args.execution_id, lifecycle_phase=execution.phase)
         claim_round = execution.lease_epoch + 1
     identity = admission_identity(quota.quota_policy_id, args.execution_id)
@@ -246,18 +249,18 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
     counts = execution.counts_in_window
     frees_at = window_frees_at(work, quota) if counts else 0
     if frees_at > work.now:
-        _expect_waiting(work, quota, frees_at)
+        _mark_waiting(work, quota, frees_at)
         spread_ms = round(work.envelope.random * (args.jitter_ms or 0))
         return AdmissionRateExceeded(retry_after_ms=frees_at - work.now + spread_ms)
     is_still_in_use = admission is not None and admission.round == execution.stopping_round
-    needs_place = admission is None or is_still_in_use
-    if needs_place and not has_concurrency_room(quota):
-        _expect_waiting(work, quota, None)
+    needs_slot = admission is None or is_still_in_use
+    if needs_slot and not has_concurrency_room(quota):
+        _mark_waiting(work, quota, None)
         return AdmissionConcurrencyExceeded()
     quota = work.edit(quota)
     if counts:
-        _take_place_in_window(work, quota)
-    if needs_place:
+        _record_in_window(work, quota)
+    if needs_slot:
         quota.active += 1
         quota.revision += 1
     if admission is not None and is_still_in_use:
@@ -276,13 +279,14 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
 
 
 def _copy_for_key(work: Work, args: CheckAdmissionArgs) -> QuotaPolicy:
-    """The record of a key that is not in use. The commit does not rest on the busy policy."""
+    """Build the record for a new quota key from its policy, without a version check on the busy policy."""
     policy = work.read_unchecked(QuotaPolicy, quota_identity(args.quota_policy_id))
-    is_taken = work.read(QuotaPolicy, quota_identity(_asked_id(args))) is not None  # in another namespace
+    # A record in another namespace may have the same id.
+    is_taken = work.read(QuotaPolicy, quota_identity(_target_quota_id(args))) is not None
     if policy is None or is_taken or work.envelope.namespace not in (None, policy.namespace):
         raise errors.QuotaPolicyNotFound(quota_policy_id=args.quota_policy_id)
     return QuotaPolicy(
-        quota_policy_id=_asked_id(args),
+        quota_policy_id=_target_quota_id(args),
         namespace=policy.namespace,
         name=policy.name,
         created_at=work.now,
@@ -298,7 +302,7 @@ def _copy_for_key(work: Work, args: CheckAdmissionArgs) -> QuotaPolicy:
 
 @rule(ForgetQuotaKeyArgs, subject=no_subject, reads=lambda args: (key_for(QuotaPolicy, args.quota_identity),))
 def forget_quota_key(work: Work, args: ForgetQuotaKeyArgs) -> Settled:
-    """Remove a key with its window, unless it has come into use again."""
+    """Delete an idle quota key's record and its ring buffer, unless the key is in use again."""
     quota = work.read(QuotaPolicy, args.quota_identity)
     if quota is None:
         return Settled(action="gone")
@@ -312,31 +316,31 @@ def forget_quota_key(work: Work, args: ForgetQuotaKeyArgs) -> Settled:
 
 
 def _refuse_other_limits(quota: QuotaPolicy, args: CheckAdmissionArgs) -> None:
-    named = (
+    limits = (
         ("window_seconds", "window_seconds", args.window_seconds, quota.window_ms // 1_000),
         ("rate_limit", "max_requests", args.rate_limit, quota.requests_max),
         ("concurrency_cap", "max_concurrent", args.concurrency_cap, quota.concurrent_max),
     )
-    declared = {one.setting: one.declared for one in quota.overrides}
-    for field, setting, asked, actual in named:
-        if asked not in (None, actual, declared.get(setting)):
+    declared = {override.setting: override.declared for override in quota.overrides}
+    for field, setting, requested, actual in limits:
+        if requested not in (None, actual, declared.get(setting)):
             raise errors.InvalidQuotaSpec(
-                field=field, value=asked, rule=f"the policy's own, which is {actual}"
+                field=field, value=requested, rule=f"the policy's own, which is {actual}"
             )
 
 
 def execution_under(
     work: Work, quota: QuotaPolicy, execution_id: str, *, unchecked: bool = False
 ) -> Execution:
-    """The execution, which has to be in the namespace of the policy."""
+    """Return the execution. Raise ``ExecutionNotFound`` if it is not in the quota policy's namespace."""
     execution = work.execution(execution_id, unchecked=unchecked)
     if execution.namespace != quota.namespace:
         raise errors.ExecutionNotFound(execution_id=execution_id)
     return execution
 
 
-def _expect_waiting(work: Work, quota: QuotaPolicy, frees_at: int | None) -> None:
-    """Mark the policy as having waiters, to be unblocked at the latest when the window moves."""
+def _mark_waiting(work: Work, quota: QuotaPolicy, frees_at: int | None) -> None:
+    """Mark the policy as having waiters, and schedule their wake-up for ``frees_at`` at the latest."""
     sooner = frees_at is not None and (quota.waking_at is None or frees_at < quota.waking_at)
     if quota.waiting and not sooner:
         return
@@ -347,12 +351,12 @@ def _expect_waiting(work: Work, quota: QuotaPolicy, frees_at: int | None) -> Non
         quota.waking_at = frees_at
 
 
-# Giving back
+# Releasing admissions
 
 
 @rule(ReleaseAdmissionArgs, subject=quota_subject, reads=_admission_keys)
 def release_admission(work: Work, args: ReleaseAdmissionArgs) -> ReleaseAdmissionResult:
-    """Give an admission back. The place in the window stays taken: the admission has happened."""
+    """Release an admission's concurrency slot. The admission still counts towards the rate limit."""
     quota = the_quota(work, args.quota_policy_id)
     execution_under(work, quota, args.execution_id, unchecked=True)
     admission = work.read(Admission, admission_identity(args.quota_policy_id, args.execution_id))
@@ -380,7 +384,7 @@ def _remove_admission(work: Work, quota: QuotaPolicy, admission: Admission) -> N
     reads=lambda args: (key_for(PendingRelease, args.release_id),),
 )
 def apply_pending_release(work: Work, args: ApplyPendingReleaseArgs) -> Settled:
-    """Carry the end of a lease to the quota policy. A newer admission of the execution stays."""
+    """Release the admission of a lease that has ended. A newer admission of the same execution is kept."""
     pending_release = work.read_unchecked(PendingRelease, args.release_id)
     if pending_release is None:
         return Settled(action="gone")
@@ -390,7 +394,7 @@ def apply_pending_release(work: Work, args: ApplyPendingReleaseArgs) -> Settled:
     identity = admission_identity(pending_release.quota_policy_id, pending_release.execution_id)
     admission = work.read(Admission, identity)
     if admission is None or admission.round != pending_release.round:
-        admission = work.read(Admission, f"{identity}/{pending_release.round}")  # it may be superseded
+        admission = work.read(Admission, f"{identity}/{pending_release.round}")  # a superseded admission
     if quota is None or admission is None:
         return Settled(action="kept")
     _remove_admission(work, quota, admission)
@@ -403,7 +407,7 @@ def apply_pending_release(work: Work, args: ApplyPendingReleaseArgs) -> Settled:
     reads=lambda args: (key_for(PendingRelease, args.release_id),),
 )
 def forget_pending_release(work: Work, args: ForgetPendingReleaseArgs) -> Settled:
-    """Remove the message once the quota policy knows what it says."""
+    """Delete a pending release after it has been applied to the quota policy."""
     pending_release = work.read(PendingRelease, args.release_id)
     if pending_release is None:
         return Settled(action="gone")
@@ -415,9 +419,9 @@ def forget_pending_release(work: Work, args: ForgetPendingReleaseArgs) -> Settle
 
 @rule(SettleAdmissionArgs, subject=no_subject, reads=lambda args: (key_for(Admission, args.admission_id),))
 def settle_admission(work: Work, args: SettleAdmissionArgs) -> Settled:
-    """See whether an admission was used, and take it back if it was not.
+    """Confirm an admission that a claim has used, or release an unused admission after its grace period.
 
-    The commit rests on the execution, so that a claim that uses the admission at this moment wins.
+    The commit checks the execution's version, so a concurrent claim that uses the admission wins.
     """
     admission = work.read(Admission, args.admission_id)
     if admission is None or admission.settle_at is None:
@@ -425,7 +429,7 @@ def settle_admission(work: Work, args: SettleAdmissionArgs) -> Settled:
     if admission.settle_at > work.now:
         return Settled(action="kept")
     execution = work.read(Execution, admission.admitted_id)
-    # The policy is compared too: an execution that ends releases only its own policy's admission.
+    # Compare the policy too, because an ending execution releases only its own policy's admission.
     is_own = execution is not None and execution.quota_id == admission.quota_policy_id
     if (
         execution is not None
@@ -447,7 +451,7 @@ def settle_admission(work: Work, args: SettleAdmissionArgs) -> Settled:
 
 @rule(CorrectQuotaCounterArgs, subject=no_subject, reads=lambda args: (quota_subject(args),))
 def correct_quota_counter(work: Work, args: CorrectQuotaCounterArgs) -> Settled:
-    """Set the counter to the number of admissions, unless either has changed since they were counted."""
+    """Set a quota's ``active`` counter to a recounted value, unless the quota changed during the count."""
     quota = the_quota(work, args.quota_policy_id)
     if quota.revision != args.revision:
         return Settled(action="busy")

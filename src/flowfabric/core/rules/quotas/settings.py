@@ -1,11 +1,11 @@
-"""The settings of a quota policy: creating and declaring it, changing its limits, and removing overrides.
+"""Quota settings: creating and declaring a policy, overriding its limits, and removing overrides.
 
-The rules this module keeps:
+Invariants:
 
-- New limits count what was admitted under the old ones, as far as the window remembers it. Running work is
-  never stopped.
-- Each key in use has a copy of the limits, in a partition of its own. A copy is brought up to date before
-  its next admission, and by a duty, so that waiting work reacts too.
+- Admissions made under the old limits count towards the new limits, if they are still in the ring buffer.
+  Running executions are never stopped.
+- Each quota key in use has a copy of the limits in its own partition. The copy is updated before the key's
+  next admission, and also by a duty, so that the change reaches blocked executions.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ if TYPE_CHECKING:
 
 SETTINGS: Final = ("window_seconds", "max_requests", "max_concurrent")
 SECOND_PASS_MS: Final = 5_000
-"""When the keys are updated once more: one may have come into use, with the old limits, during the change."""
+"""The delay before a second update of all quota keys, for keys that copied the old limits mid-change."""
 
 
 @rule(CreateQuotaPolicyArgs, subject=quota_subject)
 def create_quota_policy(work: Work, args: CreateQuotaPolicyArgs) -> CreateQuotaPolicyResult:
-    """Create a quota policy. One that exists with the same declared limits stays as it is.
+    """Create a quota policy. Do nothing if it already exists with the same declared limits.
 
     Raises:
-        InvalidInput: the namespace is not the caller's, or the id is not the one of the name.
-        QuotaPolicyConflict: the id belongs to a policy with other limits.
+        InvalidInput: the namespace is not the caller's, or the id is not derived from the name.
+        QuotaPolicyConflict: a policy with this id exists with different limits.
     """
     namespace, existing = _find_own(work, args)
     values = _values(args.window_seconds, args.max_requests_per_window, args.max_concurrent)
@@ -79,20 +79,20 @@ def create_quota_policy(work: Work, args: CreateQuotaPolicyArgs) -> CreateQuotaP
 
 @rule(DeclareQuotaPolicyArgs, subject=lambda args: quota_subject(args.quota), idempotent=False)
 def declare_quota_policy(work: Work, args: DeclareQuotaPolicyArgs) -> Declared:
-    """Create a quota policy, or apply its newly declared limits. Overrides stay.
+    """Create a quota policy or update its declared limits, keeping its overrides.
 
     Raises:
         InvalidInput: see ``create_quota_policy``.
         QuotaPolicyConflict: the id belongs to another namespace.
     """
-    asked = args.quota
-    namespace, quota = _find_own(work, asked)
+    request = args.quota
+    namespace, quota = _find_own(work, request)
     if quota is None:
-        create_quota_policy(work, asked)
+        create_quota_policy(work, request)
         return Declared(changed=True)
     before = _settings_of(quota)
-    values = _values(asked.window_seconds, asked.max_requests_per_window, asked.max_concurrent)
-    if asked.existing_only:
+    values = _values(request.window_seconds, request.max_requests_per_window, request.max_concurrent)
+    if request.existing_only:
         return Declared(changed=False, is_accepted=before.declared == values, overrides=before.overrides)
     after = overrides.declare(
         work, before, values, digest=overrides.digest_of(values), namespace=namespace, declarer=args.declarer
@@ -109,18 +109,18 @@ def declare_quota_policy(work: Work, args: DeclareQuotaPolicyArgs) -> Declared:
 
 @rule(ChangeQuotaLimitsArgs, subject=quota_subject, idempotent=False)
 def change_quota_limits(work: Work, args: ChangeQuotaLimitsArgs) -> QuotaLimitsChanged:
-    """Override the limits that are named.
+    """Override the quota limits that the command sets, keeping the others.
 
     Raises:
-        QuotaPolicyNotFound: there is no such policy.
-        InvalidQuotaSpec: the requests would be limited without a window.
+        QuotaPolicyNotFound: the policy does not exist.
+        InvalidQuotaSpec: the policy would have a request limit but no window.
     """
-    quota = _the_policy(work, args.quota_policy_id)
+    quota = _require_policy(work, args.quota_policy_id)
     before = _settings_of(quota)
-    asked = zip(
+    requested = zip(
         SETTINGS, (args.window_seconds, args.max_requests_per_window, args.max_concurrent), strict=True
     )
-    changes = {setting: value for setting, value in asked if value is not None}
+    changes = {setting: value for setting, value in requested if value is not None}
     after = overrides.override(work, before, changes, args.reason)
     window_seconds, requests, concurrent = (int(after.in_force[setting]) for setting in SETTINGS)
     require_valid_rate(window_seconds, requests)
@@ -135,13 +135,13 @@ def change_quota_limits(work: Work, args: ChangeQuotaLimitsArgs) -> QuotaLimitsC
 
 @rule(RemoveQuotaOverridesArgs, subject=quota_subject, idempotent=False)
 def remove_quota_overrides(work: Work, args: RemoveQuotaOverridesArgs) -> OverridesRemoved:
-    """Return to the declared limits.
+    """Remove overrides from a quota policy, restoring its declared limits.
 
     Raises:
-        QuotaPolicyNotFound: there is no such policy.
-        InvalidInput: a name is not that of a setting.
+        QuotaPolicyNotFound: the policy does not exist.
+        InvalidInput: one of the names is not a quota setting.
     """
-    quota = _the_policy(work, args.quota_policy_id)
+    quota = _require_policy(work, args.quota_policy_id)
     before = _settings_of(quota)
     after, removed = overrides.remove_overrides(before, args.settings, SETTINGS.__contains__)
     if removed:
@@ -159,7 +159,7 @@ def remove_quota_overrides(work: Work, args: RemoveQuotaOverridesArgs) -> Overri
 
 @rule(UpdateQuotaKeyArgs, subject=no_subject, reads=lambda args: (key_for(QuotaPolicy, args.quota_identity),))
 def update_quota_key(work: Work, args: UpdateQuotaKeyArgs) -> Settled:
-    """Give the copy of a key the limits of its policy. The commit does not rest on the busy policy."""
+    """Copy a policy's current limits to a quota key's record, without a version check on the busy policy."""
     copy = work.read(QuotaPolicy, args.quota_identity)
     if copy is None or not copy.copy_of:
         return Settled(action="gone")
@@ -178,7 +178,7 @@ def update_quota_key(work: Work, args: UpdateQuotaKeyArgs) -> Settled:
     SettleQuotaKeysArgs, subject=no_subject, reads=lambda args: (key_for(QuotaPolicy, args.quota_identity),)
 )
 def settle_quota_keys(work: Work, args: SettleQuotaKeysArgs) -> Settled:
-    """Record a pass over the keys, unless the limits have changed again or another process was faster."""
+    """Record an update pass over a policy's quota keys, unless its limits or due time changed meanwhile."""
     quota = work.read(QuotaPolicy, args.quota_identity)
     if quota is None or (quota.limits_revision, quota.keys_due_at) != (args.limits_revision, args.due_at):
         return Settled(action="busy")
@@ -189,21 +189,23 @@ def settle_quota_keys(work: Work, args: SettleQuotaKeysArgs) -> Settled:
 
 
 def _find_own(work: Work, args: CreateQuotaPolicyArgs) -> tuple[str, QuotaPolicy | None]:
-    """The namespace that a command creates its policy in, and that policy if it exists."""
+    """Return the namespace for the command's quota policy, and the existing policy or None."""
     namespace = owner_of(work, args.namespace)
     if args.name and args.quota_policy_id != quota_policy_id_of(namespace, args.name):
         raise errors.InvalidInput(
             field="quota_policy_id", value=args.quota_policy_id, rule="the id of the name"
         )
-    found = work.read(QuotaPolicy, quota_identity(args.quota_policy_id))
-    if found is not None and (found.copy_of or (found.namespace, found.name) != (namespace, args.name)):
+    existing = work.read(QuotaPolicy, quota_identity(args.quota_policy_id))
+    if existing is not None and (
+        existing.copy_of or (existing.namespace, existing.name) != (namespace, args.name)
+    ):
         raise errors.QuotaPolicyConflict(quota_policy_id=args.quota_policy_id, name=args.name)
-    return namespace, found
+    return namespace, existing
 
 
-def _the_policy(work: Work, quota_policy_id: str) -> QuotaPolicy:
+def _require_policy(work: Work, quota_policy_id: str) -> QuotaPolicy:
     quota = the_quota(work, quota_policy_id)
-    if quota.copy_of:  # a key has no settings of its own
+    if quota.copy_of:  # a quota key has no settings of its own
         raise errors.QuotaPolicyNotFound(quota_policy_id=quota_policy_id)
     return quota
 
@@ -213,17 +215,17 @@ def _values(window_seconds: int, requests: int, concurrent: int) -> dict[str, Se
 
 
 def _settings_of(quota: QuotaPolicy) -> Settings:
-    """In formats 1 and 2 nobody could change the limits, so those in force are the declared ones."""
+    """Return the policy's settings. Store formats 1 and 2 had no overrides, so use the effective limits."""
     return quota.settings or Settings(
         declared=_values(quota.window_ms // 1_000, quota.requests_max, quota.concurrent_max)
     )
 
 
 def _apply(work: Work, quota: QuotaPolicy, settings: Settings) -> None:
-    """Store the settings and put their limits in force. ``quota`` is a copy."""
+    """Store the settings and apply their limits. ``quota`` must be an editable copy."""
     quota.settings = settings
     window_seconds, requests, concurrent = (int(settings.in_force[setting]) for setting in SETTINGS)
-    # An overridden number of requests keeps its window if the declaration has none.
+    # If the request limit is overridden and the declaration has no window, keep the current window.
     window_ms = window_seconds * 1_000 or (quota.window_ms if requests else 0)
     if (window_ms, requests, concurrent) != (quota.window_ms, quota.requests_max, quota.concurrent_max):
         _set_limits(work, quota, window_ms, requests, concurrent)
@@ -232,7 +234,7 @@ def _apply(work: Work, quota: QuotaPolicy, settings: Settings) -> None:
 
 
 def _set_limits(work: Work, quota: QuotaPolicy, window_ms: int, requests: int, concurrent: int) -> None:
-    """Change the limits of a policy or a key, and have its waiters looked at. ``quota`` is a copy."""
+    """Set the limits on an editable policy or quota key record, and schedule a wake-up of its waiters."""
     if requests != quota.requests_max:
         resize_window(work, quota, requests)
     quota.window_ms, quota.concurrent_max = window_ms, concurrent
