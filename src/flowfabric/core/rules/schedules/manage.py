@@ -1,4 +1,4 @@
-"""Schedules: operating and reading them. What they do by themselves is in ``ticks``."""
+"""Pausing, resuming, triggering, backfilling, deleting and reading schedules. See also ``ticks``."""
 
 from __future__ import annotations
 
@@ -50,25 +50,25 @@ UNCHANGED: Final = ScheduleUpdated(changed=False)
 
 
 class NamesSchedule(Protocol):
-    """A command about one schedule."""
+    """A command that identifies a schedule by namespace and name."""
 
     @property
     def namespace(self) -> str:
-        """Whose schedule."""
+        """The schedule's namespace."""
 
     @property
     def name(self) -> str:
-        """Which one."""
+        """The schedule's name."""
 
 
 def schedule_subject(args: NamesSchedule) -> Key:
-    """The subject of commands about one schedule."""
+    """Return the record key of the schedule that a command targets."""
     return key_for(Schedule, schedule_identity(args.namespace, args.name))
 
 
 @rule(PauseScheduleArgs, subject=schedule_subject, idempotent=False)
 def pause_schedule(work: Work, args: PauseScheduleArgs) -> ScheduleUpdated:
-    """Stop a schedule and its backfill."""
+    """Pause a schedule, and discard its queued times and backfill."""
     schedule = the_schedule(work, args)
     if schedule.pause_reason == args.reason and not schedule.backfill.times:
         return UNCHANGED
@@ -81,7 +81,7 @@ def pause_schedule(work: Work, args: PauseScheduleArgs) -> ScheduleUpdated:
 
 @rule(ResumeScheduleArgs, subject=schedule_subject, idempotent=False)
 def resume_schedule(work: Work, args: ResumeScheduleArgs) -> ScheduleUpdated:
-    """End a pause."""
+    """Resume a paused schedule from its next scheduled time."""
     schedule = the_schedule(work, args)
     if schedule.pause_reason is None:
         return UNCHANGED
@@ -95,10 +95,10 @@ def resume_schedule(work: Work, args: ResumeScheduleArgs) -> ScheduleUpdated:
 
 @rule(TriggerScheduleArgs, subject=schedule_subject, idempotent=False)
 def trigger_schedule(work: Work, args: TriggerScheduleArgs) -> ScheduledRun:
-    """Submit one run now. For the next time it counts as a run before.
+    """Submit one run of a schedule now. The overlap policy treats it as a previous run from then on.
 
     Raises:
-        ScheduleNotFound: there is none.
+        ScheduleNotFound: the schedule does not exist.
         LaneClosed, BudgetNotFound, QuotaPolicyNotFound: the submission was refused.
     """
     schedule = the_schedule(work, args)
@@ -116,11 +116,11 @@ def trigger_schedule(work: Work, args: TriggerScheduleArgs) -> ScheduledRun:
 
 @rule(BackfillScheduleArgs, subject=schedule_subject, idempotent=False)
 def backfill_schedule(work: Work, args: BackfillScheduleArgs) -> BackfillQueued:
-    """Queue past times that have not run, apart from the schedule's own runs, which they never delay.
+    """Queue past scheduled times that have not run, in a separate queue that never delays regular runs.
 
     Raises:
-        ScheduleNotFound: there is none.
-        InvalidInput: there are too many.
+        ScheduleNotFound: the schedule does not exist.
+        InvalidInput: the backfill queue would exceed ``QUEUE_MAX`` times.
     """
     schedule = the_schedule(work, args)
     end = min(args.end, work.now + 1, schedule.next_at or args.end)
@@ -150,7 +150,7 @@ def backfill_schedule(work: Work, args: BackfillScheduleArgs) -> BackfillQueued:
 
 @rule(DeleteScheduleArgs, subject=schedule_subject)
 def delete_schedule(work: Work, args: DeleteScheduleArgs) -> ScheduleUpdated:
-    """Forget a schedule, also one that a deployment has ended. Deleting it again changes nothing."""
+    """Delete a schedule, even if a deployment has ended it. Do nothing if it does not exist."""
     schedule = find_schedule(work, args)
     if schedule is None:
         return UNCHANGED
@@ -163,12 +163,11 @@ def delete_schedule(work: Work, args: DeleteScheduleArgs) -> ScheduleUpdated:
 
 @rule(DescribeScheduleArgs, subject=schedule_subject, query=True)
 def describe_schedule(work: Work, args: DescribeScheduleArgs) -> ScheduleInfo:
-    """Read one schedule."""
     return schedule_info(the_schedule(work, args))
 
 
 def schedule_info(schedule: Schedule) -> ScheduleInfo:
-    """What readers are told of a schedule."""
+    """Build the public view of a schedule, including its upcoming times."""
     upcoming = () if schedule.next_at is None else times_after(schedule.timing, schedule.next_at - 1)
     return project(
         ScheduleInfo,
@@ -183,13 +182,13 @@ def schedule_info(schedule: Schedule) -> ScheduleInfo:
 
 
 def find_schedule(work: Work, args: NamesSchedule) -> Schedule | None:
-    """The schedule, also one that has ended; None if there is none."""
+    """Return the schedule, even if it has ended, or None if it does not exist."""
     work.require_namespace(args.namespace)
     return work.read(Schedule, schedule_identity(args.namespace, args.name))
 
 
 def the_schedule(work: Work, args: NamesSchedule) -> Schedule:
-    """The schedule, or ``ScheduleNotFound``."""
+    """Return the schedule. Raise ``ScheduleNotFound`` if it does not exist or has ended."""
     schedule = find_schedule(work, args)
     if schedule is None or schedule.ended:
         raise errors.ScheduleNotFound(name=args.name)
@@ -197,5 +196,5 @@ def the_schedule(work: Work, args: NamesSchedule) -> Schedule:
 
 
 def log_schedule_act(work: Work, act: str, args: NamesSchedule, **details: Any) -> None:
-    """Write an act on a schedule to the operators' log."""
+    """Write an action on a schedule to the operator log."""
     log_act(work, act, namespace=args.namespace, schedule=args.name, **details)

@@ -1,4 +1,4 @@
-"""The settings of a schedule: creating and declaring it, changing its timing, and removing overrides."""
+"""Schedule settings: creating and declaring a schedule, overriding its timing, and removing overrides."""
 
 from __future__ import annotations
 
@@ -45,17 +45,20 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 SETTINGS: Final = ("when", "overlap", "catch_up", "jitter_ms")
-"""``when`` is the expression with its zone, or the period: they cannot be overridden apart."""
+"""The overridable schedule settings. ``when`` is the interval, or the cron expression with its time zone.
+
+An expression and its time zone cannot be overridden separately.
+"""
 OVERRULED: Final = ScheduleUpdated(changed=False, is_accepted=False)
 
 
 @rule(CreateScheduleArgs, subject=schedule_subject, idempotent=False)
 def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
-    """Create a schedule, whose first time is the next one. One with the same declared values stays.
+    """Create a schedule that starts at its next time. Do nothing if an identical schedule exists.
 
     Raises:
-        ScheduleConflict: it exists with another definition.
-        BudgetNotFound, QuotaPolicyNotFound: the submission names one that is not there.
+        ScheduleConflict: the schedule exists with a different definition.
+        BudgetNotFound, QuotaPolicyNotFound: the submission refers to a missing budget or quota policy.
     """
     existing, template = find_schedule(work, args), _template(args, args.submission, args.delay_ms)
     values = _values(args.timing)
@@ -75,15 +78,16 @@ def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
 
 @rule(DeclareScheduleArgs, subject=schedule_subject, idempotent=False)
 def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
-    """Create, redefine or end a schedule as code declares it. Its overrides and its pause stay.
+    """Create, update or end a schedule to match its declaration in code, keeping overrides and any pause.
 
     Raises:
-        ScheduleConflict: a handler declares a schedule with the name of one that was created.
-        BudgetNotFound, QuotaPolicyNotFound: the submission of a created one names one that is not there.
+        ScheduleConflict: a handler declares a schedule whose name is taken by an explicitly created schedule.
+        BudgetNotFound, QuotaPolicyNotFound: an explicitly created schedule refers to a missing budget or
+        quota policy.
     """
     existing, version = find_schedule(work, args), args.version if args.by_handler else 0
-    if (answer := _answer_without_change(work, args, existing)) is not None:
-        return answer
+    if (result := _result_if_ignored(work, args, existing)) is not None:
+        return result
     schedule = existing or Schedule(namespace=args.namespace, name=args.name, ended=True)
     before = _settings_of(schedule)
     if args.timing is None or args.submission is None:
@@ -91,7 +95,7 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
     else:
         template, values = _template(args, args.submission, args.delay_ms), _values(args.timing)
         digest = overrides.digest_of(values, template)
-    # A higher version is newer whatever it declares, so the history of the lower one does not count.
+    # A higher handler version is always newer, so ignore the lower version's declaration history.
     known = before if version == schedule.version else replace(before, digest=None, history=(), workers=())
     declarer = args.declarer if version == schedule.version else replace(args.declarer, is_renewal=False)
     after = overrides.declare(work, known, values, digest=digest, namespace=args.namespace, declarer=declarer)
@@ -118,9 +122,9 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
         log_schedule_act(work, "schedule_ended", args, old=old, version=version)
     else:
         if not args.by_handler:
-            # The input is not checked: the workers that take it may be deployed after this process.
+            # Do not validate the input: the workers that accept it may be deployed after this process.
             require_known(work, template.submission.policy, args.namespace)
-        # A worker that renews has declared the schedule all the time, so the times since its end are due.
+        # A renewing worker has declared the schedule throughout, so the times since it ended are due.
         is_return = args.declarer.is_renewal and args.by_handler
         _apply(work, schedule, after, template, since=schedule.ended_at if is_return else None)
         log_schedule_act(
@@ -135,10 +139,10 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
     return ScheduleUpdated(changed=changed, overrides=after.overrides)
 
 
-def _answer_without_change(
+def _result_if_ignored(
     work: Work, args: DeclareScheduleArgs, existing: Schedule | None
 ) -> ScheduleUpdated | None:
-    """The answer to a declaration that has no say about the schedule; None if it has."""
+    """Return the result for a declaration that must not change the schedule, or None if it may apply."""
     if args.existing_only:
         if existing is None or existing.ended or args.timing is None or args.submission is None:
             raise not_declared("schedule", args.name)
@@ -146,7 +150,7 @@ def _answer_without_change(
         is_same = _is_declared_as(work, existing, _values(args.timing), template)
         return ScheduleUpdated(changed=False, is_accepted=is_same, overrides=existing.overrides)
     if existing is None:
-        # Most handlers have no schedule, and no earlier version to overrule.
+        # Most handlers have neither a schedule nor an earlier version whose schedule must be ended.
         is_needless = args.declarer.is_renewal or (args.timing is None and args.version == 1)
         return UNCHANGED if is_needless else None
     if not args.by_handler:
@@ -158,7 +162,7 @@ def _answer_without_change(
 
 @rule(ChangeScheduleArgs, subject=schedule_subject, idempotent=False)
 def change_schedule(work: Work, args: ChangeScheduleArgs) -> ScheduleUpdated:
-    """Override the parts of the timing that differ."""
+    """Override the timing settings that differ from the schedule's current timing."""
     schedule = the_schedule(work, args)
     if _values(schedule.timing) == _values(args.timing):
         return UNCHANGED
@@ -172,11 +176,11 @@ def change_schedule(work: Work, args: ChangeScheduleArgs) -> ScheduleUpdated:
 
 @rule(RemoveScheduleOverridesArgs, subject=schedule_subject, idempotent=False)
 def remove_schedule_overrides(work: Work, args: RemoveScheduleOverridesArgs) -> OverridesRemoved:
-    """Return to the declared timing.
+    """Remove overrides from a schedule, restoring its declared timing.
 
     Raises:
-        ScheduleNotFound: there is none.
-        InvalidInput: a name is not that of a setting.
+        ScheduleNotFound: the schedule does not exist.
+        InvalidInput: one of the names is not a schedule setting.
     """
     schedule = the_schedule(work, args)
     before = _settings_of(schedule)
@@ -197,7 +201,10 @@ def remove_schedule_overrides(work: Work, args: RemoveScheduleOverridesArgs) -> 
 def _apply(
     work: Work, schedule: Schedule, settings: Settings, template: ScheduleTemplate, since: int | None = None
 ) -> None:
-    """Set what runs when, from now on or ``since`` an instant. Times that have come follow the old timing."""
+    """Apply a schedule's settings and template from ``since`` (default: now).
+
+    Times that are already due are first queued under the old timing.
+    """
     old, timing = schedule.timing, _timing(settings.in_force)
     if timing != old:
         queue_all_due_times(work, schedule)
@@ -213,7 +220,10 @@ def _apply(
 
 
 def _settings_of(schedule: Schedule) -> Settings:
-    """A schedule of format 2 has only the timing in force. Operators could not change that of a handler."""
+    """Return the schedule's settings, deriving them from its effective timing for store format 2.
+
+    In that format, operators could not change the timing of a schedule declared by a handler.
+    """
     if schedule.settings is not None:
         return schedule.settings
     if schedule.ended:
@@ -245,8 +255,8 @@ def _timing(values: dict[str, SettingValue]) -> ScheduleTiming:
 
 
 def _template(args: NamesSchedule, submission: CreateExecutionArgs, delay_ms: int) -> ScheduleTemplate:
-    """The template, without what differs between two requests for the same schedule."""
-    # The signals that a handler declares change with its code; each run gets those of its time.
+    """Build a schedule's submission template, without the fields that vary between identical requests."""
+    # A handler's declared signals change with its code, so each run takes them from the current declaration.
     policy = replace(submission.policy or ExecutionPolicy(), signal_schemas=None)
     submission = replace(
         submission,
@@ -266,10 +276,14 @@ def _template(args: NamesSchedule, submission: CreateExecutionArgs, delay_ms: in
 def _is_declared_as(
     work: Work, schedule: Schedule, values: dict[str, SettingValue], template: ScheduleTemplate
 ) -> bool:
-    # As an earlier release would have stored it, too: without marks, and with other declared parts.
-    asked = replace(template.submission, declared_parts=template_of(work, schedule).submission.declared_parts)
-    unmarked = replace(asked, input_payload=without_marks(asked.input_payload, asked.payload_encoding))
-    templates = (replace(template, submission=asked), replace(template, submission=unmarked))
+    # Also match a template stored by an earlier release: no payload marks, and different declared parts.
+    submission = replace(
+        template.submission, declared_parts=template_of(work, schedule).submission.declared_parts
+    )
+    unmarked = replace(
+        submission, input_payload=without_marks(submission.input_payload, submission.payload_encoding)
+    )
+    templates = (replace(template, submission=submission), replace(template, submission=unmarked))
     return _settings_of(schedule).declared == values and template_of(work, schedule) in templates
 
 

@@ -1,7 +1,7 @@
-"""The tick of a schedule: times that have come are queued or left out, and queued ones are submitted.
+"""Schedule ticks: queueing or omitting the times that are due, and submitting the queued runs.
 
-A schedule and its executions share a partition. One commit submits a run and moves the schedule past its
-time, so each time gets one execution, however many processes tick and wherever one of them dies.
+A schedule and its executions share a partition. A single commit submits a run and advances the schedule past
+its time, so each time gets one execution, even if several processes tick concurrently or crash.
 """
 
 from __future__ import annotations
@@ -42,20 +42,23 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 LATE_MS: Final = 60_000
-"""A time that is later than this has been missed."""
+"""How overdue a scheduled time must be to count as missed."""
 CAUGHT_UP: Final = {CatchUp.NONE: 0, CatchUp.LATEST: 1, CatchUp.ALL: 1_000}
-"""How many of the missed times run, the latest ones."""
+"""How many of the most recent missed times are run under each catch-up policy."""
 QUEUE_MAX: Final = 10_000
 TIMES_PER_TICK: Final = 5_000
-"""How many cron times one tick computes. After a longer outage the next tick follows at once."""
+"""The maximum number of scheduled times computed per tick. If more are due, another tick follows at once."""
 PAGES_PER_CHANGE: Final = 100
-"""How many such pages a change or a pause counts: about a year in which no process ticked each minute."""
+"""The maximum number of batches of ``TIMES_PER_TICK`` due times that a change or a pause processes.
+
+This covers about a year without ticks for a schedule that runs every minute.
+"""
 RUNS_PER_TICK: Final = 100
 HISTORY: Final = 10
-"""How many runs and omissions a schedule remembers."""
+"""The number of recent runs and omissions stored on a schedule."""
 
 MISSED, SKIPPED = "missed", "skipped"
-NOBODY_THERE: Final = "no worker or server was running"
+NO_PROCESS_RUNNING: Final = "no worker or server was running"
 NO_WORKER: Final = "no worker took the run before"
 
 
@@ -65,7 +68,7 @@ NO_WORKER: Final = "no worker took the run before"
     reads=lambda args: tuple(key_for(kind, args.schedule_identity) for kind in (Schedule, ScheduleTemplate)),
 )
 def tick_schedule(work: Work, args: TickScheduleArgs) -> ScheduleUpdated:
-    """Tick, unless another process was faster."""
+    """Tick a schedule if it is still due; another process may have ticked it first."""
     schedule = work.read(Schedule, args.schedule_identity)
     if schedule is None or schedule.due_at is None or schedule.due_at > work.now:
         return ScheduleUpdated(changed=False)
@@ -74,20 +77,20 @@ def tick_schedule(work: Work, args: TickScheduleArgs) -> ScheduleUpdated:
 
 
 def tick(work: Work, schedule: Schedule) -> None:
-    """Do what is due, and note when there is more to do. ``schedule`` is a copy."""
+    """Queue and submit the due runs, and set the next tick's time. ``schedule`` must be an editable copy."""
     queue_due_times(work, schedule)
     overlaps = schedule.timing.overlap is Overlap.ALLOW
     schedule.queue, ready = _submit_queued(work, schedule, schedule.queue, overlaps=overlaps)
     schedule.backfill, also_ready = _submit_queued(work, schedule, schedule.backfill, overlaps=False)
     if ready or also_ready:
-        # At once, and in another row of the index than before: a new row is what wakes the duty.
+        # Due immediately, but with a different index row than before, because only a new row wakes the duty.
         schedule.due_at = work.now - ready - also_ready
     else:
         schedule.due_at = None if schedule.next_at is None else _with_jitter(schedule, schedule.next_at)
 
 
 def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = False) -> None:
-    """Move the schedule past the times that have come. ``catch_up`` and ``overlap`` say which are queued."""
+    """Advance the schedule past its due times, and queue them as ``catch_up`` and ``overlap`` allow."""
     timing = schedule.timing
     if schedule.next_at is None or schedule.next_at > work.now:
         return
@@ -95,8 +98,8 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
     late = _count_due(schedule, times, work.now - LATE_MS - 1)
     due = len(times) if ignore_jitter else _count_due(schedule, times, work.now)
     lost = max(0, late - CAUGHT_UP[timing.catch_up])
-    omit(work, schedule, MISSED, times[:lost], NOBODY_THERE)
-    if lost and len(times) == TIMES_PER_TICK:  # more may follow, so these need not be the latest
+    omit(work, schedule, MISSED, times[:lost], NO_PROCESS_RUNNING)
+    if lost and len(times) == TIMES_PER_TICK:  # more times may be due, so these may not be the latest
         due = lost
     schedule.next_at = time_after(timing, times[due - 1] if due else schedule.next_at - 1)
     new = tuple(at for at in times[lost:due] if not has_run(schedule.served, at))
@@ -105,8 +108,10 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
 
     waiting, running = schedule.queue.times, still_running(work, schedule.queue)
     catches_up_all = timing.catch_up is CatchUp.ALL
-    # Another process may tick while the handler's workers are away. That is an outage, not an overlap.
-    lacks_worker = catches_up_all and any(_waits_for_worker(work.execution(one)) for one in running)
+    # Another process may tick while the handler's workers are down. Treat that as an outage, not an overlap.
+    lacks_worker = catches_up_all and any(
+        _waits_for_worker(work.execution(running_id)) for running_id in running
+    )
     if lacks_worker and timing.overlap in (Overlap.SKIP, Overlap.CANCEL):
         waiting, kept = waiting + new, CAUGHT_UP[CatchUp.ALL]
         omit(work, schedule, MISSED, waiting[:-kept], NO_WORKER)
@@ -127,7 +132,7 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
 
 
 def queue_all_due_times(work: Work, schedule: Schedule) -> None:
-    """Leave no time that has come unaccounted for, before the schedule gets other times."""
+    """Queue or omit every time that is already due, before the schedule's timing changes."""
     for _ in range(PAGES_PER_CHANGE):
         if schedule.next_at is None or schedule.next_at > work.now:
             return
@@ -135,7 +140,7 @@ def queue_all_due_times(work: Work, schedule: Schedule) -> None:
 
 
 def stop(work: Work, schedule: Schedule, reason: str) -> None:
-    """Submit nothing more, and count the times that have come. A later backfill finds them."""
+    """Stop the schedule, and record its queued and due times as omitted. A later backfill can run them."""
     omit(work, schedule, SKIPPED, sorted(schedule.queue.times + schedule.backfill.times), reason)
     if schedule.next_at is not None:
         due = times_between(schedule.timing, schedule.next_at, work.now, PAGES_PER_CHANGE * TIMES_PER_TICK)
@@ -146,16 +151,16 @@ def stop(work: Work, schedule: Schedule, reason: str) -> None:
 
 
 def _waits_for_worker(execution: Execution) -> bool:
-    """Whether only a worker is lacking: it can be claimed, has lost its worker, or none can run it."""
+    """Return whether the execution lacks only a worker: it is claimable, lost its lease or is unroutable."""
     if execution.lease is not None:
         return execution.lease.state is not LeaseState.HELD
-    return is_eligible(execution) or {one.kind for one in execution.blockers} == {BlockerKind.ROUTE}
+    return is_eligible(execution) or {blocker.kind for blocker in execution.blockers} == {BlockerKind.ROUTE}
 
 
 def _submit_queued(
     work: Work, schedule: Schedule, queue: RunQueue, *, overlaps: bool
 ) -> tuple[RunQueue, int]:
-    """Submit what may begin. Returns the rest of the queue, and how many of its times wait for no run."""
+    """Submit the queued runs that may start. Return the remaining queue and how many more are ready."""
     if not queue.times:
         return queue, 0
     times, running = queue.times, still_running(work, queue)
@@ -175,18 +180,19 @@ def _submit_queued(
             omit(work, schedule, SKIPPED, (at,), str(refusal))
             continue
         schedule.served = with_run(schedule.timing, schedule.served, at)
-        if not is_terminal(work.execution(run.execution_id)):  # a deleted namesake may have run it
+        # The run may have ended already, if a deleted schedule of the same name submitted it.
+        if not is_terminal(work.execution(run.execution_id)):
             running = (*running, run.execution_id)[-HISTORY:]
     return RunQueue(times, running), len(times) if overlaps or not running else 0
 
 
 def triggered_id(work: Work, schedule: Schedule) -> str:
-    """The id of the run that this request triggers. It has no time, so a repetition finds it."""
+    """Return the execution id of a triggered run. It omits the time, so a retry gets the same id."""
     return _execution_id(schedule, 0, work.envelope.request_id)
 
 
 def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") -> ScheduledRun:
-    """Submit the execution of one time. Unless it is given, the id follows from that time.
+    """Submit the run for a scheduled time. By default, its execution id is derived from that time.
 
     Raises:
         LaneClosed, BudgetNotFound, QuotaPolicyNotFound: see ``create_execution``.
@@ -195,7 +201,7 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
     run = ScheduledRun(execution_id=execution_id or _execution_id(schedule, at), scheduled_at=at)
     tags = {SCHEDULE_TAG: schedule.name, SCHEDULED_AT_TAG: local_time(schedule.timing, at).isoformat()}
     existing = work.read_new(Execution, run.execution_id)
-    if existing is not None and existing.namespace != schedule.namespace:  # anybody can compute the id
+    if existing is not None and existing.namespace != schedule.namespace:  # the id is predictable
         return submit_run(
             work, schedule, at, _execution_id(schedule, 0, f"{run.execution_id}/{work.envelope.random}")
         )
@@ -206,26 +212,26 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
         delay_until=min(work.now + template.delay_ms, SAFE_INTEGER_MAX),
     )
     submission = with_declaration(work, as_scheduled(submission))
-    # A tick is unrestricted, but whoever declared the schedule may not reach outside its namespace.
+    # A tick can access every namespace, but the schedule's creator must be limited to the schedule's own.
     require_known(work, submission.policy, schedule.namespace)
     create_execution(work, submission)
     schedule.runs = (run, *schedule.runs)[:HISTORY]
     return run
 
 
-def omit(work: Work, schedule: Schedule, what: str, times: Sequence[int], reason: str) -> None:
-    """Count times as missed or skipped, remember why, and name them in an event."""
+def omit(work: Work, schedule: Schedule, kind: str, times: Sequence[int], reason: str) -> None:
+    """Record scheduled times as missed or skipped, with the reason, and publish an event about them."""
     if not times:
         return
     count, first_at, last_at = len(times), times[0], times[-1]
-    if what == MISSED:
+    if kind == MISSED:
         schedule.missed += count
     else:
         schedule.skipped += count
     work.publish(
         Event(
             family=Family.EXECUTION,
-            name=f"schedule_{what}",
+            name=f"schedule_{kind}",
             namespace=schedule.namespace,
             execution_id="",
             at_ms=work.now,
@@ -246,18 +252,22 @@ def omit(work: Work, schedule: Schedule, what: str, times: Sequence[int], reason
         and time_after(schedule.timing, earlier[0].last_at) == first_at
     ):
         count, first_at, earlier = count + earlier[0].count, earlier[0].first_at, earlier[1:]
-    omission = ScheduleOmission(what=what, count=count, first_at=first_at, last_at=last_at, reason=reason)
+    omission = ScheduleOmission(what=kind, count=count, first_at=first_at, last_at=last_at, reason=reason)
     schedule.omissions = (omission, *earlier)[:HISTORY]
 
 
 def still_running(work: Work, queue: RunQueue) -> tuple[str, ...]:
-    """The executions of a queue that have not ended."""
-    found = work.read_all(Execution, queue.running)
-    return tuple(one.execution_id for one in found if one is not None and not is_terminal(one))
+    """Return the ids of the queue's submitted executions that have not ended."""
+    executions = work.read_all(Execution, queue.running)
+    return tuple(
+        execution.execution_id
+        for execution in executions
+        if execution is not None and not is_terminal(execution)
+    )
 
 
 def template_of(work: Work, schedule: Schedule) -> ScheduleTemplate:
-    """What a schedule submits."""
+    """Return the template from which the schedule's runs are submitted."""
     template = work.read(ScheduleTemplate, schedule.identity)
     if template is None:
         raise errors.StoreCorrupt(record=key_for(ScheduleTemplate, schedule.identity))
@@ -265,7 +275,7 @@ def template_of(work: Work, schedule: Schedule) -> ScheduleTemplate:
 
 
 def _count_due(schedule: Schedule, times: Sequence[int], instant: int) -> int:
-    """How many of the times, from the first on, were to begin by an instant."""
+    """Return how many of the leading ``times`` are due by ``instant``, including their jitter."""
     count = bisect_right(times, instant - schedule.timing.jitter_ms)
     while count < len(times) and _with_jitter(schedule, times[count]) <= instant:
         count += 1
@@ -277,7 +287,7 @@ def _with_jitter(schedule: Schedule, at: int) -> int:
 
 
 def _execution_id(schedule: Schedule, at: int, salt: str = "") -> str:
-    """A uuid of version 8 that begins with the time, so that stores keep it beside other new ids."""
+    """Return an execution id with a time-prefixed version 8 UUID, so that stores keep new ids together."""
     digest = _digest(schedule, at, salt)
     digits = f"{at:012x}8{digest[:3]}8{digest[3:18]}"
     return f"{{fp:{partition_of(schedule.identity)}}}:{hyphenate(digits)}"
