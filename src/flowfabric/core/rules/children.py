@@ -1,15 +1,15 @@
-"""Children: submitting them, counting their ends, waking their parent, and cancelling them with it.
+"""Child executions: submitting them, counting their outcomes, waking the parent, and cascading cancellation.
 
-The rules this module keeps:
+Invariants:
 
-- A child lives in its parent's partition, and its id follows from its number. So it is submitted and
-  journalled in one commit, and no record has to list the children.
-- The end of a child changes its group only. The parent is touched once, when the group is decided.
-- Children run again when their parent comes back to them after a replay, and not before: it sends the group
-  once more, and each child is created, replayed or left alone.
-- For its parent, the first success of a child is final, also if somebody replays the child.
-- A child is a part of work that was accepted before, so a lane that takes no submissions still takes it.
-- One commit sees to a bounded number of children.
+- A child is in its parent's partition, and its id is derived from its number. It can therefore be submitted
+  and journalled in one commit, and no record needs to list the children.
+- A child's end updates only its group. The parent is written once, when the group is decided.
+- After a parent is replayed, its children run again only when the handler reaches them: the handler resubmits
+  the group, and each child is created, replayed or left unchanged.
+- The parent always sees a child's first success, even if the child is replayed later.
+- A child is part of work that was already accepted, so a lane that is closed to submissions still accepts it.
+- Each commit handles a bounded number of children.
 """
 
 from __future__ import annotations
@@ -80,11 +80,13 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 PARENT_CASCADE: Final = "parent_cascade"
-"""Who has cancelled a child that its parent has no use for."""
+"""The cancellation source for a child that its parent no longer needs."""
 
 QUEUE_SPACING_MS: Final = 100
-"""Each child of a group queues as if it had come so much later than the one before it. So work that is
-submitted after ten thousand children does not wait for all of them."""
+"""The offset between the queue positions of consecutive children in a group.
+
+Spacing them out keeps work that is submitted after ten thousand children from waiting for all of them.
+"""
 
 JOURNALLED_RESULT_BYTES_MAX: Final = 16 * 1024
 RESULTS_PER_PAGE: Final = 100
@@ -95,13 +97,14 @@ RESULTS_PER_PAGE: Final = 100
 
 @rule(SubmitChildrenArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResult:
-    """Submit the next children of a group. Others than the next ones change nothing.
+    """Submit the next batch of a group's children. A batch with any other offset is ignored.
 
     Raises:
-        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the parent.
-        InvalidInput: the parent has too many children or ancestors, or another namespace; or an input fits
-            no declaration of its kind.
-        JournalMismatch: the journal has something else at this place.
+        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the parent's
+        lease.
+        InvalidInput: the parent has too many children or ancestors, a child is in a different namespace, or
+            an input matches no declaration of its kind.
+        JournalMismatch: the journal key holds a different entry.
         BudgetNotFound, QuotaPolicyNotFound: see ``add_execution``.
     """
     parent = work.execution(args.execution_id)
@@ -118,7 +121,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
         group.submitted = group.started = 0
         group.has_failures = False
         group.ended, group.failed, group.abandoned_in, group.is_stopped = b"", None, None, False
-    if group.lease_epoch != parent.lease_epoch:  # they may exist
+    if group.lease_epoch != parent.lease_epoch:  # an earlier lease may already have created the children
         work.read_all(Execution, ids)
     for position, (execution_id, creation) in enumerate(zip(ids, args.children, strict=True), args.offset):
         child = work.read_new(Execution, execution_id)
@@ -163,7 +166,7 @@ def _recorded_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> 
 
 
 def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> ChildGroupEntry:
-    """Give a new group its numbers and its entry in the journal. ``parent`` is a copy."""
+    """Create a child group, allocate its child numbers, and journal it. ``parent`` must be editable."""
     if not args.detach:
         parent.child_count += args.size
         if parent.child_count > CHILDREN_MAX:
@@ -201,7 +204,7 @@ def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> Chil
 
 
 def _create(work: Work, parent: Execution, creation: CreateExecutionArgs, *, detach: bool) -> Execution:
-    """Create a child. The budgets of its parent count besides its own."""
+    """Create a child. Unless detached, it inherits its parent's budgets in addition to its own."""
     if creation.namespace != parent.namespace:
         raise errors.InvalidInput(field="namespace", value=creation.namespace, rule="that of the parent")
     child = add_execution(work, with_declaration(work, creation))
@@ -218,18 +221,21 @@ def _create(work: Work, parent: Execution, creation: CreateExecutionArgs, *, det
 
 
 def _replay(work: Work, group: ChildGroup, child: Execution) -> None:
-    """Run a child again that has not succeeded. If that is refused, its parent learns how it has ended."""
+    """Replay an unsuccessful child. If it has no replays left, the parent sees its existing outcome."""
     if not group.replays_failures and child.cancelled_by != PARENT_CASCADE:
         return
     with suppress(errors.MaxReplaysExhausted):
         try:
             replay_execution(work, ReplayExecutionArgs(execution_id=child.execution_id, keep_journal=True))
-        except errors.ReplayNotAllowed:  # what its journal tells of was rolled back
+        except errors.ReplayNotAllowed:  # the journalled steps were rolled back
             replay_execution(work, ReplayExecutionArgs(execution_id=child.execution_id))
 
 
 def _wait_for_turn(group: ChildGroup, child: Execution) -> None:
-    """Block a child until the concurrency has room. A rollback goes on, for its turn may never come."""
+    """Block a child until its group's concurrency limit lets it start.
+
+    A child that is rolling back is not blocked, because its turn may never come.
+    """
     if group.concurrency and child.phase is LifecyclePhase.RUNNABLE and child.rollback is None:
         detail = f"{group.concurrency} of these {group.size} children run at a time"
         add_blocker(
@@ -245,7 +251,7 @@ def _submit_from(parent: Execution, group: ChildGroup, *, resumes: bool) -> int 
 
 
 def _runs_again(parent: Execution, group: ChildGroup, *, resumes: bool) -> bool:
-    """Whether the parent was replayed since it sent the group, or an earlier attempt has abandoned it."""
+    """Return whether the group must be resubmitted, after a parent's replay or after it was abandoned."""
     has_succeeded = group.is_decided and group.failed is None and not group.has_failures
     if (
         group.is_final
@@ -260,7 +266,7 @@ def _runs_again(parent: Execution, group: ChildGroup, *, resumes: bool) -> bool:
 
 
 def _is_compensation(parent: Execution, group: ChildGroup) -> bool:
-    """Whether the parent has submitted the group during its rollback."""
+    """Return whether the parent submitted the group during its rollback."""
     return parent.rollback is not None and group.lease_epoch > parent.rollback.lease_epoch
 
 
@@ -275,16 +281,16 @@ def _depth(execution: Execution) -> int:
     return 0 if execution.parent is None else execution.parent.depth
 
 
-# Ends
+# Outcomes
 
 
 def follow_child(work: Work, child: Execution) -> None:
-    """Let the group of a child know that it has ended or runs again, and wake the parent if that decides."""
+    """Record a child's end or replay in its group, and wake the parent if that decides the group."""
     link = child.parent
     group = None if link is None else work.read(ChildGroup, f"{link.execution_id}/{link.group}")
     if link is None or group is None or link.position >= group.submitted:
         return
-    if group.child_id(link.position) != child.execution_id:  # its parent is gone, and another has that id
+    if group.child_id(link.position) != child.execution_id:  # the parent was deleted and its id reused
         return
     if link.is_wanted_again and is_terminal(child):
         child = work.edit(child)
@@ -302,7 +308,7 @@ def follow_child(work: Work, child: Execution) -> None:
     if parent is None or is_terminal(parent):
         return
     if group.result_name and _has_succeeded(child) and group.generation >= parent.journal_generation:
-        # Otherwise each run of a handler that calls n children in a row would read n results.
+        # Journal the result, or each re-run of a handler that calls n children in a row would read n results.
         view = _view_for_parent(work, child)
         data = b"null" if view.result is None else view.result
         if len(data) <= JOURNALLED_RESULT_BYTES_MAX:
@@ -343,7 +349,7 @@ def _view_for_parent(work: Work, child: Execution) -> RunView:
 
 
 def _count(work: Work, group: ChildGroup, child: Execution) -> None:
-    """Note how a child stands. Noting it twice does no harm. ``group`` is a copy."""
+    """Record a child's current outcome in its group, which must be an editable copy. This is idempotent."""
     link = child.parent
     assert link is not None
     group.mark(link.position, has_ended=_has_ended(child))
@@ -363,7 +369,7 @@ def _count(work: Work, group: ChildGroup, child: Execution) -> None:
 
 
 def _start_next(work: Work, group: ChildGroup) -> None:
-    """Unblock children, in their order, as long as the concurrency has room. ``group`` is a copy."""
+    """Unblock children in order, up to the group's concurrency limit. ``group`` must be an editable copy."""
     if group.concurrency is None or group.is_stopped:
         return
     while group.started < group.submitted and group.running < group.concurrency:
@@ -383,11 +389,11 @@ def _start_next(work: Work, group: ChildGroup) -> None:
     query=True,
 )
 def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
-    """What is left to submit of a group, and how its children have ended once it is decided.
+    """Return the next position to submit in a child group and, once it is decided, the outcomes.
 
     Raises:
-        ExecutionNotFound: there is no such parent.
-        InvalidInput: it has no such group, or a child is not kept any more.
+        ExecutionNotFound: the parent does not exist.
+        InvalidInput: the parent has no such group, or one of the children has been deleted.
     """
     parent = work.execution(args.execution_id)
     group = child_group(work, parent, args.group)
@@ -402,17 +408,18 @@ def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
     page = range(args.offset, min(args.offset + RESULTS_PER_PAGE, group.size))
     ids = [group.child_id(position) for position in (page if failed is None else [failed])]
     work.load(
-        *(key_for(Execution, one) for one in ids), *(key_for(ExecutionResult, f"{one}/0") for one in ids)
+        *(key_for(Execution, execution_id) for execution_id in ids),
+        *(key_for(ExecutionResult, f"{execution_id}/0") for execution_id in ids),
     )
     children = [
-        one for one in work.read_all(Execution, ids) if one is not None and one.removing_since is None
+        child for child in work.read_all(Execution, ids) if child is not None and child.removing_since is None
     ]
     if len(children) < len(ids):
         raise errors.InvalidInput(field="group", value=args.group, rule="one whose children are still kept")
-    if not (args.with_open or all(map(_has_ended, children))):  # one was replayed just now
+    if not (args.with_open or all(map(_has_ended, children))):  # a child has just been replayed
         return ChildGroupView(submit_from=submit_from)
-    work.read_all(ExecutionResult, [f"{one.execution_id}/{one.replay_count}" for one in children])
-    views = tuple(_view_for_parent(work, one) for one in children)
+    work.read_all(ExecutionResult, [f"{child.execution_id}/{child.replay_count}" for child in children])
+    views = tuple(_view_for_parent(work, child) for child in children)
     if failed is not None:
         return ChildGroupView(submit_from=submit_from, failure=views[0])
     return ChildGroupView(submit_from=submit_from, ended=views)
@@ -423,10 +430,11 @@ def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
 
 @rule(CancelChildrenArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def cancel_child_group(work: Work, args: CancelChildrenArgs) -> CancelChildrenResult:
-    """Cancel the children of a group, if there is one that is not decided.
+    """Cancel the children of a group. Do nothing if the group does not exist or is already decided.
 
     Raises:
-        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the parent.
+        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the parent's
+        lease.
     """
     parent = work.execution(args.execution_id)
     fenced(work, parent, args.fence, attempt_index=args.attempt_index)
@@ -440,25 +448,27 @@ def cancel_child_group(work: Work, args: CancelChildrenArgs) -> CancelChildrenRe
 
 
 def cancel_some_children(work: Work, message: Message) -> int | None:
-    """Cancel the next children that a message names. Returns the number to go on with, if any are left."""
-    parent, order = work.read(Execution, message.execution_id), message.cancellation
-    if parent is None or order is None:
+    """Cancel an outbox message's next batch of children. Return the next child number, or None if done."""
+    parent, cancellation = work.read(Execution, message.execution_id), message.cancellation
+    if parent is None or cancellation is None:
         return None
-    behind = min(message.position + CHILDREN_PER_COMMIT, order.behind)
+    end = min(message.position + CHILDREN_PER_COMMIT, cancellation.behind)
     ids = [
-        child_id(parent.execution_id, parent.created_at, number) for number in range(message.position, behind)
+        child_id(parent.execution_id, parent.created_at, number) for number in range(message.position, end)
     ]
     for child in work.read_all(Execution, ids):
         if child is None or child.parent is None or child.removing_since is not None:
             continue
-        if child.parent.lease_epoch > order.lease_epoch or (
-            child.parent_id is None and order.spares_detached
+        if child.parent.lease_epoch > cancellation.lease_epoch or (
+            child.parent_id is None and cancellation.spares_detached
         ):
             continue
         if child.parent.is_wanted_again:
             work.edit(child).parent = replace(child.parent, is_wanted_again=False)
         if not is_terminal(child):
-            cancel(work, work.edit(child), order.reason, PARENT_CASCADE, rollback=order.rollback)
+            cancel(
+                work, work.edit(child), cancellation.reason, PARENT_CASCADE, rollback=cancellation.rollback
+            )
         elif child.outcome is TerminalOutcome.SUCCESS:
-            cancel_children(work, child, order.reason)
-    return behind if behind < order.behind else None
+            cancel_children(work, child, cancellation.reason)
+    return end if end < cancellation.behind else None

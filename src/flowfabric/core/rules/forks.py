@@ -1,4 +1,4 @@
-"""Creating a fork and copying a journal into it. A long journal takes several commits; the fork waits."""
+"""Creating a fork and copying its journal. The fork stays blocked until the last batch has been copied."""
 
 from __future__ import annotations
 
@@ -43,12 +43,14 @@ def _reads(args: CopyJournalArgs) -> tuple[Key, ...]:
 
 @rule(CopyJournalArgs, subject=no_subject, reads=_reads)
 def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
-    """Copy some entries into a fork, which is created with the first ones. False if it takes no more.
+    """Copy a batch of journal entries into a fork, creating the fork with the first batch.
+
+    Return False if the fork accepts no more entries.
 
     Raises:
-        ExecutionNotFound: the original is gone.
-        Contention: the original was replayed meanwhile.
-        LaneClosed: its lane takes no submissions.
+        ExecutionNotFound: the original execution does not exist.
+        Contention: the original was replayed during the copy.
+        LaneClosed: the original's lane does not accept submissions.
         ReplayNotAllowed: see ``refuse_undone``.
     """
     original = work.execution(args.request.execution_id)
@@ -70,7 +72,7 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
     ]
     fork = work.edit(fork)
     existing = work.read_all(JournalRecord, [copy.identity for copy in copies])
-    new = [copy for copy, there in zip(copies, existing, strict=True) if there is None]
+    new = [copy for copy, stored in zip(copies, existing, strict=True) if stored is None]
     for copy in new:
         work.add(copy)
     if registered := [copy for copy in new if copy.compensation is CompensationState.REGISTERED]:
@@ -82,20 +84,24 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
 
 
 def refuse_undone(original: Execution, entries: Iterable[JournalRecord], step: str) -> None:
-    """Refuse a fork that would go on from effects which a rollback undoes.
+    """Reject a fork that would continue from steps whose effects a rollback undoes.
 
     Raises:
-        ReplayNotAllowed: one of the entries is a compensation that has run, or is going to.
+        ReplayNotAllowed: one of the entries has a compensation that has run or will run.
     """
     if _is_undone(original, entries):
         raise errors.ReplayNotAllowed(
-            f"A rollback undoes what came before {step!r}. Fork from an earlier step, or replay it.",
+            f"A rollback undoes the steps before {step!r}. Fork from an earlier step, or replay the execution.",
             execution_id=original.execution_id,
         )
 
 
 def _is_undone(original: Execution, entries: Iterable[JournalRecord]) -> bool:
-    """An entry of an earlier generation counts, too: the original may have been rolled back and replayed."""
+    """Return whether a rollback undoes any of the entries.
+
+    Entries from an earlier generation count as undone, because the original may have been rolled back and
+    then replayed.
+    """
     is_rolled_back = original.rollback is not None or original.is_undone_elsewhere
     return any(
         is_rolled_back or entry.generation != original.journal_generation
@@ -129,7 +135,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     )
     create_execution(work, creation)
     fork = work.edit(work.execution(args.fork_id))
-    fork.priority = original.priority  # if an operator has set it to 0, the policy's would count again
+    fork.priority = original.priority  # creation replaces an operator's priority of 0 with the policy's
     fork.deadline_at = renewed_deadline(original, work.now)
     if original.submitted_deadline_at is not None:
         fork.submitted_deadline_at = fork.deadline_at
@@ -141,7 +147,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
         if (notes := notes_of(work, original)) is not None:
             fork.notes_version = 1
             work.add(Notes(execution_id=args.fork_id, document=notes))
-    # What a fork reads or shares stays with the original, so retention has to know of the fork.
+    # The fork reads or shares records of the original, so retention must keep the original for the fork.
     may_share = original.next_child or original.compensations or FORKED_FROM_TAG in original.tags
     if fork.inputs_of or (args.entries and may_share):
         work.edit(original).fork_ids = (*original.fork_ids, args.fork_id)

@@ -1,4 +1,4 @@
-"""Running an ended execution again."""
+"""Replays: running a finished execution again."""
 
 from __future__ import annotations
 
@@ -25,19 +25,21 @@ if TYPE_CHECKING:
 
 @rule(ReplayExecutionArgs, idempotent=False)
 def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionResult:
-    """Let an ended execution run again; the next claim opens a new attempt.
+    """Make a finished execution runnable again. The next claim starts a new attempt.
 
     Raises:
-        ExecutionNotFound, ExecutionNotTerminal, ExecutionNotEligible, MaxReplaysExhausted: in this order.
-        ReplayNotAllowed: the journal is to be kept, and a rollback has undone what it records.
-        FlowAlreadyTerminal, DepsNotSatisfied: its flow was cancelled, or it would be skipped again.
+        ExecutionNotFound, ExecutionNotTerminal, ExecutionNotEligible, MaxReplaysExhausted: checked in this
+        order.
+        ReplayNotAllowed: ``keep_journal`` is set, but a rollback has undone the journalled steps.
+        FlowAlreadyTerminal, DepsNotSatisfied: the execution's flow was cancelled, or its join would skip it
+        again.
     """
     execution = work.execution(args.execution_id)
     if not is_terminal(execution):
         raise errors.ExecutionNotTerminal(execution_id=args.execution_id, lifecycle_phase=execution.phase)
     if args.generation not in (None, execution.replay_count):
         raise errors.ExecutionNotEligible(
-            "It was replayed meanwhile. Look at how it has ended before you replay it again.",
+            "The execution has already been replayed. Check its latest outcome before replaying it again.",
             execution_id=args.execution_id,
         )
     cap = replay_cap(execution)
@@ -48,13 +50,14 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
     )
     if args.keep_journal and is_undone:
         raise errors.ReplayNotAllowed(
-            "A rollback has undone what its journal records. Replay it without the journal.",
+            "A rollback has undone the execution's recorded steps. Replay it without the journal.",
             execution_id=args.execution_id,
         )
     execution = work.edit(execution)
     outcome = execution.outcome
     _keep_success_for_parent(execution)
-    if execution.rollback is None or not args.keep_journal:  # a rollback goes on whatever became of the flow
+    # A rollback continues regardless of the flow's state.
+    if execution.rollback is None or not args.keep_journal:
         reopen_join(work, execution)
     reopen_execution(work, execution, keep_journal=args.keep_journal)
     if execution.rollback is None:
@@ -75,7 +78,10 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
 
 
 def _keep_success_for_parent(child: Execution) -> None:
-    """A parent may have acted on the first result, so it must never read another. ``child`` is a copy."""
+    """Store a child's first success before its replay. ``child`` must be an editable copy.
+
+    The parent may already have acted on the first result, so it must never read a different result.
+    """
     link = child.parent
     if link is not None and link.first_success is None and child.outcome is TerminalOutcome.SUCCESS:
         success = ChildSuccess(
@@ -85,5 +91,5 @@ def _keep_success_for_parent(child: Execution) -> None:
 
 
 def replay_cap(execution: Execution) -> int:
-    """How often the execution may be replayed."""
+    """Return the maximum number of times that the execution may be replayed."""
     return REPLAY_COUNT_MAX if execution.policy is None else execution.policy.max_replay_count

@@ -1,7 +1,7 @@
-"""Telling a parent which of its children have something to undo, so that its rollback can wait for them.
+"""Tracking which children have compensations, so that their parent's rollback can wait for them.
 
-A child counts from its first compensation until it ends, and while any of its own children counts. Only a
-change of that reaches the parent, so children without compensations cost nothing.
+A child is tracked from its first compensation until it ends, and while any of its own children is tracked.
+The parent's record is written only when this status changes, so children without compensations cost nothing.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def report_compensations(work: Work, child: Execution) -> None:
-    """Bring the records of a child's ancestors up to date. Repeating it changes nothing."""
+    """Update the ``CompensatingChildren`` records of a child's ancestors. This is idempotent."""
     if not (child.compensations or child.next_child or child.replay_count):
         return
     while (link := child.parent) is not None and link.depth:
@@ -32,12 +32,12 @@ def report_compensations(work: Work, child: Execution) -> None:
         if parent is None or parent.removing_since is not None:
             return
         if child_id(parent.execution_id, parent.created_at, number) != child.execution_id:
-            return  # its parent is gone, and another execution has that id
+            return  # the parent was deleted and its id reused
         changed = work.edit(record or CompensatingChildren(execution_id=link.execution_id))
         changed.mark(number, counts=counts)
         if not changed.bits:
             work.remove(changed)
             continue_after_children(work, parent)
         elif record is not None:
-            return  # the parent had such children before, and still has
+            return  # the parent already had compensating children, so its own status is unchanged
         child = work.read(Execution, link.execution_id) or parent

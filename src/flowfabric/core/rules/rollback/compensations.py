@@ -1,13 +1,13 @@
-"""Rollback: the end of an execution that has registered compensations waits until they have run.
+"""Rollback: an execution with registered compensations ends unsuccessfully only after they have run.
 
-The rules this module keeps:
+Invariants:
 
-- Whatever would end such an execution without success records that end, and makes the execution runnable.
-  The worker that completes it then brings about the recorded end.
-- Nothing is undone while the handler may still be doing it. A worker keeps its lease until it has stopped the
-  handler or the lease has run out. All that it may do meanwhile is to record the steps that have ended.
-- Descendants roll back first. Until they have, the execution is blocked, also if it has no compensations.
-- A rollback has no deadline, and no budget or cancelled flow keeps it from being claimed.
+- Any unsuccessful end of such an execution is stored as the pending outcome, and the execution becomes
+  runnable. The outcome takes effect when a worker completes the rollback.
+- No compensation runs while the handler may still be running. The worker keeps its lease until it has stopped
+  the handler or the lease expires; until then it may only record steps that have finished.
+- Descendants roll back first. Until they have, the execution is blocked, even if it has no compensations.
+- A rollback has no deadline, and neither a budget nor a cancelled flow prevents it from being claimed.
 """
 
 from __future__ import annotations
@@ -49,11 +49,11 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 FAILED: Final = "failed_terminal"
-"""Why the lease of work was given up that has failed and gets no other attempt."""
+"""The lease release reason for a failed execution that will not be retried."""
 ROLLBACK: Final = "rollback"
-"""Why a lease is released, a waitpoint closed, or an attempt put aside."""
+"""The reason stored when a rollback releases a lease, closes a waitpoint or interrupts an attempt."""
 ROLLBACK_FAILED: Final = "rollback_failed"
-"""The failure category of an execution that could not undo everything."""
+"""The failure category of an execution whose rollback failed."""
 CHILDREN_FIRST: Final = Blocker(
     kind=BlockerKind.CHILDREN,
     reason=BlockingReason.WAITING_FOR_CHILDREN,
@@ -70,15 +70,18 @@ def roll_back_first(
     *,
     by_holder: bool = False,
 ) -> bool:
-    """Put an end off until its compensations and its descendants' have run. False if there are none.
+    """Defer an execution's end until its own and its descendants' compensations have run.
 
     Args:
-        work: what the rule may change.
-        execution: a copy, whose suspension the caller has closed.
-        outcome: how it is to end. An end that was put off before stays.
-        reason: its failure reason then.
-        category: its failure category then.
-        by_holder: whether the holder of the lease asks for it, whose handler has ended.
+        work: the rule's view of the store.
+        execution: an editable copy of the execution. The caller must have closed its suspension.
+        outcome: the outcome after the rollback. If a rollback has already begun, its outcome is kept.
+        reason: the failure reason to store when the execution ends.
+        category: the failure category to store when the execution ends.
+        by_holder: whether the request comes from the lease holder, whose handler has therefore stopped.
+
+    Returns:
+        False if there are no compensations, in which case the caller must end the execution.
     """
     if execution.rollback is not None:
         return True
@@ -107,10 +110,10 @@ def roll_back_first(
 
 @rule(BeginRollbackArgs)
 def begin_rollback(work: Work, args: BeginRollbackArgs) -> BeginRollbackResult:
-    """Release the lease that a rollback has waited for.
+    """Release the lease of a handler that has stopped, so that the pending rollback can be claimed.
 
     Raises:
-        ExecutionNotFound: there is no such execution.
+        ExecutionNotFound: the execution does not exist.
         ExecutionNotActive, LeaseRevoked, StaleLease: see ``check_lease``.
     """
     execution = work.execution(args.execution_id)
@@ -122,7 +125,7 @@ def begin_rollback(work: Work, args: BeginRollbackArgs) -> BeginRollbackResult:
 
 
 def _make_claimable(work: Work, execution: Execution, *, is_lost: bool) -> None:
-    """Have the next claim roll back: in the same attempt, unless that has lost its worker."""
+    """Make the rollback claimable. It continues the current attempt, unless the attempt's worker was lost."""
     if execution.phase is LifecyclePhase.ACTIVE:
         release_lease(work, execution, ROLLBACK)
         if is_lost:
@@ -137,14 +140,15 @@ def _make_claimable(work: Work, execution: Execution, *, is_lost: bool) -> None:
 
 
 def has_compensating_children(work: Work, execution: Execution) -> bool:
-    """Whether a descendant that has not ended has compensations."""
+    """Return whether any unfinished descendant has compensations."""
     return execution.next_child > 0 and work.read(CompensatingChildren, execution.execution_id) is not None
 
 
 def put_behind_children(work: Work, execution: Execution) -> bool:
-    """Block a rollback that is about to be claimed, if descendants have to roll back first.
+    """Block a rollback that is about to be claimed if descendants must roll back first; True if blocked.
 
-    That happens when its worker died with the lease, or a child registered late. ``execution`` is a copy.
+    This happens if the worker died while holding the lease, or if a child registered a compensation late.
+    ``execution`` must be an editable copy.
     """
     is_claimable = is_eligible(execution) or has_lapsed(work, execution)
     if not (is_stopping(execution) and is_claimable and has_compensating_children(work, execution)):
@@ -154,7 +158,7 @@ def put_behind_children(work: Work, execution: Execution) -> bool:
 
 
 def continue_after_children(work: Work, parent: Execution) -> None:
-    """Let a rollback go on that has waited for descendants. Without compensations of its own it ends now."""
+    """Unblock a rollback that waited for descendants, or finish it if the parent has no compensations."""
     if CHILDREN_FIRST not in parent.blockers:
         return
     parent = work.edit(parent)
@@ -163,11 +167,11 @@ def continue_after_children(work: Work, parent: Execution) -> None:
         mark_transition(work, parent)
     else:
         finish_rollback(work, parent)
-        parent.rollback = None  # nothing in its journal was undone, so a replay may go on with that
+        parent.rollback = None  # none of its own steps were undone, so a replay may keep the journal
 
 
 def finish_rollback(work: Work, execution: Execution) -> None:
-    """End an execution as it was to end, now that all is undone."""
+    """End an execution with its pending outcome, after all compensations have run."""
     assert execution.rollback is not None
     rollback = execution.rollback = replace(execution.rollback, is_finished=True)
     end_execution(
@@ -181,9 +185,9 @@ def finish_rollback(work: Work, execution: Execution) -> None:
 
 
 def fail_for_good(work: Work, execution: Execution, reason: str, category: str, *, by_holder: bool) -> None:
-    """End an execution that gets no other attempt: after its rollback, or because that has failed."""
+    """Fail an execution without a retry, rolling it back first unless the rollback itself has failed."""
     rollback = execution.rollback
-    if is_stopping(execution):  # its worker has died, and nobody has tried to roll it back yet
+    if is_stopping(execution):  # the worker died before the rollback was first claimed
         _make_claimable(work, execution, is_lost=True)
         return
     if rollback is not None:
@@ -203,7 +207,7 @@ def fail_for_good(work: Work, execution: Execution, reason: str, category: str, 
 
 
 def rollback_info(execution: Execution) -> RollbackInfo | None:
-    """The rollback as callers see it."""
+    """Return the public view of the execution's rollback, or None if there is no rollback."""
     rollback = execution.rollback
     if rollback is None:
         return None

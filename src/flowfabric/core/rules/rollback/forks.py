@@ -1,12 +1,12 @@
-"""Compensations that a fork has copied from its original. Both rest on one effect, which is undone once.
+"""Compensations shared by a fork and its original. Both rely on the same effect, which is undone only once.
 
-The rules this module keeps:
+Invariants:
 
-- A shared compensation is run by the last rollback that reaches it. So nobody undoes what another execution
-  still goes on from, and all later compensations of all of them have run before it.
-- It is never run once one of them has completed.
-- An execution that has ended without a rollback keeps no other from running it. It cannot go on from its
-  journal after that.
+- A shared compensation is run by the last rollback that reaches it. An effect is therefore never undone while
+  another execution relies on it, and every sharer's later compensations have already run.
+- A shared compensation never runs once any of its sharers has completed.
+- A sharer that ended unsuccessfully without a rollback does not prevent the compensation from running.
+  Afterwards, that sharer cannot be replayed with its journal.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ if TYPE_CHECKING:
 def share_compensations(
     work: Work, original: Execution, fork: Execution, entries: Sequence[JournalRecord]
 ) -> None:
-    """Give a fork a share in the compensations that these entries register. ``fork`` is a copy."""
+    """Share the compensations registered in ``entries`` with a fork, which must be an editable copy."""
     root_id = original.first_original_id or original.execution_id
     original = work.edit(original)
     original.first_original_id = fork.first_original_id = root_id
     if original.outcome is TerminalOutcome.SUCCESS:
         keep_shared_effects(work, original)
     identities = [shared_compensation_identity(root_id, entry.name, entry.ordinal) for entry in entries]
-    for entry, found in zip(entries, work.read_all(SharedCompensation, identities), strict=True):
+    for entry, existing in zip(entries, work.read_all(SharedCompensation, identities), strict=True):
         shared = work.edit(
-            found or SharedCompensation(execution_id=root_id, name=entry.name, ordinal=entry.ordinal)
+            existing or SharedCompensation(execution_id=root_id, name=entry.name, ordinal=entry.ordinal)
         )
         copied = shared.share_of(original.journal_id)
         if copied is None:
@@ -60,7 +60,7 @@ def share_compensations(
 
 @rule(ClaimCompensationArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def claim_compensation(work: Work, args: ClaimCompensationArgs) -> ClaimCompensationResult:
-    """Decide whether this rollback runs a compensation. Asking again gives the same answer.
+    """Decide whether this rollback runs a compensation or leaves it to another sharer. Idempotent.
 
     Raises:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
@@ -79,8 +79,8 @@ def claim_compensation(work: Work, args: ClaimCompensationArgs) -> ClaimCompensa
 
     others = [share for share in shared.shares if share.origin == own.origin and share is not own]
     held = {share.journal for share in others if share.state is ShareState.HELD}
-    found = work.read_all(Execution, {journal.partition("/")[0] for journal in held})
-    holders = [one for one in found if one is not None and one.journal_id in held]
+    executions = work.read_all(Execution, {journal.partition("/")[0] for journal in held})
+    holders = [sharer for sharer in executions if sharer is not None and sharer.journal_id in held]
     root = work.read(Execution, root_id)
     is_left = (
         any(share.state is ShareState.CLAIMED for share in others)
