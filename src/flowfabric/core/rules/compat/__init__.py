@@ -1,5 +1,5 @@
-"""Translations: operations that the contracts name and that apps, workers and duties never send.
+"""Compatibility rules: operations that the contracts define but that apps, workers and duties never send.
 
-Each checks its own arguments, calls what the main rules call, and words the answer in its own way.
-No other module depends on them, so the engine can be understood without reading them.
+Each rule validates its arguments, calls the same helpers as the main rules, and returns its own result type.
+No other module depends on this package, so it can be skipped when studying the engine.
 """

@@ -1,4 +1,4 @@
-"""Other forms of reporting usage, reading a budget and rotating the signing key."""
+"""Compatibility variants of reporting usage, reading a budget and rotating the signing key."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _spend_keys(args: RecordSpendArgs) -> tuple[Key, ...]:
 
 @rule(RecordSpendArgs, subject=usage_subject, reads=_spend_keys, idempotent=False)
 def record_spend(work: Work, args: RecordSpendArgs) -> ReportUsageResult:
-    """Count what an execution has spent, whether or not it still runs.
+    """Count usage for an execution, whether or not it is still running.
 
     Raises:
         ExecutionNotFound, BudgetNotFound, IdempotencyConflict, InvalidInput: see ``report_usage``.
@@ -51,7 +51,7 @@ def record_spend(work: Work, args: RecordSpendArgs) -> ReportUsageResult:
     query=True,
 )
 def read_budget_usage_and_limits(work: Work, args: ReadBudgetUsageAndLimitsArgs) -> BudgetUsageAndLimits:
-    """The part of ``get_budget_status`` that admission looks at."""
+    """Return the fields of ``get_budget_status`` that are relevant to admission."""
     status = get_budget_status(work, GetBudgetStatusArgs(budget_id=args.budget_id))
     return BudgetUsageAndLimits(
         usage=status.usage, hard_limits=status.hard_limits, has_headroom=status.closed_at is None
@@ -62,7 +62,7 @@ def read_budget_usage_and_limits(work: Work, args: ReadBudgetUsageAndLimitsArgs)
 def rotate_secret_everywhere(
     work: Work, args: RotateWaitpointHmacSecretAllArgs
 ) -> RotateWaitpointHmacSecretAllResult:
-    """Rotate every key ring there is, which is one. A refusal is in its entry."""
+    """Rotate all key rings; a store has only one. A conflict is returned in the ring's entry, not raised."""
     result: RotateWaitpointHmacSecretOutcome | None = None
     error_code = None
     try:

@@ -1,4 +1,4 @@
-"""Single facts of an execution, and narrow forms of tagging, blocking and expiring."""
+"""Compatibility rules that read single fields of an execution, or tag, block or expire it."""
 
 from __future__ import annotations
 
@@ -54,33 +54,31 @@ from flowfabric.core.work import Work
 
 @rule(ReadCurrentAttemptIndexArgs, query=True)
 def read_current_attempt_index(work: Work, args: ReadCurrentAttemptIndexArgs) -> int:
-    """The index of the current attempt."""
     return current_attempt_index(work.execution(args.execution_id))
 
 
 @rule(ReadTotalAttemptCountArgs, query=True)
 def read_total_attempt_count(work: Work, args: ReadTotalAttemptCountArgs) -> int:
-    """How many attempts there were."""
     return work.execution(args.execution_id).attempt_count
 
 
 @rule(GetExecutionNamespaceArgs, query=True)
 def get_execution_namespace(work: Work, args: GetExecutionNamespaceArgs) -> str | None:
-    """The namespace of an execution that the caller may see."""
+    """Return an execution's namespace, or None if the execution is not visible to the caller."""
     execution = find(work, args)
     return None if execution is None else execution.namespace
 
 
 @rule(ResolveExecutionFlowIdArgs, query=True)
 def resolve_execution_flow_id(work: Work, args: ResolveExecutionFlowIdArgs) -> str | None:
-    """The flow of an execution."""
+    """Return the id of an execution's flow, or None if it is not found or not in a flow."""
     execution = find(work, args)
     return None if execution is None else execution.flow_id
 
 
 @rule(ReadStateVectorArgs, query=True)
 def read_state_vector(work: Work, args: ReadStateVectorArgs) -> StateSummary | None:
-    """Two fields of ``read_execution_info``."""
+    """Return an execution's state vector and current attempt index, or None if it is not found."""
     execution = find(work, args)
     if execution is None:
         return None
@@ -90,7 +88,7 @@ def read_state_vector(work: Work, args: ReadStateVectorArgs) -> StateSummary | N
 
 @rule(GetExecutionResultArgs, reads=first_result, query=True)
 def get_execution_result(work: Work, args: GetExecutionResultArgs) -> bytes | None:
-    """The result's bytes, once there is one."""
+    """Return an execution's encoded result, or None if there is no result yet."""
     execution = find(work, args)
     result = None if execution is None else result_of(work, execution)
     return None if result is None else result.data
@@ -98,27 +96,27 @@ def get_execution_result(work: Work, args: GetExecutionResultArgs) -> bytes | No
 
 @rule(GetExecutionTagArgs)
 def get_execution_tag(work: Work, args: GetExecutionTagArgs) -> str | None:
-    """One tag; None if it is not set or there is no such execution."""
+    """Return the value of one tag, or None if the tag or the execution does not exist."""
     execution = find(work, args)
     return None if execution is None else execution.tags.get(args.key)
 
 
 @rule(SetExecutionTagArgs, idempotent=False)
 def set_execution_tag(work: Work, args: SetExecutionTagArgs) -> SetExecutionTagsResult:
-    """``set_execution_tags`` with one tag."""
+    """Set a single tag through ``set_execution_tags``."""
     tagging = SetExecutionTagsArgs(execution_id=args.execution_id, tags={args.key: args.value})
     return set_execution_tags(work, tagging)
 
 
 @rule(MarkLeaseExpiredArgs)
 def mark_lease_expired(work: Work, args: MarkLeaseExpiredArgs) -> MarkLeaseExpiredResult:
-    """``expire_lease`` without a grace."""
+    """Mark an overdue lease as expired through ``expire_lease``, with no grace period."""
     return expire_lease(work, ExpireLeaseArgs(execution_id=args.execution_id))
 
 
 @rule(BlockRouteArgs)
 def block_route(work: Work, args: BlockRouteArgs) -> BlockRouteOutcome:
-    """Block an execution that no worker can run. A refusal is an answer: its caller only moves on."""
+    """Block an execution that no worker can run. Errors are returned, since the caller just moves on."""
     reason, code = args.reason_code, ""
     if reason not in KIND_OF_REASON:
         reason, code = BlockingReason.WAITING_FOR_CAPABLE_WORKER, reason
@@ -131,16 +129,15 @@ def block_route(work: Work, args: BlockRouteArgs) -> BlockRouteOutcome:
 
 @rule(MoveToWaitingChildrenArgs)
 def move_to_waiting_children(work: Work, args: MoveToWaitingChildrenArgs) -> MoveToWaitingChildrenResult:
-    """Let running work wait for its dependencies. With none unresolved it is claimable at once.
+    """Release the lease to wait for dependencies. If none are unresolved, the execution is claimable.
 
     Raises:
-        ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked,
-        StaleLease: in this order.
+        ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
     """
     execution = work.execution(args.execution_id)
-    answered = first_answer(execution, args.fence, args)
-    if answered is not None:
-        return answered
+    stored_result = first_answer(execution, args.fence, args)
+    if stored_result is not None:
+        return stored_result
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
     execution = work.edit(execution)
     give_lease_up(work, execution, WAITING_CHILDREN)
@@ -151,19 +148,19 @@ def move_to_waiting_children(work: Work, args: MoveToWaitingChildrenArgs) -> Mov
 
 @rule(ReadExecCoreFieldsArgs, query=True)
 def read_exec_core_fields(work: Work, args: ReadExecCoreFieldsArgs) -> ExecCoreFields | None:
-    """Fields of an execution as text."""
+    """Return the requested fields of an execution as strings, or None if it is not found."""
     execution = find(work, args)
     if execution is None:
         return None
-    known = core_fields(execution)
+    values = core_fields(execution)
     if "blocking_detail" in args.fields:
-        known["blocking_detail"] = shown_detail(work, execution)
-    return ExecCoreFields(fields={name: _text(known.get(name)) for name in args.fields})
+        values["blocking_detail"] = shown_detail(work, execution)
+    return ExecCoreFields(fields={name: _text(values.get(name)) for name in args.fields})
 
 
 def core_fields(execution: Execution) -> dict[str, object]:
-    """The fields of an execution by the names that callers know them under."""
-    known: dict[str, object] = {
+    """Return an execution's fields, keyed by the names that the contracts use."""
+    values: dict[str, object] = {
         **{name: getattr(execution, name) for name in OWN_FIELDS},
         **{name: getattr(execution, field) for name, field in RENAMED_FIELDS.items()},
         **msgspec.structs.asdict(state_vector(execution)),
@@ -173,7 +170,7 @@ def core_fields(execution: Execution) -> dict[str, object]:
         "delay_until": max((b.until_ms for b in execution.blockers if b.until_ms is not None), default=None),
     }
     if (lease := execution.lease) is not None:
-        known |= {
+        values |= {
             "current_lease_id": lease.lease_id,
             "current_worker_id": lease.worker_id,
             "current_worker_instance_id": lease.worker_instance_id,
@@ -184,7 +181,7 @@ def core_fields(execution: Execution) -> dict[str, object]:
             "lease_revoked_at": lease.ended_at if lease.state is LeaseState.REVOKED else None,
             "lease_revoke_reason": lease.revoke_reason,
         }
-    return known
+    return values
 
 
 def _text(value: object) -> str | None:
@@ -228,4 +225,4 @@ RENAMED_FIELDS: Final = {
     "pending_retry_reason": "retry_reason",
     "required_capabilities": "capabilities",
 }
-"""Names that callers know, and the fields that they are kept under."""
+"""The ``Execution`` attribute for each contract field that is stored under a different name."""

@@ -1,4 +1,4 @@
-"""Single tags of a flow, and by hand the steps that the outbox takes when a member ends."""
+"""Compatibility rules for single flow tags, and for manually resolving the edges of finished members."""
 
 from __future__ import annotations
 
@@ -53,20 +53,20 @@ from flowfabric.core.work import Work
 
 @rule(SetFlowTagArgs, subject=flow_subject, idempotent=False)
 def set_flow_tag(work: Work, args: SetFlowTagArgs) -> SetFlowTagsResult:
-    """``set_flow_tags`` with one tag."""
+    """Set a single tag through ``set_flow_tags``."""
     return set_flow_tags(work, SetFlowTagsArgs(flow_id=args.flow_id, tags={args.key: args.value}))
 
 
 @rule(GetFlowTagArgs, subject=flow_subject, query=True)
 def get_flow_tag(work: Work, args: GetFlowTagArgs) -> str | None:
-    """One tag; None if it is not set or there is no such flow."""
+    """Return the value of one flow tag, or None if the tag or the flow does not exist."""
     flow = find_flow(work, args.flow_id)
     return None if flow is None else flow.tags.get(args.key)
 
 
 @rule(AckCancelMemberArgs)
 def ack_cancel_member(work: Work, args: AckCancelMemberArgs) -> CancelMemberAcknowledged:
-    """Take one member off the list. One that is not on it, or not known, changes nothing."""
+    """Clear a finished flow member's pending cancellation request. Do nothing if there is none."""
     flow = find_flow(work, args.flow_id)
     execution = work.read(Execution, args.execution_id)
     if flow is None or execution is None or execution.flow_id != flow.flow_id:
@@ -79,10 +79,10 @@ def ack_cancel_member(work: Work, args: AckCancelMemberArgs) -> CancelMemberAckn
 
 @rule(CascadeCompletionArgs)
 def cascade_completion(work: Work, args: CascadeCompletionArgs) -> CascadeCompletionResult:
-    """Resolve the outgoing edges of a member that has ended, if any were left.
+    """Resolve any outgoing edges of a finished member that are still pending.
 
     Raises:
-        ExecutionNotFound, ExecutionNotTerminal: in this order.
+        ExecutionNotFound, ExecutionNotTerminal: checked in this order.
     """
     execution = work.execution(args.execution_id)
     if not is_terminal(execution):
@@ -97,11 +97,11 @@ def cascade_completion(work: Work, args: CascadeCompletionArgs) -> CascadeComple
 
 @rule(ResolveDependencyArgs, subject=edge_subject)
 def resolve_dependency(work: Work, args: ResolveDependencyArgs) -> ResolveDependencyResult:
-    """Resolve one edge at once. Its upstream must have ended in the way that the caller says.
+    """Resolve one edge immediately. Its upstream member must have ended with the stated outcome.
 
     Raises:
-        FlowNotFound: there is no such flow.
-        InvalidDependency: there is no such edge, or its upstream has not ended so.
+        FlowNotFound: the flow does not exist.
+        InvalidDependency: the edge does not exist, or its upstream member does not have that outcome.
     """
     flow = the_flow(work, args.flow_id)
     edge = find_edge(work, flow, args.edge_id)
@@ -125,10 +125,12 @@ def resolve_dependency(work: Work, args: ResolveDependencyArgs) -> ResolveDepend
 def promote_blocked_to_eligible(
     work: Work, args: PromoteBlockedToEligibleArgs
 ) -> PromoteBlockedToEligibleResult:
-    """Say that nothing is open. What is satisfied has been let go in the same commit already.
+    """Confirm that an execution has no unresolved dependencies.
+
+    This changes nothing, because the commit that satisfies a join also unblocks its member.
 
     Raises:
-        ExecutionNotFound, Terminal, NotRunnable, NotBlockedByDeps, DepsNotSatisfied: in this order.
+        ExecutionNotFound, Terminal, NotRunnable, NotBlockedByDeps, DepsNotSatisfied: checked in this order.
     """
     execution = work.execution(args.execution_id)
     if is_terminal(execution):
@@ -147,7 +149,7 @@ def promote_blocked_to_eligible(
 
 @rule(EvaluateFlowEligibilityArgs, query=True)
 def evaluate_flow_eligibility(work: Work, args: EvaluateFlowEligibilityArgs) -> EvaluateFlowEligibilityResult:
-    """Read whether dependencies hold an execution back."""
+    """Return a status that shows whether an execution is blocked by its dependencies."""
     return EligibilityStatus(status=_eligibility(work, find(work, args)))
 
 

@@ -1,4 +1,7 @@
-"""Claims that name their execution, usually with a grant. Workers claim through ``claiming``."""
+"""Compatibility claims of a specific execution, usually with a grant.
+
+Workers use ``leases.claim`` instead.
+"""
 
 from __future__ import annotations
 
@@ -57,11 +60,11 @@ if TYPE_CHECKING:
 
 @rule(ClaimExecutionArgs)
 def claim_execution(work: Work, args: ClaimExecutionArgs) -> ClaimExecutionResult:
-    """Turn a grant into a lease with a new attempt.
+    """Exchange a claim grant for a lease on a new attempt.
 
     Raises:
         ExecutionNotFound, ExecutionNotLeaseable, LeaseConflict, ActiveAttemptExists,
-        UseClaimResumedExecution, InvalidClaimGrant, ClaimGrantExpired: in this order.
+        UseClaimResumedExecution, InvalidClaimGrant, ClaimGrantExpired: checked in this order.
     """
     execution = work.execution(args.execution_id)
     _require_leaseable(execution, args.lane_id)
@@ -79,12 +82,12 @@ def claim_execution(work: Work, args: ClaimExecutionArgs) -> ClaimExecutionResul
 
 @rule(ClaimResumedExecutionArgs)
 def claim_resumed_execution(work: Work, args: ClaimResumedExecutionArgs) -> ClaimResumedExecutionResult:
-    """Turn a grant into a lease on the interrupted attempt.
+    """Exchange a resume grant for a lease on the interrupted attempt.
 
     Raises:
         ExecutionNotFound, ExecutionNotLeaseable (not runnable), NotAResumedExecution,
-        ExecutionNotLeaseable (blocked, another lane or attempt), InvalidClaimGrant,
-        ClaimGrantExpired: in this order.
+        ExecutionNotLeaseable (blocked, wrong lane or wrong attempt), InvalidClaimGrant,
+        ClaimGrantExpired: checked in this order.
     """
     execution = work.execution(args.execution_id)
     if execution.phase is not LifecyclePhase.RUNNABLE:
@@ -103,14 +106,14 @@ def claim_resumed_execution(work: Work, args: ClaimResumedExecutionArgs) -> Clai
 
 @rule(IssueGrantAndClaimArgs)
 def issue_grant_and_claim(work: Work, args: IssueGrantAndClaimArgs) -> IssueGrantAndClaimResult:
-    """Claim one named execution in one step, as an operator does. Capabilities are not asked for.
+    """Claim a specific execution without a separate grant, for operators. Capabilities are not checked.
 
-    What is delayed or blocked stays so: the one who wants it to run removes the blocker first.
+    A delayed or blocked execution is refused; the caller must remove the blocker first.
 
     Raises:
-        InvalidInput: the ids of lease and attempt were not minted.
+        InvalidInput: the lease id or the attempt id is missing.
         ExecutionNotFound, LeaseConflict, ExecutionNotEligible, GrantAlreadyExists,
-        ExecutionNotInEligibleSet: in this order.
+        ExecutionNotInEligibleSet: checked in this order.
     """
     if args.lease_id is None or args.attempt_id is None:
         raise errors.InvalidInput(field="lease_id", value="None", rule="minted with the attempt id")
@@ -148,26 +151,26 @@ def _claimant(
     )
 
 
-def _claimed(answer: type[S], work: Work, execution: Execution, kind: HandleKind, **fields: object) -> S:
-    """The answer to a claim that was just made."""
+def _claimed(result_type: type[S], work: Work, execution: Execution, kind: HandleKind, **fields: object) -> S:
+    """Build the result of a successful claim from the execution's new lease and attempt."""
     lease, attempt = execution.lease, current_attempt(execution)
     assert lease is not None
     fields |= {"lease_id": lease.lease_id, "lease_epoch": lease.epoch, "lease_expires_at": lease.expires_at}
     handle = handle_of(work, execution, kind, lease, attempt)
-    return project(answer, attempt, execution_id=execution.execution_id, handle=handle, **fields)
+    return project(result_type, attempt, execution_id=execution.execution_id, handle=handle, **fields)
 
 
 def current_attempt(execution: Execution) -> Attempt:
-    """The attempt of an execution that has one."""
+    """Return the execution's current attempt, which must exist."""
     assert execution.attempt is not None
     return execution.attempt
 
 
 def _require_leaseable(execution: Execution, lane_id: str) -> None:
-    """Refuse whatever does not wait for a worker in this lane.
+    """Raise unless the execution is claimable in this lane.
 
-    The second and third check cannot fail on a record that these rules wrote. They keep one that
-    was damaged from getting a second lease.
+    The checks for an existing lease and a started attempt cannot fail on a record written by these rules.
+    They prevent a corrupt record from getting a second lease.
     """
     if execution.phase is not LifecyclePhase.RUNNABLE:
         raise _not_leaseable(execution)
@@ -181,7 +184,7 @@ def _require_leaseable(execution: Execution, lane_id: str) -> None:
 
 
 def _require_index(execution: Execution, expected: int, actual: int) -> None:
-    """Refuse a claimant that has another attempt in mind than the one it would get."""
+    """Raise ``ExecutionNotLeaseable`` if the caller expects a different attempt index."""
     if expected != actual:
         raise _not_leaseable(execution, expected_attempt_index=expected, next_attempt_index=actual)
 
@@ -194,13 +197,13 @@ def _not_leaseable(execution: Execution, **details: object) -> errors.ExecutionN
 
 @rule(ReclaimExecutionArgs)
 def reclaim_execution(work: Work, args: ReclaimExecutionArgs) -> ReclaimExecutionOutcome:
-    """Turn a reclaim grant into a lease with a new attempt.
+    """Exchange a reclaim grant for a lease on a new attempt.
 
-    The grant is looked at before the cap: the cap may be the caller's number, and only a worker
-    that may take the execution over may end it.
+    The grant is checked before the reclaim limit. The caller may supply that limit, and only a worker that is
+    entitled to reclaim the execution should be able to fail it.
 
     Raises:
-        ExecutionNotFound: there is no such execution; the rest are outcomes.
+        ExecutionNotFound: the execution does not exist. Other refusals are returned as results.
     """
     execution = work.execution(args.execution_id)
     detail = _obstacle(work, execution, args)
@@ -227,7 +230,7 @@ def reclaim_execution(work: Work, args: ReclaimExecutionArgs) -> ReclaimExecutio
 
 
 def _obstacle(work: Work, execution: Execution, args: ReclaimExecutionArgs) -> str:
-    """Why the execution is not what the caller wants to take over; empty if it is."""
+    """Return the reason why the execution cannot be reclaimed as requested, or "" if it can."""
     lease = execution.lease
     if lease is None or not has_lapsed(work, execution):
         return NOT_RECLAIMABLE
