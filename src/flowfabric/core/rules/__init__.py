@@ -1,7 +1,7 @@
-"""The rules: one module per subject. Importing this package registers all of them.
+"""The rules, with one module or package per subject. Importing this package registers all of them.
 
-Unless its answer has a form for it, a rule raises ``NotFound`` when what it names does not exist in the
-caller's namespace, and ``InvalidInput`` when it names another namespace.
+A rule raises ``NotFound`` if its target does not exist in the caller's namespace, unless its result type can
+express that. It raises ``InvalidInput`` if the command specifies a different namespace.
 """
 
 from flowfabric.util.discovery import import_submodules

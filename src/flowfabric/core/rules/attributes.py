@@ -1,4 +1,4 @@
-"""What may change about an execution without changing its state: priority, progress, tags."""
+"""Rules that change an execution's priority, progress and tags without changing its state."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 @rule(ChangePriorityArgs, idempotent=False)
 def change_priority(work: Work, args: ChangePriorityArgs) -> ChangePriorityResult:
-    """Give waiting work another place in the queue, also while it is delayed or blocked."""
+    """Change the priority of a runnable execution, even if it is delayed or blocked."""
     execution = work.execution(args.execution_id)
     if execution.phase is not LifecyclePhase.RUNNABLE or args.lane_id not in (None, execution.lane_id):
         raise errors.ExecutionNotEligible(
@@ -49,10 +49,10 @@ def change_priority(work: Work, args: ChangePriorityArgs) -> ChangePriorityResul
 
 @rule(UpdateProgressArgs)
 def update_progress(work: Work, args: UpdateProgressArgs) -> UpdateProgressResult:
-    """Store how far the attempt is. What is not given keeps its value; the lease is not extended.
+    """Store the attempt's progress. Omitted fields keep their values, and the lease is not extended.
 
     Raises:
-        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: in this order.
+        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
     """
     execution = work.execution(args.execution_id)
     fence = LeaseFence(lease_id=args.lease_id, lease_epoch=args.lease_epoch, attempt_id=args.attempt_id)
@@ -70,7 +70,7 @@ def update_progress(work: Work, args: UpdateProgressArgs) -> UpdateProgressResul
 
 @rule(SetExecutionTagsArgs, idempotent=False)
 def set_execution_tags(work: Work, args: SetExecutionTagsArgs) -> SetExecutionTagsResult:
-    """Add or replace tags. An ended execution can be tagged too."""
+    """Add or replace an execution's tags, even if the execution has ended."""
     execution, tags = work.execution(args.execution_id), args.tags
     merged = in_order({**execution.tags, **tags})
     if len(merged) > TAGS_MAX:

@@ -1,13 +1,13 @@
-"""The waits of a handler: signals, children, budget headroom and other executions, any number at once.
+"""A handler's concurrent waits for signals, children, budget headroom and other executions.
 
-The rules this module keeps:
+Invariants:
 
-- A wait is identified by its place in the journal and by its waitpoints, however many waits are beside it.
-- With several waits, the suspension only says what wakes the handler: any signal at any of the waitpoints, or
-  an instant. The wait's own condition is evaluated when the handler comes back to it. Until then the
-  waitpoints stay open with their signals.
-- With a single wait, the suspension has that wait's condition, so the signal's commit also writes the journal
-  entry. This saves the resumed handler a commit.
+- A wait is identified by its journal key and its waitpoints, regardless of any concurrent waits.
+- With several waits, the suspension only wakes the handler, on any signal at any waitpoint or at a deadline.
+  Each wait's own condition is evaluated when the handler reaches the wait again. Until then its waitpoints
+  stay open and keep their signals.
+- With a single wait, the suspension uses that wait's condition, so the signal's commit also writes the
+  journal entry. This saves the resumed handler a commit.
 """
 
 from __future__ import annotations
@@ -107,7 +107,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class NotFlagged(Exception):
-    """These executions have to be flagged as awaited first. The engine does that, and asks again."""
+    """Raised when executions must first be flagged as awaited.
+
+    The engine flags them and retries the command.
+    """
 
     def __init__(self, execution_ids: list[str]) -> None:
         super().__init__(*execution_ids)
@@ -115,23 +118,30 @@ class NotFlagged(Exception):
 
 
 def _branch_keys(args: SuspendBranchesArgs) -> tuple[Key, ...]:
-    """What the rule is sure to read. Nearly always the journal is in its first generation."""
-    place, is_single = args.execution_id, args.is_single_wait
+    """Return the keys to prefetch for ``suspend_branches``, assuming the usual first journal generation."""
+    execution_id, is_single = args.execution_id, args.is_single_wait
     return (
         *([key_for(Keyring, KEYRING_ID)] if args.waits else []),
-        *(key_for(ChildGroup, f"{place}/{group}") for group in args.child_groups),
+        *(key_for(ChildGroup, f"{execution_id}/{group}") for group in args.child_groups),
         *(
-            key_for(Waitpoint, f"{place}/{one.waitpoint_id}")
+            key_for(Waitpoint, f"{execution_id}/{binding.waitpoint_id}")
             for wait in args.waits
-            for one in wait.waitpoints
+            for binding in wait.waitpoints
         ),
-        *(key_for(JournalRecord, journal_identity(place, 0, wait.name, wait.ordinal)) for wait in args.waits),
-        *([key_for(Suspension, f"{place}/{args.waits[0].waitpoints[0].waitpoint_id}")] if is_single else []),
+        *(
+            key_for(JournalRecord, journal_identity(execution_id, 0, wait.name, wait.ordinal))
+            for wait in args.waits
+        ),
+        *(
+            [key_for(Suspension, f"{execution_id}/{args.waits[0].waitpoints[0].waitpoint_id}")]
+            if is_single
+            else []
+        ),
     )
 
 
 def _new_keys(args: SuspendBranchesArgs) -> tuple[Key, ...]:
-    """The records of a single wait, which are new unless the handler has waited there before."""
+    """Return the keys of a single wait's records, which are new unless an earlier run created them."""
     if not args.is_single_wait or not isinstance(args.waits[0].waitpoints[0], FreshWaitpoint):
         return ()
     return _branch_keys(args)[1:]
@@ -139,16 +149,16 @@ def _new_keys(args: SuspendBranchesArgs) -> tuple[Key, ...]:
 
 @rule(SuspendBranchesArgs, reads=_branch_keys, creates=_new_keys)
 def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesResult:
-    """Let an execution wait for several things, unless something has come for one of them.
+    """Suspend an execution on several waits at once, unless one of them is already satisfied.
 
-    Asked again for a wait that is over, it gives the entry that is on record.
+    For a wait that has already ended, the result contains the stored journal entry.
 
     Raises:
-        AlreadySuspended: the execution waits already.
+        AlreadySuspended: the execution is already suspended.
         ExecutionNotActive, LeaseRevoked, StaleLease: see ``fenced``.
         WaitpointNotFound, WaitpointNotPending, PendingWaitpointExpired, WaitpointNotTokenBound,
-        WaitpointAlreadyExists, LimitExceeded, HmacSecretNotInitialized, InvalidSecret: a waitpoint
-            cannot be used, or not be opened.
+        WaitpointAlreadyExists, LimitExceeded, HmacSecretNotInitialized, InvalidSecret: a waitpoint cannot be
+            used or opened.
         NotFlagged: see ``core.rules.waiters``.
     """
     execution = work.execution(args.execution_id)
@@ -159,35 +169,35 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
     execution = work.edit(execution)
     execution.last_mutation_at = work.now
     close_waitpoints(work, execution, args.given_up, GIVEN_UP)
-    over: list[JournalRecord] = []
+    finished: list[JournalRecord] = []
     waiting: list[Waitpoint] = []
     for wait in args.waits:
-        episode = _episode(work, execution, wait)
-        entry = _entry(work, execution, wait) or _end_or_wait(work, execution, wait, episode, waiting)
+        draft = _draft_suspension(work, execution, wait)
+        entry = _entry(work, execution, wait) or _end_or_wait(work, execution, wait, draft, waiting)
         if entry is not None:
-            over.append(entry)
+            finished.append(entry)
     decided = tuple(group for group in args.child_groups if child_group(work, execution, group).is_decided)
     fitting = tuple(wanted for wanted in args.headroom if has_headroom(work, execution, wanted))
-    due = _due(work, execution, args.queued) if args.queued else ()
+    due = _ready_waits(work, execution, args.queued) if args.queued else ()
     ended = ended_executions(work, execution, args.executions)
-    if over or due or decided or fitting or ended or args.keep_lease:
+    if finished or due or decided or fitting or ended or args.keep_lease:
         for waitpoint in waiting:
             waitpoint.state = WaitpointState.PENDING
-        if not (over or work.events) and execution.open_waitpoint_ids == before:
-            work.discard()  # whoever looks again and again need not write each time
+        if not (finished or work.events) and execution.open_waitpoint_ids == before:
+            work.discard()  # avoid a write on every poll
         return BranchesAnswered(
-            entries=tuple(map(journal_entry, over)),
+            entries=tuple(map(journal_entry, finished)),
             child_groups=decided,
             headroom=fitting,
             due=due,
             executions=ended,
         )
     awaited = work.read_all(Execution, args.executions, unchecked=True)
-    if unflagged := [one.execution_id for one in awaited if one is not None and not one.is_awaited]:
+    if unflagged := [other.execution_id for other in awaited if other is not None and not other.is_awaited]:
         raise NotFlagged(unflagged)
     if waiting:
         is_single = args.is_single_wait and not is_approval(waiting[0])
-        suspension = _own_suspension(work, execution, episode, waiting) if is_single else None
+        suspension = _single_wait_suspension(work, execution, draft, waiting) if is_single else None
         _suspend(work, execution, args, waiting, suspension or _wake_on_any(work, execution, args, waiting))
         execution.awaited_signals = tuple(dict.fromkeys(wait.signal_name for wait in args.queued))
     else:
@@ -195,7 +205,7 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
         give_lease_up(work, execution, WAITING_CHILDREN, _blocker(work, args))
     execution.awaited_groups, execution.awaited_headroom = args.child_groups, args.headroom
     execution.awaited_executions = execution.retained_executions = args.executions
-    # Whoever frees an amount or ends before this commit does not see the wait yet, so a message looks again.
+    # A concurrent commit that frees headroom or ends an execution cannot see this wait, so queue a recheck.
     for about, wanted in ((HEADROOM, args.headroom), (EXECUTIONS, args.executions)):
         if wanted:
             cause = f"{about}/{execution.lease_epoch}"
@@ -204,7 +214,7 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
 
 
 def wake(work: Work, execution: Execution, cause: str) -> None:
-    """Let a handler go on, because something else than a signal has ended a wait. ``execution`` is a copy."""
+    """Wake a waiting handler for a cause other than a signal. ``execution`` must be an editable copy."""
     awaited_headroom = execution.awaited_headroom
     forget_awaited(execution)
     if execution.phase is LifecyclePhase.SUSPENDED:
@@ -217,7 +227,7 @@ def wake(work: Work, execution: Execution, cause: str) -> None:
 
 
 def child_group(work: Work, parent: Execution, first: int) -> ChildGroup:
-    """The group of children that begins with this number."""
+    """Return the parent's child group whose first child has the number ``first``."""
     group = work.read(ChildGroup, f"{parent.execution_id}/{first}")
     if group is None:
         raise errors.InvalidInput(field="group", value=first, rule="a group of children of this execution")
@@ -225,7 +235,7 @@ def child_group(work: Work, parent: Execution, first: int) -> ChildGroup:
 
 
 def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool:
-    """Whether it is worth asking the budget again. The commit does not rest on its busy counters."""
+    """Return whether a budget waiter should try again. The budget's busy records are not version-checked."""
     identity = budget_identity(wanted.budget_id)
     work.load(key_for(Budget, identity), key_for(BudgetUsage, identity))
     budget, usage = work.read_unchecked(Budget, identity), work.read_unchecked(BudgetUsage, identity)
@@ -240,23 +250,28 @@ def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool
 
 
 def ended_executions(work: Work, waiter: Execution, execution_ids: tuple[str, ...]) -> tuple[str, ...]:
-    """Those that have ended or do not exist for the waiter. The commit does not rest on their records."""
-    found = work.read_all(Execution, execution_ids, unchecked=True)
+    """Return the ids of the executions that have ended or are not visible to the waiter.
+
+    The commit does not check the versions of these executions.
+    """
+    executions = work.read_all(Execution, execution_ids, unchecked=True)
     return tuple(
         execution_id
-        for execution_id, one in zip(execution_ids, found, strict=True)
-        if one is None or one.namespace != waiter.namespace or is_terminal(one)
+        for execution_id, execution in zip(execution_ids, executions, strict=True)
+        if execution is None or execution.namespace != waiter.namespace or is_terminal(execution)
     )
 
 
-def _due(work: Work, execution: Execution, queued: tuple[QueuedWait, ...]) -> tuple[str, ...]:
-    """The waitpoints of the queued waits that would be over at once."""
+def _ready_waits(work: Work, execution: Execution, queued: tuple[QueuedWait, ...]) -> tuple[str, ...]:
+    """Return the waitpoint ids of the queued waits that already have a signal or have timed out."""
     mailbox = find_mailbox(work, execution)
     kept = Counter(
         signal.signal_name for signal in (mailbox.buffered if mailbox else ()) if not signal.only_for
     )
     opened = open_waitpoints(work, execution.execution_id, execution.open_waitpoint_ids)
-    received = {(one.waitpoint_id, signal.signal_name) for one in opened for signal in one.buffered}
+    received = {
+        (waitpoint.waitpoint_id, signal.signal_name) for waitpoint in opened for signal in waitpoint.buffered
+    }
     due = []
     for wait in queued:
         kept[wait.signal_name] -= 1
@@ -267,7 +282,7 @@ def _due(work: Work, execution: Execution, queued: tuple[QueuedWait, ...]) -> tu
 
 
 def _blocker(work: Work, args: SuspendBranchesArgs) -> Blocker:
-    """What holds an execution that waits for no signal."""
+    """Return the blocker for an execution that waits only for children, executions or budget headroom."""
     if not (args.child_groups or args.executions):
         wanted = args.headroom[0]
         budget = work.read_unchecked(Budget, budget_identity(wanted.budget_id))
@@ -293,8 +308,8 @@ def _entry(work: Work, execution: Execution, wait: BranchWait) -> JournalRecord 
     return work.read_new(JournalRecord, identity)
 
 
-def _episode(work: Work, execution: Execution, wait: BranchWait) -> Suspension:
-    """An unsaved suspension in which one wait's condition is evaluated."""
+def _draft_suspension(work: Work, execution: Execution, wait: BranchWait) -> Suspension:
+    """Build an unsaved suspension in which a single wait's condition can be evaluated."""
     return Suspension(
         execution_id=execution.execution_id,
         suspension_id="",
@@ -315,16 +330,16 @@ def _episode(work: Work, execution: Execution, wait: BranchWait) -> Suspension:
 
 
 def _end_or_wait(
-    work: Work, execution: Execution, wait: BranchWait, episode: Suspension, waiting: list[Waitpoint]
+    work: Work, execution: Execution, wait: BranchWait, draft: Suspension, waiting: list[Waitpoint]
 ) -> JournalRecord | None:
-    """Record how a wait has ended, or have its waitpoints wait if neither signals nor time have ended it."""
+    """Journal and return a wait's outcome if it has ended. Otherwise add its waitpoints to ``waiting``."""
     if wait.instead_of is not None:
-        _put_unreadable_aside(work, execution, wait.instead_of, wait.waitpoints[0], episode)
+        _put_unreadable_aside(work, execution, wait.instead_of, wait.waitpoints[0], draft)
     waitpoints = []
     for binding in wait.waitpoints:
-        waitpoint = _open(work, execution, binding, episode, reopens=wait.reopens)
+        waitpoint = _open_waitpoint(work, execution, binding, draft, reopens=wait.reopens)
         waitpoint.state = WaitpointState.ACTIVE
-        ask_at(work, waitpoint, binding, episode)
+        ask_at(work, waitpoint, binding, draft)
         waitpoint.required_signal_names = required_signal_names(
             wait.resume_condition, waitpoint.waitpoint_key
         )
@@ -332,22 +347,22 @@ def _end_or_wait(
             waitpoint.groups = wait.groups
         waitpoints.append(waitpoint)
     require_fitting_keys(wait.resume_condition, waitpoints)
-    if apply_early_signals(work, execution, episode, waitpoints) is None:
-        if episode.timeout_at is None or episode.timeout_at > work.now:
+    if apply_early_signals(work, execution, draft, waitpoints) is None:
+        if draft.timeout_at is None or draft.timeout_at > work.now:
             waiting += waitpoints
             return None
-        episode.close_reason = TIMED_OUT
+        draft.close_reason = TIMED_OUT
     is_checked = all(waitpoint.payload_schema for waitpoint in waitpoints)
-    journal_wait(work, execution, episode, is_checked=is_checked)
-    for waitpoint in waitpoints:  # what this wait has not used is kept for another one
+    journal_wait(work, execution, draft, is_checked=is_checked)
+    for waitpoint in waitpoints:  # keep this wait's unused signals for later waits
         waitpoint.state = WaitpointState.PENDING
         waitpoint.buffered = tuple(
-            signal for signal in waitpoint.buffered if signal.sequence not in episode.satisfier_signals
+            signal for signal in waitpoint.buffered if signal.sequence not in draft.satisfier_signals
         )
     ids = tuple(waitpoint.waitpoint_id for waitpoint in waitpoints)
-    close_waitpoints(work, execution, ids, episode.close_reason or RESUMED)
+    close_waitpoints(work, execution, ids, draft.close_reason or RESUMED)
     execution.published_waitpoint_ids = tuple(
-        found for found in execution.published_waitpoint_ids if found not in ids
+        published_id for published_id in execution.published_waitpoint_ids if published_id not in ids
     )
     return _entry(work, execution, wait)
 
@@ -357,10 +372,10 @@ def _put_unreadable_aside(
     execution: Execution,
     unreadable: UnreadableSignal,
     binding: WaitpointBinding,
-    episode: Suspension,
+    draft: Suspension,
 ) -> None:
-    """Put the signal aside that has ended the wait before, when its successor begins."""
-    signal = unreadable_signal(work, execution, unreadable, episode)
+    """Set aside the undecodable signal that ended the previous wait, when the replacement wait begins."""
+    signal = unreadable_signal(work, execution, unreadable, draft)
     waitpoint = find_waitpoint(work, execution.execution_id, binding.waitpoint_id)
     if signal is None or (waitpoint is not None and waitpoint.state != WaitpointState.CLOSED):
         return
@@ -369,46 +384,46 @@ def _put_unreadable_aside(
         open_again(work, execution, waitpoint)
 
 
-def _open(
-    work: Work, execution: Execution, binding: WaitpointBinding, episode: Suspension, *, reopens: bool
+def _open_waitpoint(
+    work: Work, execution: Execution, binding: WaitpointBinding, draft: Suspension, *, reopens: bool
 ) -> Waitpoint:
-    """A waitpoint as a copy that may be changed. An earlier run of the handler may have opened it."""
-    found = find_waitpoint(work, execution.execution_id, binding.waitpoint_id)
+    """Return an editable copy of a wait's waitpoint, creating it unless an earlier run already has."""
+    existing = find_waitpoint(work, execution.execution_id, binding.waitpoint_id)
     is_published = isinstance(binding, UsePendingWaitpoint)
-    if found is not None and found.state == WaitpointState.CLOSED and (reopens or not is_published):
-        found = open_again(work, execution, found)
+    if existing is not None and existing.state == WaitpointState.CLOSED and (reopens or not is_published):
+        existing = open_again(work, execution, existing)
     if isinstance(binding, UsePendingWaitpoint):
-        return use_pending(work, execution, binding, episode)[0]
-    return open_fresh(work, execution, binding)[0] if found is None else work.edit(found)
+        return use_pending(work, execution, binding, draft)[0]
+    return open_fresh(work, execution, binding)[0] if existing is None else work.edit(existing)
 
 
-def _own_suspension(
-    work: Work, execution: Execution, episode: Suspension, waitpoints: list[Waitpoint]
+def _single_wait_suspension(
+    work: Work, execution: Execution, draft: Suspension, waitpoints: list[Waitpoint]
 ) -> Suspension:
-    """The suspension of a single wait. It takes over the signals that have partly met the condition."""
-    episode.policy = _encode(ResumePolicy())
-    episode.timeout_at, episode.timeout_behavior = suspension_deadline(
-        work, execution, episode.timeout_at, TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL
+    """Turn a single wait's draft into its suspension, keeping the signals that partly met the condition."""
+    draft.policy = _encode(ResumePolicy())
+    draft.timeout_at, draft.timeout_behavior = suspension_deadline(
+        work, execution, draft.timeout_at, TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL
     )
     for waitpoint in waitpoints:
         waitpoint.buffered = ()
-    return episode
+    return draft
 
 
 def _wake_on_any(
     work: Work, execution: Execution, args: SuspendBranchesArgs, waitpoints: list[Waitpoint]
 ) -> Suspension:
-    """A suspension that ends with a signal at any of the waitpoints, or at the earliest instant."""
+    """Build a suspension that ends on a signal at any of the waitpoints, or at the earliest deadline."""
     keys = tuple(dict.fromkeys(waitpoint.waitpoint_key for waitpoint in waitpoints))
-    anything = Count(n=1, count_kind=CountKind.DISTINCT_SIGNALS, waitpoints=keys)
+    any_signal = Count(n=1, count_kind=CountKind.DISTINCT_SIGNALS, waitpoints=keys)
     instants = [
         args.wake_at,
         *(wait.timeout_at for wait in args.waits),
         *(wait.timeout_at for wait in args.queued),
     ]
     return replace(
-        _episode(work, execution, args.waits[0]),
-        condition=_encode(Composite(body=anything)),
+        _draft_suspension(work, execution, args.waits[0]),
+        condition=_encode(Composite(body=any_signal)),
         timeout_at=min((instant for instant in instants if instant is not None), default=None),
         continuation_metadata_pointer=None,
     )
@@ -421,8 +436,8 @@ def _suspend(
     waitpoints: list[Waitpoint],
     suspension: Suspension,
 ) -> None:
-    """Release the lease until the suspension ends."""
-    # With the id of its waitpoint, a sender can load both together; see ``first_wait_id``.
+    """Store the suspension, link its waitpoints, and release the lease."""
+    # Reuse the waitpoint's id, so that a sender can load both records together; see ``first_wait_id``.
     own_id = waitpoints[0].waitpoint_id
     is_free = args.is_single_wait and work.read(Suspension, f"{execution.execution_id}/{own_id}") is None
     suspension_id = suspension.suspension_id = own_id if is_free else args.suspension_id

@@ -1,4 +1,4 @@
-"""The record of a bulk action: starting it, saving its progress, stopping it and forgetting it."""
+"""Rules that start, checkpoint, stop and delete the record of a bulk action."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 NEXT_ROUND_MS: Final = 1_000
-"""When the duty does the next round, unless somebody has by then."""
+"""The delay before the duty runs a bulk action's next round, unless another process runs it first."""
 ROUND_MS: Final = 10_000
-"""When the duty takes over a round that has begun."""
+"""The delay before the duty takes over a round of a bulk action that has begun but not finished."""
 KEPT_MS: Final = 7 * DAY_MS
 
 
@@ -31,11 +31,11 @@ def _reads(args: Any) -> tuple[Key, ...]:
 
 @rule(StartBulkArgs, subject=no_subject, reads=_reads)
 def start_bulk(work: Work, args: StartBulkArgs) -> BulkView:
-    """Record a bulk action, unless it is on record.
+    """Store a new bulk action. Repeating the same request returns the existing action.
 
     Raises:
-        InvalidInput: the namespace is not the caller's, or the filter cannot be read.
-        IdempotencyConflict: the id is that of another bulk action.
+        InvalidInput: the namespace is not the caller's, or the filter is invalid.
+        IdempotencyConflict: the id belongs to a different bulk action.
     """
     work.require_namespace(args.namespace)
     bulk = work.read(Bulk, spread_identity(args.bulk_id))
@@ -64,7 +64,7 @@ def start_bulk(work: Work, args: StartBulkArgs) -> BulkView:
 
 @rule(SaveBulkArgs, subject=no_subject, reads=_reads)
 def save_bulk(work: Work, args: SaveBulkArgs) -> bool:
-    """Save the progress of a bulk action, or remove one that ended long ago. False if nothing was saved."""
+    """Save a bulk action's progress, or delete the action after its retention. Return True if saved."""
     bulk = _find(work, args.bulk_id)
     if bulk is None or bulk.revision != args.revision:
         return False
@@ -83,7 +83,7 @@ def save_bulk(work: Work, args: SaveBulkArgs) -> bool:
 
 @rule(StopBulkArgs, subject=no_subject, reads=_reads)
 def stop_bulk(work: Work, args: StopBulkArgs) -> BulkView | None:
-    """Let a bulk action begin no other round. One that has ended stays as it is."""
+    """Stop a running bulk action before its next round. Do nothing if it has already ended."""
     bulk = _find(work, args.bulk_id)
     if bulk is not None and bulk.state is BulkState.RUNNING:
         bulk = work.edit(bulk)
@@ -95,13 +95,13 @@ def stop_bulk(work: Work, args: StopBulkArgs) -> BulkView | None:
 
 @rule(DescribeBulkArgs, subject=no_subject, reads=_reads, query=True)
 def describe_bulk(work: Work, args: DescribeBulkArgs) -> BulkView | None:
-    """One bulk action; None if there is no such."""
+    """Return a bulk action, or None if it does not exist."""
     bulk = _find(work, args.bulk_id)
     return None if bulk is None else view_of(bulk)
 
 
 def view_of(bulk: Bulk) -> BulkView:
-    """A bulk action as callers see it."""
+    """Build the public view of a bulk action."""
     request = bulk.request
     return project(
         BulkView,

@@ -1,11 +1,11 @@
-"""Publishing the declarations of handlers, and applying them to work that is submitted by name.
+"""Publishing handler declarations, and applying them to executions that are submitted by name.
 
-The rules this module keeps:
+Invariants:
 
-- A kind has one declaration for each version. Code that has changed without a new version has a second one
-  for as long as workers serve both, so that an old worker's restart makes no new input wrong.
-- A submission reads one record, which the engine caches. Its commit compares the version of that record,
-  and a refusal is decided on a fresh copy, so an outdated declaration is never applied.
+- A kind has one declaration per version. If the code changes without a new version, both declarations are
+  kept while workers serve them, so restarting an old worker does not invalidate new inputs.
+- A submission reads one record, which the engine caches. The commit checks that record's version, and a
+  refusal is decided on a freshly loaded copy, so a stale declaration is never applied.
 """
 
 from __future__ import annotations
@@ -48,30 +48,30 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 UNSERVED_MAX: Final = 8
-"""How many declarations of a kind are kept that no worker serves, the newest."""
+"""The maximum number of declarations per kind that are kept without a worker. The newest are kept."""
 WORKERS_MAX: Final = 256
-"""How many workers are listed for one declaration. Others take their places as these stop."""
+"""The maximum number of workers listed per declaration. Further workers are listed as others stop."""
 
 
 # Submitting by name
 
 
 def declarations_key(namespace: str, kind: str) -> Key:
-    """The key of the record that a submission by name reads."""
+    """Return the key of a kind's declarations record, which a submission by name reads."""
     return key_for(KindDeclarations, kind_identity(namespace, kind))
 
 
 def declarations_in_force(work: Work, namespace: str, kind: str) -> Sequence[HandlerDeclaration]:
-    """The declarations that count for new work of a kind, the newest first; none if it has none."""
+    """Return the declarations that apply to new executions of a kind, newest first."""
     record = work.read(KindDeclarations, kind_identity(namespace, kind))
     return () if record is None else record.in_force
 
 
 def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionArgs:
-    """The submission as a caller with the newest handler would have made it.
+    """Fill in a submission's lane, priority and policy from the newest declaration, and check its input.
 
     Raises:
-        InvalidInput: no declaration in force accepts the input.
+        InvalidInput: no current declaration accepts the input.
     """
     if not (parts := args.declared_parts):
         return args
@@ -91,38 +91,38 @@ def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionAr
 
 
 def without_input_check(args: CreateExecutionArgs) -> CreateExecutionArgs:
-    """The submission of an input that was accepted before."""
+    """Return the submission with input validation disabled, for an input that was already accepted."""
     return replace(
-        args, declared_parts=tuple(one for one in args.declared_parts if one != DeclaredPart.INPUT)
+        args, declared_parts=tuple(part for part in args.declared_parts if part != DeclaredPart.INPUT)
     )
 
 
 def as_scheduled(args: CreateExecutionArgs) -> CreateExecutionArgs:
-    """A schedule's submission at one of its times.
+    """Choose the declared parts to apply to a scheduled run: always the policy, never the input check.
 
-    Templates store no declared signals, so each run takes them from the declaration. No due time is lost to
-    an input that a deployment has outdated: the worker holds such a run back.
+    Templates store no signal schemas, so each run takes them from the declaration. The input is not
+    validated, so that no run is lost when a deployment makes it invalid; the worker holds such a run back.
     """
-    left_open = (one for one in args.declared_parts if one in (DeclaredPart.LANE, DeclaredPart.PRIORITY))
-    return replace(args, declared_parts=(DeclaredPart.POLICY, *left_open))
+    inherited = (part for part in args.declared_parts if part in (DeclaredPart.LANE, DeclaredPart.PRIORITY))
+    return replace(args, declared_parts=(DeclaredPart.POLICY, *inherited))
 
 
 def require_fitting_input(declarations: Sequence[HandlerDeclaration], args: CreateExecutionArgs) -> None:
-    """Refuse an input that none of some declarations accepts, with the reason of the first.
+    """Validate a submission's input, which at least one of the declarations must accept.
 
     Raises:
-        InvalidInput: the rule says where it is wrong.
+        InvalidInput: no declaration accepts the input. The message gives the first declaration's error.
     """
-    misfits = []
+    problems = []
     for declaration in declarations:
         if declaration.input_is_optional and args.input_payload == b"null":
             return
-        misfit = input_misfit(declaration.input_schema, args.input_payload, args.payload_encoding)
-        if misfit is None:
+        problem = input_misfit(declaration.input_schema, args.input_payload, args.payload_encoding)
+        if problem is None:
             return
-        misfits.append(misfit)
+        problems.append(problem)
     raise errors.InvalidInput(
-        field="input", rule=f"handler {args.execution_kind!r} cannot take it: {misfits[0]}"
+        field="input", rule=f"handler {args.execution_kind!r} cannot take it: {problems[0]}"
     )
 
 
@@ -139,7 +139,7 @@ def _keys(namespace: str, kind: str) -> tuple[Key, Key]:
     reads=lambda args: _keys(args.namespace, args.declaration.kind),
 )
 def publish_declaration(work: Work, args: PublishDeclarationArgs) -> DeclarationPublished:
-    """Store a declaration unless it is known, list the worker for it, and remove dead workers."""
+    """Store a declaration if it is new, list the worker as serving it, and unlist dead workers."""
     namespace, kind = args.namespace, args.declaration.kind
     entries, workers = _read(work, namespace, kind)
     own = next((entry for entry in entries if entry.declaration == args.declaration), None)
@@ -148,23 +148,23 @@ def publish_declaration(work: Work, args: PublishDeclarationArgs) -> Declaration
         own = StoredDeclaration(number=number, declaration=args.declaration, published_at=work.now)
         entries.append(own)
     is_listed = (args.worker_instance_id, own.number) in {
-        (one.worker_instance_id, one.number) for one in workers
+        (worker.worker_instance_id, worker.number) for worker in workers
     }
-    if not is_listed or any(one.number != own.number for one in workers):
+    if not is_listed or any(worker.number != own.number for worker in workers):
         workers = _alive(work, namespace, workers, args.worker_instance_id)
     if not is_listed:
-        workers = [one for one in workers if one.worker_instance_id != args.worker_instance_id]
-        if sum(one.number == own.number for one in workers) < WORKERS_MAX:
+        workers = [worker for worker in workers if worker.worker_instance_id != args.worker_instance_id]
+        if sum(worker.number == own.number for worker in workers) < WORKERS_MAX:
             workers.append(ServingWorker(args.worker_instance_id, own.number, work.now))
     _store(work, namespace, kind, entries, workers)
-    return DeclarationPublished(has_rivals=any(one.number != own.number for one in workers))
+    return DeclarationPublished(has_rivals=any(worker.number != own.number for worker in workers))
 
 
 @rule(WithdrawDeclarationArgs, subject=no_subject, reads=lambda args: _keys(args.namespace, args.kind))
 def withdraw_declaration(work: Work, args: WithdrawDeclarationArgs) -> DeclarationWithdrawn:
-    """Remove a worker from the list of those that serve a kind."""
+    """Remove a worker from the list of workers that serve a kind."""
     entries, workers = _read(work, args.namespace, args.kind)
-    others = [one for one in workers if one.worker_instance_id != args.worker_instance_id]
+    others = [worker for worker in workers if worker.worker_instance_id != args.worker_instance_id]
     if len(others) < len(workers):
         _store(work, args.namespace, args.kind, entries, others)
     return DeclarationWithdrawn()
@@ -172,7 +172,7 @@ def withdraw_declaration(work: Work, args: WithdrawDeclarationArgs) -> Declarati
 
 @rule(DeleteDeclarationsArgs, subject=no_subject, reads=lambda args: _keys(args.namespace, args.kind))
 def delete_declarations(work: Work, args: DeleteDeclarationsArgs) -> DeclarationsDeleted:
-    """Forget a kind. A worker that still has its handler publishes the declaration again."""
+    """Delete a kind's declarations. A worker that still has the handler will publish it again."""
     work.require_namespace(args.namespace)
     records = [record for record in map(work.peek, _keys(args.namespace, args.kind)) if record is not None]
     for record in records:
@@ -190,31 +190,35 @@ def _read(work: Work, namespace: str, kind: str) -> tuple[list[StoredDeclaration
 
 
 def _alive(work: Work, namespace: str, workers: list[ServingWorker], caller: str) -> list[ServingWorker]:
-    """The workers that the registry knows, or that have published so lately that it need not know them."""
+    """Return the workers that are live in the registry, or that published too recently to need checking."""
     doubtful = [
-        one for one in workers if one.since + WORKER_TTL_MS <= work.now and one.worker_instance_id != caller
+        worker
+        for worker in workers
+        if worker.since + WORKER_TTL_MS <= work.now and worker.worker_instance_id != caller
     ]
-    identities = [worker_identity(namespace, one.worker_instance_id) for one in doubtful]
-    # Unchecked, or every heartbeat would be a conflict.
-    found = work.read_all(WorkerRegistration, identities, unchecked=True)
+    identities = [worker_identity(namespace, worker.worker_instance_id) for worker in doubtful]
+    # Skip the version check, or every heartbeat would cause a conflict.
+    registrations = work.read_all(WorkerRegistration, identities, unchecked=True)
     dead = {
-        one
-        for one, registration in zip(doubtful, found, strict=True)
+        worker
+        for worker, registration in zip(doubtful, registrations, strict=True)
         if registration is None or registration.expires_at <= work.now
     }
-    return [one for one in workers if one not in dead]
+    return [worker for worker in workers if worker not in dead]
 
 
 def _store(
     work: Work, namespace: str, kind: str, entries: list[StoredDeclaration], workers: list[ServingWorker]
 ) -> None:
-    """Write what has changed. A declaration without workers yields to a later one of its version."""
-    served = {one.number for one in workers}
+    """Write the records that changed. An unserved declaration is dropped for a later one of its version."""
+    served = {worker.number for worker in workers}
     kept: list[StoredDeclaration] = []
     last_served = 0 if served else next((entry.number for entry in entries if entry.is_served), 0)
-    for entry in sorted(entries, key=lambda one: (one.declaration.version, one.number), reverse=True):
+    for entry in sorted(
+        entries, key=lambda stored: (stored.declaration.version, stored.number), reverse=True
+    ):
         is_superseded = bool(kept) and kept[-1].declaration.version == entry.declaration.version
-        has_room = sum(not one.is_served for one in kept) < UNSERVED_MAX
+        has_room = sum(not other.is_served for other in kept) < UNSERVED_MAX
         if entry.number in served or entry.number == last_served or (has_room and not is_superseded):
             kept.append(replace(entry, is_served=entry.number in served))
     for record in (

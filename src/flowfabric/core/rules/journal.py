@@ -1,8 +1,8 @@
-"""The journal: what a handler that runs again finds instead of doing it twice.
+"""The journal: stored results of steps, sleeps and waits, which a re-run handler reads instead of repeating.
 
-An entry is named by (name, ordinal of that name) inside the execution's journal generation and is
-written once: whoever records it again gets the first entry back. The execution record is relied
-on and not written by recording a plain step, so steps do not disturb lease renewals.
+An entry's key is (name, ordinal of that name) within the execution's journal generation. An entry is written
+once: recording it again returns the first entry. Recording an ordinary step checks the execution's version
+but does not write the execution, so steps do not conflict with lease renewals.
 """
 
 from __future__ import annotations
@@ -48,46 +48,46 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 TIMED_OUT: Final = "timed_out"
-"""How the close reason of a suspension begins whose deadline struck."""
+"""The prefix of the close reason of a suspension that timed out."""
 GIVEN_UP: Final = "given_up"
-"""Why a waitpoint is closed at which the handler waits no more."""
+"""The close reason of a waitpoint that the handler has stopped waiting on."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _encode_json = msgspec.json.Encoder().encode
 
 
 def _reads(args: RecordStepArgs | RecordSleepArgs) -> tuple[Key, ...]:
-    # The generation stands in the execution. Nearly always it is the first one, so that entry is
-    # loaded along; in a later generation the rule asks for the right one.
+    # The generation is stored in the execution, which is not loaded yet. It is almost always the first, so
+    # prefetch that entry. For a later generation, the rule loads the right entry on demand.
     first = journal_identity(args.execution_id, 0, args.name, args.ordinal)
     return key_for(Execution, args.execution_id), key_for(JournalRecord, first)
 
 
-def _made(args: RecordStepArgs | RecordSleepArgs) -> tuple[Key, ...]:
-    """The entry, which is new unless the handler runs again."""
+def _new_keys(args: RecordStepArgs | RecordSleepArgs) -> tuple[Key, ...]:
+    """Return the key of the journal entry, which is new unless an earlier run recorded it."""
     return _reads(args)[1:]
 
 
-@rule(RecordStepArgs, subject=no_subject, reads=_reads, creates=_made)
+@rule(RecordStepArgs, subject=no_subject, reads=_reads, creates=_new_keys)
 def record_step(work: Work, args: RecordStepArgs) -> RecordStepResult:
-    """Record what a step returned; a step that is recorded already keeps its first value.
+    """Journal a step's result. A step that is already recorded keeps its first value.
 
     Raises:
-        ExecutionNotFound: there is no such execution.
-        ExecutionNotActive, LeaseRevoked, StaleLease: the caller's lease is not alive.
-        JournalMismatch: the place is taken by a wait or a sleep.
+        ExecutionNotFound: the execution does not exist.
+        ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
+        JournalMismatch: the journal key holds a wait or a sleep.
     """
     return _record(work, args, JournalKind.STEP, value=args.value)
 
 
-@rule(RecordSleepArgs, subject=no_subject, reads=_reads, creates=_made)
+@rule(RecordSleepArgs, subject=no_subject, reads=_reads, creates=_new_keys)
 def record_sleep(work: Work, args: RecordSleepArgs) -> RecordStepResult:
-    """Record when a sleep ends; a sleep that is recorded already keeps its first instant.
+    """Journal a sleep's wake-up time. A sleep that is already recorded keeps its first wake-up time.
 
     Raises:
-        ExecutionNotFound: there is no such execution.
-        ExecutionNotActive, LeaseRevoked, StaleLease: the caller's lease is not alive.
-        JournalMismatch: the place is taken by a step or a wait.
+        ExecutionNotFound: the execution does not exist.
+        ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
+        JournalMismatch: the journal key holds a step or a wait.
     """
     return _record(work, args, JournalKind.SLEEP, wake_at=args.wake_at, failed_try=args.failed_try)
 
@@ -145,17 +145,23 @@ def _record(
 
 def _end_waits(work: Work, execution: Execution, args: RecordStepArgs) -> None:
     """Close the waits that the handler has cancelled, and return their signals to the mailbox."""
-    own = execution.execution_id
-    waitpoints = work.read_all(Waitpoint, [f"{own}/{one}" for one in execution.open_waitpoint_ids])
+    execution_id = execution.execution_id
+    waitpoints = work.read_all(
+        Waitpoint, [f"{execution_id}/{waitpoint_id}" for waitpoint_id in execution.open_waitpoint_ids]
+    )
     ended = {args.ends_group, *args.given_up}
-    if lost := tuple(
-        one.waitpoint_id for one in waitpoints if one and ended & {one.waitpoint_id, *one.groups}
+    if cancelled_ids := tuple(
+        waitpoint.waitpoint_id
+        for waitpoint in waitpoints
+        if waitpoint and ended & {waitpoint.waitpoint_id, *waitpoint.groups}
     ):
-        close_waitpoints(work, work.edit(execution), lost, GIVEN_UP)
+        close_waitpoints(work, work.edit(execution), cancelled_ids, GIVEN_UP)
     if args.unused_signals:
         mailbox = find_mailbox(work, execution)
         kept = set() if mailbox is None else {signal.sequence for signal in mailbox.buffered}
-        signals = work.read_all(Signal, [f"{own}/{one}" for one in sorted({*args.unused_signals} - kept)])
+        signals = work.read_all(
+            Signal, [f"{execution_id}/{sequence}" for sequence in sorted({*args.unused_signals} - kept)]
+        )
         keep_unused(work, execution, "", [buffered_signal(signal) for signal in signals if signal])
 
 
@@ -166,7 +172,7 @@ def _withdraw_question(work: Work, execution: Execution, waitpoint_id: str) -> N
     execution, was_open = work.edit(execution), waitpoint_id in execution.open_waitpoint_ids
     close_waitpoints(work, execution, (waitpoint_id,), GIVEN_UP)
     execution.published_waitpoint_ids = tuple(
-        one for one in execution.published_waitpoint_ids if one != waitpoint_id
+        published_id for published_id in execution.published_waitpoint_ids if published_id != waitpoint_id
     )
     hold_answer(work, execution, waitpoint, was_open=was_open)
 
@@ -177,9 +183,9 @@ def _entry_at(work: Work, execution: Execution, name: str, ordinal: int) -> Jour
 
 
 def journal_resumption(work: Work, execution: Execution) -> None:
-    """Record how the wait ended that the current attempt was put aside for.
+    """Journal the outcome of the wait that suspended the current attempt, if it is not journalled yet.
 
-    It is on record already, unless a program has ended the wait that left this to the claim.
+    This is needed only if the wait was ended by an earlier release, which left the journalling to the claim.
     """
     if execution.resumption_journalled:
         return
@@ -187,8 +193,8 @@ def journal_resumption(work: Work, execution: Execution) -> None:
         return
     identity = f"{execution.execution_id}/{execution.resumed_suspension_id}"
     suspension = work.read(Suspension, identity)
-    # A suspension of an earlier attempt was journalled when that attempt was resumed; since then
-    # a replay may have opened another generation, where it does not belong.
+    # An earlier attempt's suspension was journalled when that attempt resumed. A replay may since have
+    # started a new journal generation, to which the suspension does not belong.
     if suspension is not None and suspension.attempt_index == execution.attempt.attempt_index:
         journal_wait(work, execution, suspension)
 
@@ -196,7 +202,7 @@ def journal_resumption(work: Work, execution: Execution) -> None:
 def journal_waitpoint(
     work: Work, execution: Execution, args: CreatePendingWaitpointArgs, token: WaitpointToken
 ) -> None:
-    """Record a waitpoint that a handler publishes, as the result of a step that has returned it."""
+    """Journal a waitpoint that a handler publishes, as a step whose result is the waitpoint."""
     assert args.journal_name is not None
     published = _encode_json(
         {"waitpoint_id": args.waitpoint_id, "waitpoint_key": args.waitpoint_key, "token": token.value}
@@ -215,10 +221,10 @@ def journal_waitpoint(
 
 
 def journalled_waitpoint(work: Work, execution: Execution, args: CreatePendingWaitpointArgs) -> str | None:
-    """The id of the waitpoint that was published at the same place in the journal, if one was.
+    """Return the id of the waitpoint already published under the command's journal key, or None.
 
     Raises:
-        JournalMismatch: the place is taken by something else.
+        JournalMismatch: the journal key holds a different kind of entry.
     """
     name, ordinal = args.journal_name, args.journal_ordinal
     entry = None if name is None else _entry_at(work, execution, name, ordinal)
@@ -233,7 +239,7 @@ def journalled_waitpoint(work: Work, execution: Execution, args: CreatePendingWa
 
 
 def published_waitpoint_id(entry: JournalRecord) -> str | None:
-    """The id of the waitpoint that an entry hands out; None for any other entry."""
+    """Return the waitpoint id in a journal entry that published a waitpoint, or None for other entries."""
     try:
         published, _ = msgspec.msgpack.decode(entry.value or b"", type=tuple[bytes, str])
         return msgspec.json.decode(published, type=_Published).waitpoint_id
@@ -249,7 +255,7 @@ class _Published(msgspec.Struct):
 def journal_wait(
     work: Work, execution: Execution, suspension: Suspension, *, is_checked: bool = False
 ) -> None:
-    """Write the journal entry of a suspension that is over, unless it has one or asked for none."""
+    """Journal a finished suspension's outcome, unless it is already journalled or has no journal key."""
     pointer = parse_journal_pointer(suspension.continuation_metadata_pointer)
     if pointer is None:
         return
@@ -277,19 +283,19 @@ def journal_wait(
 def journal_once(
     work: Work,
     execution: Execution,
-    place: tuple[str, int],
+    journal_key: tuple[str, int],
     value: object,
     kind: JournalKind = JournalKind.STEP,
     *,
     is_checked: bool = False,
     fingerprint: int = 0,
 ) -> bool:
-    """Record a step's bytes with their encoding, or a wait's signals. False if the place has an entry."""
+    """Journal a step's (bytes, encoding) or a wait's signals. Return False if the key has an entry."""
     record = JournalRecord(
         execution_id=execution.execution_id,
         generation=execution.journal_generation,
-        name=place[0],
-        ordinal=place[1],
+        name=journal_key[0],
+        ordinal=journal_key[1],
         kind=kind,
         recorded_at=work.now,
         value=msgspec.msgpack.encode(value),
@@ -302,14 +308,14 @@ def journal_once(
 
 
 def satisfying_signals(work: Work, suspension: Suspension) -> tuple[ResumeSignal, ...]:
-    """The signals that met the suspension's condition, in the order of their arrival."""
+    """Return the signals that met the suspension's condition, in order of arrival."""
     sequences = sorted(suspension.satisfier_signals)
-    found = work.read_all(Signal, [f"{suspension.execution_id}/{sequence}" for sequence in sequences])
-    return tuple(resume_signal(signal) for signal in found if signal is not None)
+    signals = work.read_all(Signal, [f"{suspension.execution_id}/{sequence}" for sequence in sequences])
+    return tuple(resume_signal(signal) for signal in signals if signal is not None)
 
 
 def resume_signal(signal: Signal) -> ResumeSignal:
-    """A signal as the resumed handler sees it."""
+    """Convert a stored signal to the form that the resumed handler receives."""
     return ResumeSignal(
         signal_id=signal.signal_id,
         signal_name=signal.signal_name,
@@ -327,7 +333,7 @@ def resume_signal(signal: Signal) -> ResumeSignal:
 
 
 def journal_entry(record: JournalRecord) -> JournalEntry:
-    """An entry as callers see it. A wait's signals are decoded from its value."""
+    """Convert a journal record to its public form, decoding the signals of a wait."""
     signals: tuple[ResumeSignal, ...] = ()
     if record.kind == JournalKind.WAIT and record.value:
         signals = decoder_of(tuple[ResumeSignal, ...]).decode(record.value)

@@ -1,10 +1,10 @@
-"""The key ring that signs waitpoint tokens: one record for the whole store.
+"""The key ring that signs waitpoint tokens, stored as one record for the whole store.
 
-The rules this module keeps:
+Invariants:
 
-- The current key has no expiry. A key that is rotated out gets one, which no later rotation moves.
-- A key id is bound to its secret for good, also after the key was removed.
-- Rotating to a key that is in grace makes it current again, and clears its expiry.
+- The current key never expires. A key that is rotated out gets an expiry time, which later rotations keep.
+- A key id is permanently bound to its secret, even after the key is removed.
+- Rotating to a key that is in its grace period makes it current again and clears its expiry time.
 """
 
 from __future__ import annotations
@@ -40,20 +40,20 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 RETIRED_MAX: Final = 1_000
-"""How many removed key ids are remembered, the newest ones."""
+"""The number of most recently removed key ids that the key ring keeps."""
 
 
 def keyring_subject(args: object) -> Key:
-    """The key ring, which the commands of this module are about."""
+    """Return the key ring's record key, the subject of the commands in this module."""
     return key_for(Keyring, KEYRING_ID)
 
 
 @rule(SeedWaitpointHmacSecretArgs, subject=keyring_subject)
 def seed_secret(work: Work, args: SeedWaitpointHmacSecretArgs) -> SeedOutcome:
-    """Install the first key. Harmless at every start, before and after rotations.
+    """Install the first signing key. Safe to repeat at every start-up, even after rotations.
 
     Raises:
-        InvalidInput: keys are installed, and this one was never among them.
+        InvalidInput: the key ring already exists and has never contained this key id.
     """
     secret = bytes.fromhex(args.secret_hex)
     ring = keyring(work)
@@ -70,7 +70,7 @@ def seed_secret(work: Work, args: SeedWaitpointHmacSecretArgs) -> SeedOutcome:
 
 @rule(ListWaitpointHmacKidsArgs, subject=no_subject, reads=keyring_key)
 def list_kids(work: Work, args: ListWaitpointHmacKidsArgs) -> WaitpointHmacKids:
-    """The current key id, and those in grace in the order in which their grace ends."""
+    """Return the current key id, and the ids of the keys in their grace period, ordered by expiry."""
     ring = keyring(work)
     if ring is None:
         return WaitpointHmacKids()
@@ -85,7 +85,7 @@ def list_kids(work: Work, args: ListWaitpointHmacKidsArgs) -> WaitpointHmacKids:
 
 @rule(RotateWaitpointHmacSecretArgs, subject=keyring_subject)
 def rotate_secret(work: Work, args: RotateWaitpointHmacSecretArgs) -> RotateWaitpointHmacSecretOutcome:
-    """Sign with another key from now on. The previous one verifies until its grace is over."""
+    """Make another key the signing key. The previous key still verifies tokens during its grace period."""
     kid, secret, grace_ms = args.new_kid, bytes.fromhex(args.new_secret_hex), args.grace_ms
     ring = keyring(work)
     if ring is None:
@@ -119,7 +119,7 @@ def _new_ring(kid: str, secret: bytes, now: int) -> Keyring:
 
 
 def _has_secret(ring: Keyring, kid: str, secret: bytes) -> bool | None:
-    """Whether this key id has this secret; None if the ring has never had the key id."""
+    """Return whether the key id has this secret, or None if the ring has never contained the key id."""
     key = find_key(ring, kid)
     if key is not None:
         return hmac.compare_digest(key.secret, secret)

@@ -1,10 +1,10 @@
-"""Lanes: what an operator has said about them, and what that means for the work in them.
+"""Lane states, and their effect on claims, submissions and the displayed state of executions.
 
-The rules this module keeps:
+Invariants:
 
-- No execution stores the state of its lane. Changing a lane changes one record, however much waits
-  in it. Claims and submissions rest on that record, and who shows an execution looks at it.
-- A lane without a record is active, so nobody has to declare one.
+- Executions do not store their lane's state, so changing a lane writes one record however long its queue is.
+  Claims and submissions check that record's version, and queries read it to display an execution.
+- A lane without a record is active, so lanes need not be declared.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ TAKES_NO_WORK: Final = frozenset({LaneState.DRAINING, LaneState.DISABLED})
 
 
 def lane_subject(args: Any) -> Key:
-    """The subject of every command that names one lane."""
+    """Return the record key of the lane that a command targets."""
     return key_for(Lane, lane_identity(args.namespace, args.lane_id))
 
 
 @rule(SetLaneStateArgs, subject=lane_subject, idempotent=False)
 def set_lane_state(work: Work, args: SetLaneStateArgs) -> SetLaneStateResult:
-    """Change what a lane lets through.
+    """Set a lane's state, which determines whether it allows claims and submissions.
 
-    Every claim and every submission commits only if the lane is still as it was found. Once this
-    has been answered, none comes through any more that the new state does not let through.
+    Every claim and submission commits only if the lane record is unchanged. Once this command has returned,
+    no claim or submission that the new state forbids can succeed.
     """
     work.require_namespace(args.namespace)
     lane = find_lane(work, args.namespace, args.lane_id)
@@ -63,7 +63,7 @@ def set_lane_state(work: Work, args: SetLaneStateArgs) -> SetLaneStateResult:
         changed_by=work.envelope.actor,
         reason=args.reason,
     )
-    if lane is not None:  # earlier requests keep their answers
+    if lane is not None:  # keep the stored results of earlier requests
         changed.last_request, changed.earlier_requests = lane.last_request, lane.earlier_requests
     work.add(changed)
     log_act(
@@ -80,25 +80,25 @@ def set_lane_state(work: Work, args: SetLaneStateArgs) -> SetLaneStateResult:
 
 @rule(DescribeLaneArgs, subject=lane_subject, query=True)
 def describe_lane(work: Work, args: DescribeLaneArgs) -> LaneInfo:
-    """The state of a lane, active if nobody has said anything about it."""
+    """Return a lane's state. A lane whose state was never set is active."""
     work.require_namespace(args.namespace)
     return lane_info(args.namespace, args.lane_id, find_lane(work, args.namespace, args.lane_id))
 
 
 def lane_info(namespace: str, lane_id: str, lane: Lane | None) -> LaneInfo:
-    """What is shown of a lane."""
+    """Build the public view of a lane. A lane without a record is shown as active."""
     if lane is None:
         return LaneInfo(namespace=namespace, lane_id=lane_id, state=LaneState.ACTIVE)
     return project(LaneInfo, lane)
 
 
 def find_lane(work: Work, namespace: str, lane_id: str) -> Lane | None:
-    """What is on record about a lane."""
+    """Return the lane's record, or None if its state was never set."""
     return work.read(Lane, lane_identity(namespace, lane_id))
 
 
 def refuse_claim_in_lane(work: Work, execution: Execution) -> None:
-    """Refuse to give out work of a lane that gives none."""
+    """Raise ``ExecutionNotEligible`` if the execution's lane is paused or disabled."""
     lane = find_lane(work, execution.namespace, execution.lane_id)
     if lane is not None and lane.state in GIVES_NO_WORK:
         raise errors.ExecutionNotEligible(
@@ -107,15 +107,15 @@ def refuse_claim_in_lane(work: Work, execution: Execution) -> None:
 
 
 def refuse_submission_in_lane(lane: Lane | None) -> None:
-    """Refuse new work for a lane that takes none."""
+    """Raise ``LaneClosed`` if the lane is draining or disabled."""
     if lane is not None and lane.state in TAKES_NO_WORK:
         raise errors.LaneClosed(lane_id=lane.lane_id, lane_state=lane.state, reason=lane.reason)
 
 
 def seen_in_lane(work: Work, execution: Execution) -> Execution:
-    """The execution as it is shown: blocked by its lane, if the lane gives no work.
+    """Return the execution for display, with a lane blocker if its lane is paused or disabled.
 
-    Only what waits for a worker is affected, so the lane of anything else is not read.
+    Only runnable executions are affected, so the lane is not read for other phases.
     """
     if execution.phase is not LifecyclePhase.RUNNABLE:
         return execution
@@ -123,15 +123,19 @@ def seen_in_lane(work: Work, execution: Execution) -> Execution:
 
 
 def seen_in_lanes(work: Work, executions: Iterable[Execution | None]) -> list[Execution | None]:
-    """Several executions as they are shown, in order. All lanes that matter are loaded at once."""
-    found = list(executions)
-    waiting = [one for one in found if one is not None and one.phase is LifecyclePhase.RUNNABLE]
-    work.read_all(Lane, {lane_identity(one.namespace, one.lane_id) for one in waiting})
-    return [None if one is None else seen_in_lane(work, one) for one in found]
+    """Apply ``seen_in_lane`` to several executions, loading all their lanes together."""
+    records = list(executions)
+    waiting = [
+        execution
+        for execution in records
+        if execution is not None and execution.phase is LifecyclePhase.RUNNABLE
+    ]
+    work.read_all(Lane, {lane_identity(execution.namespace, execution.lane_id) for execution in waiting})
+    return [None if execution is None else seen_in_lane(work, execution) for execution in records]
 
 
 def under_lane(execution: Execution, lane: Lane | None) -> Execution:
-    """The execution with the blocker that its lane's state amounts to. It is for showing only."""
+    """Return a display-only copy of a runnable execution with its lane's blocker, if the lane blocks it."""
     if lane is None or lane.state not in GIVES_NO_WORK or execution.phase is not LifecyclePhase.RUNNABLE:
         return execution
     shown = copy.copy(execution)

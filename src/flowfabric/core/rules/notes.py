@@ -1,4 +1,4 @@
-"""The notes of an execution. They last as long as its journal, and only who has any pays for reading them."""
+"""An execution's notes, which last as long as its journal. An execution without notes needs no extra read."""
 
 from __future__ import annotations
 
@@ -23,24 +23,25 @@ def _notes_key(args: WriteNotesArgs | ReadNotesArgs) -> tuple[Key, ...]:
 
 @rule(WriteNotesArgs, reads=_notes_key, idempotent=False)
 def write_notes(work: Work, args: WriteNotesArgs) -> NotesWritten:
-    """Merge a patch into the notes, and journal it in the same commit if it has a place.
+    """Merge a patch into the notes, and journal it in the same commit if the command has a journal key.
 
     Raises:
         ExecutionNotActive, LeaseRevoked, StaleLease: see ``fenced``.
-        InvalidInput: the patch is no JSON object, or the notes would become too large.
+        InvalidInput: the patch is not a JSON object, or the notes would become too large.
     """
     execution = work.execution(args.execution_id)
     fenced(work, execution, args.fence, attempt_index=args.attempt_index)
     if args.journal_name is not None:
-        place = args.journal_name, args.journal_ordinal
-        if not journal_once(work, execution, place, (args.notes, "json")):
+        journal_key = args.journal_name, args.journal_ordinal
+        if not journal_once(work, execution, journal_key, (args.notes, "json")):
             return NotesWritten()
     document = patch_document(notes_of(work, execution) or EMPTY_DOCUMENT, args.notes)
     if len(document) > NOTES_BYTES_MAX:
         raise errors.InvalidInput(
             field="notes", value=f"{len(document)} bytes", rule=f"at most {NOTES_BYTES_MAX} bytes in all"
         )
-    work.read(Notes, args.execution_id)  # those from before a replay are replaced, too
+    # Notes from before a replay may exist, and a record must be read before it is replaced.
+    work.read(Notes, args.execution_id)
     work.add(Notes(execution_id=args.execution_id, document=document))
     execution = work.edit(execution)
     execution.notes_version += 1
@@ -50,11 +51,11 @@ def write_notes(work: Work, args: WriteNotesArgs) -> NotesWritten:
 
 @rule(ReadNotesArgs, reads=_notes_key, query=True)
 def read_notes(work: Work, args: ReadNotesArgs) -> NotesDocument:
-    """The notes as they are now."""
+    """Return an execution's current notes, or an empty document if it has none."""
     return NotesDocument(document=notes_of(work, work.execution(args.execution_id)) or EMPTY_DOCUMENT)
 
 
 def notes_of(work: Work, execution: Execution) -> bytes | None:
-    """The document, if the execution has written any."""
+    """Return the execution's notes document, or None if it has written no notes."""
     notes = work.read(Notes, execution.execution_id) if execution.notes_version else None
     return None if notes is None else notes.document

@@ -1,10 +1,10 @@
-"""Delivering outbox messages: the effects of one command on other records of its partition.
+"""Delivery of outbox messages, which apply a command's effects to other records in the same partition.
 
-The rules this module keeps:
+Invariants:
 
-- A message says where to look, never what to do: it acts on what is true when it is delivered. So
-  delivering twice, or late, does no harm.
-- One commit sees to a bounded number of edges or members, and leaves the rest to the next one.
+- A message only identifies the records to check. Delivery acts on their current state, so late or repeated
+  delivery is harmless.
+- Each commit handles a bounded number of edges or members, and leaves the rest to a follow-up message.
 """
 
 from __future__ import annotations
@@ -46,17 +46,17 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 PER_DELIVERY: Final = 100
-"""How many outgoing edges, or members, one commit sees to."""
+"""The maximum number of outgoing edges or flow members handled in one commit."""
 
 
 def _first_reads(command: DeliverMessageArgs) -> tuple[Key, ...]:
-    """The message, and the execution that most of them are about."""
+    """Return the keys of the message and of the execution that most messages refer to."""
     return key_for(Message, command.message_id), key_for(Execution, command.message_id.partition("/")[0])
 
 
 @rule(DeliverMessageArgs, subject=no_subject, reads=_first_reads)
 def deliver_message(work: Work, args: DeliverMessageArgs) -> Settled:
-    """Act on a message, and remove it."""
+    """Apply an outbox message and delete it."""
     message = work.read(Message, args.message_id)
     if message is None:
         return Settled(action="gone")
@@ -65,7 +65,7 @@ def deliver_message(work: Work, args: DeliverMessageArgs) -> Settled:
         _mark_members(work, message)
     elif message.cancellation is not None:
         if (position := cancel_some_children(work, message)) is not None:
-            _go_on(work, message, position)
+            _queue_remainder(work, message, position)
     elif (member := work.read(Execution, message.execution_id)) is not None:
         if message.about == HEADROOM:
             if any(has_headroom(work, member, wanted) for wanted in member.awaited_headroom):
@@ -78,22 +78,22 @@ def deliver_message(work: Work, args: DeliverMessageArgs) -> Settled:
             if message.about == "unneeded":
                 cancel_if_unneeded(work, member)
             elif member.flow_id is not None:
-                _pass_on(work, message, member)
+                _propagate_to_flow(work, message, member)
     return Settled(action="delivered")
 
 
-def _pass_on(work: Work, message: Message, member: Execution) -> None:
-    """Count the member in its flow, and let some of its outgoing edges follow it."""
+def _propagate_to_flow(work: Work, message: Message, member: Execution) -> None:
+    """Count a member's outcome in its flow, and propagate it along the next batch of outgoing edges."""
     identity = flow_identity(member.flow_id)
     try:
         progress = stored(work, FlowProgress, identity)
-    except Missing:  # one load for both forms of the graph
+    except Missing:  # load the records for both inline and stored graphs at once
         work.load(key_for(Flow, identity), *counting_keys(member))
         raise
     if progress.is_inline:
         flow = stored(work, Flow, identity)
         if flow.removing_since is not None:
-            return  # all had succeeded, and records of members that are gone would stay for ever
+            return  # all members succeeded; records written now for deleted members would never be removed
         if member.outcome is TerminalOutcome.SUCCESS and not member.replay_count:
             _succeed_inline(work, flow, progress, member.flow_position)
             return
@@ -103,14 +103,14 @@ def _pass_on(work: Work, message: Message, member: Execution) -> None:
     node = work.read(FlowNode, member.execution_id)
     if node is None:
         return
-    behind = message.position + PER_DELIVERY
-    follow_upstream(work, member, node.outgoing[message.position : behind])
-    if len(node.outgoing) > behind:
-        _go_on(work, message, behind)
+    end = message.position + PER_DELIVERY
+    follow_upstream(work, member, node.outgoing[message.position : end])
+    if len(node.outgoing) > end:
+        _queue_remainder(work, message, end)
 
 
 def _succeed_inline(work: Work, flow: Flow, progress: FlowProgress, position: int) -> None:
-    """Count a success in an inline graph, and let each successor wait for one less."""
+    """Count a member's success in an inline graph, and decrement each successor's dependency count."""
     assert flow.graph is not None
     if position in progress.succeeded:
         return
@@ -126,23 +126,23 @@ def _succeed_inline(work: Work, flow: Flow, progress: FlowProgress, position: in
 
 
 def _mark_members(work: Work, message: Message) -> None:
-    """Put some members of a cancelled flow on the list of those to cancel."""
+    """Mark the next batch of a cancelled flow's members for cancellation."""
     flow = work.read(Flow, message.execution_id)
     if flow is None:
         return
-    behind = min(message.position + PER_DELIVERY, flow.node_count)
-    places = [f"{flow.identity}/{position}" for position in range(message.position, behind)]
-    for member in work.read_all(FlowMember, places):
-        # Those that are counted as ended too: the news that one runs again may be on its way. And
-        # no execution is read here, because a damaged one would keep the others from the list.
+    end = min(message.position + PER_DELIVERY, flow.node_count)
+    identities = [f"{flow.identity}/{position}" for position in range(message.position, end)]
+    for member in work.read_all(FlowMember, identities):
+        # Mark members that are counted as ended too, because a message about their replay may be pending. Do
+        # not read executions here: one corrupt record would prevent the others from being marked.
         if member is not None:
             work.edit(member).cancel_requested_at = work.now
-    if behind < flow.node_count:
-        _go_on(work, message, behind)
+    if end < flow.node_count:
+        _queue_remainder(work, message, end)
 
 
-def _go_on(work: Work, message: Message, position: int) -> None:
-    """Leave the rest to another message."""
-    following = msgspec.structs.replace(message, due_at=work.now, position=position, last_request=None)
-    work.read(Message, following.identity)
-    work.add(following)
+def _queue_remainder(work: Work, message: Message, position: int) -> None:
+    """Queue a follow-up message that continues from ``position``."""
+    follow_up = msgspec.structs.replace(message, due_at=work.now, position=position, last_request=None)
+    work.read(Message, follow_up.identity)
+    work.add(follow_up)

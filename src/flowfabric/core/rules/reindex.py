@@ -1,4 +1,4 @@
-"""Backfill: giving an execution of an earlier release the index rows that it lacks."""
+"""Reindexing: adding the missing index rows for executions that an earlier release created."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @rule(IndexExecutionArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def index_execution(work: Work, args: IndexExecutionArgs) -> bool:
-    """Mark an execution and its flow as indexed, from which their rows follow. False if it was already."""
+    """Mark an execution and its flow as indexed, which creates their rows. Return False if not needed."""
     execution = find(work, args)
     if execution is None or execution.indexed:
         return False

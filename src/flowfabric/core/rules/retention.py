@@ -1,18 +1,17 @@
-"""Forgetting what ended long ago: when it may be removed, and how.
+"""Retention: deciding when finished executions and flows may be deleted, and deleting them.
 
-The rules this module keeps:
+Invariants:
 
-- From the first commit of its removal on, an execution or a flow is gone for everyone. What is left
-  of it is removed in bounded steps, its own record last, so whatever a crash leaves is found again
-  through that record.
-- A member goes with its flow, because other members may read its result; a flow goes once it has
-  ended and is old itself. One that may be reopened is kept for at least 30 idle days.
-- A child is kept at least as long as its parent, and an original as long as the forks that read from it.
-  A detached child is kept until its submitter and the forks of that one have ended.
-- An execution is kept while it has waiters, also after it has woken them.
-- What has failed or expired may be kept longer than the rest, because somebody has to look at it.
-- Nobody's wish shortens the retention of the deployment: a policy's ``retention_ttl_ms`` and the
-  window of an idempotency key only lengthen it.
+- An execution or flow is invisible to all callers from the first commit of its deletion. Its records are
+  deleted in bounded steps, the main record last, so that leftovers can be found through it after a crash.
+- A member is deleted with its flow, because other members may read its result. A flow is deleted once it has
+  ended and its own retention has passed. A flow that can be reopened is kept for at least 30 idle days.
+- A child is kept at least as long as its parent, and an original as long as the forks that read from it. A
+  detached child is kept until its submitter and the submitter's forks have ended.
+- An execution is kept while it has waiters, even after they have been woken.
+- Failed and expired executions may be kept longer than others, so that an operator can investigate them.
+- Callers cannot shorten the deployment's retention. A policy's ``retention_ttl_ms`` and the window of an
+  idempotency key can only lengthen it.
 """
 
 from __future__ import annotations
@@ -48,11 +47,11 @@ if TYPE_CHECKING:
 
 FRAMES_PER_STEP: Final = 1_000
 POSTPONED_FROM_MS: Final = 300_000
-"""What is due within this time is left in its place; what is due later is moved there."""
+"""An execution's retention check is rescheduled only if its deletion is due more than this far ahead."""
 
 GONE, KEPT, REMOVING, REMOVED = "gone", "kept", "removing", "removed"
 MAY_BE_NEEDED: Final = "may_be_needed"
-"""The answer for an execution that is due, and of which only an index tells whether others still need it."""
+"""The result for an execution that is due for deletion, but needs an index check for dependants first."""
 
 
 def _execution_reads(args: RemoveExecutionArgs) -> tuple[Key, ...]:
@@ -61,11 +60,11 @@ def _execution_reads(args: RemoveExecutionArgs) -> tuple[Key, ...]:
 
 @rule(RemoveExecutionArgs, subject=no_subject, reads=_execution_reads)
 def remove_execution(work: Work, args: RemoveExecutionArgs) -> RetentionSettled:
-    """Remove some records of an execution that is old enough; with the last ones, its own."""
+    """Delete a batch of records of an execution past its retention, and finally the execution itself."""
     execution = work.read(Execution, args.execution_id)
     if execution is None or work.envelope.namespace not in (None, execution.namespace):
         return RetentionSettled(action=GONE)
-    if execution.removing_since is None and not _may_go(work, execution, args):
+    if execution.removing_since is None and not _is_deletable(work, execution, args):
         return RetentionSettled(action=KEPT)
     may_be_needed = execution.is_awaited or bounds_others(execution)
     if execution.removing_since is None and args.is_needed is None and may_be_needed:
@@ -79,8 +78,8 @@ def remove_execution(work: Work, args: RemoveExecutionArgs) -> RetentionSettled:
     return RetentionSettled(action=REMOVING)
 
 
-def _may_go(work: Work, execution: Execution, args: RemoveExecutionArgs) -> bool:
-    """Whether the execution has ended, belongs to no flow that is kept, and is old enough."""
+def _is_deletable(work: Work, execution: Execution, args: RemoveExecutionArgs) -> bool:
+    """Return whether the execution has ended, is not in a retained flow, and is past its retention."""
     if not is_terminal(execution):
         return False
     flow = None if execution.flow_id is None else work.read(Flow, flow_identity(execution.flow_id))
@@ -90,22 +89,23 @@ def _may_go(work: Work, execution: Execution, args: RemoveExecutionArgs) -> bool
     due_at = _due_at(work, execution, args)
     if due_at <= work.now:
         return True
-    # Those with a date of their own are looked at then, all others a retention after the one they have.
+    # An execution with its own keep-until time is checked at that time. Any other is checked one retention
+    # period after ``retention_from``.
     grace_ms = 0 if until > completed_at else args.retention_ms
-    looked_at = max(execution.retention_from or work.now, until) + grace_ms
-    if looked_at <= work.now < due_at - POSTPONED_FROM_MS:
+    check_at = max(execution.retention_from or work.now, until) + grace_ms
+    if check_at <= work.now < due_at - POSTPONED_FROM_MS:
         work.edit(execution).retention_from = due_at - grace_ms
     return False
 
 
 def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
-    """When an execution may go: not before its ancestors and their forks, which may read its result."""
+    """Return when an execution may be deleted. Its ancestors and their forks may read its result first."""
     if args.is_needed:
         return look_again_at(work.now, args.retention_ms)
     due_at, holders = 0, [execution]
     while holders:
         holder = holders.pop()
-        # When these go does not follow from their own record.
+        # The deletion time of such a holder cannot be derived from its own record.
         may_stay = holder.flow_id is not None or holder.is_awaited or bounds_others(holder)
         is_open = not is_terminal(holder) or _has_open_submitter(work, holder)
         if is_open or (may_stay and holder is not execution):
@@ -114,29 +114,29 @@ def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
         kept_ms = _kept_ms(args, has_failed=has_failed)
         due_at = max(due_at, (holder.completed_at or 0) + kept_ms, kept_until(holder))
         others = work.read_all(Execution, filter(None, (holder.parent_id, *holder.fork_ids)))
-        holders += [one for one in others if one is not None and one.removing_since is None]
+        holders += [other for other in others if other is not None and other.removing_since is None]
     return min(due_at, SAFE_INTEGER_MAX)
 
 
 def _has_open_submitter(work: Work, execution: Execution) -> bool:
-    """Whether it is a detached child, and a handler that has its run may still ask for the result."""
+    """Return whether this is a detached child whose submitter, or a fork of the submitter, is unfinished."""
     link = execution.parent
     readers = [] if link is None or link.depth else [link.execution_id]
     while readers:
-        found = [one for one in work.read_all(Execution, readers) if one is not None]
-        if not all(map(is_terminal, found)):
+        executions = [reader for reader in work.read_all(Execution, readers) if reader is not None]
+        if not all(map(is_terminal, executions)):
             return True
-        readers = [fork_id for one in found for fork_id in one.fork_ids]
+        readers = [fork_id for reader in executions for fork_id in reader.fork_ids]
     return False
 
 
 def look_again_at(now: int, retention_ms: int) -> int:
-    """When to look again at something that others need for an unknown time."""
+    """Return when to recheck a record that other executions need for an unknown time."""
     return min(now + max(retention_ms, 2 * POSTPONED_FROM_MS), SAFE_INTEGER_MAX)
 
 
 def bounds_others(execution: Execution) -> bool:
-    """Whether its limits may still bound descendants that have outlived it."""
+    """Return whether the execution's cost limits may still apply to descendants that outlive it."""
     return bool(execution.limits and execution.next_child and execution.flow_id is None)
 
 
@@ -147,13 +147,13 @@ def _kept_ms(args: RemoveExecutionArgs | RemoveFlowArgs, *, has_failed: bool) ->
 
 
 def _remove_records(work: Work, identity: str, keys: tuple[Key, ...]) -> bool:
-    """Remove records, and frames up to a number. Returns whether nothing of them is left.
+    """Delete records, and up to ``FRAMES_PER_STEP`` stream frames. Return whether all were deleted.
 
     Raises:
-        InvalidInput: a record belongs to something else.
+        InvalidInput: one of the keys does not belong to ``identity``.
     """
     frames = FRAMES_PER_STEP
-    whole = True
+    is_complete = True
     for key in keys:
         if not f"{key.partition('/')[2]}/".startswith(f"{identity}/"):
             raise errors.InvalidInput(field="keys", value=key, rule=f"records of {identity}")
@@ -161,14 +161,14 @@ def _remove_records(work: Work, identity: str, keys: tuple[Key, ...]) -> bool:
         if isinstance(record, StreamMeta):
             frames = _remove_frames(work, record, frames)
         if frames < 0:
-            whole, frames = False, 0
+            is_complete, frames = False, 0
         elif record is not None:
             work.remove(record)
-    return whole
+    return is_complete
 
 
 def _remove_frames(work: Work, stream: StreamMeta, allowed: int) -> int:
-    """Trim the parts of a stream. Returns how many more frames may go; less than 0 if some are left."""
+    """Delete up to ``allowed`` frames of a stream. Return the unused allowance, or -1 if frames remain."""
     for part in PARTS:
         retained: int = getattr(stream, f"{part}_retained")
         if not retained:
@@ -190,12 +190,12 @@ def _flow_reads(args: RemoveFlowArgs) -> tuple[Key, ...]:
 
 @rule(RemoveFlowArgs, subject=no_subject, reads=_flow_reads)
 def remove_flow(work: Work, args: RemoveFlowArgs) -> RetentionSettled:
-    """Remove some records of a flow that is old enough; with the last ones, its own."""
+    """Delete a batch of records of a flow past its retention, and finally the flow itself."""
     flow = work.read(Flow, args.flow_identity)
     progress = work.read(FlowProgress, args.flow_identity)
     if flow is None or progress is None or work.envelope.namespace not in (None, flow.namespace):
         return RetentionSettled(action=GONE)
-    if flow.removing_since is None and not _flow_may_go(work, flow, progress, args):
+    if flow.removing_since is None and not _is_flow_deletable(work, flow, progress, args):
         return RetentionSettled(action=KEPT)
     _remove_records(work, args.flow_identity, args.keys)
     if args.last:
@@ -207,12 +207,12 @@ def remove_flow(work: Work, args: RemoveFlowArgs) -> RetentionSettled:
     return RetentionSettled(action=REMOVING)
 
 
-def _flow_may_go(work: Work, flow: Flow, progress: FlowProgress, args: RemoveFlowArgs) -> bool:
-    """Whether the flow has ended and is old enough; else it is looked at again when it may be."""
+def _is_flow_deletable(work: Work, flow: Flow, progress: FlowProgress, args: RemoveFlowArgs) -> bool:
+    """Return whether the flow has ended and is past its retention. If not, reschedule its check."""
     own_due_at = flow_due_at(flow, progress, args)
     due_at = None if own_due_at is None else max(own_due_at, args.members_kept_until)
     if due_at is not None and due_at <= work.now:
-        return own_due_at == args.members_checked_for  # otherwise the next sweep checks
+        return own_due_at == args.members_checked_for  # otherwise the next sweep checks the members first
     again_at = work.now if due_at is None else max(work.now, due_at - args.retention_ms)
     if progress.retention_from is not None and again_at > progress.retention_from:
         work.edit(progress).retention_from = again_at
@@ -220,7 +220,7 @@ def _flow_may_go(work: Work, flow: Flow, progress: FlowProgress, args: RemoveFlo
 
 
 def flow_due_at(flow: Flow, progress: FlowProgress, args: RemoveFlowArgs) -> int | None:
-    """When a flow may be removed; None while it, or a member that it spared, has not ended."""
+    """Return when a flow may be deleted, or None while the flow or any of its members is unfinished."""
     ended = sum(progress.outcomes.values()) >= flow.node_count
     if not ended or not (flow.is_closed or flow.ends_when_idle):
         return None
@@ -233,8 +233,8 @@ def flow_due_at(flow: Flow, progress: FlowProgress, args: RemoveFlowArgs) -> int
 
 
 def _is_keyed(flow: Flow) -> bool:
-    """Whether its id was made from an idempotency key, and is of version 5 then.
+    """Return whether the flow's id is a version 5 UUID, which means it derives from an idempotency key.
 
-    Such a key can name another flow only when this one is gone, so a failure must not keep it for weeks.
+    The key cannot be reused until the flow is deleted, so a failure must not extend the flow's retention.
     """
     return flow.flow_id[14] == "5"

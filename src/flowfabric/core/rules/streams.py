@@ -1,9 +1,9 @@
-"""Frame streams: what an attempt writes while it runs.
+"""Frame streams: the output that an attempt writes while it runs.
 
-A stream is closed exactly when its attempt has ended, so closing writes nothing here. The rules
-this module keeps: entry ids of one attempt increase strictly, the counts in ``StreamMeta`` are
-those of the frames that are kept, and only the holder of the lease appends. The execution record
-is relied on and never written, so appending does not disturb whoever else changes it.
+A stream is closed exactly when its attempt ends, so closing writes nothing here. Entry ids increase strictly
+within an attempt, the counts in ``StreamMeta`` match the retained frames, and only the lease holder appends.
+An append checks the execution's version but does not write the execution, so it does not conflict with other
+commands that change the execution.
 """
 
 from __future__ import annotations
@@ -41,26 +41,28 @@ if TYPE_CHECKING:
 PATCH_KIND: Final = "json-merge-patch"
 SUMMARY_WINDOW: Final = 64
 LIVE_HORIZON: Final = 2
-"""Live frames are kept for this many times their time to live."""
+"""Live frames are kept for this multiple of their TTL."""
 SLACK_DIVISOR: Final = 100
-"""A default window may run over by this fraction, so that a large one is trimmed now and then
-instead of at every append."""
+"""A default window may exceed its size by ``size // SLACK_DIVISOR`` frames.
+
+This way, a large window is trimmed occasionally instead of on every append.
+"""
 
 ENCODING: Final = "utf8"
 SOURCE: Final = "worker"
 
 
 class Window(NamedTuple):
-    """How many frames of one part are kept; ``size`` None stands for all of them."""
+    """The number of frames kept in one part of a stream. A ``size`` of None keeps all frames."""
 
     size: int | None
     slack: int = 0
     reports_removals: bool = False
-    """Whether readers see a gap marker. Live output and explicit windows want only the newest frames."""
+    """Whether readers see a gap marker for trimmed frames. False for live frames and explicit windows."""
 
 
 def stream_identity(execution_id: str, attempt_index: int) -> str:
-    """The identity of the records about one attempt's stream."""
+    """Return the identity shared by the records of one attempt's stream."""
     return f"{execution_id}/{attempt_index}"
 
 
@@ -77,17 +79,17 @@ def _reads(args: AppendFrameArgs) -> tuple[Key, ...]:
 
 @rule(AppendFrameArgs, subject=_subject, reads=_reads, idempotent=False)
 def append_frame(work: Work, args: AppendFrameArgs) -> AppendFrameResult:
-    """Write one frame, and trim what its way of keeping frames no longer keeps.
+    """Append a frame to the attempt's stream, and trim old frames according to the frame's mode.
 
-    ``retention_maxlen`` concerns durable frames and is exact; 0 keeps all of them. Without it the
-    execution's stream policy says how many are kept.
+    ``retention_maxlen`` is an exact limit on durable frames, and 0 keeps all of them. If it is unset, the
+    execution's stream policy sets the limit.
 
     Raises:
-        RetentionLimitExceeded: the payload, or the summary it would make, is too large.
-        ExecutionNotFound: there is no such execution.
-        StreamClosed: nobody runs the execution.
-        StaleOwnerCannotAppend: the lease was revoked, or the attempt is not the caller's.
-        InvalidInput: a summary's patch is not a JSON object, or is nested too deeply.
+        RetentionLimitExceeded: the payload, or the resulting summary, is too large.
+        ExecutionNotFound: the execution does not exist.
+        StreamClosed: the execution is not running.
+        StaleOwnerCannotAppend: the lease was revoked, or the caller does not hold the current attempt.
+        InvalidInput: a summary patch is not a JSON object, or is nested too deeply.
     """
     size, cap = (
         len(args.payload),
@@ -131,7 +133,7 @@ def append_frame(work: Work, args: AppendFrameArgs) -> AppendFrameResult:
 
 
 def _check_owner(work: Work, execution: Execution, args: AppendFrameArgs) -> None:
-    """Let only the holder of the lease write, and only to the attempt it runs."""
+    """Raise unless the caller holds the lease and is writing to the current attempt."""
     lease, attempt = execution.lease, execution.attempt
     if execution.phase is not LifecyclePhase.ACTIVE or lease is None or attempt is None:
         raise errors.StreamClosed(
@@ -148,7 +150,7 @@ def _check_owner(work: Work, execution: Execution, args: AppendFrameArgs) -> Non
 
 
 def frame_fields(args: AppendFrameArgs, timestamp: str) -> dict[str, str]:
-    """What every frame says about itself, in text; ``timestamp`` is its instant."""
+    """Return a frame's metadata fields as strings."""
     fields = {
         "frame_type": args.frame_type,
         "ts": timestamp,
@@ -164,13 +166,13 @@ def frame_fields(args: AppendFrameArgs, timestamp: str) -> dict[str, str]:
 
 
 def frames_kept(execution: Execution) -> int:
-    """How many durable frames of each attempt the policy keeps; 0 for all of them."""
+    """Return how many durable frames the execution's policy keeps per attempt. 0 means all."""
     policy = None if execution.policy is None else execution.policy.stream_policy
     return STREAM_RETENTION_MAXLEN if policy is None else policy.retention_maxlen
 
 
 def _live_window(work: Work, stream: StreamMeta, mode: BestEffortMode) -> Window:
-    """How many live frames are kept: what the measured rate gives in the time they are kept for."""
+    """Size the window for live frames from their measured rate and their retention time."""
     if mode.maxlen_floor > mode.maxlen_ceiling:
         raise errors.InvalidInput(
             field="mode.maxlen_floor", value=mode.maxlen_floor, rule="at most mode.maxlen_ceiling"
@@ -184,7 +186,7 @@ def _live_window(work: Work, stream: StreamMeta, mode: BestEffortMode) -> Window
         sample = 1_000 / max(work.now - stream.live_last_at, 1)
         stream.live_rate_hz = mode.ema_alpha * sample + (1 - mode.ema_alpha) * stream.live_rate_hz
     stream.live_last_at = work.now
-    # A frame with a short time to live must not take those with a longer one along.
+    # A frame with a short TTL must not expire earlier frames that have a longer TTL.
     stream.live_expires_at = max(stream.live_expires_at or 0, work.now + horizon_ms)
     wanted = stream.live_rate_hz * horizon_ms / 1_000
     size = math.ceil(min(max(wanted, mode.maxlen_floor), mode.maxlen_ceiling))
@@ -192,7 +194,7 @@ def _live_window(work: Work, stream: StreamMeta, mode: BestEffortMode) -> Window
 
 
 def _patch_summary(work: Work, stream: StreamMeta, args: AppendFrameArgs, mode: SummaryMode) -> int:
-    """Merge the frame into the summary document. Returns the document's new version."""
+    """Merge the frame into the summary document, and return the document's new version."""
     if mode.patch_kind != PATCH_KIND:
         raise errors.InvalidInput(field="mode.patch_kind", value=mode.patch_kind, rule=f"only {PATCH_KIND}")
     before = work.read(StreamSummary, stream.identity)
@@ -213,14 +215,15 @@ def _patch_summary(work: Work, stream: StreamMeta, args: AppendFrameArgs, mode: 
 
 
 def _retain(work: Work, stream: StreamMeta, part: str, window: Window) -> None:
-    """Count the frame that was appended to this part, and trim the part to its window."""
+    """Count a frame appended to one part of the stream, and trim the part to its window."""
     retained = getattr(stream, f"{part}_retained") + 1
     if window.size is not None and retained > window.size + window.slack:
         stream.removed += retained - window.size if window.reports_removals else 0
         _trim(work, stream, part, window.size)
     elif stream.trimmed_at == work.now:
-        # A commit trims after all its appends, and the last trim of a part decides. An earlier
-        # command of this batch may have trimmed, which must not cost the frame added since.
+        # A commit trims after all its appends, and the last trim of a part wins. If an earlier command in
+        # this batch trimmed the part, trim again with the new count, so that this frame does not displace
+        # another.
         _trim(work, stream, part, retained)
     else:
         setattr(stream, f"{part}_retained", retained)
@@ -233,7 +236,7 @@ def _trim(work: Work, stream: StreamMeta, part: str, keep: int) -> None:
 
 
 def _expire_live(work: Work, stream: StreamMeta) -> None:
-    """Forget the live frames and what was measured about them."""
+    """Delete a stream's live frames and reset their rate estimate."""
     _trim(work, stream, LIVE, 0)
     stream.live_expires_at = stream.live_rate_hz = stream.live_last_at = None
 
@@ -244,7 +247,7 @@ def _expire_live(work: Work, stream: StreamMeta) -> None:
     reads=lambda args: (key_for(StreamMeta, args.stream_id),),
 )
 def expire_live_frames(work: Work, args: ExpireLiveFramesArgs) -> Settled:
-    """Remove the live frames of a stream once their time is over. Others are not touched."""
+    """Delete a stream's live frames once they have expired, keeping its other frames."""
     stream = work.read(StreamMeta, args.stream_id)
     if stream is None or stream.live_expires_at is None:
         return Settled(action="gone")
@@ -263,7 +266,7 @@ def expire_live_frames(work: Work, args: ExpireLiveFramesArgs) -> Settled:
     ),
 )
 def read_summary(work: Work, args: ReadSummaryArgs) -> SummaryDocument | None:
-    """The summary of an attempt's stream, or None if it has none."""
+    """Return the summary of an attempt's stream, or None if it has no summary."""
     work.execution(args.execution_id)
     summary = work.read(StreamSummary, stream_identity(args.execution_id, args.attempt_index))
     if summary is None:

@@ -49,11 +49,11 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 RESERVATION_GRACE_MS: Final = 30_000
-"""How long a reservation may wait for its execution before it is closed, and then before it is freed.
+"""How long a key reservation waits for its execution before it is closed, and again before it is freed.
 
-Key and execution may be in different places of a store, which are compared one after the other. So a
-key is never freed at once: an execution that is created under it meanwhile had its key compared before
-it was closed, and is there long before the second look for it.
+The key and the execution may be in different partitions, whose versions are checked one after the other. A
+key is therefore freed in two stages. An execution created concurrently had its key checked before the
+reservation was closed, so it exists long before the second stage looks for it.
 """
 
 _encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
@@ -67,15 +67,15 @@ def _reservation_keys(args: CreateExecutionArgs) -> tuple[Key, ...]:
 
 @rule(CreateExecutionArgs, reads=_reservation_keys, creates=lambda args: (execution_subject(args),))
 def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionResult:
-    """Admit a unit of work: eligible at once, or delayed if its time is in the future.
+    """Create an execution, which is claimable immediately or delayed until its start time.
 
     Raises:
-        InvalidInput: the namespace is not the caller's, the id is in use in another one, or the input fits
-            no declaration of its kind.
-        BudgetNotFound, QuotaPolicyNotFound: the policy names one that is not there.
+        InvalidInput: the namespace is not the caller's, the id is in use in another namespace, or the input
+            matches no declaration of its kind.
+        BudgetNotFound, QuotaPolicyNotFound: the policy refers to a missing budget or quota policy.
         LaneClosed: the lane is draining or disabled.
-        Contention: the idempotency key is not bound to this execution any more, or an execution
-            with this id is being removed.
+        Contention: the idempotency key is no longer bound to this execution, or an execution with this id is
+            being deleted.
     """
     work.require_namespace(args.namespace)
     existing = work.read(Execution, args.execution_id)
@@ -89,7 +89,7 @@ def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionRe
         work.load(declarations_key(args.namespace, args.execution_kind), lane_subject(args))
         names_budgets = args.policy is not None and args.policy.budget_ids is not None
         args = with_declaration(work, args)
-        if not names_budgets:  # a worker's declaration attaches no budget from outside its namespace
+        if not names_budgets:  # a worker's declaration may not attach a budget from another namespace
             require_known(work, args.policy, args.namespace)
     lane = find_lane(work, args.namespace, args.lane_id)
     refuse_submission_in_lane(lane)
@@ -99,10 +99,10 @@ def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionRe
 
 
 def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
-    """Store an execution whose id is not in use, whatever the state of its lane. The record may be changed.
+    """Store a new execution without checking its id or its lane's state, and return the editable record.
 
     Raises:
-        BudgetNotFound, QuotaPolicyNotFound: the policy names one that is not there.
+        BudgetNotFound, QuotaPolicyNotFound: the policy refers to a missing budget or quota policy.
     """
     policy = resolve_names(args.policy, args.namespace)
     shared = require_known(work, args.policy, args.namespace, may_share=work.envelope.namespace is None)
@@ -119,7 +119,7 @@ def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
 
 
 def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now: int) -> Execution:
-    """The record of new work that nothing blocks, with a policy whose names are resolved."""
+    """Build the record of a new, unblocked execution. Names in ``policy`` must already be resolved to ids."""
     capabilities = () if policy is None else policy.required_capabilities
     return Execution(
         execution_id=args.execution_id,
@@ -146,10 +146,10 @@ def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now
 
 
 def _require_reserved(work: Work, args: CreateExecutionArgs) -> None:
-    """Refuse a key that is bound to something else meanwhile, or is about to be freed.
+    """Raise ``Contention`` if the idempotency key is no longer bound to this execution or is being freed.
 
-    A caller that pauses between reserving and creating for longer than the grace finds its
-    reservation freed, and perhaps made anew for another execution.
+    If a caller stalls between reserving the key and creating the execution for longer than the grace period,
+    the reservation is freed, and the key may be bound to another execution.
     """
     for key in _reservation_keys(args):
         bound = work.peek(key)
@@ -160,7 +160,7 @@ def _require_reserved(work: Work, args: CreateExecutionArgs) -> None:
 
 
 def clamp_priority(priority: int) -> int:
-    """Priorities outside the range are moved to its nearer end, not refused."""
+    """Clamp a priority to the allowed range, instead of rejecting it."""
     return min(max(priority, PRIORITY_MIN), PRIORITY_MAX)
 
 
@@ -180,16 +180,16 @@ def _deadline(now: int, args: CreateExecutionArgs) -> int | None:
 
 
 def _keyed_until(now: int, args: CreateExecutionArgs) -> int | None:
-    """The end of its key's window if it ended at once; the window begins anew when it ends."""
+    """Return the provisional end of the idempotency key's window, which restarts when the execution ends."""
     if not args.idempotency_key:
         return None
     return min(now + idempotency_window_ms(args.policy), SAFE_INTEGER_MAX)
 
 
 def request_digest(args: CreateExecutionArgs) -> bytes:
-    """A digest of what is asked for, without the parts that a repeated request mints anew.
+    """Return a digest of a submission, ignoring the fields that a retry generates again.
 
-    When it may run is not in it: an instant that was counted from now differs each time.
+    The start time is excluded, because a time computed from a relative delay differs on every retry.
     """
     content = (
         args.namespace,
@@ -210,29 +210,32 @@ _AlwaysDigested: Final = msgspec.defstruct("_AlwaysDigested", (
     "max_replay_count", "routing_requirements", "dedup_window_ms", "stream_policy",
     "max_signals_per_execution", "budget_ids", "quota_policy_id",
 ))  # fmt: skip
-"""Stored digests have these fields of a policy, in this order. Any other counts only when it is set."""
+"""The policy fields in every stored digest, in this order. Other fields are included only when set."""
 
 
 def _digested_policy(policy: ExecutionPolicy | None) -> tuple[object, ...]:
-    """What counts of a policy. Declared signals do not: a key must find its run after a deployment."""
+    """Return the parts of a policy that go into a submission's digest.
+
+    Signal schemas are excluded, because an idempotency key must still find its execution after a deployment.
+    """
     if policy is None:
         return (None,)
-    asked, default = replace(policy, delay_until=None, signal_schemas=None), ExecutionPolicy()
-    if policy.signal_schemas is not None and asked == default:
+    normalised, default = replace(policy, delay_until=None, signal_schemas=None), ExecutionPolicy()
+    if policy.signal_schemas is not None and normalised == default:
         return (None,)
-    parts = msgspec.structs.asdict(asked)
+    parts = msgspec.structs.asdict(normalised)
     always = _AlwaysDigested(*map(parts.pop, _AlwaysDigested.__struct_fields__))
     return always, *sorted((name, part) for name, part in parts.items() if part != getattr(default, name))
 
 
 def _own_tags(tags: dict[str, str]) -> dict[str, str]:
-    """The tags that say what is asked for; the trace in which it is asked does not."""
-    carried = TRACE_TAGS.values()
-    return {key: value for key, value in tags.items() if key not in carried} if tags else tags
+    """Return the tags without trace context, which is not part of a submission's identity."""
+    trace_keys = TRACE_TAGS.values()
+    return {key: value for key, value in tags.items() if key not in trace_keys} if tags else tags
 
 
 def reservation_identity(namespace: str, idempotency_key: str) -> str:
-    """Where an idempotency key is kept: in the partition of the key's own hash."""
+    """Return the identity of an idempotency key's reservation, in a partition chosen by hashing the key."""
     index = partition_index(f"{namespace}\x1f{idempotency_key}".encode(), FLOW_PARTITIONS)
     return records.reservation_identity(f"{{fp:{index}}}", namespace, idempotency_key)
 
@@ -249,10 +252,11 @@ def _reserving_keys(args: ReserveIdempotencyKeyArgs) -> tuple[Key, ...]:
 
 @rule(ReserveIdempotencyKeyArgs, subject=no_subject, reads=_reserving_keys)
 def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyReserved:
-    """Bind the key, or answer with the execution that it is bound to already.
+    """Bind an idempotency key to an execution id, or return the id to which it is already bound.
 
-    A submission by name is the same as an earlier one if they are equal as they were sent, or with their
-    declarations applied. So a key finds its run after a deployment, and from a caller with the handler.
+    A submission by name matches an earlier submission if they are equal either as sent or with their
+    declarations applied. A key therefore finds its execution after a deployment, and also when a caller that
+    has the handler submits it.
     """
     work.require_namespace(args.namespace)
     identity = reservation_identity(args.namespace, args.idempotency_key)
@@ -287,17 +291,17 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
 def _declared_digest(work: Work, args: ReserveIdempotencyKeyArgs, *, checks_input: bool) -> bytes:
     if args.by_name is None:
         return args.digest
-    asked = args.by_name if checks_input else without_input_check(args.by_name)
-    declared = with_declaration(work, asked)
-    return args.digest if declared is asked else request_digest(declared)
+    submission = args.by_name if checks_input else without_input_check(args.by_name)
+    declared = with_declaration(work, submission)
+    return args.digest if declared is submission else request_digest(declared)
 
 
 @rule(FindRunArgs, subject=no_subject, reads=lambda args: (_reservation_subject(args),), query=True)
 def find_run(work: Work, args: FindRunArgs) -> str:
-    """The execution that a submission with this key would find.
+    """Return the id of the execution that an idempotency key is bound to.
 
     Raises:
-        ExecutionNotFound: nothing was submitted with the key, or its window is over.
+        ExecutionNotFound: nothing was submitted with the key, or the key's window has ended.
     """
     work.require_namespace(args.namespace)
     bound = work.read(Reservation, reservation_identity(args.namespace, args.idempotency_key))
@@ -307,7 +311,7 @@ def find_run(work: Work, args: FindRunArgs) -> str:
 
 
 def _bound_until(work: Work, bound: Reservation) -> int:
-    """Until when a key is bound at least: as long as its work has not ended, and then for its window."""
+    """Return when an idempotency key expires: never while its execution is unfinished, then by its window."""
     execution = work.read(Execution, bound.execution_id)
     if execution is None or execution.namespace != bound.namespace or execution.removing_since is not None:
         return 0 if bound.outlived else bound.expires_at
@@ -322,7 +326,7 @@ def _bound_until(work: Work, bound: Reservation) -> int:
     reads=lambda args: (key_for(Reservation, args.reservation_id),),
 )
 def settle_reservation(work: Work, args: SettleReservationArgs) -> Settled:
-    """Confirm or free a reservation; the scanner's half of creating with an idempotency key."""
+    """Confirm an idempotency key's reservation, or free it if unused or expired. Called by a duty."""
     reservation = work.read(Reservation, args.reservation_id)
     if reservation is None:
         return Settled(action="gone")
@@ -331,7 +335,7 @@ def settle_reservation(work: Work, args: SettleReservationArgs) -> Settled:
         if until <= work.now:
             work.remove(reservation)
             return Settled(action="expired")
-        # Work that waits for long is looked at ever more rarely: what binds the key is its record.
+        # Check a long-lived execution less and less often. Its own record keeps the key bound in between.
         age_ms = work.now - reservation.created_at
         outlived = work.edit(reservation)
         outlived.expires_at = min(until, work.now + max(age_ms, IDEMPOTENCY_WINDOW_MS))

@@ -1,4 +1,4 @@
-"""Saving and forgetting the tallies of a process."""
+"""Saving and deleting the hourly tallies of a process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _reads(args: SaveTallyArgs | ForgetTallyArgs) -> tuple[Key, ...]:
 
 @rule(SaveTallyArgs, subject=no_subject, reads=_reads)
 def save_tally(work: Work, args: SaveTallyArgs) -> bool:
-    """Replace the totals of one process and hour. False if these, or later ones, are saved already."""
+    """Replace one process's totals for an hour. Return False if equal or newer totals are already stored."""
     work.require_namespace(args.namespace)
     saved = work.read(Tally, spread_identity(args.tally_id))
     if saved is not None and sum(row.count for row in saved.rows) >= sum(row.count for row in args.rows):
@@ -29,7 +29,7 @@ def save_tally(work: Work, args: SaveTallyArgs) -> bool:
 
 @rule(ForgetTallyArgs, subject=no_subject, reads=_reads)
 def forget_tally(work: Work, args: ForgetTallyArgs) -> bool:
-    """Remove a tally. False if it is gone already."""
+    """Delete a tally. Return False if it does not exist."""
     tally = work.read(Tally, spread_identity(args.tally_id))
     if tally is None or work.envelope.namespace not in (None, tally.namespace):
         return False

@@ -1,13 +1,13 @@
 """Waiters: executions that wait for the end of another execution, which may be in another partition.
 
-A waiter names the awaited executions in its own record, which puts it into the index ``waiters``. An awaited
-execution only has a flag, so it is written once however many wait for it, and the end of an execution
-without the flag costs nothing. No wake-up is lost, because three commits come in this order:
+A waiter lists the awaited executions in its own record, which adds it to the ``waiters`` index. An awaited
+execution has only a flag, so it is written once regardless of the number of waiters, and ending an unflagged
+execution costs nothing extra. No wake-up is lost, because three commits happen in this order:
 
-1. The awaited execution is flagged. From then on its end leaves an outbox entry, and retention reads the
-   index before it removes the execution.
-2. The waiter is suspended, together with an outbox message.
-3. That message looks at the awaited execution again. It covers an end whose outbox entry was dispatched
+1. The awaited execution is flagged. From then on, its end creates an outbox entry, and retention reads the
+   index before it deletes the execution.
+2. The waiter is suspended, and an outbox message is queued in the same commit.
+3. That message checks the awaited execution again. This covers an end whose outbox entry was dispatched
    before the waiter was in the index.
 """
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 @rule(FlagAwaitedArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def flag_awaited(work: Work, args: FlagAwaitedArgs) -> Settled:
-    """Flag an execution as awaited. The flag stays, also through replays."""
+    """Flag an execution as awaited. The flag is permanent, and survives replays."""
     execution = find(work, args)
     if execution is None:
         return Settled(action="gone")
@@ -38,7 +38,7 @@ def flag_awaited(work: Work, args: FlagAwaitedArgs) -> Settled:
 
 @rule(WakeWaiterArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def wake_waiter(work: Work, args: WakeWaiterArgs) -> Settled:
-    """Wake an execution if it still waits for the one that has ended."""
+    """Wake an execution if it is still waiting for the finished execution ``ended_id``."""
     waiter = find(work, args)
     if waiter is None or args.ended_id not in waiter.awaited_executions:
         return Settled(action="gone")
@@ -47,14 +47,14 @@ def wake_waiter(work: Work, args: WakeWaiterArgs) -> Settled:
 
 
 def wake_if_any_ended(work: Work, waiter: Execution) -> None:
-    """Wake a waiter if an execution that it waits for has ended or is gone."""
+    """Wake a waiter if any execution that it waits for has ended or has been deleted."""
     if ended_executions(work, waiter, waiter.awaited_executions):
         wake(work, work.edit(waiter), EXECUTIONS)
 
 
 @rule(SettleWaitersArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def settle_waiters(work: Work, args: SettleWaitersArgs) -> Settled:
-    """Remove the outbox entry of an end, unless the execution was replayed since its waiters were read."""
+    """Mark a finished execution's waiters as woken, unless it was replayed after they were read."""
     execution = find(work, args)
     if execution is None or execution.waiters_due_at is None:
         return Settled(action="gone")

@@ -1,13 +1,12 @@
-"""The worker registry: registering, heartbeats, and what the death of a worker means for its leases.
+"""The worker registry: registration, heartbeats, and revoking the leases of dead workers.
 
-The rules this module keeps:
+Invariants:
 
-- An instance id belongs to one worker for as long as it is on record.
-- A death never reaches further than the leases that were granted before it; whoever registers or
-  claims afterwards under the same name is another matter.
-- Revoking a lease is safe whether or not the worker is dead: its fence is refused from then on.
-- Silence alone takes no lease that its holder has renewed in the meantime. So a worker whose
-  heartbeats fail goes on working.
+- An instance id belongs to one worker for as long as that worker is registered.
+- A worker's death affects only leases granted before it, not later registrations or claims with the same id.
+- Revoking a lease is safe even if the worker is alive, because its fence is rejected from then on.
+- Missed heartbeats alone never revoke a lease that was renewed in the meantime, so a worker whose heartbeats
+  fail keeps working.
 """
 
 from __future__ import annotations
@@ -56,25 +55,25 @@ MISSED_HEARTBEATS = "missed_heartbeats"
 def worker_subject(
     command: RegisterWorkerArgs | HeartbeatWorkerArgs | MarkWorkerDeadArgs | DeregisterWorkerArgs,
 ) -> Key:
-    """The record of the worker that a command names."""
+    """Return the key of the worker registration that a command targets."""
     return key_for(WorkerRegistration, worker_identity(command.namespace, command.worker_instance_id))
 
 
 @rule(RegisterWorkerArgs, subject=worker_subject)
 def register_worker(work: Work, args: RegisterWorkerArgs) -> RegisterWorkerResult:
-    """Put a worker on record, or replace what is said of it.
+    """Register a worker, or replace its existing registration.
 
     Raises:
         InvalidInput: the namespace is not the caller's.
-        InstanceIdReassigned: a worker with another id is alive under this instance id.
+        InstanceIdReassigned: a live worker with a different worker id has this instance id.
     """
-    known = _worker(work, args.namespace, args.worker_instance_id)
-    if known is not None and is_silent(work, known):
-        _record_death(work, known, MISSED_HEARTBEATS, silent_ms=known.ttl_ms)
-        known = None
-    if known is not None and known.worker_id != args.worker_id:
+    existing = _worker(work, args.namespace, args.worker_instance_id)
+    if existing is not None and is_silent(work, existing):
+        _record_death(work, existing, MISSED_HEARTBEATS, silent_ms=existing.ttl_ms)
+        existing = None
+    if existing is not None and existing.worker_id != args.worker_id:
         raise errors.InstanceIdReassigned(
-            worker_instance_id=args.worker_instance_id, registered_worker_id=known.worker_id
+            worker_instance_id=args.worker_instance_id, registered_worker_id=existing.worker_id
         )
     worker = WorkerRegistration(
         namespace=args.namespace,
@@ -85,7 +84,7 @@ def register_worker(work: Work, args: RegisterWorkerArgs) -> RegisterWorkerResul
         kinds=tuple(sorted(args.kinds)),
         versions=dict(sorted(args.versions.items())),
         ttl_ms=args.ttl_ms,
-        registered_at=work.now if known is None else known.registered_at,
+        registered_at=work.now if existing is None else existing.registered_at,
         last_heartbeat_at=work.now,
         expires_at=min(work.now + args.ttl_ms, SAFE_INTEGER_MAX),
         concurrency=args.concurrency,
@@ -94,13 +93,13 @@ def register_worker(work: Work, args: RegisterWorkerArgs) -> RegisterWorkerResul
         draining=args.draining,
     )
     work.add(worker)
-    outcome = WorkerRegistered if known is None else WorkerRefreshed
+    outcome = WorkerRegistered if existing is None else WorkerRefreshed
     return outcome(next_expiry_ms=worker.expires_at)
 
 
 @rule(HeartbeatWorkerArgs, subject=worker_subject)
 def heartbeat_worker(work: Work, args: HeartbeatWorkerArgs) -> HeartbeatWorkerResult:
-    """Keep a worker on record that is still on it."""
+    """Extend a worker's registration, unless it has already expired or been removed."""
     worker = _worker(work, args.namespace, args.worker_instance_id)
     if worker is None or is_silent(work, worker):
         return WorkerNotRegistered()
@@ -122,7 +121,7 @@ def mark_worker_dead(work: Work, args: MarkWorkerDeadArgs) -> MarkWorkerDeadResu
 
 @rule(DeregisterWorkerArgs, subject=worker_subject)
 def deregister_worker(work: Work, args: DeregisterWorkerArgs) -> DeregisterWorkerResult:
-    """Take a worker off the record and leave its leases alone."""
+    """Deregister a worker without revoking its leases."""
     worker = _worker(work, args.namespace, args.worker_instance_id)
     if worker is None:
         return WorkerNotRegistered()
@@ -136,7 +135,7 @@ def deregister_worker(work: Work, args: DeregisterWorkerArgs) -> DeregisterWorke
     reads=lambda args: (key_for(WorkerRegistration, args.worker_identity),),
 )
 def expire_worker(work: Work, args: ExpireWorkerArgs) -> Settled:
-    """Take a worker off the record whose heartbeats have failed to come."""
+    """Deregister a worker whose heartbeat is overdue, and record its death."""
     worker = work.read(WorkerRegistration, args.worker_identity)
     if worker is None:
         return Settled(action="gone")
@@ -147,7 +146,7 @@ def expire_worker(work: Work, args: ExpireWorkerArgs) -> Settled:
 
 
 def is_silent(work: Work, worker: WorkerRegistration) -> bool:
-    """Whether the worker's heartbeat is overdue."""
+    """Return whether the worker's heartbeat is overdue."""
     return worker.expires_at <= work.now
 
 
@@ -157,7 +156,7 @@ def _worker(work: Work, namespace: str, worker_instance_id: str) -> WorkerRegist
 
 
 def _record_death(work: Work, worker: WorkerRegistration, reason: str, silent_ms: int | None = None) -> None:
-    """Take the worker off the record; the record of its death is the promise to revoke its leases."""
+    """Deregister the worker and store a death record, which triggers the revocation of its leases."""
     work.remove(worker)
     death = WorkerDeath(
         namespace=worker.namespace,
@@ -180,7 +179,7 @@ def _record_death(work: Work, worker: WorkerRegistration, reason: str, silent_ms
     )
 
 
-# The leases of the dead
+# Leases of dead workers
 
 
 @rule(RevokeDeadWorkersLeaseArgs)
@@ -199,11 +198,11 @@ def revoke_dead_workers_lease(work: Work, args: RevokeDeadWorkersLeaseArgs) -> S
 
 
 def _outlives(lease: Lease, args: RevokeDeadWorkersLeaseArgs) -> bool:
-    """Whether the lease was granted after the death, or shows that the worker was only silent."""
+    """Return whether the lease was granted after the worker's death, or renewed while heartbeats failed."""
     if lease.acquired_at > args.died_at:
         return True
-    heard_of_at = lease.last_renewed_at or lease.acquired_at
-    return args.silent_ms is not None and heard_of_at + args.silent_ms > args.died_at
+    last_seen_at = lease.last_renewed_at or lease.acquired_at
+    return args.silent_ms is not None and last_seen_at + args.silent_ms > args.died_at
 
 
 @rule(
@@ -212,7 +211,7 @@ def _outlives(lease: Lease, args: RevokeDeadWorkersLeaseArgs) -> bool:
     reads=lambda args: (key_for(WorkerDeath, args.death_id),),
 )
 def forget_worker_death(work: Work, args: ForgetWorkerDeathArgs) -> Settled:
-    """Remove the record of a death that has been acted upon."""
+    """Delete a worker's death record after its leases have been revoked."""
     death = work.read(WorkerDeath, args.death_id)
     if death is None:
         return Settled(action="gone")
