@@ -51,9 +51,9 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.branches import HEADROOM, wake
-from flowfabric.core.rules.budgets.manage import counts_for, fits_once_settled
+from flowfabric.core.rules.budgets.manage import applies_to, fits_once_settled
 from flowfabric.core.rules.executions.cancel import cancel
-from flowfabric.core.rules.executions.read import find
+from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.quotas.manage import has_concurrency_room, has_room, window_frees_at
 from flowfabric.core.rules.shared.transitions import add_blocker, mark_transition, remove_blocker
 from flowfabric.core.rules.suspensions.waitpoints import open_waitpoints
@@ -80,7 +80,7 @@ WINDOW_STEP_MS: Final = 20
 BUDGET_BREACHED: Final = "budget_exceeded"
 
 
-def require_known(
+def require_budgets_and_quota(
     work: Work, policy: ExecutionPolicy | None, namespace: str, *, may_share: bool = False
 ) -> tuple[str, ...]:
     """Raise if a policy refers to a budget or quota missing from the namespace, to catch typos early.
@@ -129,7 +129,7 @@ def require_headroom(work: Work, execution: Execution) -> None:
     if policy.budget_ids and not execution.is_undoing:
         budgets = work.read_all(Budget, map(budget_identity, policy.budget_ids))
         for budget_id, budget in zip(policy.budget_ids, budgets, strict=True):
-            if budget is None or not counts_for(budget, execution):
+            if budget is None or not applies_to(budget, execution):
                 raise errors.BudgetNotFound(budget_id=budget_id)
             if _is_closed_for(work, execution, budget) and not _is_exempt(work, execution):
                 raise errors.BudgetExceeded(
@@ -269,7 +269,7 @@ def _blocker_detail(refusal: errors.FlowFabricError, label: str, subject_id: str
 @rule(UnblockWaiterArgs)
 def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> Settled:
     """Wake or unblock an execution that waits for a specific budget or quota, keeping its other blockers."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     if execution is not None and any(wait.budget_id == args.waits_for for wait in execution.awaited_headroom):
         if _must_cancel_waiter(work, execution, args.waits_for):
             cancel(work, work.edit(execution), f"budget {args.waits_for} is spent", BUDGET_BREACHED)
@@ -307,7 +307,7 @@ def _must_cancel_waiter(work: Work, execution: Execution, budget_id: str) -> boo
 @rule(CancelForBudgetArgs)
 def cancel_for_budget(work: Work, args: CancelForBudgetArgs) -> Settled:
     """Cancel an execution because one of its budgets was breached."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     if execution is None or is_terminal(execution) or execution.is_undoing:
         return Settled(action="gone")
     cancel(work, work.edit(execution), f"budget {args.budget_id} is spent", BUDGET_BREACHED)

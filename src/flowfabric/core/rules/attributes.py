@@ -22,7 +22,7 @@ from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.records import in_order
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.shared.fencing import fenced
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import publish_tags
 from flowfabric.core.rules.submissions import clamp_priority
 
@@ -43,7 +43,7 @@ def change_priority(work: Work, args: ChangePriorityArgs) -> ChangePriorityResul
         execution = work.edit(execution)
         execution.priority = priority
         execution.last_mutation_at = work.now
-        log_act(work, "priority_changed", execution=execution, old=previous, new=priority)
+        log_action(work, "priority_changed", execution=execution, old=previous, new=priority)
     return PriorityChanged(execution_id=args.execution_id)
 
 

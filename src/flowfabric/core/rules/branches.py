@@ -64,18 +64,18 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.budgets.manage import counts_for, fits, fits_once_settled
-from flowfabric.core.rules.executions.delay import WAITING_CHILDREN, give_lease_up
+from flowfabric.core.rules.budgets.manage import applies_to, fits, fits_once_settled
+from flowfabric.core.rules.executions.delay import WAITING_CHILDREN, yield_lease
 from flowfabric.core.rules.journal import GIVEN_UP, journal_entry, journal_wait
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.mailbox import find_mailbox
 from flowfabric.core.rules.shared.transitions import (
+    clear_wake_conditions,
     close_waitpoints,
-    forget_awaited,
-    forget_losses,
     mark_transition,
     publish,
     remove_blocker,
+    reset_lost_leases,
     suspend_attempt,
 )
 from flowfabric.core.rules.suspensions.payloads import put_aside
@@ -84,12 +84,17 @@ from flowfabric.core.rules.suspensions.suspend import (
     BLOCKING_REASON_OF,
     apply_early_signals,
     open_fresh,
-    require_fitting_keys,
+    require_matching_keys,
     suspension_deadline,
     unreadable_signal,
     use_pending,
 )
-from flowfabric.core.rules.suspensions.waitpoints import ask_at, find_waitpoint, open_again, open_waitpoints
+from flowfabric.core.rules.suspensions.waitpoints import (
+    find_waitpoint,
+    open_waitpoints,
+    reopen_waitpoint,
+    store_wait_request,
+)
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind
 
@@ -201,8 +206,8 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
         _suspend(work, execution, args, waiting, suspension or _wake_on_any(work, execution, args, waiting))
         execution.awaited_signals = tuple(dict.fromkeys(wait.signal_name for wait in args.queued))
     else:
-        forget_losses(execution)
-        give_lease_up(work, execution, WAITING_CHILDREN, _blocker(work, args))
+        reset_lost_leases(execution)
+        yield_lease(work, execution, WAITING_CHILDREN, _blocker(work, args))
     execution.awaited_groups, execution.awaited_headroom = args.child_groups, args.headroom
     execution.awaited_executions = execution.retained_executions = args.executions
     # A concurrent commit that frees headroom or ends an execution cannot see this wait, so queue a recheck.
@@ -216,7 +221,7 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
 def wake(work: Work, execution: Execution, cause: str) -> None:
     """Wake a waiting handler for a cause other than a signal. ``execution`` must be an editable copy."""
     awaited_headroom = execution.awaited_headroom
-    forget_awaited(execution)
+    clear_wake_conditions(execution)
     if execution.phase is LifecyclePhase.SUSPENDED:
         resume(work, execution, RESUMED, cause=cause)
     elif execution.blockers:
@@ -239,7 +244,7 @@ def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool
     identity = budget_identity(wanted.budget_id)
     work.load(key_for(Budget, identity), key_for(BudgetUsage, identity))
     budget, usage = work.read_unchecked(Budget, identity), work.read_unchecked(BudgetUsage, identity)
-    if budget is None or usage is None or not counts_for(budget, execution):
+    if budget is None or usage is None or not applies_to(budget, execution):
         return True
     if wanted.until_open:
         return budget.closed_at is None
@@ -339,14 +344,14 @@ def _end_or_wait(
     for binding in wait.waitpoints:
         waitpoint = _open_waitpoint(work, execution, binding, draft, reopens=wait.reopens)
         waitpoint.state = WaitpointState.ACTIVE
-        ask_at(work, waitpoint, binding, draft)
+        store_wait_request(work, waitpoint, binding, draft)
         waitpoint.required_signal_names = required_signal_names(
             wait.resume_condition, waitpoint.waitpoint_key
         )
         if not isinstance(binding, UsePendingWaitpoint):
             waitpoint.groups = wait.groups
         waitpoints.append(waitpoint)
-    require_fitting_keys(wait.resume_condition, waitpoints)
+    require_matching_keys(wait.resume_condition, waitpoints)
     if apply_early_signals(work, execution, draft, waitpoints) is None:
         if draft.timeout_at is None or draft.timeout_at > work.now:
             waiting += waitpoints
@@ -381,7 +386,7 @@ def _put_unreadable_aside(
         return
     put_aside(work, execution, signal, unreadable.reason)
     if waitpoint is not None:
-        open_again(work, execution, waitpoint)
+        reopen_waitpoint(work, execution, waitpoint)
 
 
 def _open_waitpoint(
@@ -391,7 +396,7 @@ def _open_waitpoint(
     existing = find_waitpoint(work, execution.execution_id, binding.waitpoint_id)
     is_published = isinstance(binding, UsePendingWaitpoint)
     if existing is not None and existing.state == WaitpointState.CLOSED and (reopens or not is_published):
-        existing = open_again(work, execution, existing)
+        existing = reopen_waitpoint(work, execution, existing)
     if isinstance(binding, UsePendingWaitpoint):
         return use_pending(work, execution, binding, draft)[0]
     return open_fresh(work, execution, binding)[0] if existing is None else work.edit(existing)

@@ -13,7 +13,7 @@ from flowfabric.core.commands import SaveBulkArgs
 from flowfabric.core.projection import project
 from flowfabric.core.records import Bulk, Key, key_for, spread_identity
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.operator_log import log_action
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -48,7 +48,7 @@ def start_bulk(work: Work, args: StartBulkArgs) -> BulkView:
             due_at=work.now + NEXT_ROUND_MS,
         )
         work.add(bulk)
-        log_act(
+        log_action(
             work,
             "bulk_started",
             namespace=args.namespace,
@@ -89,7 +89,7 @@ def stop_bulk(work: Work, args: StopBulkArgs) -> BulkView | None:
         bulk = work.edit(bulk)
         bulk.state, bulk.ended_at = BulkState.STOPPED, work.now
         _set_due(work, bulk)
-        log_act(work, "bulk_stopped", namespace=bulk.namespace, bulk_id=args.bulk_id, reason=args.reason)
+        log_action(work, "bulk_stopped", namespace=bulk.namespace, bulk_id=args.bulk_id, reason=args.reason)
     return None if bulk is None else view_of(bulk)
 
 

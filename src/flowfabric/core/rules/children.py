@@ -67,10 +67,10 @@ from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.transitions import (
     add_blocker,
     cancel_children,
-    forget_losses,
     mark_transition,
     publish,
     remove_blocker,
+    reset_lost_leases,
 )
 from flowfabric.core.rules.submissions import add_execution
 from flowfabric.core.state import is_terminal
@@ -92,7 +92,7 @@ JOURNALLED_RESULT_BYTES_MAX: Final = 16 * 1024
 RESULTS_PER_PAGE: Final = 100
 
 
-# Submitting
+# Submitting children
 
 
 @rule(SubmitChildrenArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
@@ -189,7 +189,7 @@ def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> Chil
     )
     work.add(group)
     parent.next_child += args.size
-    forget_losses(parent)
+    reset_lost_leases(parent)
     entry = ChildGroupEntry(
         parent_id=parent.execution_id,
         group=group.first,
@@ -281,7 +281,7 @@ def _depth(execution: Execution) -> int:
     return 0 if execution.parent is None else execution.parent.depth
 
 
-# Outcomes
+# Counting children's outcomes
 
 
 def follow_child(work: Work, child: Execution) -> None:
@@ -425,7 +425,7 @@ def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
     return ChildGroupView(submit_from=submit_from, ended=views)
 
 
-# Cancelling
+# Cancelling children
 
 
 @rule(CancelChildrenArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
@@ -447,7 +447,7 @@ def cancel_child_group(work: Work, args: CancelChildrenArgs) -> CancelChildrenRe
     return ChildrenCancelled()
 
 
-def cancel_some_children(work: Work, message: Message) -> int | None:
+def cancel_child_batch(work: Work, message: Message) -> int | None:
     """Cancel an outbox message's next batch of children. Return the next child number, or None if done."""
     parent, cancellation = work.read(Execution, message.execution_id), message.cancellation
     if parent is None or cancellation is None:

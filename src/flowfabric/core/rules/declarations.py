@@ -40,7 +40,7 @@ from flowfabric.core.records import (
     worker_identity,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.operator_log import log_action
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -126,7 +126,7 @@ def require_fitting_input(declarations: Sequence[HandlerDeclaration], args: Crea
     )
 
 
-# Publishing
+# Publishing declarations
 
 
 def _keys(namespace: str, kind: str) -> tuple[Key, Key]:
@@ -178,7 +178,7 @@ def delete_declarations(work: Work, args: DeleteDeclarationsArgs) -> Declaration
     for record in records:
         work.remove(record)
     if records:
-        log_act(work, "declarations_deleted", namespace=args.namespace, kind=args.kind, reason=args.reason)
+        log_action(work, "declarations_deleted", namespace=args.namespace, kind=args.kind, reason=args.reason)
     return DeclarationsDeleted(existed=bool(records))
 
 

@@ -18,7 +18,7 @@ from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.notes import notes_of
 from flowfabric.core.rules.rollback.forks import share_compensations
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import (
     add_blocker,
     mark_transition,
@@ -91,7 +91,8 @@ def refuse_undone(original: Execution, entries: Iterable[JournalRecord], step: s
     """
     if _is_undone(original, entries):
         raise errors.ReplayNotAllowed(
-            f"A rollback undoes the steps before {step!r}. Fork from an earlier step, or replay the execution.",
+            f"A rollback undoes the steps before {step!r}. "
+            "Fork from an earlier step, or replay the execution.",
             execution_id=original.execution_id,
         )
 
@@ -151,7 +152,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     may_share = original.next_child or original.compensations or FORKED_FROM_TAG in original.tags
     if fork.inputs_of or (args.entries and may_share):
         work.edit(original).fork_ids = (*original.fork_ids, args.fork_id)
-    log_act(
+    log_action(
         work, "forked", execution=original, fork_id=args.fork_id, step=request.step, reason=request.reason
     )
     return fork

@@ -38,8 +38,8 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.rollback.children import report_compensations
 from flowfabric.core.rules.shared.fencing import check_lease, fenced, is_stopping
-from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, hold_answer, keep_unused
-from flowfabric.core.rules.shared.transitions import close_waitpoints, forget_losses
+from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, move_to_mailbox, pin_answer
+from flowfabric.core.rules.shared.transitions import close_waitpoints, reset_lost_leases
 
 if TYPE_CHECKING:
     from flowfabric.contracts.keyring import WaitpointToken
@@ -135,7 +135,7 @@ def _record(
         if isinstance(args, RecordStepArgs) and args.withdrawn_question is not None:
             _withdraw_question(work, execution, args.withdrawn_question)
         if execution.lost_leases and entry.process is None:
-            forget_losses(work.edit(execution))
+            reset_lost_leases(work.edit(execution))
     elif entry.kind != kind:
         raise errors.JournalMismatch(
             name=args.name, ordinal=args.ordinal, recorded_kind=entry.kind, requested_kind=kind
@@ -162,7 +162,7 @@ def _end_waits(work: Work, execution: Execution, args: RecordStepArgs) -> None:
         signals = work.read_all(
             Signal, [f"{execution_id}/{sequence}" for sequence in sorted({*args.unused_signals} - kept)]
         )
-        keep_unused(work, execution, "", [buffered_signal(signal) for signal in signals if signal])
+        move_to_mailbox(work, execution, "", [buffered_signal(signal) for signal in signals if signal])
 
 
 def _withdraw_question(work: Work, execution: Execution, waitpoint_id: str) -> None:
@@ -174,7 +174,7 @@ def _withdraw_question(work: Work, execution: Execution, waitpoint_id: str) -> N
     execution.published_waitpoint_ids = tuple(
         published_id for published_id in execution.published_waitpoint_ids if published_id != waitpoint_id
     )
-    hold_answer(work, execution, waitpoint, was_open=was_open)
+    pin_answer(work, execution, waitpoint, was_open=was_open)
 
 
 def _entry_at(work: Work, execution: Execution, name: str, ordinal: int) -> JournalRecord | None:

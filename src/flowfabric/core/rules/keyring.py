@@ -32,7 +32,7 @@ from flowfabric.contracts.keyring import (
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.core.records import KEYRING_ID, Key, Keyring, RetiredKey, SigningKey, key_for
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.suspensions.waitpoints import keyring, keyring_key
 from flowfabric.core.tokens import find_key, verifies
 
@@ -90,7 +90,7 @@ def rotate_secret(work: Work, args: RotateWaitpointHmacSecretArgs) -> RotateWait
     ring = keyring(work)
     if ring is None:
         work.add(_new_ring(kid, secret, work.now))
-        log_act(work, "key_rotated", namespace="", new=kid)
+        log_action(work, "key_rotated", namespace="", new=kid)
         return SecretRotated(new_kid=kid, gc_count=0)
     if _has_secret(ring, kid, secret) is False:
         raise errors.RotationConflict(kid=kid)
@@ -109,7 +109,7 @@ def rotate_secret(work: Work, args: RotateWaitpointHmacSecretArgs) -> RotateWait
         if key.kid != kid and key not in expired
     ]
     ring.keys, ring.current_kid = (*kept, replace(current, expires_at=None)), kid
-    log_act(work, "key_rotated", namespace="", old=previous_kid, new=kid, grace_ms=grace_ms)
+    log_action(work, "key_rotated", namespace="", old=previous_kid, new=kid, grace_ms=grace_ms)
     return SecretRotated(previous_kid=previous_kid, new_kid=kid, gc_count=len(expired))
 
 

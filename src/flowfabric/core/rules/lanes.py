@@ -25,7 +25,7 @@ from flowfabric.contracts.states import BlockingReason, LaneState, LifecyclePhas
 from flowfabric.core.projection import project
 from flowfabric.core.records import Blocker, Execution, Key, Lane, key_for, lane_identity
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import add_blocker
 from flowfabric.core.vocabulary import BlockerKind
 
@@ -66,7 +66,7 @@ def set_lane_state(work: Work, args: SetLaneStateArgs) -> SetLaneStateResult:
     if lane is not None:  # keep the stored results of earlier requests
         changed.last_request, changed.earlier_requests = lane.last_request, lane.earlier_requests
     work.add(changed)
-    log_act(
+    log_action(
         work,
         "lane_state_set",
         namespace=args.namespace,
@@ -112,7 +112,7 @@ def refuse_submission_in_lane(lane: Lane | None) -> None:
         raise errors.LaneClosed(lane_id=lane.lane_id, lane_state=lane.state, reason=lane.reason)
 
 
-def seen_in_lane(work: Work, execution: Execution) -> Execution:
+def with_lane_blocker(work: Work, execution: Execution) -> Execution:
     """Return the execution for display, with a lane blocker if its lane is paused or disabled.
 
     Only runnable executions are affected, so the lane is not read for other phases.
@@ -122,8 +122,8 @@ def seen_in_lane(work: Work, execution: Execution) -> Execution:
     return under_lane(execution, find_lane(work, execution.namespace, execution.lane_id))
 
 
-def seen_in_lanes(work: Work, executions: Iterable[Execution | None]) -> list[Execution | None]:
-    """Apply ``seen_in_lane`` to several executions, loading all their lanes together."""
+def with_lane_blockers(work: Work, executions: Iterable[Execution | None]) -> list[Execution | None]:
+    """Apply ``with_lane_blocker`` to several executions, loading all their lanes together."""
     records = list(executions)
     waiting = [
         execution
@@ -131,7 +131,7 @@ def seen_in_lanes(work: Work, executions: Iterable[Execution | None]) -> list[Ex
         if execution is not None and execution.phase is LifecyclePhase.RUNNABLE
     ]
     work.read_all(Lane, {lane_identity(execution.namespace, execution.lane_id) for execution in waiting})
-    return [None if execution is None else seen_in_lane(work, execution) for execution in records]
+    return [None if execution is None else with_lane_blocker(work, execution) for execution in records]
 
 
 def under_lane(execution: Execution, lane: Lane | None) -> Execution:

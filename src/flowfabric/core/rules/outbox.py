@@ -28,8 +28,8 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.branches import EXECUTIONS, HEADROOM, has_headroom, wake
-from flowfabric.core.rules.children import cancel_some_children, follow_child
-from flowfabric.core.rules.flows.graph import stored, stored_all
+from flowfabric.core.rules.children import cancel_child_batch, follow_child
+from flowfabric.core.rules.flows.graph import get_record, get_records
 from flowfabric.core.rules.flows.joins import (
     cancel_if_unneeded,
     count_member,
@@ -64,7 +64,7 @@ def deliver_message(work: Work, args: DeliverMessageArgs) -> Settled:
     if message.about == "cancelled":
         _mark_members(work, message)
     elif message.cancellation is not None:
-        if (position := cancel_some_children(work, message)) is not None:
+        if (position := cancel_child_batch(work, message)) is not None:
             _queue_remainder(work, message, position)
     elif (member := work.read(Execution, message.execution_id)) is not None:
         if message.about == HEADROOM:
@@ -86,12 +86,12 @@ def _propagate_to_flow(work: Work, message: Message, member: Execution) -> None:
     """Count a member's outcome in its flow, and propagate it along the next batch of outgoing edges."""
     identity = flow_identity(member.flow_id)
     try:
-        progress = stored(work, FlowProgress, identity)
+        progress = get_record(work, FlowProgress, identity)
     except Missing:  # load the records for both inline and stored graphs at once
         work.load(key_for(Flow, identity), *counting_keys(member))
         raise
     if progress.is_inline:
-        flow = stored(work, Flow, identity)
+        flow = get_record(work, Flow, identity)
         if flow.removing_since is not None:
             return  # all members succeeded; records written now for deleted members would never be removed
         if member.outcome is TerminalOutcome.SUCCESS and not member.replay_count:
@@ -117,7 +117,7 @@ def _succeed_inline(work: Work, flow: Flow, progress: FlowProgress, position: in
     successors = [
         flow.graph.members[edge.downstream] for edge in flow.graph.edges if edge.upstream == position
     ]
-    for child in map(work.edit, stored_all(work, Execution, successors)):
+    for child in map(work.edit, get_records(work, Execution, successors)):
         wait_for(work, child, child.unresolved_dependencies - 1)
     progress = work.edit(progress)
     progress.succeeded += (position,)

@@ -8,7 +8,7 @@ from flowfabric.core.commands import IndexExecutionArgs
 from flowfabric.core.filters import reason_id_of
 from flowfabric.core.records import Flow, flow_identity
 from flowfabric.core.registry import execution_subject, no_subject, rule
-from flowfabric.core.rules.executions.read import find
+from flowfabric.core.rules.executions.read import find_execution
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 
 @rule(IndexExecutionArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def index_execution(work: Work, args: IndexExecutionArgs) -> bool:
-    """Mark an execution and its flow as indexed, which creates their rows. Return False if not needed."""
-    execution = find(work, args)
+    """Create the index rows of an execution and its flow. Return False if it is missing or indexed."""
+    execution = find_execution(work, args)
     if execution is None or execution.indexed:
         return False
     execution = work.edit(execution)

@@ -14,7 +14,7 @@ from flowfabric.core.records import ChildSuccess, Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.costs import change_limits
 from flowfabric.core.rules.flows.joins import reopen_join
-from flowfabric.core.rules.shared.operator_log import log_act, spelled
+from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
 from flowfabric.core.rules.shared.transitions import reopen_execution
 from flowfabric.core.rules.suspensions.waitpoints import reopen_published
 from flowfabric.core.state import is_terminal, public_state
@@ -64,7 +64,7 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
         reopen_published(work, execution)
     if args.limits:
         change_limits(work, execution, args.limits)
-    log_act(
+    log_action(
         work,
         "replayed",
         execution=execution,
@@ -72,7 +72,7 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
         replay_count=execution.replay_count,
         keeps_journal=int(args.keep_journal),
         reason=args.reason,
-        limits=spelled(args.limits) if args.limits else None,
+        limits=format_amounts(args.limits) if args.limits else None,
     )
     return ExecutionReplayed(public_state=public_state(execution))
 

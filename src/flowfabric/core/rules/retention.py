@@ -99,13 +99,13 @@ def _is_deletable(work: Work, execution: Execution, args: RemoveExecutionArgs) -
 
 
 def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
-    """Return when an execution may be deleted. Its ancestors and their forks may read its result first."""
+    """Return when an execution may be deleted: not before the ancestors and forks that may read it."""
     if args.is_needed:
         return look_again_at(work.now, args.retention_ms)
     due_at, holders = 0, [execution]
     while holders:
         holder = holders.pop()
-        # The deletion time of such a holder cannot be derived from its own record.
+        # In these cases, the deletion time cannot be derived from the execution's own record.
         may_stay = holder.flow_id is not None or holder.is_awaited or bounds_others(holder)
         is_open = not is_terminal(holder) or _has_open_submitter(work, holder)
         if is_open or (may_stay and holder is not execution):

@@ -39,7 +39,7 @@ from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.policies import idempotency_window_ms, resolve_names
 from flowfabric.core.records import Execution, Key, Payload, Reservation, handler_for, key_for
 from flowfabric.core.registry import execution_subject, no_subject, rule
-from flowfabric.core.rules.admission import require_known
+from flowfabric.core.rules.admission import require_budgets_and_quota
 from flowfabric.core.rules.declarations import declarations_key, with_declaration, without_input_check
 from flowfabric.core.rules.lanes import find_lane, lane_subject, refuse_submission_in_lane, under_lane
 from flowfabric.core.rules.shared.transitions import add_blocker, publish, publish_tags, time_blocker
@@ -90,7 +90,7 @@ def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionRe
         names_budgets = args.policy is not None and args.policy.budget_ids is not None
         args = with_declaration(work, args)
         if not names_budgets:  # a worker's declaration may not attach a budget from another namespace
-            require_known(work, args.policy, args.namespace)
+            require_budgets_and_quota(work, args.policy, args.namespace)
     lane = find_lane(work, args.namespace, args.lane_id)
     refuse_submission_in_lane(lane)
     _require_reserved(work, args)
@@ -105,7 +105,9 @@ def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
         BudgetNotFound, QuotaPolicyNotFound: the policy refers to a missing budget or quota policy.
     """
     policy = resolve_names(args.policy, args.namespace)
-    shared = require_known(work, args.policy, args.namespace, may_share=work.envelope.namespace is None)
+    shared = require_budgets_and_quota(
+        work, args.policy, args.namespace, may_share=work.envelope.namespace is None
+    )
     execution = new_execution(args, policy, work.now)
     execution.shared_budget_ids = shared
     delay_until = _delay_until(args)
@@ -311,7 +313,7 @@ def find_run(work: Work, args: FindRunArgs) -> str:
 
 
 def _bound_until(work: Work, bound: Reservation) -> int:
-    """Return when an idempotency key expires: never while its execution is unfinished, then by its window."""
+    """Return when an idempotency key expires. Its window starts only once its execution has ended."""
     execution = work.read(Execution, bound.execution_id)
     if execution is None or execution.namespace != bound.namespace or execution.removing_since is not None:
         return 0 if bound.outlived else bound.expires_at

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from flowfabric.core.commands import FlagAwaitedArgs, Settled, SettleWaitersArgs, WakeWaiterArgs
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.branches import EXECUTIONS, ended_executions, wake
-from flowfabric.core.rules.executions.read import find
+from flowfabric.core.rules.executions.read import find_execution
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Execution
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 @rule(FlagAwaitedArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def flag_awaited(work: Work, args: FlagAwaitedArgs) -> Settled:
     """Flag an execution as awaited. The flag is permanent, and survives replays."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     if execution is None:
         return Settled(action="gone")
     if not execution.is_awaited:
@@ -39,7 +39,7 @@ def flag_awaited(work: Work, args: FlagAwaitedArgs) -> Settled:
 @rule(WakeWaiterArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def wake_waiter(work: Work, args: WakeWaiterArgs) -> Settled:
     """Wake an execution if it is still waiting for the finished execution ``ended_id``."""
-    waiter = find(work, args)
+    waiter = find_execution(work, args)
     if waiter is None or args.ended_id not in waiter.awaited_executions:
         return Settled(action="gone")
     wake(work, work.edit(waiter), EXECUTIONS)
@@ -55,7 +55,7 @@ def wake_if_any_ended(work: Work, waiter: Execution) -> None:
 @rule(SettleWaitersArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def settle_waiters(work: Work, args: SettleWaitersArgs) -> Settled:
     """Mark a finished execution's waiters as woken, unless it was replayed after they were read."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     if execution is None or execution.waiters_due_at is None:
         return Settled(action="gone")
     if execution.replay_count != args.generation:

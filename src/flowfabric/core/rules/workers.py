@@ -39,10 +39,10 @@ from flowfabric.core.commands import (
 )
 from flowfabric.core.records import WorkerDeath, WorkerRegistration, key_for, worker_identity
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.executions.read import find
-from flowfabric.core.rules.shared.fencing import has_lapsed
-from flowfabric.core.rules.shared.operator_log import log_act
-from flowfabric.core.rules.shared.transitions import lapse_lease
+from flowfabric.core.rules.executions.read import find_execution
+from flowfabric.core.rules.shared.fencing import has_lost_lease
+from flowfabric.core.rules.shared.operator_log import log_action
+from flowfabric.core.rules.shared.transitions import mark_lease_lost
 from flowfabric.core.vocabulary import LeaseState
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ def register_worker(work: Work, args: RegisterWorkerArgs) -> RegisterWorkerResul
         InstanceIdReassigned: a live worker with a different worker id has this instance id.
     """
     existing = _worker(work, args.namespace, args.worker_instance_id)
-    if existing is not None and is_silent(work, existing):
+    if existing is not None and is_heartbeat_overdue(work, existing):
         _record_death(work, existing, MISSED_HEARTBEATS, silent_ms=existing.ttl_ms)
         existing = None
     if existing is not None and existing.worker_id != args.worker_id:
@@ -101,7 +101,7 @@ def register_worker(work: Work, args: RegisterWorkerArgs) -> RegisterWorkerResul
 def heartbeat_worker(work: Work, args: HeartbeatWorkerArgs) -> HeartbeatWorkerResult:
     """Extend a worker's registration, unless it has already expired or been removed."""
     worker = _worker(work, args.namespace, args.worker_instance_id)
-    if worker is None or is_silent(work, worker):
+    if worker is None or is_heartbeat_overdue(work, worker):
         return WorkerNotRegistered()
     worker = work.edit(worker)
     worker.last_heartbeat_at = work.now
@@ -139,13 +139,13 @@ def expire_worker(work: Work, args: ExpireWorkerArgs) -> Settled:
     worker = work.read(WorkerRegistration, args.worker_identity)
     if worker is None:
         return Settled(action="gone")
-    if not is_silent(work, worker):
+    if not is_heartbeat_overdue(work, worker):
         return Settled(action="kept")
     _record_death(work, worker, MISSED_HEARTBEATS, silent_ms=worker.ttl_ms)
     return Settled(action="expired")
 
 
-def is_silent(work: Work, worker: WorkerRegistration) -> bool:
+def is_heartbeat_overdue(work: Work, worker: WorkerRegistration) -> bool:
     """Return whether the worker's heartbeat is overdue."""
     return worker.expires_at <= work.now
 
@@ -169,7 +169,7 @@ def _record_death(work: Work, worker: WorkerRegistration, reason: str, silent_ms
     earlier = work.read(WorkerDeath, death.identity)
     if earlier is None or earlier.died_at < death.died_at:
         work.add(death)
-    log_act(
+    log_action(
         work,
         "worker_dead",
         namespace=worker.namespace,
@@ -185,15 +185,15 @@ def _record_death(work: Work, worker: WorkerRegistration, reason: str, silent_ms
 @rule(RevokeDeadWorkersLeaseArgs)
 def revoke_dead_workers_lease(work: Work, args: RevokeDeadWorkersLeaseArgs) -> Settled:
     """Revoke one lease of a dead worker, so that the execution can be reclaimed at once."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     lease = None if execution is None else execution.lease
     if execution is None or lease is None:
         return Settled(action="gone")
-    if lease.worker_instance_id != args.worker_instance_id or has_lapsed(work, execution):
+    if lease.worker_instance_id != args.worker_instance_id or has_lost_lease(work, execution):
         return Settled(action="gone")
     if _outlives(lease, args):
         return Settled(action="kept")
-    lapse_lease(work, work.edit(execution), LeaseState.REVOKED, reason=f"worker dead: {args.reason}")
+    mark_lease_lost(work, work.edit(execution), LeaseState.REVOKED, reason=f"worker dead: {args.reason}")
     return Settled(action="revoked")
 
 

@@ -49,13 +49,13 @@ def record_cost(work: Work, args: RecordCostArgs) -> RecordCostResult:
     execution = work.execution(args.execution_id, unchecked=True)
     check_lease(work, execution, args.fence)
     scope, key = f"{args.execution_id}/cost", content_digest((args.dedup_key, args.amounts)).hex()
-    costs = costs_up_from(work, args.execution_id)
+    costs = cost_chain(work, args.execution_id)
     if recall(work, scope, key) is None:
         remember(work, scope, key, APPLIED, USAGE_DEDUP_MS)
         add_cost(costs, args.amounts, args.step)
     else:
         work.discard()
-    return passed_limit(execution, costs, {}) or UsageCounted()
+    return exceeded_limit(execution, costs, {}) or UsageCounted()
 
 
 @rule(ReadCostArgs, reads=_cost_keys, query=True)
@@ -70,7 +70,7 @@ def read_cost(work: Work, args: ReadCostArgs) -> Cost:
     )
 
 
-def costs_up_from(work: Work, execution_id: str) -> list[ExecutionCost]:
+def cost_chain(work: Work, execution_id: str) -> list[ExecutionCost]:
     """Return editable copies of the cost records of an execution and its ancestors, nearest first."""
     costs: list[ExecutionCost] = []
     next_id: str | None = execution_id
@@ -103,7 +103,7 @@ def add_cost(costs: list[ExecutionCost], deltas: Deltas, step: str) -> None:
         cost.tree = without_zeros(added(cost.tree, deltas))
 
 
-def passed_limit(spender: Execution, costs: list[ExecutionCost], more: Deltas) -> OverLimit | None:
+def exceeded_limit(spender: Execution, costs: list[ExecutionCost], more: Deltas) -> OverLimit | None:
     """Return the nearest cost limit that adding ``more`` would exceed, or None.
 
     Compensations are exempt from the limits of the execution being rolled back and of its ancestors.

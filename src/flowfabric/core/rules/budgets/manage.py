@@ -22,13 +22,13 @@ from flowfabric.core.commands import RollBudgetArgs, Settled
 from flowfabric.core.projection import project
 from flowfabric.core.records import Budget, BudgetUsage, Execution, Key, budget_identity, key_for
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.shared.operator_log import log_act, spelled
+from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 
-class NamesBudget(Protocol):
+class BudgetCommand(Protocol):
     """A command that has a ``budget_id``."""
 
     @property
@@ -36,17 +36,17 @@ class NamesBudget(Protocol):
         """The id of the target budget."""
 
 
-def budget_subject(args: NamesBudget) -> Key:
+def budget_subject(args: BudgetCommand) -> Key:
     """Return the key of the budget record, the subject of commands about a budget's settings."""
     return key_for(Budget, budget_identity(args.budget_id))
 
 
-def usage_subject(args: NamesBudget) -> Key:
+def usage_subject(args: BudgetCommand) -> Key:
     """Return the key of the budget's usage record, the subject of commands about spending."""
     return key_for(BudgetUsage, budget_identity(args.budget_id))
 
 
-def usage_keys(args: NamesBudget) -> tuple[Key, ...]:
+def usage_keys(args: BudgetCommand) -> tuple[Key, ...]:
     """Return the key of the budget's usage record as a tuple, for a rule's ``reads``."""
     return (usage_subject(args),)
 
@@ -58,7 +58,7 @@ def find_budget(work: Work, budget_id: str) -> Budget | None:
     return None if budget is None or namespace not in (None, budget.namespace) else budget
 
 
-def the_budget(work: Work, budget_id: str) -> Budget:
+def get_budget(work: Work, budget_id: str) -> Budget:
     """Return the budget with this id in the caller's namespace, or raise ``BudgetNotFound``."""
     budget = find_budget(work, budget_id)
     if budget is None:
@@ -66,7 +66,7 @@ def the_budget(work: Work, budget_id: str) -> Budget:
     return budget
 
 
-def counts_for(budget: Budget, execution: Execution) -> bool:
+def applies_to(budget: Budget, execution: Execution) -> bool:
     """Return whether the budget is in the execution's namespace, or is attached as a shared budget."""
     return budget.namespace == execution.namespace or budget.budget_id in execution.shared_budget_ids
 
@@ -75,13 +75,13 @@ def budget_of(work: Work, execution: Execution, budget_id: str) -> Budget:
     """Return a budget that the execution is allowed to spend from, or raise ``BudgetNotFound``."""
     budget = work.read(Budget, budget_identity(budget_id))
     if budget is None or not (
-        counts_for(budget, execution) or (budget.is_shareable and work.envelope.namespace is None)
+        applies_to(budget, execution) or (budget.is_shareable and work.envelope.namespace is None)
     ):
         raise errors.BudgetNotFound(budget_id=budget_id)
     return budget
 
 
-def the_usage(work: Work, budget: Budget) -> BudgetUsage:
+def get_usage(work: Work, budget: Budget) -> BudgetUsage:
     """Return a budget's usage record.
 
     Raises:
@@ -142,16 +142,16 @@ def close_budget(work: Work, budget: Budget, dimension: str) -> None:
         budget.closed_at, budget.closed_dimension = work.now, dimension
 
 
-# Resetting
+# Resetting budgets
 
 
 @rule(ResetBudgetArgs, subject=budget_subject, reads=usage_keys, idempotent=False)
 def reset_budget(work: Work, args: ResetBudgetArgs) -> ResetBudgetResult:
     """Reset a budget at an operator's request, starting a new period."""
-    budget = work.edit(the_budget(work, args.budget_id))
-    spent = the_usage(work, budget).usage
+    budget = work.edit(get_budget(work, args.budget_id))
+    spent = get_usage(work, budget).usage
     _begin_period(work, budget)
-    log_budget_act(work, budget, "budget_reset", old=spelled(spent), period=budget.period)
+    log_budget_action(work, budget, "budget_reset", old=format_amounts(spent), period=budget.period)
     return BudgetReset(next_reset_at=budget.next_reset_at or 0)
 
 
@@ -171,9 +171,9 @@ def roll_budget(work: Work, args: RollBudgetArgs) -> Settled:
     return Settled(action="reset")
 
 
-def log_budget_act(work: Work, budget: Budget, act: str, /, **details: Any) -> None:
+def log_budget_action(work: Work, budget: Budget, act: str, /, **details: Any) -> None:
     """Write an action on a budget to the operator log."""
-    log_act(work, act, namespace=budget.namespace, budget_id=budget.budget_id, name=budget.name, **details)
+    log_action(work, act, namespace=budget.namespace, budget_id=budget.budget_id, name=budget.name, **details)
 
 
 def _begin_period(work: Work, budget: Budget) -> None:
@@ -182,7 +182,7 @@ def _begin_period(work: Work, budget: Budget) -> None:
     budget.last_reset_at = budget.last_updated_at = work.now
     budget.next_reset_at = next_reset_at(budget, work.now)
     budget.joining_at = work.now + LEDGERS_JOINED_EVERY_MS
-    usage = work.edit(the_usage(work, budget))
+    usage = work.edit(get_usage(work, budget))
     usage.usage, usage.reserved = {}, {}
     usage.revision += 1
     usage.last_breach_at, usage.last_breach_dimension = None, ""
@@ -198,14 +198,14 @@ def next_reset_at(budget: Budget, now: int) -> int | None:
     return min(budget.created_at + periods * interval_ms, SAFE_INTEGER_MAX)
 
 
-# Reading
+# Reading budgets
 
 
 @rule(GetBudgetStatusArgs, subject=budget_subject, reads=usage_keys, query=True)
 def get_budget_status(work: Work, args: GetBudgetStatusArgs) -> BudgetStatus:
     """Return a budget's settings and current usage."""
-    budget = the_budget(work, args.budget_id)
-    usage = the_usage(work, budget)
+    budget = get_budget(work, args.budget_id)
+    usage = get_usage(work, budget)
     return project(
         BudgetStatus,
         budget,

@@ -41,7 +41,7 @@ from flowfabric.core.records import (
     ledger_identity,
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
-from flowfabric.core.rules.budgets.costs import add_cost, costs_up_from, passed_limit
+from flowfabric.core.rules.budgets.costs import add_cost, cost_chain, exceeded_limit
 from flowfabric.core.rules.budgets.manage import (
     budget_of,
     close_budget,
@@ -49,23 +49,23 @@ from flowfabric.core.rules.budgets.manage import (
     find_budget,
     fits,
     fits_once_settled,
+    get_budget,
+    get_usage,
     open_or_close,
-    the_budget,
-    the_usage,
 )
 from flowfabric.core.rules.budgets.usage import (
     Deltas,
     Report,
     added,
-    judge,
     known_amounts,
     ledger_of,
     negated,
     note_refusal,
+    record_breaches,
     refuse,
     without_zeros,
 )
-from flowfabric.core.rules.shared.fencing import check_lease, has_lapsed, spends_for_rollback
+from flowfabric.core.rules.shared.fencing import check_lease, has_lost_lease, spends_for_rollback
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -110,12 +110,12 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
         attempt_index=attempt.attempt_index if args.is_lasting else None,
     )
     if args.budget_id is None:
-        costs = costs_up_from(work, args.execution_id)
+        costs = cost_chain(work, args.execution_id)
         result: ReserveUsageResult | None = None
         if _find_reservation(costs[0], args.reservation_id) is not None:
             result = UsageCounted()
         elif not args.is_forced:
-            result = passed_limit(execution, costs, args.amounts)
+            result = exceeded_limit(execution, costs, args.amounts)
         if result is not None:
             work.discard()
             return result
@@ -127,7 +127,7 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
     if _find_reservation(_current_ledger(work, budget, args.execution_id), args.reservation_id):
         return UsageCounted()
     amounts = known_amounts(budget, args.amounts) if args.known_dimensions_only else args.amounts
-    usage = work.edit(the_usage(work, budget))
+    usage = work.edit(get_usage(work, budget))
     exceeded = [
         name for name in budget.hard_limits if not fits(budget, usage.usage, name, amounts.get(name, 0))
     ]
@@ -154,7 +154,7 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
         cost = work.read(ExecutionCost, args.execution_id)
         reservation = _find_reservation(cost, args.reservation_id)
         if cost is not None and reservation is not None and work.envelope.namespace in (None, cost.namespace):
-            costs = costs_up_from(work, args.execution_id)
+            costs = cost_chain(work, args.execution_id)
             add_cost(costs, added(args.spent, negated(reservation.amounts)), reservation.step)
             _remove_reservation(costs[0], reservation)
         return UsageSettled()
@@ -169,7 +169,7 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
     if reservation is None:
         return UsageSettled()
     spent = known_amounts(budget, args.spent) if reservation.known_dimensions_only else args.spent
-    usage, ledger = work.edit(the_usage(work, budget)), ledger_of(work, budget, args.execution_id)
+    usage, ledger = work.edit(get_usage(work, budget)), ledger_of(work, budget, args.execution_id)
     settled_before = added(usage.usage, negated(usage.reserved))
     if not reservation.has_lapsed:
         usage.reserved = without_zeros(added(usage.reserved, negated(reservation.amounts)))
@@ -177,7 +177,7 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
     _change_usage(work, budget, usage, ledger, added(spent, negated(reservation.amounts)))
     if spent:
         settled = added(usage.usage, negated(usage.reserved))
-        judge(work, Report(budget, args.execution_id, spent), usage, settled_before, settled)
+        record_breaches(work, Report(budget, args.execution_id, spent), usage, settled_before, settled)
         _wake_refused(work, budget, usage)
     return UsageSettled()
 
@@ -188,7 +188,7 @@ def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
     ledger = work.read(BudgetLedger, args.ledger_id)
     if ledger is None or not ledger.open_reservations:
         return Settled(action="gone")
-    budget, execution = the_budget(work, ledger.budget_id), work.read_unchecked(Execution, ledger.spender)
+    budget, execution = get_budget(work, ledger.budget_id), work.read_unchecked(Execution, ledger.spender)
     ledger = work.edit(ledger)
     if ledger.period != budget.period:
         ledger.reservations = ()
@@ -199,7 +199,7 @@ def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
         ledger.lease_expires_at = execution.lease.expires_at if execution.lease else work.now + pause_ms
     if len(kept) == len(ledger.open_reservations):
         return Settled(action="kept")
-    usage = work.edit(the_usage(work, budget))
+    usage = work.edit(get_usage(work, budget))
     _mark_spent(usage, ledger, kept)
     _wake_refused(work, budget, usage)
     return Settled(action="lapsed")
@@ -289,7 +289,7 @@ def _remove_reservation(account: BudgetLedger | ExecutionCost, reservation: Usag
 
 def _still_open(work: Work, execution: Execution | None, ledger: BudgetLedger) -> set[str]:
     """Return the ids of open reservations whose lease is held or, if lasting, whose attempt continues."""
-    if execution is None or has_lapsed(work, execution):
+    if execution is None or has_lost_lease(work, execution):
         return set()
     lease, attempt = execution.lease, execution.attempt
     if attempt is None or attempt.ended_at is not None:

@@ -25,17 +25,17 @@ from flowfabric.core.records import Budget, BudgetUsage, Settings, budget_identi
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.manage import (
     budget_subject,
-    log_budget_act,
+    get_budget,
+    get_usage,
+    log_budget_action,
     next_reset_at,
     open_or_close,
     require_dimensions,
-    the_budget,
-    the_usage,
     usage_keys,
 )
 from flowfabric.core.rules.shared import overrides
 from flowfabric.core.rules.shared.names import owner_of, require_unreserved
-from flowfabric.core.rules.shared.operator_log import not_declared, spelled
+from flowfabric.core.rules.shared.operator_log import creation_denied, format_amounts
 
 if TYPE_CHECKING:
     from flowfabric.contracts.overrides import SettingValue
@@ -61,7 +61,7 @@ def create_budget(work: Work, args: CreateBudgetArgs) -> CreateBudgetResult:
             raise errors.BudgetConflict(budget_id=args.budget_id, name=args.name)
         return BudgetExists(budget_id=args.budget_id)
     if args.existing_only:
-        raise not_declared("budget", args.name)
+        raise creation_denied("budget", args.name)
     require_unreserved(work, args.namespace, args.name, "budget_id", args.budget_id)
     budget = Budget(
         budget_id=args.budget_id,
@@ -75,7 +75,7 @@ def create_budget(work: Work, args: CreateBudgetArgs) -> CreateBudgetResult:
     _store(work, budget, overrides.new_settings(values, overrides.digest_of(values)))
     work.add(budget)
     work.add(BudgetUsage(budget_id=args.budget_id, namespace=namespace))
-    log_budget_act(work, budget, "budget_created", new=spelled(budget.hard_limits))
+    log_budget_action(work, budget, "budget_created", new=format_amounts(budget.hard_limits))
     return BudgetCreated(budget_id=args.budget_id)
 
 
@@ -114,7 +114,7 @@ def declare_budget(work: Work, args: DeclareBudgetArgs) -> Declared:
         _apply(work, work.edit(budget), after)
     if changed := values != before.declared:
         change = overrides.differences(before.declared, values)
-        log_budget_act(
+        log_budget_action(
             work, budget, "budget_declared", **change, overridden=overrides.overridden(after.overrides)
         )
     return Declared(changed=changed, overrides=after.overrides)
@@ -128,7 +128,7 @@ def change_budget_limits(work: Work, args: ChangeBudgetLimitsArgs) -> BudgetLimi
         BudgetNotFound: the budget does not exist.
         InvalidInput: the budget would have too many dimensions.
     """
-    budget = work.edit(the_budget(work, args.budget_id))
+    budget = work.edit(get_budget(work, args.budget_id))
     old_hard, old_soft = budget.hard_limits, budget.soft_limits
     # The command carries both limits of each dimension. Only the changed limits become overrides.
     changes: dict[str, SettingValue] = {}
@@ -140,15 +140,15 @@ def change_budget_limits(work: Work, args: ChangeBudgetLimitsArgs) -> BudgetLimi
     _apply(work, budget, overrides.override(work, _settings_of(budget), changes, args.reason))
     require_dimensions(budget.hard_limits)
     # Even if no limit changed, reopen a budget that a refused report closed.
-    open_or_close(work, budget, the_usage(work, budget))
-    log_budget_act(
+    open_or_close(work, budget, get_usage(work, budget))
+    log_budget_action(
         work,
         budget,
         "budget_limits_changed",
-        old=spelled(old_hard),
-        new=spelled(budget.hard_limits),
-        old_soft=spelled(old_soft),
-        new_soft=spelled(budget.soft_limits),
+        old=format_amounts(old_hard),
+        new=format_amounts(budget.hard_limits),
+        old_soft=format_amounts(old_soft),
+        new_soft=format_amounts(budget.soft_limits),
         reason=args.reason,
     )
     return BudgetLimitsChanged(hard_limits=budget.hard_limits, soft_limits=budget.soft_limits)
@@ -162,13 +162,13 @@ def remove_budget_overrides(work: Work, args: RemoveBudgetOverridesArgs) -> Over
         BudgetNotFound: the budget does not exist.
         InvalidInput: a setting name is not one of the budget's limits.
     """
-    budget = the_budget(work, args.budget_id)
+    budget = get_budget(work, args.budget_id)
     before = _settings_of(budget)
     limits = {prefix + dimension for prefix in (HARD, SOFT) for dimension in budget.hard_limits}
     after, removed = overrides.remove_overrides(before, args.settings, limits.__contains__)
     if removed:
         _apply(work, work.edit(budget), after)
-        log_budget_act(
+        log_budget_action(
             work,
             budget,
             "budget_overrides_removed",
@@ -224,7 +224,7 @@ def _settings_of(budget: Budget) -> Settings:
     return budget.settings or Settings(
         declared=_values(budget, budget.hard_limits, budget.soft_limits),
         may_hide_overrides=budget.last_updated_at != budget.created_at
-        or ChangeBudgetLimitsArgs.__name__ in overrides.remembered_commands(budget),
+        or ChangeBudgetLimitsArgs.__name__ in overrides.recent_command_names(budget),
     )
 
 
@@ -234,7 +234,7 @@ def _apply(work: Work, budget: Budget, settings: Settings) -> None:
     _store(work, budget, settings)
     if has_changed:
         budget.last_updated_at = work.now
-        open_or_close(work, budget, the_usage(work, budget))
+        open_or_close(work, budget, get_usage(work, budget))
 
 
 def _store(work: Work, budget: Budget, settings: Settings) -> None:

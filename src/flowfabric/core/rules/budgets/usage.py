@@ -61,10 +61,10 @@ from flowfabric.core.rules.budgets.manage import (
     budget_subject,
     close_budget,
     exhausted_dimension,
+    get_budget,
+    get_usage,
     open_or_close,
     require_dimensions,
-    the_budget,
-    the_usage,
     usage_subject,
 )
 from flowfabric.core.rules.shared.fencing import check_lease, spends_for_rollback
@@ -99,10 +99,10 @@ def _admin_keys(args: ReportUsageArgs | ReportUsageAdminArgs) -> tuple[Key, ...]
 
 def dedup_keys(budget_id: str, dedup_key: str | None) -> tuple[Key, ...]:
     """Return the key of a usage report's deduplication record, or no keys if ``dedup_key`` is empty."""
-    return (key_for(Dedup, "/".join(remembered_as(budget_id, dedup_key, ""))),) if dedup_key else ()
+    return (key_for(Dedup, "/".join(dedup_scope_and_key(budget_id, dedup_key, ""))),) if dedup_key else ()
 
 
-def remembered_as(budget_id: str, dedup_key: str | None, request_id: str) -> tuple[str, str]:
+def dedup_scope_and_key(budget_id: str, dedup_key: str | None, request_id: str) -> tuple[str, str]:
     """Return the scope and key of a usage report's deduplication record, in the budget's partition.
 
     A report without a ``dedup_key`` uses its request id. A budget receives so many concurrent reports that
@@ -148,7 +148,7 @@ def report_usage_admin(work: Work, args: ReportUsageAdminArgs) -> ReportUsageRes
     Raises:
         BudgetNotFound, IdempotencyConflict, InvalidInput: see ``report_usage``.
     """
-    report = Report(the_budget(work, args.budget_id), ADMIN, summed(args.dimensions, args.deltas))
+    report = Report(get_budget(work, args.budget_id), ADMIN, summed(args.dimensions, args.deltas))
     return count_report(work, report, args.dedup_key)
 
 
@@ -163,12 +163,12 @@ def summed(dimensions: tuple[str, ...], deltas: tuple[int, ...]) -> Deltas:
 def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsageResult:
     """Check a report against the limits and count it. Amounts already spent count even over a limit."""
     budget, deltas = report.budget, report.deltas
-    scope, key = remembered_as(budget.budget_id, dedup_key, work.envelope.request_id)
+    scope, key = dedup_scope_and_key(budget.budget_id, dedup_key, work.envelope.request_id)
     digest = content_digest((report.spender, sorted(deltas.items())))
     was_counted = recall(work, scope, key, digest) is not None
     if was_counted and not report.already_spent:
         return UsageAlreadyApplied()
-    usage = the_usage(work, budget)
+    usage = get_usage(work, budget)
     after = usage.usage if was_counted else added(usage.usage, deltas)
     over = _enforced_limit(report, after)
     if was_counted:
@@ -185,7 +185,7 @@ def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsa
     exhausted = exhausted_dimension(budget, after)
     if exhausted and budget.closed_at is None:
         close_budget(work, work.edit(budget), exhausted)
-    return judge(work, report, usage, before, after)
+    return record_breaches(work, report, usage, before, after)
 
 
 def _enforced_limit(report: Report, after: Deltas) -> str:
@@ -275,7 +275,9 @@ def _hard_breach(report: Report, usage: Deltas, dimension: str) -> UsageHardBrea
     )
 
 
-def judge(work: Work, report: Report, usage: BudgetUsage, before: Deltas, after: Deltas) -> ReportUsageResult:
+def record_breaches(
+    work: Work, report: Report, usage: BudgetUsage, before: Deltas, after: Deltas
+) -> ReportUsageResult:
     """Record and return any breach by a counted report. An unenforced hard limit gives a soft breach."""
     budget = report.budget
     hard = _first_over(budget.hard_limits, after, report.deltas)
@@ -332,11 +334,11 @@ def _publish(work: Work, report: Report, name: str, dimension: str, limit: int) 
 @rule(ReleaseBudgetArgs, subject=usage_subject, reads=lambda args: (budget_subject(args),), idempotent=False)
 def release_budget(work: Work, args: ReleaseBudgetArgs) -> ReleaseBudgetResult:
     """Subtract an execution's settled spending in the current period from the budget's usage."""
-    budget = the_budget(work, args.budget_id)
+    budget = get_budget(work, args.budget_id)
     ledger = work.read(BudgetLedger, ledger_identity(args.budget_id, budget.period, args.execution_id))
     if ledger is None:
         return NothingToRelease()
-    usage = work.edit(the_usage(work, budget))
+    usage = work.edit(get_usage(work, budget))
     released = added(ledger.spent, negated(ledger.reserved))
     usage.usage = {name: spent - released.get(name, 0) for name, spent in usage.usage.items()}
     usage.revision += 1
@@ -355,8 +357,8 @@ def release_budget(work: Work, args: ReleaseBudgetArgs) -> ReleaseBudgetResult:
 )
 def correct_budget_usage(work: Work, args: CorrectBudgetUsageArgs) -> Settled:
     """Set a budget's usage to the sum of its ledgers, unless the usage changed after they were summed."""
-    budget = the_budget(work, args.budget_id)
-    usage = the_usage(work, budget)
+    budget = get_budget(work, args.budget_id)
+    usage = get_usage(work, budget)
     if usage.revision != args.revision or budget.period != args.period:
         return Settled(action="busy")
     if without_zeros(usage.usage) == without_zeros(args.usage):

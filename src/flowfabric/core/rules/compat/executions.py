@@ -36,17 +36,17 @@ from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.attributes import set_execution_tags
 from flowfabric.core.rules.executions.block import KIND_OF_REASON, block_for_reason
-from flowfabric.core.rules.executions.delay import WAITING_CHILDREN, give_lease_up
+from flowfabric.core.rules.executions.delay import WAITING_CHILDREN, yield_lease
 from flowfabric.core.rules.executions.read import (
     current_attempt_index,
-    find,
+    display_detail,
+    find_execution,
     first_result,
     result_of,
-    shown_detail,
 )
-from flowfabric.core.rules.lanes import seen_in_lane
+from flowfabric.core.rules.lanes import with_lane_blocker
 from flowfabric.core.rules.leases.renew import expire_lease
-from flowfabric.core.rules.shared.fencing import fenced, first_answer, remember_answer
+from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
 from flowfabric.core.state import public_state, state_vector
 from flowfabric.core.vocabulary import LeaseState
 from flowfabric.core.work import Work
@@ -65,31 +65,31 @@ def read_total_attempt_count(work: Work, args: ReadTotalAttemptCountArgs) -> int
 @rule(GetExecutionNamespaceArgs, query=True)
 def get_execution_namespace(work: Work, args: GetExecutionNamespaceArgs) -> str | None:
     """Return an execution's namespace, or None if the execution is not visible to the caller."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     return None if execution is None else execution.namespace
 
 
 @rule(ResolveExecutionFlowIdArgs, query=True)
 def resolve_execution_flow_id(work: Work, args: ResolveExecutionFlowIdArgs) -> str | None:
     """Return the id of an execution's flow, or None if it is not found or not in a flow."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     return None if execution is None else execution.flow_id
 
 
 @rule(ReadStateVectorArgs, query=True)
 def read_state_vector(work: Work, args: ReadStateVectorArgs) -> StateSummary | None:
     """Return an execution's state vector and current attempt index, or None if it is not found."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     if execution is None:
         return None
-    vector = state_vector(seen_in_lane(work, execution))
+    vector = state_vector(with_lane_blocker(work, execution))
     return StateSummary(state_vector=vector, current_attempt_index=current_attempt_index(execution))
 
 
 @rule(GetExecutionResultArgs, reads=first_result, query=True)
 def get_execution_result(work: Work, args: GetExecutionResultArgs) -> bytes | None:
     """Return an execution's encoded result, or None if there is no result yet."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     result = None if execution is None else result_of(work, execution)
     return None if result is None else result.data
 
@@ -97,7 +97,7 @@ def get_execution_result(work: Work, args: GetExecutionResultArgs) -> bytes | No
 @rule(GetExecutionTagArgs)
 def get_execution_tag(work: Work, args: GetExecutionTagArgs) -> str | None:
     """Return the value of one tag, or None if the tag or the execution does not exist."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     return None if execution is None else execution.tags.get(args.key)
 
 
@@ -116,7 +116,7 @@ def mark_lease_expired(work: Work, args: MarkLeaseExpiredArgs) -> MarkLeaseExpir
 
 @rule(BlockRouteArgs)
 def block_route(work: Work, args: BlockRouteArgs) -> BlockRouteOutcome:
-    """Block an execution that no worker can run. Errors are returned, since the caller just moves on."""
+    """Block an execution that no worker can run. A refusal is returned as a result, not raised."""
     reason, code = args.reason_code, ""
     if reason not in KIND_OF_REASON:
         reason, code = BlockingReason.WAITING_FOR_CAPABLE_WORKER, reason
@@ -135,26 +135,26 @@ def move_to_waiting_children(work: Work, args: MoveToWaitingChildrenArgs) -> Mov
         ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
     """
     execution = work.execution(args.execution_id)
-    stored_result = first_answer(execution, args.fence, args)
+    stored_result = stored_release_result(execution, args.fence, args)
     if stored_result is not None:
         return stored_result
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
     execution = work.edit(execution)
-    give_lease_up(work, execution, WAITING_CHILDREN)
+    yield_lease(work, execution, WAITING_CHILDREN)
     outcome = MovedToWaitingChildren(execution_id=args.execution_id, public_state=public_state(execution))
-    remember_answer(execution, lease, attempt, args, outcome)
+    store_release_result(execution, lease, attempt, args, outcome)
     return outcome
 
 
 @rule(ReadExecCoreFieldsArgs, query=True)
 def read_exec_core_fields(work: Work, args: ReadExecCoreFieldsArgs) -> ExecCoreFields | None:
     """Return the requested fields of an execution as strings, or None if it is not found."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     if execution is None:
         return None
     values = core_fields(execution)
     if "blocking_detail" in args.fields:
-        values["blocking_detail"] = shown_detail(work, execution)
+        values["blocking_detail"] = display_detail(work, execution)
     return ExecCoreFields(fields={name: _text(values.get(name)) for name in args.fields})
 
 

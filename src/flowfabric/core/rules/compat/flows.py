@@ -35,17 +35,23 @@ from flowfabric.core.records import (
     FlowNode,
 )
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.executions.read import find
+from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.flows.graph import (
     find_edge,
     find_flow,
     flow_of,
     flow_subject,
+    get_flow,
     progress_of,
     read_graph,
-    the_flow,
 )
-from flowfabric.core.rules.flows.joins import PENDING, edge_subject, follow_upstream, judge, settle_edge
+from flowfabric.core.rules.flows.joins import (
+    PENDING,
+    edge_subject,
+    evaluate_join,
+    follow_upstream,
+    settle_edge,
+)
 from flowfabric.core.rules.flows.members import set_flow_tags
 from flowfabric.core.state import is_terminal
 from flowfabric.core.work import Work
@@ -103,7 +109,7 @@ def resolve_dependency(work: Work, args: ResolveDependencyArgs) -> ResolveDepend
         FlowNotFound: the flow does not exist.
         InvalidDependency: the edge does not exist, or its upstream member does not have that outcome.
     """
-    flow = the_flow(work, args.flow_id)
+    flow = get_flow(work, args.flow_id)
     edge = find_edge(work, flow, args.edge_id)
     if edge is None:
         raise errors.InvalidDependency(field="edge_id", value=args.edge_id, rule="an edge of the flow")
@@ -116,7 +122,7 @@ def resolve_dependency(work: Work, args: ResolveDependencyArgs) -> ResolveDepend
         )
     spill(work, flow, progress_of(work, flow))
     settle_edge(work, edge, upstream)
-    judge(work, edge.downstream_execution_id)
+    evaluate_join(work, edge.downstream_execution_id)
     succeeded = upstream.outcome is TerminalOutcome.SUCCESS
     return DependencySatisfied() if succeeded else DependencyImpossible()
 
@@ -150,7 +156,7 @@ def promote_blocked_to_eligible(
 @rule(EvaluateFlowEligibilityArgs, query=True)
 def evaluate_flow_eligibility(work: Work, args: EvaluateFlowEligibilityArgs) -> EvaluateFlowEligibilityResult:
     """Return a status that shows whether an execution is blocked by its dependencies."""
-    return EligibilityStatus(status=_eligibility(work, find(work, args)))
+    return EligibilityStatus(status=_eligibility(work, find_execution(work, args)))
 
 
 def _eligibility(work: Work, execution: Execution | None) -> str:

@@ -37,7 +37,7 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.leases.claim import (
     Claimant,
     fail_at_reclaim_cap,
-    is_given_up,
+    is_reclaim_limit_reached,
     reclaim_attempt,
     refuse_granted,
     resume_attempt,
@@ -50,7 +50,7 @@ from flowfabric.core.rules.leases.grants import (
     has_grant,
     require_grant,
 )
-from flowfabric.core.rules.shared.fencing import handle_of, has_lapsed
+from flowfabric.core.rules.shared.fencing import handle_of, has_lost_lease
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import Continuation, GrantKind, LeaseState
 
@@ -214,7 +214,7 @@ def reclaim_execution(work: Work, args: ReclaimExecutionArgs) -> ReclaimExecutio
     execution = work.edit(execution)
     adopt_policy(execution, parse_policy(args.attempt_policy_json))
     cap = GRANTED_RECLAIM_COUNT_MAX if args.max_reclaim_count is None else args.max_reclaim_count
-    if is_given_up(execution, cap):
+    if is_reclaim_limit_reached(execution, cap):
         fail_at_reclaim_cap(work, execution)
         return ReclaimCapExceeded(execution_id=args.execution_id, reclaim_count=execution.reclaim_count)
     lease = reclaim_attempt(work, execution, _claimant(args, args.attempt_policy_json))
@@ -232,7 +232,7 @@ def reclaim_execution(work: Work, args: ReclaimExecutionArgs) -> ReclaimExecutio
 def _obstacle(work: Work, execution: Execution, args: ReclaimExecutionArgs) -> str:
     """Return the reason why the execution cannot be reclaimed as requested, or "" if it can."""
     lease = execution.lease
-    if lease is None or not has_lapsed(work, execution):
+    if lease is None or not has_lost_lease(work, execution):
         return NOT_RECLAIMABLE
     if execution.pause_reason is not None:
         return PAUSED

@@ -33,9 +33,9 @@ from flowfabric.contracts.states import BlockingReason, LifecyclePhase
 from flowfabric.core.commands import Settled, UnblockRouteArgs
 from flowfabric.core.records import Blocker
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.executions.read import find
+from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.shared.fencing import not_active
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import (
     add_blocker,
     mark_transition,
@@ -75,7 +75,7 @@ def block_execution(work: Work, args: BlockExecutionArgs) -> BlockExecutionResul
     """
     before = public_state(work.execution(args.execution_id))
     execution = block_for_reason(work, args.execution_id, args.blocking_reason, args.blocking_detail or "")
-    log_act(
+    log_action(
         work,
         "blocked",
         execution=execution,
@@ -146,7 +146,7 @@ def unblock_execution(work: Work, args: UnblockExecutionArgs) -> UnblockExecutio
     removed = min(matching, key=lambda blocker: BLOCKER_ORDER[blocker.kind])
     remove_blocker(execution, removed.kind)
     mark_transition(work, execution)
-    log_act(
+    log_action(
         work,
         "unblocked",
         execution=execution,
@@ -160,7 +160,7 @@ def unblock_execution(work: Work, args: UnblockExecutionArgs) -> UnblockExecutio
 @rule(UnblockRouteArgs)
 def unblock_route(work: Work, args: UnblockRouteArgs) -> Settled:
     """Remove a route blocker if a capable worker is registered. Otherwise record that its check is done."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     blocker = None if execution is None else route_blocker(execution)
     if execution is None or blocker is None:
         return Settled(action="gone")
@@ -209,7 +209,7 @@ def pause_execution(work: Work, args: PauseExecutionArgs) -> PauseExecutionResul
         execution.pause_reason = args.reason
         execution.last_mutation_at = work.now
     after = public_state(execution)
-    log_act(work, "paused", execution=execution, old=before, new=after, reason=args.reason)
+    log_action(work, "paused", execution=execution, old=before, new=after, reason=args.reason)
     return ExecutionPaused(execution_id=args.execution_id, public_state=public_state(execution))
 
 
@@ -224,5 +224,5 @@ def unpause_execution(work: Work, args: UnpauseExecutionArgs) -> UnpauseExecutio
         if paused:
             remove_blocker(execution, BlockerKind.OPERATOR)
             mark_transition(work, execution)
-        log_act(work, "unpaused", execution=execution, old=before, new=public_state(execution))
+        log_action(work, "unpaused", execution=execution, old=before, new=public_state(execution))
     return ExecutionUnpaused(execution_id=args.execution_id, public_state=public_state(execution))

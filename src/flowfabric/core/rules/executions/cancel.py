@@ -21,10 +21,10 @@ from flowfabric.core.policies import may_retry
 from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.complete import retry_policy_of, schedule_retry
-from flowfabric.core.rules.executions.read import find
+from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.rollback.compensations import roll_back_first
 from flowfabric.core.rules.shared.fencing import check_lease, fence_from_parts, is_stopping, not_active
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import end_attempt, end_execution
 from flowfabric.core.rules.suspensions.resume import abandon_suspension
 from flowfabric.core.state import is_terminal, public_state
@@ -65,7 +65,7 @@ def cancel_execution(work: Work, args: CancelExecutionArgs) -> CancelExecutionRe
     execution = work.edit(execution)
     cancel(work, execution, args.reason, args.source, rollback=args.rollback)
     if fence is None and args.source not in (FLOW_CASCADE, SYSTEM_TIMEOUT):
-        log_act(
+        log_action(
             work,
             "cancelled",
             execution=execution,
@@ -119,7 +119,7 @@ def expire_execution(work: Work, args: ExpireExecutionArgs) -> ExpireExecutionRe
     A timed-out attempt is retried if the retry policy allows it. The execution deadline ends the execution in
     any phase.
     """
-    execution = find(work, args)
+    execution = find_execution(work, args)
     if execution is None or not _is_due(work, execution, args.expire_reason):
         return ExecutionAlreadyTerminal()
     execution = work.edit(execution)

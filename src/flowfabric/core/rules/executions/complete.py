@@ -25,17 +25,17 @@ from flowfabric.core.events import Family
 from flowfabric.core.policies import adopt_policy, may_retry, retry_delay_ms
 from flowfabric.core.records import Execution, ExecutionResult, Traceback
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.rollback.compensations import fail_for_good, finish_rollback
-from flowfabric.core.rules.shared.fencing import fenced, first_answer, remember_answer
+from flowfabric.core.rules.rollback.compensations import fail_without_retry, finish_rollback
+from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
 from flowfabric.core.rules.shared.mailbox import names_of, unread_signals
 from flowfabric.core.rules.shared.transitions import (
     delay_blocker,
     end_attempt,
     end_execution,
-    forget_losses,
     make_runnable,
     publish,
     release_lease,
+    reset_lost_leases,
 )
 from flowfabric.core.state import public_state
 from flowfabric.core.vocabulary import Continuation
@@ -53,7 +53,7 @@ RETRIED: Final = "failed_retry_scheduled"
 def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecutionResult:
     """Complete the execution and store its result, or finish its rollback if one is in progress."""
     execution = work.execution(args.execution_id)
-    stored_result = first_answer(execution, args.fence, args)
+    stored_result = stored_release_result(execution, args.fence, args)
     if stored_result is not None:
         return stored_result
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
@@ -77,7 +77,7 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
     outcome = ExecutionCompleted(execution_id=args.execution_id, public_state=public_state(execution))
     if execution.signal_count and execution.rollback is None:
         outcome = replace(outcome, unread_signals=names_of(unread_signals(work, execution)) or None)
-    remember_answer(execution, lease, attempt, args, outcome)
+    store_release_result(execution, lease, attempt, args, outcome)
     return outcome
 
 
@@ -85,7 +85,7 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
 def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
     """Fail the attempt. Schedule a retry if the policy allows one; otherwise fail the execution."""
     execution = work.execution(args.execution_id)
-    stored_result = first_answer(execution, args.fence, args)
+    stored_result = stored_release_result(execution, args.fence, args)
     if stored_result is not None:
         return stored_result
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
@@ -104,9 +104,9 @@ def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
         if next_policy is not None:
             adopt_policy(execution, next_policy)
     else:
-        fail_for_good(work, execution, args.failure_reason, args.failure_category, by_holder=True)
+        fail_without_retry(work, execution, args.failure_reason, args.failure_category, by_holder=True)
         outcome = TerminalFailed()
-    remember_answer(execution, lease, attempt, args, outcome)
+    store_release_result(execution, lease, attempt, args, outcome)
     return outcome
 
 
@@ -140,7 +140,7 @@ def schedule_retry(
         delay_ms = retry_delay_ms(policy.backoff, execution.retry_count, work.envelope.random)
     delay_until = min(work.now + delay_ms, SAFE_INTEGER_MAX)
     release_lease(work, execution, release_reason)
-    forget_losses(execution)
+    reset_lost_leases(execution)
     end_attempt(
         work,
         execution,

@@ -24,8 +24,8 @@ from flowfabric.contracts.states import BlockingReason, LifecyclePhase
 from flowfabric.core.commands import RetryHeldBackArgs, Settled
 from flowfabric.core.records import Blocker, Execution
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.executions.read import find
-from flowfabric.core.rules.shared.fencing import fenced, first_answer, remember_answer
+from flowfabric.core.rules.executions.read import find_execution
+from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
 from flowfabric.core.rules.shared.transitions import (
     delay_blocker,
     interrupt_attempt,
@@ -57,15 +57,15 @@ def delay_execution(work: Work, args: DelayExecutionArgs) -> DelayExecutionResul
         ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
     """
     execution = work.execution(args.execution_id)
-    stored_result = first_answer(execution, args.fence, args)
+    stored_result = stored_release_result(execution, args.fence, args)
     if stored_result is not None:
         return stored_result
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
     execution = work.edit(execution)
     blocker = delay_blocker(work, args.delay_until, BlockingReason.WAITING_FOR_DELAY)
-    give_lease_up(work, execution, WORKER_DELAY, blocker)
+    yield_lease(work, execution, WORKER_DELAY, blocker)
     outcome = ExecutionDelayed(execution_id=args.execution_id, public_state=public_state(execution))
-    remember_answer(execution, lease, attempt, args, outcome)
+    store_release_result(execution, lease, attempt, args, outcome)
     return outcome
 
 
@@ -77,7 +77,7 @@ def hold_back_execution(work: Work, args: HoldBackExecutionArgs) -> HoldBackExec
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
     """
     execution = work.execution(args.execution_id)
-    stored_result = first_answer(execution, args.fence, args)
+    stored_result = stored_release_result(execution, args.fence, args)
     if stored_result is not None:
         return stored_result
     lease, attempt = fenced(work, execution, args.fence, attempt_index=args.attempt_index)
@@ -90,18 +90,18 @@ def hold_back_execution(work: Work, args: HoldBackExecutionArgs) -> HoldBackExec
         detail=args.reason,
         until_ms=retry_at,
     )
-    give_lease_up(work, execution, HELD_BACK, blocker)
+    yield_lease(work, execution, HELD_BACK, blocker)
     execution.held_back_count, execution.held_back_by = times + 1, args.release
     if not args.has_begun:
         execution.set_version(0)
     outcome = ExecutionHeldBack(
         execution_id=args.execution_id, public_state=public_state(execution), retry_at=retry_at
     )
-    remember_answer(execution, lease, attempt, args, outcome)
+    store_release_result(execution, lease, attempt, args, outcome)
     return outcome
 
 
-def give_lease_up(work: Work, execution: Execution, reason: str, blocker: Blocker | None = None) -> None:
+def yield_lease(work: Work, execution: Execution, reason: str, blocker: Blocker | None = None) -> None:
     """Release the lease and make the execution runnable. The next claim continues the same attempt."""
     release_lease(work, execution, reason)
     interrupt_attempt(work, execution, reason)
@@ -111,7 +111,7 @@ def give_lease_up(work: Work, execution: Execution, reason: str, blocker: Blocke
 @rule(PromoteDelayedArgs)
 def promote_delayed(work: Work, args: PromoteDelayedArgs) -> PromoteDelayedResult:
     """Remove the execution's timed blockers that have expired, keeping its other blockers."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     if execution is None or execution.phase is not LifecyclePhase.RUNNABLE:
         return DelayedNotPromoted(reason="not_runnable" if execution else "execution_not_found")
     instants = [blocker.until_ms for blocker in execution.blockers if blocker.until_ms is not None]
@@ -128,7 +128,7 @@ def promote_delayed(work: Work, args: PromoteDelayedArgs) -> PromoteDelayedResul
 @rule(RetryHeldBackArgs)
 def retry_held_back(work: Work, args: RetryHeldBackArgs) -> Settled:
     """Unblock a held-back execution immediately for a worker that runs a different release."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     if execution is None:
         return Settled(action="gone")
     is_held = any(

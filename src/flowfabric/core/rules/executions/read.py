@@ -22,9 +22,9 @@ from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, ExecutionResult, Payload, key_for
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.history import tracebacks_of
-from flowfabric.core.rules.lanes import seen_in_lane
+from flowfabric.core.rules.lanes import with_lane_blocker
 from flowfabric.core.rules.rollback.compensations import rollback_info
-from flowfabric.core.rules.suspensions.resume import awaited, current_suspension
+from flowfabric.core.rules.suspensions.resume import current_suspension, describe_wait
 from flowfabric.core.state import (
     blocking_detail,
     blocking_reason,
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 
-class NamesExecution(Protocol):
+class ExecutionCommand(Protocol):
     """A command that has an ``execution_id``."""
 
     @property
@@ -49,7 +49,7 @@ class NamesExecution(Protocol):
         """The id of the target execution."""
 
 
-def find(work: Work, args: NamesExecution) -> Execution | None:
+def find_execution(work: Work, args: ExecutionCommand) -> Execution | None:
     """Return the command's execution, or None if it does not exist in the caller's namespace."""
     execution = work.read(Execution, args.execution_id)
     namespace = work.envelope.namespace
@@ -61,12 +61,12 @@ def find(work: Work, args: NamesExecution) -> Execution | None:
 @rule(DescribeExecutionArgs, query=True)
 def describe_execution(work: Work, args: DescribeExecutionArgs) -> ExecutionSnapshot | None:
     """Return a snapshot of an execution with its attempt, lease and waitpoint, or None if not found."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     if execution is None:
         return None
-    execution = seen_in_lane(work, execution)
+    execution = with_lane_blocker(work, execution)
     reason: str = blocking_reason(execution)
-    detail = shown_detail(work, execution)
+    detail = display_detail(work, execution)
     if (blocker := first_blocker(execution)) is not None and blocker.code:
         reason, detail = blocker.code, blocker.detail
     attempt = execution.attempt
@@ -103,21 +103,21 @@ def _lease_summary(execution: Execution) -> LeaseSummary | None:
 @rule(ReadExecutionInfoArgs, query=True)
 def read_execution_info(work: Work, args: ReadExecutionInfoArgs) -> ExecutionInfo | None:
     """Return an execution's details, including its full state vector, or None if not found."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     if execution is None:
         return None
-    execution = seen_in_lane(work, execution)
+    execution = with_lane_blocker(work, execution)
     return project(
         ExecutionInfo,
         execution,
         state_vector=state_vector(execution),
         public_state=public_state(execution),
         current_attempt_index=current_attempt_index(execution),
-        blocking_detail=shown_detail(work, execution),
+        blocking_detail=display_detail(work, execution),
     )
 
 
-def shown_detail(work: Work, execution: Execution) -> str:
+def display_detail(work: Work, execution: Execution) -> str:
     """Return the operator-facing detail for ``blocking_reason``, or "" if the execution is not blocked.
 
     For a suspended execution, the detail includes the reason code and the id of each open waitpoint, which
@@ -126,7 +126,7 @@ def shown_detail(work: Work, execution: Execution) -> str:
     suspension = current_suspension(work, execution)
     if suspension is None:
         return blocking_detail(execution)
-    return with_reason_code(f"suspended: {awaited(work, suspension)}", suspension.reason_code)
+    return with_reason_code(f"suspended: {describe_wait(work, suspension)}", suspension.reason_code)
 
 
 def current_attempt_index(execution: Execution) -> int:
@@ -137,11 +137,11 @@ def current_attempt_index(execution: Execution) -> int:
 @rule(ReadExecutionStateArgs, query=True)
 def read_execution_state(work: Work, args: ReadExecutionStateArgs) -> PublicState | None:
     """Return an execution's public state, or None if the execution is not found."""
-    execution = find(work, args)
-    return None if execution is None else public_state(seen_in_lane(work, execution))
+    execution = find_execution(work, args)
+    return None if execution is None else public_state(with_lane_blocker(work, execution))
 
 
-def first_result(args: NamesExecution) -> tuple[Key, ...]:
+def first_result(args: ExecutionCommand) -> tuple[Key, ...]:
     """Return the key of the first generation's result, to prefetch it. Few executions are replayed."""
     return (key_for(ExecutionResult, f"{args.execution_id}/0"),)
 
@@ -178,7 +178,7 @@ def read_run(work: Work, args: ReadRunArgs) -> RunView:
     return RunView(
         execution_id=execution.execution_id,
         execution_kind=execution.execution_kind,
-        public_state=public_state(seen_in_lane(work, execution)),
+        public_state=public_state(with_lane_blocker(work, execution)),
         current_attempt_index=current_attempt_index(execution),
         total_attempt_count=execution.attempt_count,
         generation=execution.replay_count,

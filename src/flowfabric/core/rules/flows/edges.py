@@ -59,21 +59,21 @@ from flowfabric.core.rules.flows.graph import (
     find_edge,
     find_flow,
     flow_subject,
+    get_flow,
+    get_record,
     refuse_cycles,
     require_members,
     require_open,
     restart_retention,
-    stored,
-    the_flow,
 )
 from flowfabric.core.rules.flows.joins import (
     PENDING,
     count_member,
     edge_subject,
+    evaluate_join,
     is_short,
-    judge,
-    needed,
     open_dependencies,
+    required_successes,
     resolve_later,
     settle_edge,
     verdict_of,
@@ -85,7 +85,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 
-# Staging and applying
+# Staging and applying edges
 
 
 @rule(StageDependencyEdgeArgs, subject=flow_subject)
@@ -104,7 +104,7 @@ def stage_dependency_edge(work: Work, args: StageDependencyEdgeArgs) -> StageDep
         data_passing_ref=args.data_passing_ref,
     )
     _refuse_self_reference(new_edge)
-    flow = the_flow(work, args.flow_id)
+    flow = get_flow(work, args.flow_id)
     existing = _same_edge(work, flow, new_edge, args.dependency_kind)
     if existing is not None:
         return EdgeStaged(edge_id=args.edge_id, new_graph_revision=existing.staged_revision)
@@ -196,14 +196,14 @@ def _group(work: Work, flow: Flow, execution_id: str) -> EdgeGroup:
 
 
 def _hold_back(work: Work, flow: Flow, execution_id: str) -> None:
-    """Count a new edge in the member's join and block the member. A satisfied all-of join reopens."""
+    """Count a new edge in the member's join, which makes a satisfied all-of join pending again."""
     group = _group(work, flow, execution_id)
     flow.short_joins -= is_short(group)
     group.total += 1
     flow.short_joins += is_short(group)
     if group.state is EdgeGroupState.SATISFIED and verdict_of(group) is EdgeGroupState.PENDING:
         group.state, group.decided_at = EdgeGroupState.PENDING, None
-    child = work.edit(stored(work, Execution, execution_id))
+    child = work.edit(get_record(work, Execution, execution_id))
     wait_for(work, child, open_dependencies(group))
     if child.phase is LifecyclePhase.RUNNABLE and child.unresolved_dependencies:
         child.grant = None
@@ -217,7 +217,7 @@ def apply_dependency_to_child(work: Work, args: ApplyDependencyToChildArgs) -> A
         FlowNotFound: the flow does not exist.
         InvalidDependency: no edge with this id was staged, or it connects other members.
     """
-    flow = the_flow(work, args.flow_id)
+    flow = get_flow(work, args.flow_id)
     edge = find_edge(work, flow, args.edge_id)
     ends = (args.upstream_execution_id, args.downstream_execution_id)
     if edge is None or (edge.upstream_execution_id, edge.downstream_execution_id) != ends:
@@ -229,8 +229,8 @@ def apply_dependency_to_child(work: Work, args: ApplyDependencyToChildArgs) -> A
     upstream = work.read(Execution, edge.upstream_execution_id)
     if edge.state == PENDING and upstream is not None and is_terminal(upstream):
         settle_edge(work, edge, upstream)
-    judge(work, edge.downstream_execution_id)
-    group = stored(work, EdgeGroup, edge.downstream_execution_id)
+    evaluate_join(work, edge.downstream_execution_id)
+    group = get_record(work, EdgeGroup, edge.downstream_execution_id)
     return DependencyApplied(unsatisfied_count=open_dependencies(group))
 
 
@@ -247,7 +247,7 @@ def add_edges(work: Work, args: AddEdgesArgs) -> AddEdgesResult:
         SelfReferencingEdge, DependencyAlreadyExists, ExecutionNotInFlow, CycleDetected, FlowTooLarge:
             see ``stage_dependency_edge``.
     """
-    flow = the_flow(work, args.flow_id)
+    flow = get_flow(work, args.flow_id)
     require_open(work, flow)
     _require_revision(flow, args.expected_graph_revision)
     for new_edge in args.edges:
@@ -283,14 +283,14 @@ def add_edges(work: Work, args: AddEdgesArgs) -> AddEdgesResult:
             settle_edge(work, edge, ended[edge.upstream_execution_id])
 
     for member in joins:
-        group = stored(work, EdgeGroup, member)
+        group = get_record(work, EdgeGroup, member)
         if is_short(group):  # the join could never be decided
             limit = f"at most {group.total}, the incoming edges of {member}"
             raise errors.InvalidInput(
-                field="policy.k", value=str(needed(group.policy, group.total)), rule=limit
+                field="policy.k", value=str(required_successes(group.policy, group.total)), rule=limit
             )
         if member in downstreams and (group.satisfied or group.failed or group.skipped):
-            judge(work, member)
+            evaluate_join(work, member)
     if args.seal:
         _seal(work, flow)
     return EdgesAdded(edge_count=flow.edge_count, new_graph_revision=flow.graph_revision)
@@ -304,7 +304,7 @@ def _seal(work: Work, flow: Flow) -> None:
     restart_retention(work, flow)
 
 
-# Policies
+# Join policies
 
 
 @rule(SetEdgeGroupPolicyArgs, subject=lambda args: key_for(EdgeGroup, args.downstream_execution_id))
@@ -315,7 +315,7 @@ def set_edge_group_policy(work: Work, args: SetEdgeGroupPolicyArgs) -> SetEdgeGr
         FlowNotFound, FlowAlreadyTerminal, FlowSealed, ExecutionNotInFlow: checked in this order.
         InvalidInput: the member already has incoming edges under a different policy.
     """
-    flow = the_flow(work, args.flow_id)
+    flow = get_flow(work, args.flow_id)
     require_open(work, flow)
     require_members(work, flow, [args.downstream_execution_id])
     changed = _set_policy(work, flow, args.downstream_execution_id, args.policy)

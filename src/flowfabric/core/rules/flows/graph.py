@@ -38,7 +38,7 @@ COMPLETED: Final = "completed"
 FAILED: Final = "failed"
 CANCELLED: Final = "cancelled"
 
-GOOD: Final = frozenset({TerminalOutcome.SUCCESS, DROPPED})
+SUCCESSFUL_OUTCOMES: Final = frozenset({TerminalOutcome.SUCCESS, DROPPED})
 """The member outcomes that do not count as failures."""
 
 
@@ -60,7 +60,7 @@ def find_flow(work: Work, flow_id: str) -> Flow | None:
     return flow if namespace in (None, flow.namespace) else None
 
 
-def the_flow(work: Work, flow_id: str) -> Flow:
+def get_flow(work: Work, flow_id: str) -> Flow:
     """Return the flow with this id.
 
     Raises:
@@ -79,10 +79,10 @@ def flow_of(work: Work, execution: Execution) -> Flow | None:
 
 def progress_of(work: Work, flow: Flow) -> FlowProgress:
     """Return the flow's progress record, which counts the outcomes of its members."""
-    return stored(work, FlowProgress, flow.identity)
+    return get_record(work, FlowProgress, flow.identity)
 
 
-def stored(work: Work, record_type: type[AnyRecord], identity: str) -> AnyRecord:
+def get_record(work: Work, record_type: type[AnyRecord], identity: str) -> AnyRecord:
     """Return a record that another record refers to. Raise ``StoreCorrupt`` if it is missing."""
     record = work.read(record_type, identity)
     if record is None:
@@ -90,10 +90,10 @@ def stored(work: Work, record_type: type[AnyRecord], identity: str) -> AnyRecord
     return record
 
 
-def stored_all(work: Work, record_type: type[AnyRecord], identities: list[str]) -> list[AnyRecord]:
+def get_records(work: Work, record_type: type[AnyRecord], identities: list[str]) -> list[AnyRecord]:
     """Load several referenced records together. Raise ``StoreCorrupt`` if any is missing."""
     pairs = zip(identities, work.read_all(record_type, identities), strict=True)
-    return [record or stored(work, record_type, identity) for identity, record in pairs]
+    return [record or get_record(work, record_type, identity) for identity, record in pairs]
 
 
 def flow_state(flow: Flow, progress: FlowProgress) -> str:

@@ -45,7 +45,14 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.cancel import cancel
-from flowfabric.core.rules.flows.graph import DROPPED, GOOD, edges_of, flow_of, stored, stored_all
+from flowfabric.core.rules.flows.graph import (
+    DROPPED,
+    SUCCESSFUL_OUTCOMES,
+    edges_of,
+    flow_of,
+    get_record,
+    get_records,
+)
 from flowfabric.core.rules.rollback.compensations import roll_back_first
 from flowfabric.core.rules.shared.transitions import (
     CHANGED,
@@ -81,7 +88,7 @@ DEPENDENCY_IMPOSSIBLE: Final = "dependency_impossible"
 # Deciding a join
 
 
-def needed(policy: EdgeDependencyPolicy, total: int) -> int:
+def required_successes(policy: EdgeDependencyPolicy, total: int) -> int:
     """Return how many of ``total`` upstream members must succeed under a join policy."""
     if isinstance(policy, AllOfEdges):
         return total
@@ -93,7 +100,7 @@ def verdict_of(group: EdgeGroup) -> EdgeGroupState:
 
     A join whose quorum exceeds its current number of edges stays pending, regardless of failures.
     """
-    required = needed(group.policy, group.total)
+    required = required_successes(group.policy, group.total)
     if group.satisfied >= required:
         return EdgeGroupState.SATISFIED
     if required <= group.total and group.failed + group.skipped > group.total - required:
@@ -103,20 +110,20 @@ def verdict_of(group: EdgeGroup) -> EdgeGroupState:
 
 def is_short(group: EdgeGroup) -> bool:
     """Return whether the join requires more successes than it has edges so far."""
-    return group.total > 0 and needed(group.policy, group.total) > group.total
+    return group.total > 0 and required_successes(group.policy, group.total) > group.total
 
 
 def open_dependencies(group: EdgeGroup) -> int:
     """Return how many more successes the join needs: 0 if it is decided or has no edges."""
     if group.state is not EdgeGroupState.PENDING or group.total == 0:
         return 0
-    return needed(group.policy, group.total) - group.satisfied
+    return required_successes(group.policy, group.total) - group.satisfied
 
 
 def settle_edge(work: Work, edge: Edge, upstream: Execution) -> None:
     """Record the upstream member's outcome in a pending edge and in the counts of the edge's join."""
     edge = work.edit(edge)
-    group = work.edit(stored(work, EdgeGroup, edge.downstream_execution_id))
+    group = work.edit(get_record(work, EdgeGroup, edge.downstream_execution_id))
     edge.upstream_outcome = upstream.outcome
     edge.upstream_generation = upstream.replay_count
     edge.state = SATISFIED if upstream.outcome is TerminalOutcome.SUCCESS else IMPOSSIBLE
@@ -128,15 +135,15 @@ def settle_edge(work: Work, edge: Edge, upstream: Execution) -> None:
         group.failed += 1
 
 
-def judge(work: Work, execution_id: str) -> bool:
+def evaluate_join(work: Work, execution_id: str) -> bool:
     """Evaluate a member's join, and unblock or skip the member. Return whether it was skipped."""
-    group = work.edit(stored(work, EdgeGroup, execution_id))
+    group = work.edit(get_record(work, EdgeGroup, execution_id))
     if group.state is EdgeGroupState.PENDING:
         group.state = verdict_of(group)
         if group.state is not EdgeGroupState.PENDING:
             group.decided_at = work.now
             _release_upstreams(work, group)
-    child = stored(work, Execution, execution_id)
+    child = get_record(work, Execution, execution_id)
     still_open = open_dependencies(group)
     if group.state is EdgeGroupState.IMPOSSIBLE and not is_terminal(child):
         _skip(work, work.edit(child))
@@ -190,7 +197,7 @@ def _release_upstreams(work: Work, group: EdgeGroup) -> None:
 
 def _incoming(work: Work, group: EdgeGroup, state: str) -> list[Edge]:
     """Return the join's incoming edges that are in the given state."""
-    links = stored(work, FlowNode, group.execution_id).incoming
+    links = get_record(work, FlowNode, group.execution_id).incoming
     return [edge for edge in edges_at(work, group.flow_id, links) if edge.state == state]
 
 
@@ -200,7 +207,7 @@ def edges_at(work: Work, flow_id: str, links: Iterable[Link]) -> list[Edge]:
     Raises:
         StoreCorrupt: an edge record is missing.
     """
-    return stored_all(work, Edge, [f"{flow_identity(flow_id)}/{link.edge_id}" for link in links])
+    return get_records(work, Edge, [f"{flow_identity(flow_id)}/{link.edge_id}" for link in links])
 
 
 def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) -> tuple[int, int]:
@@ -217,7 +224,7 @@ def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) ->
     for stored_edge in edges_at(work, upstream.flow_id, links):
         edge = stored_edge
         if edge.state == IMPOSSIBLE and not _ended_unsuccessfully(upstream):
-            group = stored(work, EdgeGroup, edge.downstream_execution_id)
+            group = get_record(work, EdgeGroup, edge.downstream_execution_id)
             if group.state is EdgeGroupState.PENDING:  # the upstream was replayed before the join was decided
                 edge = _reopen_edge(work, edge, work.edit(group))
         if not has_ended or edge.state != PENDING:
@@ -227,7 +234,9 @@ def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) ->
         else:
             settle_edge(work, edge, upstream)
             downstreams.append(edge.downstream_execution_id)
-    return len(downstreams), sum([judge(work, execution_id) for execution_id in dict.fromkeys(downstreams)])
+    return len(downstreams), sum(
+        [evaluate_join(work, execution_id) for execution_id in dict.fromkeys(downstreams)]
+    )
 
 
 def _downstream_keys(flow: str, link: Link) -> tuple[Key, ...]:
@@ -255,10 +264,12 @@ def count_member(work: Work, member: Execution) -> None:
     assert member.flow_id is not None
     identity = flow_identity(member.flow_id)
     work.load(*counting_keys(member))
-    entry = stored(work, FlowMember, f"{identity}/{member.flow_position}")
-    progress = stored(work, FlowProgress, identity)
+    entry = get_record(work, FlowMember, f"{identity}/{member.flow_position}")
+    progress = get_record(work, FlowProgress, identity)
     outcome = counted_as(member)
-    lost_sink = outcome not in GOOD and is_lost_sink(member, work.read(FlowNode, member.execution_id))
+    lost_sink = outcome not in SUCCESSFUL_OUTCOMES and is_lost_sink(
+        member, work.read(FlowNode, member.execution_id)
+    )
     if (entry.counted, entry.lost_sink) == (outcome, lost_sink):
         return
     progress = work.edit(progress)
@@ -291,7 +302,7 @@ def counted_as(member: Execution) -> str:
 def is_lost_sink(member: Execution, node: FlowNode | None) -> bool:
     """Return whether a member ended unsuccessfully and has no outgoing edges, which fails its flow."""
     outcome = counted_as(member)
-    return bool(outcome) and outcome not in GOOD and (node is None or not node.outgoing)
+    return bool(outcome) and outcome not in SUCCESSFUL_OUTCOMES and (node is None or not node.outgoing)
 
 
 def cancel_if_unneeded(work: Work, member: Execution) -> None:
@@ -304,7 +315,7 @@ def cancel_if_unneeded(work: Work, member: Execution) -> None:
     if is_terminal(member) or node is None or member.flow_id is None:
         return
     pending = [edge for edge in edges_at(work, member.flow_id, node.outgoing) if edge.state == PENDING]
-    groups = stored_all(work, EdgeGroup, [edge.downstream_execution_id for edge in pending])
+    groups = get_records(work, EdgeGroup, [edge.downstream_execution_id for edge in pending])
     if pending and all(
         group.state is not EdgeGroupState.PENDING and not _lets_run(group.policy) for group in groups
     ):

@@ -55,16 +55,16 @@ from flowfabric.core.rules.flows.graph import (
     find_flow,
     flow_state,
     flow_subject,
+    get_flow,
     members_of,
     progress_of,
     read_graph,
     require_open,
     restart_retention,
-    the_flow,
 )
 from flowfabric.core.rules.flows.joins import count_member
-from flowfabric.core.rules.lanes import seen_in_lanes
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.lanes import with_lane_blockers
+from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.state import is_terminal, public_state
 
 if TYPE_CHECKING:
@@ -128,7 +128,7 @@ def add_execution_to_flow(work: Work, args: AddExecutionToFlowArgs) -> AddExecut
         FlowAlreadyTerminal, FlowSealed, FlowTooLarge: the flow accepts no more members.
     """
     require_partition(args.flow_id, args.execution_id)
-    flow = the_flow(work, args.flow_id)
+    flow = get_flow(work, args.flow_id)
     execution = work.execution(args.execution_id)
     if execution.flow_id == args.flow_id:
         return MemberExists(execution_id=args.execution_id, node_count=flow.node_count)
@@ -172,7 +172,7 @@ def add_member(work: Work, flow: Flow, execution: Execution, name: str = "") -> 
     flow.graph_revision += 1
 
 
-# Cancelling
+# Cancelling flows
 
 
 @rule(CancelFlowHeaderArgs, subject=flow_subject)
@@ -184,7 +184,7 @@ def cancel_flow_header(work: Work, args: CancelFlowHeaderArgs) -> CancelFlowHead
     Raises:
         FlowNotFound: the flow does not exist.
     """
-    flow = the_flow(work, args.flow_id)
+    flow = get_flow(work, args.flow_id)
     ids = tuple(member.execution_id for member in members_of(work, flow, limit=MEMBERS_SHOWN_MAX))
     state = flow_state(flow, progress_of(work, flow))
     if flow.is_closed and state in (CANCELLED, COMPLETED, FAILED):
@@ -201,7 +201,7 @@ def cancel_flow_header(work: Work, args: CancelFlowHeaderArgs) -> CancelFlowHead
     if args.cancellation_policy in CANCELLING and flow.node_count:
         spill(work, flow, progress_of(work, flow))
         work.add(Message(execution_id=flow.identity, about="cancelled", cause="cancelled", due_at=work.now))
-    log_act(
+    log_action(
         work,
         "flow_cancelled",
         flow=flow,
@@ -247,7 +247,7 @@ def set_flow_tags(work: Work, args: SetFlowTagsArgs) -> SetFlowTagsResult:
         FlowNotFound: the flow does not exist.
         InvalidInput: the flow would have too many tags.
     """
-    flow, tags = the_flow(work, args.flow_id), args.tags
+    flow, tags = get_flow(work, args.flow_id), args.tags
     merged = in_order({**flow.tags, **tags})
     if len(merged) > TAGS_MAX:
         raise errors.InvalidInput(field="tags", value=str(len(merged)), rule=f"at most {TAGS_MAX} in all")
@@ -302,7 +302,7 @@ def list_flow_members(work: Work, args: ListFlowMembersArgs) -> ListFlowMembersP
     first = 0 if args.cursor is None else args.cursor + 1
     members = members_of(work, flow, first=first, limit=args.limit)
     ids = [member.execution_id for member in members]
-    executions = seen_in_lanes(work, work.read_all(Execution, ids))
+    executions = with_lane_blockers(work, work.read_all(Execution, ids))
     groups = read_graph(work, flow, EdgeGroup, ids)
     more = first + len(members) < flow.node_count
     return ListFlowMembersPage(

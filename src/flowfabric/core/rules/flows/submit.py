@@ -42,7 +42,7 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.declarations import declarations_key, with_declaration
 from flowfabric.core.rules.flows.edges import add_edges
-from flowfabric.core.rules.flows.graph import flow_subject, progress_of, the_flow
+from flowfabric.core.rules.flows.graph import flow_subject, get_flow, progress_of
 from flowfabric.core.rules.flows.joins import wait_for
 from flowfabric.core.rules.flows.members import add_member, create_flow, require_partition
 from flowfabric.core.rules.submissions import create_execution, request_digest
@@ -101,7 +101,7 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     """
     opening = CreateFlowArgs(flow_id=args.flow_id, flow_kind=args.flow_kind, namespace=args.namespace)
     created = create_flow(work, opening)
-    flow = the_flow(work, args.flow_id)
+    flow = get_flow(work, args.flow_id)
     if isinstance(created, FlowExists):
         inputs = [
             without_marks(submission.input_payload, submission.payload_encoding)

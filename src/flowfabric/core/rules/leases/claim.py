@@ -33,11 +33,15 @@ from flowfabric.core.rules.flows.graph import refuse_cancelled_flow
 from flowfabric.core.rules.journal import journal_resumption
 from flowfabric.core.rules.lanes import refuse_claim_in_lane
 from flowfabric.core.rules.notes import notes_of
-from flowfabric.core.rules.rollback.compensations import fail_for_good, put_behind_children, rollback_info
+from flowfabric.core.rules.rollback.compensations import (
+    block_for_child_rollbacks,
+    fail_without_retry,
+    rollback_info,
+)
 from flowfabric.core.rules.shared.fencing import is_stopping
 from flowfabric.core.rules.shared.transitions import (
+    clear_wake_conditions,
     end_attempt,
-    forget_awaited,
     mark_transition,
     publish_lease,
 )
@@ -124,7 +128,7 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
     if args.kinds and (execution.execution_kind not in args.kinds or version > offered):
         execution.set_version(version)  # also adds the kind requirement, which earlier releases omitted
         return CandidateLeft()
-    if execution.rollback is not None and put_behind_children(work, execution):
+    if execution.rollback is not None and block_for_child_rollbacks(work, execution):
         return CandidateLeft()
     if required := execution.capabilities:
         require_capabilities(required, args.worker_capabilities)
@@ -143,7 +147,7 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
     resumed = execution.continuation is Continuation.RESUME
     if execution.phase is LifecyclePhase.ACTIVE:
         require_reclaimable(work, execution)
-        if is_given_up(execution):
+        if is_reclaim_limit_reached(execution):
             fail_at_reclaim_cap(work, execution)
             return CandidateEnded(execution_id=args.execution_id, reclaim_count=execution.reclaim_count)
         reclaim_attempt(work, execution, claimant)
@@ -222,7 +226,7 @@ def reclaim_cap(execution: Execution, default: int | None = None) -> int:
     return RECLAIM_COUNT_MAX if default is None else default
 
 
-def is_given_up(execution: Execution, default_cap: int | None = None) -> bool:
+def is_reclaim_limit_reached(execution: Execution, default_cap: int | None = None) -> bool:
     """Return whether the execution has been reclaimed, or has crashed its process, too many times."""
     reclaimed_too_often = execution.reclaim_count >= reclaim_cap(execution, default_cap)
     return reclaimed_too_often or execution.lost_alone >= LOST_ALONE_MAX
@@ -284,7 +288,7 @@ def fail_at_reclaim_cap(work: Work, execution: Execution) -> None:
     """Fail an execution that has reached its reclaim limit or has crashed its process too often."""
     poison = f"its process died {execution.lost_alone} times while it ran nothing else"
     reason = poison if execution.lost_alone >= LOST_ALONE_MAX else "max_reclaims_exceeded"
-    fail_for_good(work, execution, reason, "infra_crash", by_holder=False)
+    fail_without_retry(work, execution, reason, "infra_crash", by_holder=False)
 
 
 def _admit(work: Work, execution: Execution) -> None:
@@ -341,7 +345,7 @@ def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
     execution.continuation = Continuation.NONE
     execution.grant = None
     execution.held_back = False
-    forget_awaited(execution)
+    clear_wake_conditions(execution)
     if attempt.timeout_ms is not None and execution.rollback is None:
         execution.attempt = replace(attempt, timeout_at=min(work.now + attempt.timeout_ms, SAFE_INTEGER_MAX))
     if execution.started_at is None:

@@ -28,9 +28,9 @@ from flowfabric.core.records import Execution, Grant
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.admission import require_headroom
 from flowfabric.core.rules.lanes import refuse_claim_in_lane
-from flowfabric.core.rules.leases.claim import fail_at_reclaim_cap, is_given_up, refuse_granted
-from flowfabric.core.rules.shared.fencing import has_lapsed
-from flowfabric.core.rules.shared.transitions import lapse_lease
+from flowfabric.core.rules.leases.claim import fail_at_reclaim_cap, is_reclaim_limit_reached, refuse_granted
+from flowfabric.core.rules.shared.fencing import has_lost_lease
+from flowfabric.core.rules.shared.transitions import mark_lease_lost
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import Continuation, GrantKind, LeaseState
 
@@ -82,8 +82,8 @@ def issue_reclaim_grant(work: Work, args: IssueReclaimGrantArgs) -> IssueReclaim
     execution = work.edit(execution)
     assert execution.lease is not None
     if execution.lease.state is LeaseState.HELD:
-        lapse_lease(work, execution, LeaseState.EXPIRED)
-    if is_given_up(execution, GRANTED_RECLAIM_COUNT_MAX):
+        mark_lease_lost(work, execution, LeaseState.EXPIRED)
+    if is_reclaim_limit_reached(execution, GRANTED_RECLAIM_COUNT_MAX):
         fail_at_reclaim_cap(work, execution)
         return ReclaimCapExceeded(execution_id=args.execution_id, reclaim_count=execution.reclaim_count)
     execution.grant = _grant(work, GrantKind.RECLAIM, args)
@@ -99,7 +99,7 @@ def issue_reclaim_grant(work: Work, args: IssueReclaimGrantArgs) -> IssueReclaim
 
 def _obstacle(work: Work, execution: Execution, args: IssueReclaimGrantArgs) -> str:
     """Return the reason why this worker may not reclaim the execution, or "" if it may."""
-    if not has_lapsed(work, execution):
+    if not has_lost_lease(work, execution):
         return NOT_RECLAIMABLE
     if execution.pause_reason is not None:
         return PAUSED

@@ -27,10 +27,10 @@ from flowfabric.contracts.leases import (
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.commands import EndReclaimGraceArgs, ExpireLeaseArgs, Settled
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.executions.read import find
+from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.shared.fencing import fenced
-from flowfabric.core.rules.shared.operator_log import log_act
-from flowfabric.core.rules.shared.transitions import extend_lease, give_admission_back, lapse_lease
+from flowfabric.core.rules.shared.operator_log import log_action
+from flowfabric.core.rules.shared.transitions import extend_lease, mark_lease_lost, release_quota_slot
 from flowfabric.core.vocabulary import LeaseState
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
 @rule(ExpireLeaseArgs)
 def expire_lease(work: Work, args: ExpireLeaseArgs) -> MarkLeaseExpiredResult:
     """Mark an overdue lease as expired. The execution is reclaimed automatically after a grace period."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     if execution is None:
         return LeaseMarkNotNeeded(reason="execution_not_found")
     lease = execution.lease
@@ -65,14 +65,14 @@ def expire_lease(work: Work, args: ExpireLeaseArgs) -> MarkLeaseExpiredResult:
         return LeaseMarkNotNeeded(reason="not_active")
     if lease.state is not LeaseState.HELD or lease.expires_at > work.now:
         return LeaseMarkNotNeeded(reason=GONE.get(lease.state, "not_yet_expired"))
-    lapse_lease(work, work.edit(execution), LeaseState.EXPIRED, grace_ms=args.reclaim_grace_ms)
+    mark_lease_lost(work, work.edit(execution), LeaseState.EXPIRED, grace_ms=args.reclaim_grace_ms)
     return LeaseMarkedExpired()
 
 
 @rule(EndReclaimGraceArgs)
 def end_reclaim_grace(work: Work, args: EndReclaimGraceArgs) -> Settled:
     """Allow an expired lease to be reclaimed automatically, if its grace period has ended."""
-    execution = find(work, args)
+    execution = find_execution(work, args)
     lease = None if execution is None else execution.lease
     if execution is None or lease is None or lease.reclaimable_at is None:
         return Settled(action="gone")
@@ -106,12 +106,12 @@ def revoke_lease(work: Work, args: RevokeLeaseArgs) -> RevokeLeaseResult:
         )
     execution = work.edit(execution)
     if lease.expires_at <= work.now:
-        lapse_lease(work, execution, LeaseState.EXPIRED)
+        mark_lease_lost(work, execution, LeaseState.EXPIRED)
         return LeaseAlreadyGone(reason=GONE[LeaseState.EXPIRED])
     if lease.reports_stop:  # a handler that is still running keeps its quota slot; a reclaim needs another
-        give_admission_back(work, execution)
-    lapse_lease(work, execution, LeaseState.REVOKED, reason=args.reason, by_operator=True)
-    log_act(
+        release_quota_slot(work, execution)
+    mark_lease_lost(work, execution, LeaseState.REVOKED, reason=args.reason, by_operator=True)
+    log_action(
         work,
         "lease_revoked",
         execution=execution,

@@ -1,7 +1,7 @@
 """Quota slots of handlers that have lost their lease but have not stopped yet.
 
 When a cancellation, a timeout or an operator ends a lease, the worker finds out only later, and a thread may
-keep running for a long time. ``give_admission_back`` therefore delays the release of the slot until the lease
+keep running for a long time. ``release_quota_slot`` therefore delays the release of the slot until the lease
 would have expired. The worker extends this delay while the handler runs, and ends it when the handler stops.
 A dead worker does neither, so it holds the slot no longer than it would have held the lease.
 """

@@ -69,7 +69,7 @@ KEY_KEPT_MS: Final = 60_000
 """How long a quota key's record outlives its window, so that a key in steady use is not recreated."""
 
 
-class NamesQuotaPolicy(Protocol):
+class QuotaPolicyCommand(Protocol):
     """A command that has a ``quota_policy_id``."""
 
     @property
@@ -77,7 +77,7 @@ class NamesQuotaPolicy(Protocol):
         """The id of the target quota policy."""
 
 
-def quota_subject(args: NamesQuotaPolicy) -> Key:
+def quota_subject(args: QuotaPolicyCommand) -> Key:
     """Return the record key of the quota policy that a command targets."""
     return key_for(QuotaPolicy, quota_identity(args.quota_policy_id))
 
@@ -99,7 +99,7 @@ def find_quota(work: Work, quota_policy_id: str) -> QuotaPolicy | None:
     return None if quota is None or namespace not in (None, quota.namespace) else quota
 
 
-def the_quota(work: Work, quota_policy_id: str) -> QuotaPolicy:
+def get_quota(work: Work, quota_policy_id: str) -> QuotaPolicy:
     """Return the quota policy with this id in the caller's namespace, or raise ``QuotaPolicyNotFound``."""
     quota = find_quota(work, quota_policy_id)
     if quota is None:
@@ -107,7 +107,7 @@ def the_quota(work: Work, quota_policy_id: str) -> QuotaPolicy:
     return quota
 
 
-# Reading
+# Reading quota policies
 
 
 @rule(ReadQuotaPolicyLimitsArgs, subject=quota_subject, query=True)
@@ -214,7 +214,7 @@ def _windows(work: Work, quota: QuotaPolicy) -> list[QuotaWindow]:
     return [window for window in records if window is not None]
 
 
-# Admitting
+# Admitting claims
 
 
 @rule(
@@ -357,7 +357,7 @@ def _mark_waiting(work: Work, quota: QuotaPolicy, frees_at: int | None) -> None:
 @rule(ReleaseAdmissionArgs, subject=quota_subject, reads=_admission_keys)
 def release_admission(work: Work, args: ReleaseAdmissionArgs) -> ReleaseAdmissionResult:
     """Release an admission's concurrency slot. The admission still counts towards the rate limit."""
-    quota = the_quota(work, args.quota_policy_id)
+    quota = get_quota(work, args.quota_policy_id)
     execution_under(work, quota, args.execution_id, unchecked=True)
     admission = work.read(Admission, admission_identity(args.quota_policy_id, args.execution_id))
     if admission is not None:
@@ -452,7 +452,7 @@ def settle_admission(work: Work, args: SettleAdmissionArgs) -> Settled:
 @rule(CorrectQuotaCounterArgs, subject=no_subject, reads=lambda args: (quota_subject(args),))
 def correct_quota_counter(work: Work, args: CorrectQuotaCounterArgs) -> Settled:
     """Set a quota's ``active`` counter to a recounted value, unless the quota changed during the count."""
-    quota = the_quota(work, args.quota_policy_id)
+    quota = get_quota(work, args.quota_policy_id)
     if quota.revision != args.revision:
         return Settled(action="busy")
     if quota.active == args.active:

@@ -29,10 +29,10 @@ from flowfabric.contracts.quotas import (
 from flowfabric.core.commands import Settled, SettleQuotaKeysArgs, UpdateQuotaKeyArgs
 from flowfabric.core.records import QuotaPolicy, Settings, key_for, quota_identity
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.quotas.manage import quota_subject, resize_window, the_quota
+from flowfabric.core.rules.quotas.manage import get_quota, quota_subject, resize_window
 from flowfabric.core.rules.shared import overrides
 from flowfabric.core.rules.shared.names import owner_of, require_unreserved
-from flowfabric.core.rules.shared.operator_log import log_act, not_declared, spelled
+from flowfabric.core.rules.shared.operator_log import creation_denied, format_amounts, log_action
 
 if TYPE_CHECKING:
     from flowfabric.contracts.overrides import SettingValue
@@ -58,7 +58,7 @@ def create_quota_policy(work: Work, args: CreateQuotaPolicyArgs) -> CreateQuotaP
             raise errors.QuotaPolicyConflict(quota_policy_id=args.quota_policy_id, name=args.name)
         return QuotaPolicyExists(quota_policy_id=args.quota_policy_id)
     if args.existing_only:
-        raise not_declared("quota", args.name)
+        raise creation_denied("quota", args.name)
     require_unreserved(work, args.namespace, args.name, "quota_policy_id", args.quota_policy_id)
     quota = QuotaPolicy(
         quota_policy_id=args.quota_policy_id,
@@ -72,7 +72,7 @@ def create_quota_policy(work: Work, args: CreateQuotaPolicyArgs) -> CreateQuotaP
         settings=overrides.new_settings(values, overrides.digest_of(values)),
     )
     work.add(quota)
-    limits = spelled({"requests_max": quota.requests_max, "concurrent_max": quota.concurrent_max})
+    limits = format_amounts({"requests_max": quota.requests_max, "concurrent_max": quota.concurrent_max})
     _log(work, quota, "quota_policy_created", new=limits, window_ms=quota.window_ms)
     return QuotaPolicyCreated(quota_policy_id=args.quota_policy_id)
 
@@ -204,7 +204,7 @@ def _find_own(work: Work, args: CreateQuotaPolicyArgs) -> tuple[str, QuotaPolicy
 
 
 def _require_policy(work: Work, quota_policy_id: str) -> QuotaPolicy:
-    quota = the_quota(work, quota_policy_id)
+    quota = get_quota(work, quota_policy_id)
     if quota.copy_of:  # a quota key has no settings of its own
         raise errors.QuotaPolicyNotFound(quota_policy_id=quota_policy_id)
     return quota
@@ -245,7 +245,7 @@ def _set_limits(work: Work, quota: QuotaPolicy, window_ms: int, requests: int, c
 
 
 def _log(work: Work, quota: QuotaPolicy, act: str, /, **details: Any) -> None:
-    log_act(
+    log_action(
         work,
         act,
         namespace=quota.namespace,

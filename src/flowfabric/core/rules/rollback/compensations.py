@@ -28,19 +28,19 @@ from flowfabric.contracts.states import AttemptLifecycle, BlockingReason, Lifecy
 from flowfabric.core.projection import project
 from flowfabric.core.records import Blocker, CompensatingChildren, Execution, Rollback
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.shared.fencing import check_lease, has_lapsed, is_stopping
+from flowfabric.core.rules.shared.fencing import check_lease, has_lost_lease, is_stopping
 from flowfabric.core.rules.shared.transitions import (
     cancel_children,
+    clear_wake_conditions,
     close_waitpoints,
     end_attempt,
     end_execution,
-    forget_awaited,
-    forget_losses,
     interrupt_attempt,
     make_runnable,
     mark_transition,
     release_lease,
     remove_blocker,
+    reset_lost_leases,
 )
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import BlockerKind, Continuation
@@ -99,10 +99,10 @@ def roll_back_first(
     execution.deadline_at = execution.pause_reason = None
     execution.reclaim_count = 0
     execution.last_mutation_at = work.now
-    forget_losses(execution)
+    reset_lost_leases(execution)
     close_waitpoints(work, execution, execution.open_waitpoint_ids, ROLLBACK)
     cancel_children(work, execution, f"its parent is rolled back, and ends as {outcome}")
-    is_lost = not by_holder and has_lapsed(work, execution)
+    is_lost = not by_holder and has_lost_lease(work, execution)
     if by_holder or is_lost or execution.lease is None or not execution.compensations:
         _make_claimable(work, execution, is_lost=is_lost)
     return True
@@ -120,7 +120,7 @@ def begin_rollback(work: Work, args: BeginRollbackArgs) -> BeginRollbackResult:
     check_lease(work, execution, args.fence)
     if not is_stopping(execution):
         return RollbackNotPending()
-    _make_claimable(work, work.edit(execution), is_lost=has_lapsed(work, execution))
+    _make_claimable(work, work.edit(execution), is_lost=has_lost_lease(work, execution))
     return RollbackBegun()
 
 
@@ -135,7 +135,7 @@ def _make_claimable(work: Work, execution: Execution, *, is_lost: bool) -> None:
             interrupt_attempt(work, execution, ROLLBACK)
     execution.blockers = ()
     execution.grant = execution.suspension_id = execution.waitpoint_id = None
-    forget_awaited(execution)
+    clear_wake_conditions(execution)
     make_runnable(work, execution, CHILDREN_FIRST if has_compensating_children(work, execution) else None)
 
 
@@ -144,13 +144,13 @@ def has_compensating_children(work: Work, execution: Execution) -> bool:
     return execution.next_child > 0 and work.read(CompensatingChildren, execution.execution_id) is not None
 
 
-def put_behind_children(work: Work, execution: Execution) -> bool:
-    """Block a rollback that is about to be claimed if descendants must roll back first; True if blocked.
+def block_for_child_rollbacks(work: Work, execution: Execution) -> bool:
+    """Block the claim of a rollback if descendants must roll back first. Return True if blocked.
 
     This happens if the worker died while holding the lease, or if a child registered a compensation late.
     ``execution`` must be an editable copy.
     """
-    is_claimable = is_eligible(execution) or has_lapsed(work, execution)
+    is_claimable = is_eligible(execution) or has_lost_lease(work, execution)
     if not (is_stopping(execution) and is_claimable and has_compensating_children(work, execution)):
         return False
     _make_claimable(work, execution, is_lost=True)
@@ -184,7 +184,9 @@ def finish_rollback(work: Work, execution: Execution) -> None:
     )
 
 
-def fail_for_good(work: Work, execution: Execution, reason: str, category: str, *, by_holder: bool) -> None:
+def fail_without_retry(
+    work: Work, execution: Execution, reason: str, category: str, *, by_holder: bool
+) -> None:
     """Fail an execution without a retry, rolling it back first unless the rollback itself has failed."""
     rollback = execution.rollback
     if is_stopping(execution):  # the worker died before the rollback was first claimed

@@ -39,7 +39,7 @@ from flowfabric.core.rules.schedules.ticks import (
     tick,
     triggered_id,
 )
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.operator_log import log_action
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -49,7 +49,7 @@ CHANGED: Final = ScheduleUpdated(changed=True)
 UNCHANGED: Final = ScheduleUpdated(changed=False)
 
 
-class NamesSchedule(Protocol):
+class ScheduleCommand(Protocol):
     """A command that identifies a schedule by namespace and name."""
 
     @property
@@ -61,7 +61,7 @@ class NamesSchedule(Protocol):
         """The schedule's name."""
 
 
-def schedule_subject(args: NamesSchedule) -> Key:
+def schedule_subject(args: ScheduleCommand) -> Key:
     """Return the record key of the schedule that a command targets."""
     return key_for(Schedule, schedule_identity(args.namespace, args.name))
 
@@ -69,27 +69,27 @@ def schedule_subject(args: NamesSchedule) -> Key:
 @rule(PauseScheduleArgs, subject=schedule_subject, idempotent=False)
 def pause_schedule(work: Work, args: PauseScheduleArgs) -> ScheduleUpdated:
     """Pause a schedule, and discard its queued times and backfill."""
-    schedule = the_schedule(work, args)
+    schedule = get_schedule(work, args)
     if schedule.pause_reason == args.reason and not schedule.backfill.times:
         return UNCHANGED
     schedule = work.edit(schedule)
     schedule.pause_reason = args.reason
     stop(work, schedule, "the schedule was paused")
-    log_schedule_act(work, "schedule_paused", args, reason=args.reason)
+    log_schedule_action(work, "schedule_paused", args, reason=args.reason)
     return CHANGED
 
 
 @rule(ResumeScheduleArgs, subject=schedule_subject, idempotent=False)
 def resume_schedule(work: Work, args: ResumeScheduleArgs) -> ScheduleUpdated:
     """Resume a paused schedule from its next scheduled time."""
-    schedule = the_schedule(work, args)
+    schedule = get_schedule(work, args)
     if schedule.pause_reason is None:
         return UNCHANGED
     schedule = work.edit(schedule)
     schedule.pause_reason = None
     schedule.next_at = time_after(schedule.timing, work.now)
     tick(work, schedule)
-    log_schedule_act(work, "schedule_resumed", args, reason=args.reason)
+    log_schedule_action(work, "schedule_resumed", args, reason=args.reason)
     return CHANGED
 
 
@@ -101,7 +101,7 @@ def trigger_schedule(work: Work, args: TriggerScheduleArgs) -> ScheduledRun:
         ScheduleNotFound: the schedule does not exist.
         LaneClosed, BudgetNotFound, QuotaPolicyNotFound: the submission was refused.
     """
-    schedule = the_schedule(work, args)
+    schedule = get_schedule(work, args)
     execution_id = triggered_id(work, schedule)
     earlier = work.read_new(Execution, execution_id)
     if earlier is not None and earlier.namespace == schedule.namespace:
@@ -110,7 +110,7 @@ def trigger_schedule(work: Work, args: TriggerScheduleArgs) -> ScheduledRun:
     run = submit_run(work, schedule, work.now, execution_id)
     running = (*still_running(work, schedule.queue)[: HISTORY - 1], run.execution_id)
     schedule.queue = RunQueue(schedule.queue.times, running)
-    log_schedule_act(work, "schedule_triggered", args, run=run.execution_id, reason=args.reason)
+    log_schedule_action(work, "schedule_triggered", args, run=run.execution_id, reason=args.reason)
     return run
 
 
@@ -122,7 +122,7 @@ def backfill_schedule(work: Work, args: BackfillScheduleArgs) -> BackfillQueued:
         ScheduleNotFound: the schedule does not exist.
         InvalidInput: the backfill queue would exceed ``QUEUE_MAX`` times.
     """
-    schedule = the_schedule(work, args)
+    schedule = get_schedule(work, args)
     end = min(args.end, work.now + 1, schedule.next_at or args.end)
     queued = {*schedule.queue.times, *schedule.backfill.times}
     room = QUEUE_MAX - len(schedule.backfill.times)
@@ -136,7 +136,7 @@ def backfill_schedule(work: Work, args: BackfillScheduleArgs) -> BackfillQueued:
         schedule = work.edit(schedule)
         schedule.backfill = RunQueue(tuple(sorted(schedule.backfill.times + new)), schedule.backfill.running)
         tick(work, schedule)
-        log_schedule_act(
+        log_schedule_action(
             work,
             "schedule_backfilled",
             args,
@@ -157,13 +157,13 @@ def delete_schedule(work: Work, args: DeleteScheduleArgs) -> ScheduleUpdated:
     work.remove(schedule)
     if (template := work.read(ScheduleTemplate, schedule.identity)) is not None:
         work.remove(template)
-    log_schedule_act(work, "schedule_deleted", args, reason=args.reason)
+    log_schedule_action(work, "schedule_deleted", args, reason=args.reason)
     return CHANGED
 
 
 @rule(DescribeScheduleArgs, subject=schedule_subject, query=True)
 def describe_schedule(work: Work, args: DescribeScheduleArgs) -> ScheduleInfo:
-    return schedule_info(the_schedule(work, args))
+    return schedule_info(get_schedule(work, args))
 
 
 def schedule_info(schedule: Schedule) -> ScheduleInfo:
@@ -181,13 +181,13 @@ def schedule_info(schedule: Schedule) -> ScheduleInfo:
     )
 
 
-def find_schedule(work: Work, args: NamesSchedule) -> Schedule | None:
+def find_schedule(work: Work, args: ScheduleCommand) -> Schedule | None:
     """Return the schedule, even if it has ended, or None if it does not exist."""
     work.require_namespace(args.namespace)
     return work.read(Schedule, schedule_identity(args.namespace, args.name))
 
 
-def the_schedule(work: Work, args: NamesSchedule) -> Schedule:
+def get_schedule(work: Work, args: ScheduleCommand) -> Schedule:
     """Return the schedule. Raise ``ScheduleNotFound`` if it does not exist or has ended."""
     schedule = find_schedule(work, args)
     if schedule is None or schedule.ended:
@@ -195,6 +195,6 @@ def the_schedule(work: Work, args: NamesSchedule) -> Schedule:
     return schedule
 
 
-def log_schedule_act(work: Work, act: str, args: NamesSchedule, **details: Any) -> None:
+def log_schedule_action(work: Work, act: str, args: ScheduleCommand, **details: Any) -> None:
     """Write an action on a schedule to the operator log."""
-    log_act(work, act, namespace=args.namespace, schedule=args.name, **details)
+    log_action(work, act, namespace=args.namespace, schedule=args.name, **details)

@@ -24,20 +24,20 @@ from flowfabric.core.cron import time_after
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.records import Schedule, ScheduleTemplate, Settings, in_order, schedule_identity
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.admission import require_known
+from flowfabric.core.rules.admission import require_budgets_and_quota
 from flowfabric.core.rules.declarations import with_declaration
 from flowfabric.core.rules.schedules.manage import (
     CHANGED,
     UNCHANGED,
-    NamesSchedule,
+    ScheduleCommand,
     find_schedule,
-    log_schedule_act,
+    get_schedule,
+    log_schedule_action,
     schedule_subject,
-    the_schedule,
 )
 from flowfabric.core.rules.schedules.ticks import queue_all_due_times, stop, template_of, tick
 from flowfabric.core.rules.shared import overrides
-from flowfabric.core.rules.shared.operator_log import not_declared
+from flowfabric.core.rules.shared.operator_log import creation_denied
 
 if TYPE_CHECKING:
     from flowfabric.contracts.executions import CreateExecutionArgs
@@ -67,12 +67,12 @@ def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
             raise _conflict(existing)
         return UNCHANGED
     if args.existing_only:
-        raise not_declared("schedule", args.name)
-    require_known(work, with_declaration(work, template.submission).policy, args.namespace)
+        raise creation_denied("schedule", args.name)
+    require_budgets_and_quota(work, with_declaration(work, template.submission).policy, args.namespace)
     schedule = work.edit(existing or Schedule(namespace=args.namespace, name=args.name, ended=True))
     schedule.version = 0
     _apply(work, schedule, overrides.new_settings(values, overrides.digest_of(values, template)), template)
-    log_schedule_act(work, "schedule_created", args, new=str(args.timing), kind=schedule.execution_kind)
+    log_schedule_action(work, "schedule_created", args, new=str(args.timing), kind=schedule.execution_kind)
     return CHANGED
 
 
@@ -119,15 +119,15 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
         stop(work, schedule, "the handler no longer had a schedule")
         schedule.settings, schedule.ended, schedule.ended_at = after, True, work.now
         work.remove(template_of(work, schedule))
-        log_schedule_act(work, "schedule_ended", args, old=old, version=version)
+        log_schedule_action(work, "schedule_ended", args, old=old, version=version)
     else:
         if not args.by_handler:
             # Do not validate the input: the workers that accept it may be deployed after this process.
-            require_known(work, template.submission.policy, args.namespace)
+            require_budgets_and_quota(work, template.submission.policy, args.namespace)
         # A renewing worker has declared the schedule throughout, so the times since it ended are due.
         is_return = args.declarer.is_renewal and args.by_handler
         _apply(work, schedule, after, template, since=schedule.ended_at if is_return else None)
-        log_schedule_act(
+        log_schedule_action(
             work,
             "schedule_declared",
             args,
@@ -145,7 +145,7 @@ def _result_if_ignored(
     """Return the result for a declaration that must not change the schedule, or None if it may apply."""
     if args.existing_only:
         if existing is None or existing.ended or args.timing is None or args.submission is None:
-            raise not_declared("schedule", args.name)
+            raise creation_denied("schedule", args.name)
         template = _template(args, args.submission, args.delay_ms)
         is_same = _is_declared_as(work, existing, _values(args.timing), template)
         return ScheduleUpdated(changed=False, is_accepted=is_same, overrides=existing.overrides)
@@ -163,10 +163,10 @@ def _result_if_ignored(
 @rule(ChangeScheduleArgs, subject=schedule_subject, idempotent=False)
 def change_schedule(work: Work, args: ChangeScheduleArgs) -> ScheduleUpdated:
     """Override the timing settings that differ from the schedule's current timing."""
-    schedule = the_schedule(work, args)
+    schedule = get_schedule(work, args)
     if _values(schedule.timing) == _values(args.timing):
         return UNCHANGED
-    log_schedule_act(
+    log_schedule_action(
         work, "schedule_changed", args, old=str(schedule.timing), new=str(args.timing), reason=args.reason
     )
     settings = overrides.override(work, _settings_of(schedule), _values(args.timing), args.reason)
@@ -182,12 +182,12 @@ def remove_schedule_overrides(work: Work, args: RemoveScheduleOverridesArgs) -> 
         ScheduleNotFound: the schedule does not exist.
         InvalidInput: one of the names is not a schedule setting.
     """
-    schedule = the_schedule(work, args)
+    schedule = get_schedule(work, args)
     before = _settings_of(schedule)
     after, removed = overrides.remove_overrides(before, args.settings, SETTINGS.__contains__)
     if removed:
         _apply(work, work.edit(schedule), after, template_of(work, schedule))
-        log_schedule_act(
+        log_schedule_action(
             work,
             "schedule_overrides_removed",
             args,
@@ -228,7 +228,7 @@ def _settings_of(schedule: Schedule) -> Settings:
         return schedule.settings
     if schedule.ended:
         return Settings(digest=overrides.ABSENT)
-    is_as_created = overrides.remembered_commands(schedule)[-1:] == [CreateScheduleArgs.__name__]
+    is_as_created = overrides.recent_command_names(schedule)[-1:] == [CreateScheduleArgs.__name__]
     return Settings(
         declared=_values(schedule.timing), may_hide_overrides=not (schedule.version or is_as_created)
     )
@@ -254,7 +254,7 @@ def _timing(values: dict[str, SettingValue]) -> ScheduleTiming:
     )
 
 
-def _template(args: NamesSchedule, submission: CreateExecutionArgs, delay_ms: int) -> ScheduleTemplate:
+def _template(args: ScheduleCommand, submission: CreateExecutionArgs, delay_ms: int) -> ScheduleTemplate:
     """Build a schedule's submission template, without the fields that vary between identical requests."""
     # A handler's declared signals change with its code, so each run takes them from the current declaration.
     policy = replace(submission.policy or ExecutionPolicy(), signal_schemas=None)

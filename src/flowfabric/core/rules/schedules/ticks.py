@@ -29,7 +29,7 @@ from flowfabric.core.cron import has_run, local_time, time_after, times_between,
 from flowfabric.core.events import Event, Family
 from flowfabric.core.records import Execution, RunQueue, Schedule, ScheduleTemplate, key_for
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.admission import require_known
+from flowfabric.core.rules.admission import require_budgets_and_quota
 from flowfabric.core.rules.declarations import as_scheduled, with_declaration
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.submissions import create_execution
@@ -213,7 +213,7 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
     )
     submission = with_declaration(work, as_scheduled(submission))
     # A tick can access every namespace, but the schedule's creator must be limited to the schedule's own.
-    require_known(work, submission.policy, schedule.namespace)
+    require_budgets_and_quota(work, submission.policy, schedule.namespace)
     create_execution(work, submission)
     schedule.runs = (run, *schedule.runs)[:HISTORY]
     return run

@@ -93,7 +93,7 @@ def spends_for_rollback(execution: Execution) -> bool:
     return execution.is_undoing and not is_stopping(execution)
 
 
-def has_lapsed(work: Work, execution: Execution) -> bool:
+def has_lost_lease(work: Work, execution: Execution) -> bool:
     """Return whether the lease is revoked or past its expiry time, even if not yet marked as expired."""
     lease = execution.lease
     if execution.phase is not LifecyclePhase.ACTIVE or lease is None:
@@ -145,7 +145,7 @@ def handle_of(work: Work, execution: Execution, kind: HandleKind, lease: Lease, 
     return encode_handle(work.envelope.backend, kind, payload)
 
 
-def first_answer(execution: Execution, fence: LeaseFence | None, command: Command[R]) -> R | None:
+def stored_release_result(execution: Execution, fence: LeaseFence | None, command: Command[R]) -> R | None:
     """Return the stored result if the same command type has already released the lease with this fence."""
     released = execution.released
     if released is None or fence is None or released.operation != type(command).__name__:
@@ -157,7 +157,7 @@ def first_answer(execution: Execution, fence: LeaseFence | None, command: Comman
     return answer
 
 
-def remember_answer(
+def store_release_result(
     execution: Execution, lease: Lease, attempt: Attempt, command: Command[Any], outcome: Any
 ) -> None:
     """Store the result of a command that released the lease, so that a retry gets the same result."""

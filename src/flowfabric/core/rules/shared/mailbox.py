@@ -100,7 +100,7 @@ def take_from_mailbox(work: Work, execution: Execution, signal: BufferedSignal, 
     record.waitpoint_id, record.waitpoint_key = waitpoint.waitpoint_id, waitpoint.waitpoint_key
 
 
-def keep_unused(
+def move_to_mailbox(
     work: Work, execution: Execution, waitpoint_key: str, signals: Iterable[BufferedSignal]
 ) -> None:
     """Move the unconsumed signals of a closing waitpoint to the mailbox."""
@@ -110,7 +110,7 @@ def keep_unused(
         mailbox.buffered = tuple(sorted((*mailbox.buffered, *unused), key=attrgetter("sequence")))
 
 
-def hold_answer(work: Work, execution: Execution, waitpoint: Waitpoint, *, was_open: bool) -> None:
+def pin_answer(work: Work, execution: Execution, waitpoint: Waitpoint, *, was_open: bool) -> None:
     """Pin a mailbox answer to its withdrawn question, so that it cannot answer the next question."""
     name = None if waitpoint.question is None or is_approval(waitpoint) else waitpoint.question.name
     for signal in unread_signals(work, execution):

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 
-def log_act(
+def log_action(
     work: Work,
     name: str,
     /,
@@ -63,11 +63,11 @@ def log_act(
 def log_engine_act(work: Work, args: LogActArgs) -> ActLogged:
     """Log an operator action that spans several commits."""
     details: dict[str, Any] = {**args.told}
-    log_act(work, args.act, namespace=args.namespace, **details)
+    log_action(work, args.act, namespace=args.namespace, **details)
     return ActLogged()
 
 
-def spelled(values: dict[str, int]) -> str:
+def format_amounts(values: dict[str, int]) -> str:
     """Format a mapping as ``name=value`` pairs, sorted by name.
 
     >>> spelled({"tokens": 5, "cents": 7})
@@ -76,7 +76,7 @@ def spelled(values: dict[str, int]) -> str:
     return " ".join(f"{name}={values[name]}" for name in sorted(values))
 
 
-def not_declared(resource: str, name: str) -> errors.Unauthorized:
+def creation_denied(resource: str, name: str) -> errors.Unauthorized:
     """Build the error for a caller whose role may declare an existing resource but not create it."""
     return errors.Unauthorized(
         f"There is no {resource} {name!r} yet, and the role submit cannot create one. "

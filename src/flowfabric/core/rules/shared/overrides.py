@@ -160,7 +160,7 @@ def overridden(overrides: Sequence[Override]) -> str:
     return " ".join(entry.setting for entry in overrides)
 
 
-def remembered_commands(record: Record) -> list[str]:
+def recent_command_names(record: Record) -> list[str]:
     """Return the type names of the most recent commands applied to a record, oldest first."""
     return [
         request.operation

@@ -35,7 +35,7 @@ from flowfabric.core.records import (
     in_order,
     schedule_identity,
 )
-from flowfabric.core.rules.shared.mailbox import keep_unused, names_of, unread_signals
+from flowfabric.core.rules.shared.mailbox import move_to_mailbox, names_of, unread_signals
 from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ def publish_tags(work: Work, execution: Execution, name: str, tags: dict[str, st
         publish(work, execution, Family.TAG, name, dict(in_order(tags)))
 
 
-def tell_flow(work: Work, execution: Execution, cause: str) -> None:
+def queue_status_message(work: Work, execution: Execution, cause: str) -> None:
     """Queue an outbox message for the execution's flow or parent, reporting its end or replay.
 
     The message's identity includes the generation. A generation ends once and is reopened once, so the
@@ -174,7 +174,7 @@ def keep_shared_effects(work: Work, completed: Execution) -> None:
         work.edit(root).completed_journals += (completed.journal_id,)
 
 
-def forget_awaited(execution: Execution) -> None:
+def clear_wake_conditions(execution: Execution) -> None:
     """Clear the execution's wake-up conditions, because its handler has resumed or ended."""
     execution.awaited_signals = execution.awaited_groups = execution.awaited_headroom = ()
     execution.awaited_executions = ()
@@ -270,7 +270,7 @@ def regain_lease(work: Work, execution: Execution) -> tuple[Lease, Attempt]:
     return extend_lease(work, execution, lease.ttl_ms), attempt
 
 
-def lapse_lease(
+def mark_lease_lost(
     work: Work,
     execution: Execution,
     state: LeaseState,
@@ -321,7 +321,7 @@ def _pause_after_losses_ms(losses: int) -> int:
     return min(LOSS_PAUSE_MS << min(losses - SUSPECT_LOSSES - 1, 16), LOSS_PAUSE_MS_MAX)
 
 
-def forget_losses(execution: Execution) -> None:
+def reset_lost_leases(execution: Execution) -> None:
     """Reset the counts of lost leases, because the execution has made progress."""
     execution.lost_leases = execution.lost_alone = 0
 
@@ -333,7 +333,7 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
         return
     publish_lease(work, execution, "released", reason=reason)
     if execution.admitted_round is not None:
-        give_admission_back(work, execution)
+        release_quota_slot(work, execution)
     execution.lease = None
     execution.held_back_count = 0
     if attempt.timeout_at is not None:
@@ -341,7 +341,7 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
         execution.attempt = replace(attempt, timeout_ms=remaining, timeout_at=None)
 
 
-def give_admission_back(work: Work, execution: Execution) -> None:
+def release_quota_slot(work: Work, execution: Execution) -> None:
     """Free the lease's quota slot, with a delay if the handler may still run; see ``leases.stopped``."""
     lease, quota_id = execution.lease, execution.quota_id
     if lease is None or quota_id is None or execution.admitted_round is None:
@@ -377,7 +377,7 @@ def suspend_attempt(
 ) -> None:
     """Release the lease and suspend the execution until a signal, an operator or a timeout resumes it."""
     release_lease(work, execution, "suspend")
-    forget_losses(execution)
+    reset_lost_leases(execution)
     interrupt_attempt(work, execution, suspension_id)
     execution.phase = LifecyclePhase.SUSPENDED
     execution.suspended_reason = reason
@@ -393,7 +393,7 @@ def close_waitpoints(work: Work, execution: Execution, waitpoint_ids: tuple[str,
         if waitpoint is None or waitpoint.state == WaitpointState.CLOSED:
             continue
         if waitpoint.state == WaitpointState.PENDING:
-            keep_unused(work, execution, waitpoint.waitpoint_key, waitpoint.buffered)
+            move_to_mailbox(work, execution, waitpoint.waitpoint_key, waitpoint.buffered)
         waitpoint = work.edit(waitpoint)  # noqa: PLW2901 - rebinds the name to the editable copy
         waitpoint.state = WaitpointState.CLOSED
         waitpoint.closed_at = work.now
@@ -507,8 +507,8 @@ def end_execution(
         failure_reason=failure_reason or None,
         failure_category=failure_category or None,
     )
-    tell_flow(work, execution, MEMBER_ENDED)
-    forget_awaited(execution)
+    queue_status_message(work, execution, MEMBER_ENDED)
+    clear_wake_conditions(execution)
     execution.retained_executions = ()
     if execution.is_awaited:
         execution.waiters_due_at = work.now
@@ -533,7 +533,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     execution.continuation = Continuation.REPLAY
     execution.replay_count += 1
     execution.retry_count = execution.reclaim_count = 0
-    forget_losses(execution)
+    reset_lost_leases(execution)
     execution.retry_reason = f"replayed by {work.envelope.actor}" if work.envelope.actor else "replayed"
     execution.failure_reason = execution.failure_category = ""
     if not keep_journal or (execution.rollback is not None and execution.rollback.is_finished):
@@ -555,4 +555,4 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
         execution.published_waitpoint_ids = ()
         execution.notes_version = 0
     make_runnable(work, execution)
-    tell_flow(work, execution, "reopened")
+    queue_status_message(work, execution, "reopened")

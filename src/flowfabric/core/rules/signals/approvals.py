@@ -40,8 +40,8 @@ from flowfabric.core.rules.suspensions.resume import OUTCOMES, RESUMED, resume
 from flowfabric.core.rules.suspensions.waitpoints import (
     find_waitpoint,
     keyring_key,
-    open_again,
     open_waitpoint,
+    reopen_waitpoint,
     valid_token,
 )
 
@@ -121,7 +121,7 @@ def _reopen(work: Work, execution: Execution, waitpoint: Waitpoint, args: Reques
         if signal.sequence in reasons:
             put_aside(work, execution, signal, reasons[signal.sequence])
     execution = work.edit(execution)
-    waitpoint = open_again(work, execution, waitpoint)
+    waitpoint = reopen_waitpoint(work, execution, waitpoint)
     waitpoint.required_signal_names = (args.name,)
     votes = tuple(vote for vote in question.votes if vote.sequence not in reasons)
     waitpoint.question = replace(question, votes=votes, place=journal_key)
@@ -130,7 +130,7 @@ def _reopen(work: Work, execution: Execution, waitpoint: Waitpoint, args: Reques
     return waitpoint
 
 
-def require_say(work: Work, waitpoint: Waitpoint, person: str, name: str) -> None:
+def require_valid_answer(work: Work, waitpoint: Waitpoint, person: str, name: str) -> None:
     """Raise if an answer is past the deadline, is from an ineligible person, or has the wrong name."""
     question = waitpoint.question
     assert question is not None

@@ -65,10 +65,10 @@ from flowfabric.core.rules.journal import satisfying_signals
 from flowfabric.core.rules.shared.fencing import check_lease, not_active
 from flowfabric.core.rules.shared.idempotency import content_digest, recall, remember
 from flowfabric.core.rules.shared.mailbox import mailbox_identity, open_mailbox, waitpoint_for
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import publish
-from flowfabric.core.rules.signals.approvals import count_vote, record_decision, require_say
-from flowfabric.core.rules.suspensions.payloads import require_fitting, sender_key_scope
+from flowfabric.core.rules.signals.approvals import count_vote, record_decision, require_valid_answer
+from flowfabric.core.rules.suspensions.payloads import require_valid_payload, sender_key_scope
 from flowfabric.core.rules.suspensions.resume import (
     RESUMED,
     active_waitpoints,
@@ -321,7 +321,7 @@ def deliver_approval_signal(work: Work, args: DeliverApprovalSignalArgs) -> Deli
     )
     outcome = receive(work, execution, waitpoint, incoming)
     if not isinstance(outcome, SignalDuplicate):
-        log_act(
+        log_action(
             work,
             "decided",
             execution=execution,
@@ -369,7 +369,7 @@ def minted_signal_id(execution_id: str, cause: str) -> SignalId:
     return str(uuid.uuid5(_SIGNAL_NAMESPACE, f"{execution_id}/{cause}"))
 
 
-# Receiving
+# Receiving signals
 
 
 def receive(
@@ -404,8 +404,8 @@ def _accept(
     by name.
     """
     if is_approval(waitpoint):
-        require_say(work, waitpoint, incoming.source_identity, incoming.signal_name)
-    require_fitting(waitpoint, incoming.signal_name, incoming.payload, incoming.payload_encoding)
+        require_valid_answer(work, waitpoint, incoming.source_identity, incoming.signal_name)
+    require_valid_payload(waitpoint, incoming.signal_name, incoming.payload, incoming.payload_encoding)
     _check_signal_limits(execution, waitpoint, incoming)
     execution, waitpoint = work.edit(execution), work.edit(waitpoint)
     sequence = next_sequence(execution)

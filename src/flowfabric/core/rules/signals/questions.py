@@ -12,7 +12,7 @@ from flowfabric.contracts.signals import DeliverSignalResult, SignalDuplicate
 from flowfabric.core.questions import is_for_anybody
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.shared.fencing import not_active
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.signals.deliver import (
     APPROVAL_CATEGORY,
     Incoming,
@@ -56,7 +56,7 @@ def answer_question(work: Work, args: AnswerQuestionArgs) -> DeliverSignalResult
         return SignalDuplicate(existing_signal_id=earlier)
     waitpoint, question = _require_question(work, execution, args.name, by)
     outcome = receive(work, execution, waitpoint, replace(incoming, signal_name=question.name))
-    log_act(
+    log_action(
         work,
         "answered",
         execution=execution,
@@ -92,7 +92,7 @@ def revoke_answer(work: Work, args: RevokeAnswerArgs) -> AnswerRevoked:
     votes = tuple(vote for vote in question.votes if vote.by != args.person)
     work.edit(waitpoint).question = replace(question, votes=votes, revoked=(*question.revoked, args.person))
     work.edit(execution).last_mutation_at = work.now
-    log_act(
+    log_action(
         work,
         "answer_revoked",
         execution=execution,

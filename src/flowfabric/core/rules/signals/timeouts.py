@@ -17,7 +17,7 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.core.events import Family
 from flowfabric.core.records import Execution, Suspension, Waitpoint
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.rollback.compensations import fail_for_good, roll_back_first
+from flowfabric.core.rules.rollback.compensations import fail_without_retry, roll_back_first
 from flowfabric.core.rules.shared.transitions import end_execution, mark_transition, publish
 from flowfabric.core.rules.signals.deliver import Incoming, minted_signal_id, next_sequence, record_signal
 from flowfabric.core.rules.suspensions.resume import TIMED_OUT, abandon_suspension, current_suspension, resume
@@ -67,7 +67,7 @@ def _apply_behavior(
         abandon_suspension(work, execution, f"timed_out_{behavior}")
         outcome, reason = OUTCOME_OF[behavior], f"suspension_timeout:{behavior}"
         if execution.rollback is not None:  # the wait that timed out was inside a compensation
-            fail_for_good(work, execution, reason, "timeout", by_holder=False)
+            fail_without_retry(work, execution, reason, "timeout", by_holder=False)
         elif not roll_back_first(work, execution, outcome, reason, "timeout"):
             end_execution(
                 work,

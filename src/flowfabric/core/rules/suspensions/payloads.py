@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 
-def require_fitting(waitpoint: Waitpoint, name: str, payload: bytes | None, encoding: str | None) -> None:
+def require_valid_payload(
+    waitpoint: Waitpoint, name: str, payload: bytes | None, encoding: str | None
+) -> None:
     """Validate a signal's payload against the waitpoint's schema.
 
     Raises:

@@ -34,8 +34,8 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.journal import journal_wait
-from flowfabric.core.rules.shared.mailbox import arrival_of, buffered_signal, keep_unused
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.mailbox import arrival_of, buffered_signal, move_to_mailbox
+from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import close_waitpoints, make_runnable, publish, time_blocker
 from flowfabric.core.state import public_state
 
@@ -78,7 +78,7 @@ def resume_condition(suspension: Suspension) -> ResumeCondition:
     return condition
 
 
-def awaited(work: Work, suspension: Suspension) -> str:
+def describe_wait(work: Work, suspension: Suspension) -> str:
     """Describe a suspension's unmet conditions, with the waitpoint ids needed to send a signal."""
     condition = resume_condition(suspension)
     if isinstance(condition, (OperatorOnly, TimeoutOnly)):
@@ -126,7 +126,7 @@ def resume_execution(work: Work, args: ResumeExecutionArgs) -> ResumeExecutionRe
     execution, before = work.edit(execution), public_state(execution)
     resume(work, execution, RESUMED, cause=args.trigger_type, delay_ms=args.resume_delay_ms)
     after = public_state(execution)
-    log_act(work, "resumed", execution=execution, old=before, new=after, trigger_type=args.trigger_type)
+    log_action(work, "resumed", execution=execution, old=before, new=after, trigger_type=args.trigger_type)
     return ExecutionResumed(public_state=public_state(execution))
 
 
@@ -227,7 +227,7 @@ def abandon_suspension(work: Work, execution: Execution, reason: str) -> None:
     identities = [f"{execution.execution_id}/{sequence}" for sequence in suspension.satisfier_signals]
     for signal in work.read_all(Signal, identities):
         if signal is not None:
-            keep_unused(work, execution, signal.waitpoint_key, (buffered_signal(signal),))
+            move_to_mailbox(work, execution, signal.waitpoint_key, (buffered_signal(signal),))
     _close(work, execution, work.edit(suspension), reason, set())
 
 

@@ -50,7 +50,12 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.shared.fencing import fenced, first_answer, handle_of, remember_answer
+from flowfabric.core.rules.shared.fencing import (
+    fenced,
+    handle_of,
+    store_release_result,
+    stored_release_result,
+)
 from flowfabric.core.rules.shared.idempotency import content_digest, recall, remember
 from flowfabric.core.rules.shared.mailbox import find_mailbox, take_from_mailbox, waitpoint_for
 from flowfabric.core.rules.shared.transitions import publish, suspend_attempt
@@ -66,11 +71,11 @@ from flowfabric.core.rules.suspensions.resume import (
     resume_policy,
 )
 from flowfabric.core.rules.suspensions.waitpoints import (
-    ask_at,
     find_waitpoint,
     is_expired,
-    open_again,
     open_waitpoint,
+    reopen_waitpoint,
+    store_wait_request,
     valid_token,
 )
 
@@ -143,14 +148,14 @@ def suspend_execution(work: Work, args: SuspendExecutionArgs) -> SuspendExecutio
     if args.instead_of is not None:
         _put_unreadable_aside(work, execution, args.instead_of, suspension)
     bound = _bind_waitpoints(work, execution, args, suspension)
-    require_fitting_keys(args.resume_condition, [waitpoint for waitpoint, _ in bound])
+    require_matching_keys(args.resume_condition, [waitpoint for waitpoint, _ in bound])
     work.add(suspension)
     execution.suspension_id = args.suspension_id
     handle = handle_of(work, execution, HandleKind.SUSPENDED, lease, attempt)
     outcome = _suspend_unless_satisfied(work, execution, suspension, bound, handle)
     _remember_under_key(work, args, suspension, outcome)
     if isinstance(outcome, ExecutionSuspended):
-        remember_answer(execution, lease, attempt, args, outcome)
+        store_release_result(execution, lease, attempt, args, outcome)
     return outcome
 
 
@@ -163,7 +168,7 @@ def _put_unreadable_aside(
     for waitpoint_id in suspension.waitpoint_ids:
         waitpoint = find_waitpoint(work, execution.execution_id, waitpoint_id)
         if waitpoint is not None and waitpoint.state == WaitpointState.CLOSED:
-            open_again(work, execution, waitpoint)
+            reopen_waitpoint(work, execution, waitpoint)
 
 
 def unreadable_signal(
@@ -191,7 +196,7 @@ def _stored_result(
         if value is not None:
             remembered: SuspendExecutionResult = decoder_of(SuspendExecutionResult).decode(value)
             return remembered
-    answer = first_answer(execution, args.fence, args)
+    answer = stored_release_result(execution, args.fence, args)
     return answer if answer is not None and answer.details.suspension_id == args.suspension_id else None
 
 
@@ -299,7 +304,7 @@ def _bind_waitpoints(
         waitpoint.required_signal_names = required_signal_names(
             args.resume_condition, waitpoint.waitpoint_key
         )
-        ask_at(work, waitpoint, binding, suspension)
+        store_wait_request(work, waitpoint, binding, suspension)
         bound.append((waitpoint, token))
     suspension.waitpoint_keys = tuple(waitpoint.waitpoint_key for waitpoint, _ in bound)
     return bound
@@ -352,7 +357,7 @@ def _reopen_or_time_out(
     suspension's deadline is set to now, so that the handler sees a timeout.
     """
     if waitpoint.state == WaitpointState.CLOSED and waitpoint.close_reason not in OUTCOMES:
-        waitpoint = open_again(work, execution, waitpoint)
+        waitpoint = reopen_waitpoint(work, execution, waitpoint)
         is_over = not execution.replay_count or waitpoint.waitpoint_id in execution.published_waitpoint_ids
     else:
         is_over = is_expired(waitpoint, work.now)
@@ -363,7 +368,7 @@ def _reopen_or_time_out(
     return waitpoint
 
 
-def require_fitting_keys(condition: ResumeCondition, waitpoints: list[Waitpoint]) -> None:
+def require_matching_keys(condition: ResumeCondition, waitpoints: list[Waitpoint]) -> None:
     """Raise if waitpoint keys are duplicated, or if the condition refers to a key without a waitpoint.
 
     The command's own validation cannot do this, because a pending waitpoint's key is only in its record.
@@ -425,7 +430,7 @@ def _details(suspension: Suspension, bound: list[Bound]) -> SuspendOutcomeDetail
     )
 
 
-# Signals and conditions
+# Evaluating buffered signals
 
 
 def apply_early_signals(

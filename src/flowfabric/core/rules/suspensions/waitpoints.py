@@ -51,7 +51,7 @@ from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.journal import journal_waitpoint, journalled_waitpoint
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.mailbox import find_mailbox
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import close_waitpoints
 from flowfabric.core.tokens import find_key, sign_waitpoint, token_of, verifies
 
@@ -115,7 +115,7 @@ def valid_token(work: Work, execution: Execution, waitpoint: Waitpoint) -> Waitp
     return token_of(ring, execution.namespace, waitpoint, work.now)
 
 
-def ask_at(work: Work, waitpoint: Waitpoint, binding: WaitpointBinding, wait: Suspension) -> None:
+def store_wait_request(work: Work, waitpoint: Waitpoint, binding: WaitpointBinding, wait: Suspension) -> None:
     """Store a wait's payload schema and question on its waitpoint, which must be an editable copy."""
     waitpoint.payload_schema = binding.payload_schema or waitpoint.payload_schema
     if binding.prompt is not None and not is_approval(waitpoint):
@@ -158,10 +158,10 @@ def reopen_published(work: Work, execution: Execution) -> None:
     ]
     for waitpoint in work.read_all(Waitpoint, identities):
         if waitpoint is not None and waitpoint.state == WaitpointState.CLOSED:
-            open_again(work, execution, waitpoint)
+            reopen_waitpoint(work, execution, waitpoint)
 
 
-def open_again(work: Work, execution: Execution, waitpoint: Waitpoint) -> Waitpoint:
+def reopen_waitpoint(work: Work, execution: Execution, waitpoint: Waitpoint) -> Waitpoint:
     """Make a closed waitpoint pending again, and return an editable copy. ``execution`` must be editable."""
     waitpoint = work.edit(waitpoint)
     has_waited = waitpoint.activated_at is not None
@@ -241,7 +241,7 @@ def close_waitpoint(work: Work, args: CloseWaitpointArgs) -> CloseWaitpointResul
         before = waitpoint.state
         close_waitpoints(work, execution, (args.waitpoint_id,), args.reason)
         execution.last_mutation_at = work.now
-        log_act(
+        log_action(
             work,
             "waitpoint_closed",
             execution=execution,
