@@ -1,4 +1,4 @@
-"""What may change about an execution without changing its state: priority, progress, tags."""
+"""Rules that change an execution's priority, progress and tags without changing its state."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.records import in_order
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.shared.fencing import fenced
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import publish_tags
 from flowfabric.core.rules.submissions import clamp_priority
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 @rule(ChangePriorityArgs, idempotent=False)
 def change_priority(work: Work, args: ChangePriorityArgs) -> ChangePriorityResult:
-    """Give waiting work another place in the queue, also while it is delayed or blocked."""
+    """Change the priority of a runnable execution, even if it is delayed or blocked."""
     execution = work.execution(args.execution_id)
     if execution.phase is not LifecyclePhase.RUNNABLE or args.lane_id not in (None, execution.lane_id):
         raise errors.ExecutionNotEligible(
@@ -43,16 +43,16 @@ def change_priority(work: Work, args: ChangePriorityArgs) -> ChangePriorityResul
         execution = work.edit(execution)
         execution.priority = priority
         execution.last_mutation_at = work.now
-        log_act(work, "priority_changed", execution=execution, old=previous, new=priority)
+        log_action(work, "priority_changed", execution=execution, old=previous, new=priority)
     return PriorityChanged(execution_id=args.execution_id)
 
 
 @rule(UpdateProgressArgs)
 def update_progress(work: Work, args: UpdateProgressArgs) -> UpdateProgressResult:
-    """Store how far the attempt is. What is not given keeps its value; the lease is not extended.
+    """Store the attempt's progress. Omitted fields keep their values, and the lease is not extended.
 
     Raises:
-        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: in this order.
+        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
     """
     execution = work.execution(args.execution_id)
     fence = LeaseFence(lease_id=args.lease_id, lease_epoch=args.lease_epoch, attempt_id=args.attempt_id)
@@ -70,7 +70,7 @@ def update_progress(work: Work, args: UpdateProgressArgs) -> UpdateProgressResul
 
 @rule(SetExecutionTagsArgs, idempotent=False)
 def set_execution_tags(work: Work, args: SetExecutionTagsArgs) -> SetExecutionTagsResult:
-    """Add or replace tags. An ended execution can be tagged too."""
+    """Add or replace an execution's tags, even if the execution has ended."""
     execution, tags = work.execution(args.execution_id), args.tags
     merged = in_order({**execution.tags, **tags})
     if len(merged) > TAGS_MAX:

@@ -1,4 +1,4 @@
-"""Point reads. They are rules like all others and change nothing."""
+"""Read-only rules that return information about a single execution."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, ExecutionResult, Payload, key_for
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.history import tracebacks_of
-from flowfabric.core.rules.lanes import seen_in_lane
+from flowfabric.core.rules.lanes import with_lane_blocker
 from flowfabric.core.rules.rollback.compensations import rollback_info
-from flowfabric.core.rules.suspensions.resume import awaited, current_suspension
+from flowfabric.core.rules.suspensions.resume import current_suspension, describe_wait
 from flowfabric.core.state import (
     blocking_detail,
     blocking_reason,
@@ -41,16 +41,16 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 
-class NamesExecution(Protocol):
-    """A command about one execution."""
+class ExecutionCommand(Protocol):
+    """A command that has an ``execution_id``."""
 
     @property
     def execution_id(self) -> str:
-        """Which one."""
+        """The id of the target execution."""
 
 
-def find(work: Work, args: NamesExecution) -> Execution | None:
-    """The execution, or None if there is none in the caller's namespace."""
+def find_execution(work: Work, args: ExecutionCommand) -> Execution | None:
+    """Return the command's execution, or None if it does not exist in the caller's namespace."""
     execution = work.read(Execution, args.execution_id)
     namespace = work.envelope.namespace
     if execution is None or execution.removing_since is not None:
@@ -60,13 +60,13 @@ def find(work: Work, args: NamesExecution) -> Execution | None:
 
 @rule(DescribeExecutionArgs, query=True)
 def describe_execution(work: Work, args: DescribeExecutionArgs) -> ExecutionSnapshot | None:
-    """One execution with its attempt, lease and waitpoint."""
-    execution = find(work, args)
+    """Return a snapshot of an execution with its attempt, lease and waitpoint, or None if not found."""
+    execution = find_execution(work, args)
     if execution is None:
         return None
-    execution = seen_in_lane(work, execution)
+    execution = with_lane_blocker(work, execution)
     reason: str = blocking_reason(execution)
-    detail = shown_detail(work, execution)
+    detail = display_detail(work, execution)
     if (blocker := first_blocker(execution)) is not None and blocker.code:
         reason, detail = blocker.code, blocker.detail
     attempt = execution.attempt
@@ -102,51 +102,52 @@ def _lease_summary(execution: Execution) -> LeaseSummary | None:
 
 @rule(ReadExecutionInfoArgs, query=True)
 def read_execution_info(work: Work, args: ReadExecutionInfoArgs) -> ExecutionInfo | None:
-    """One execution with all seven state words."""
-    execution = find(work, args)
+    """Return an execution's details, including its full state vector, or None if not found."""
+    execution = find_execution(work, args)
     if execution is None:
         return None
-    execution = seen_in_lane(work, execution)
+    execution = with_lane_blocker(work, execution)
     return project(
         ExecutionInfo,
         execution,
         state_vector=state_vector(execution),
         public_state=public_state(execution),
         current_attempt_index=current_attempt_index(execution),
-        blocking_detail=shown_detail(work, execution),
+        blocking_detail=display_detail(work, execution),
     )
 
 
-def shown_detail(work: Work, execution: Execution) -> str:
-    """A line for operators that goes with ``blocking_reason``; empty when nothing blocks.
+def display_detail(work: Work, execution: Execution) -> str:
+    """Return the operator-facing detail for ``blocking_reason``, or "" if the execution is not blocked.
 
-    Of a suspended execution it names each open waitpoint, for clients that answer it, and the reason code.
+    For a suspended execution, the detail includes the reason code and the id of each open waitpoint, which
+    clients need in order to send a signal.
     """
     suspension = current_suspension(work, execution)
     if suspension is None:
         return blocking_detail(execution)
-    return with_reason_code(f"suspended: {awaited(work, suspension)}", suspension.reason_code)
+    return with_reason_code(f"suspended: {describe_wait(work, suspension)}", suspension.reason_code)
 
 
 def current_attempt_index(execution: Execution) -> int:
-    """The index of the current attempt; 0 before the first claim."""
+    """Return the index of the current attempt, or 0 before the first claim."""
     return 0 if execution.attempt is None else execution.attempt.attempt_index
 
 
 @rule(ReadExecutionStateArgs, query=True)
 def read_execution_state(work: Work, args: ReadExecutionStateArgs) -> PublicState | None:
-    """The one word that users see."""
-    execution = find(work, args)
-    return None if execution is None else public_state(seen_in_lane(work, execution))
+    """Return an execution's public state, or None if the execution is not found."""
+    execution = find_execution(work, args)
+    return None if execution is None else public_state(with_lane_blocker(work, execution))
 
 
-def first_result(args: NamesExecution) -> tuple[Key, ...]:
-    """Few executions are replayed, so the result of the first generation is loaded along."""
+def first_result(args: ExecutionCommand) -> tuple[Key, ...]:
+    """Return the key of the first generation's result, to prefetch it. Few executions are replayed."""
     return (key_for(ExecutionResult, f"{args.execution_id}/0"),)
 
 
 def result_of(work: Work, execution: Execution) -> ExecutionResult | None:
-    """The result of the latest generation, if there is one."""
+    """Return the result record of the execution's latest generation, or None if it has no result."""
     if not execution.has_result:
         return None
     return work.read(ExecutionResult, f"{execution.execution_id}/{execution.replay_count}")
@@ -154,7 +155,7 @@ def result_of(work: Work, execution: Execution) -> ExecutionResult | None:
 
 @rule(ReadExecutionContextArgs, reads=lambda args: (key_for(Payload, args.execution_id),), query=True)
 def read_execution_context(work: Work, args: ReadExecutionContextArgs) -> ExecutionContext:
-    """What a handler is given."""
+    """Return the input, kind and tags that an execution's handler receives."""
     execution = work.execution(args.execution_id)
     payload = work.read(Payload, args.execution_id)
     return ExecutionContext(
@@ -166,7 +167,7 @@ def read_execution_context(work: Work, args: ReadExecutionContextArgs) -> Execut
 
 @rule(ReadRunArgs, reads=first_result, query=True)
 def read_run(work: Work, args: ReadRunArgs) -> RunView:
-    """How an execution stands and, once it has ended, how it ended."""
+    """Return an execution's state and progress and, once it has ended, its result or failure."""
     execution = work.execution(args.execution_id)
     result = result_of(work, execution) if is_terminal(execution) else None
     payload, traceback = None, ""
@@ -177,7 +178,7 @@ def read_run(work: Work, args: ReadRunArgs) -> RunView:
     return RunView(
         execution_id=execution.execution_id,
         execution_kind=execution.execution_kind,
-        public_state=public_state(seen_in_lane(work, execution)),
+        public_state=public_state(with_lane_blocker(work, execution)),
         current_attempt_index=current_attempt_index(execution),
         total_attempt_count=execution.attempt_count,
         generation=execution.replay_count,

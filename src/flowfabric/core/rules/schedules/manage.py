@@ -1,4 +1,4 @@
-"""Schedules: operating and reading them. What they do by themselves is in ``ticks``."""
+"""Pausing, resuming, triggering, backfilling, deleting and reading schedules. See also ``ticks``."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from flowfabric.core.rules.schedules.ticks import (
     tick,
     triggered_id,
 )
-from flowfabric.core.rules.shared.operator_log import log_act
+from flowfabric.core.rules.shared.operator_log import log_action
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -49,59 +49,59 @@ CHANGED: Final = ScheduleUpdated(changed=True)
 UNCHANGED: Final = ScheduleUpdated(changed=False)
 
 
-class NamesSchedule(Protocol):
-    """A command about one schedule."""
+class ScheduleCommand(Protocol):
+    """A command that identifies a schedule by namespace and name."""
 
     @property
     def namespace(self) -> str:
-        """Whose schedule."""
+        """The schedule's namespace."""
 
     @property
     def name(self) -> str:
-        """Which one."""
+        """The schedule's name."""
 
 
-def schedule_subject(args: NamesSchedule) -> Key:
-    """The subject of commands about one schedule."""
+def schedule_subject(args: ScheduleCommand) -> Key:
+    """Return the record key of the schedule that a command targets."""
     return key_for(Schedule, schedule_identity(args.namespace, args.name))
 
 
 @rule(PauseScheduleArgs, subject=schedule_subject, idempotent=False)
 def pause_schedule(work: Work, args: PauseScheduleArgs) -> ScheduleUpdated:
-    """Stop a schedule and its backfill."""
-    schedule = the_schedule(work, args)
+    """Pause a schedule, and discard its queued times and backfill."""
+    schedule = get_schedule(work, args)
     if schedule.pause_reason == args.reason and not schedule.backfill.times:
         return UNCHANGED
     schedule = work.edit(schedule)
     schedule.pause_reason = args.reason
     stop(work, schedule, "the schedule was paused")
-    log_schedule_act(work, "schedule_paused", args, reason=args.reason)
+    log_schedule_action(work, "schedule_paused", args, reason=args.reason)
     return CHANGED
 
 
 @rule(ResumeScheduleArgs, subject=schedule_subject, idempotent=False)
 def resume_schedule(work: Work, args: ResumeScheduleArgs) -> ScheduleUpdated:
-    """End a pause."""
-    schedule = the_schedule(work, args)
+    """Resume a paused schedule from its next scheduled time."""
+    schedule = get_schedule(work, args)
     if schedule.pause_reason is None:
         return UNCHANGED
     schedule = work.edit(schedule)
     schedule.pause_reason = None
     schedule.next_at = time_after(schedule.timing, work.now)
     tick(work, schedule)
-    log_schedule_act(work, "schedule_resumed", args, reason=args.reason)
+    log_schedule_action(work, "schedule_resumed", args, reason=args.reason)
     return CHANGED
 
 
 @rule(TriggerScheduleArgs, subject=schedule_subject, idempotent=False)
 def trigger_schedule(work: Work, args: TriggerScheduleArgs) -> ScheduledRun:
-    """Submit one run now. For the next time it counts as a run before.
+    """Submit one run of a schedule now. The overlap policy treats it as a previous run from then on.
 
     Raises:
-        ScheduleNotFound: there is none.
+        ScheduleNotFound: the schedule does not exist.
         LaneClosed, BudgetNotFound, QuotaPolicyNotFound: the submission was refused.
     """
-    schedule = the_schedule(work, args)
+    schedule = get_schedule(work, args)
     execution_id = triggered_id(work, schedule)
     earlier = work.read_new(Execution, execution_id)
     if earlier is not None and earlier.namespace == schedule.namespace:
@@ -110,19 +110,19 @@ def trigger_schedule(work: Work, args: TriggerScheduleArgs) -> ScheduledRun:
     run = submit_run(work, schedule, work.now, execution_id)
     running = (*still_running(work, schedule.queue)[: HISTORY - 1], run.execution_id)
     schedule.queue = RunQueue(schedule.queue.times, running)
-    log_schedule_act(work, "schedule_triggered", args, run=run.execution_id, reason=args.reason)
+    log_schedule_action(work, "schedule_triggered", args, run=run.execution_id, reason=args.reason)
     return run
 
 
 @rule(BackfillScheduleArgs, subject=schedule_subject, idempotent=False)
 def backfill_schedule(work: Work, args: BackfillScheduleArgs) -> BackfillQueued:
-    """Queue past times that have not run, apart from the schedule's own runs, which they never delay.
+    """Queue past scheduled times that have not run, in a separate queue that never delays regular runs.
 
     Raises:
-        ScheduleNotFound: there is none.
-        InvalidInput: there are too many.
+        ScheduleNotFound: the schedule does not exist.
+        InvalidInput: the backfill queue would exceed ``QUEUE_MAX`` times.
     """
-    schedule = the_schedule(work, args)
+    schedule = get_schedule(work, args)
     end = min(args.end, work.now + 1, schedule.next_at or args.end)
     queued = {*schedule.queue.times, *schedule.backfill.times}
     room = QUEUE_MAX - len(schedule.backfill.times)
@@ -136,7 +136,7 @@ def backfill_schedule(work: Work, args: BackfillScheduleArgs) -> BackfillQueued:
         schedule = work.edit(schedule)
         schedule.backfill = RunQueue(tuple(sorted(schedule.backfill.times + new)), schedule.backfill.running)
         tick(work, schedule)
-        log_schedule_act(
+        log_schedule_action(
             work,
             "schedule_backfilled",
             args,
@@ -150,25 +150,24 @@ def backfill_schedule(work: Work, args: BackfillScheduleArgs) -> BackfillQueued:
 
 @rule(DeleteScheduleArgs, subject=schedule_subject)
 def delete_schedule(work: Work, args: DeleteScheduleArgs) -> ScheduleUpdated:
-    """Forget a schedule, also one that a deployment has ended. Deleting it again changes nothing."""
+    """Delete a schedule, even if a deployment has ended it. Do nothing if it does not exist."""
     schedule = find_schedule(work, args)
     if schedule is None:
         return UNCHANGED
     work.remove(schedule)
     if (template := work.read(ScheduleTemplate, schedule.identity)) is not None:
         work.remove(template)
-    log_schedule_act(work, "schedule_deleted", args, reason=args.reason)
+    log_schedule_action(work, "schedule_deleted", args, reason=args.reason)
     return CHANGED
 
 
 @rule(DescribeScheduleArgs, subject=schedule_subject, query=True)
 def describe_schedule(work: Work, args: DescribeScheduleArgs) -> ScheduleInfo:
-    """Read one schedule."""
-    return schedule_info(the_schedule(work, args))
+    return schedule_info(get_schedule(work, args))
 
 
 def schedule_info(schedule: Schedule) -> ScheduleInfo:
-    """What readers are told of a schedule."""
+    """Build the public view of a schedule, including its upcoming times."""
     upcoming = () if schedule.next_at is None else times_after(schedule.timing, schedule.next_at - 1)
     return project(
         ScheduleInfo,
@@ -182,20 +181,20 @@ def schedule_info(schedule: Schedule) -> ScheduleInfo:
     )
 
 
-def find_schedule(work: Work, args: NamesSchedule) -> Schedule | None:
-    """The schedule, also one that has ended; None if there is none."""
+def find_schedule(work: Work, args: ScheduleCommand) -> Schedule | None:
+    """Return the schedule, even if it has ended, or None if it does not exist."""
     work.require_namespace(args.namespace)
     return work.read(Schedule, schedule_identity(args.namespace, args.name))
 
 
-def the_schedule(work: Work, args: NamesSchedule) -> Schedule:
-    """The schedule, or ``ScheduleNotFound``."""
+def get_schedule(work: Work, args: ScheduleCommand) -> Schedule:
+    """Return the schedule. Raise ``ScheduleNotFound`` if it does not exist or has ended."""
     schedule = find_schedule(work, args)
     if schedule is None or schedule.ended:
         raise errors.ScheduleNotFound(name=args.name)
     return schedule
 
 
-def log_schedule_act(work: Work, act: str, args: NamesSchedule, **details: Any) -> None:
-    """Write an act on a schedule to the operators' log."""
-    log_act(work, act, namespace=args.namespace, schedule=args.name, **details)
+def log_schedule_action(work: Work, act: str, args: ScheduleCommand, **details: Any) -> None:
+    """Write an action on a schedule to the operator log."""
+    log_action(work, act, namespace=args.namespace, schedule=args.name, **details)

@@ -1,4 +1,4 @@
-"""What happens when a suspension's deadline strikes: one of five behaviours, chosen beforehand."""
+"""Suspension timeouts: applying the configured ``TimeoutBehavior`` when a suspension's deadline passes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.core.events import Family
 from flowfabric.core.records import Execution, Suspension, Waitpoint
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.rollback.compensations import fail_for_good, roll_back_first
+from flowfabric.core.rules.rollback.compensations import fail_without_retry, roll_back_first
 from flowfabric.core.rules.shared.transitions import end_execution, mark_transition, publish
 from flowfabric.core.rules.signals.deliver import Incoming, minted_signal_id, next_sequence, record_signal
 from flowfabric.core.rules.suspensions.resume import TIMED_OUT, abandon_suspension, current_suspension, resume
@@ -38,7 +38,7 @@ OUTCOME_OF: Final = {
 
 @rule(ExpireSuspensionArgs)
 def expire_suspension(work: Work, args: ExpireSuspensionArgs) -> ExpireSuspensionResult:
-    """Act on a suspension's deadline, if it has really struck."""
+    """Apply a suspension's timeout behaviour if its deadline has passed."""
     execution = work.read(Execution, args.execution_id)
     namespace = work.envelope.namespace
     if execution is None or (namespace is not None and execution.namespace != namespace):
@@ -66,8 +66,8 @@ def _apply_behavior(
     else:
         abandon_suspension(work, execution, f"timed_out_{behavior}")
         outcome, reason = OUTCOME_OF[behavior], f"suspension_timeout:{behavior}"
-        if execution.rollback is not None:  # it was a compensation that waited
-            fail_for_good(work, execution, reason, "timeout", by_holder=False)
+        if execution.rollback is not None:  # the wait that timed out was inside a compensation
+            fail_without_retry(work, execution, reason, "timeout", by_holder=False)
         elif not roll_back_first(work, execution, outcome, reason, "timeout"):
             end_execution(
                 work,
@@ -81,7 +81,7 @@ def _apply_behavior(
 
 
 def _inject_timeout_signal(work: Work, execution: Execution, suspension: Suspension) -> str:
-    """Record the signal from which the resumed worker learns that nobody answered."""
+    """Store a timeout signal for the resumed handler to read, and return the signal's id."""
     waitpoint = find_waitpoint(work, execution.execution_id, suspension.waitpoint_ids[0])
     assert waitpoint is not None
     incoming = Incoming(
@@ -99,7 +99,7 @@ def _inject_timeout_signal(work: Work, execution: Execution, suspension: Suspens
 
 
 def _escalate(work: Work, execution: Execution, suspension: Suspension) -> None:
-    """Hand the wait over to people: it has no deadline any more, and still takes signals."""
+    """Escalate the suspension to operator review: remove its deadline and keep accepting signals."""
     suspension.reason_code = SuspensionReasonCode.WAITING_FOR_OPERATOR_REVIEW
     suspension.timeout_at = None
     suspension.timeout_behavior = ""
