@@ -1,17 +1,17 @@
-"""Every error the engine raises, as one tree; each class has one stable wire code.
+"""The exception hierarchy of FlowFabric. Each class has a stable error code.
 
-A class's docstring is its default message: what happened, then what to do. The code is the
-class's name in snake case, unless the class states it.
+A class's docstring is its default message: the problem, then the remedy. The code is the class
+name in snake case, unless the class definition passes ``code=``.
 
     FlowFabricError
-    ├── InvalidInput        the request is wrong; sending it again cannot help
-    ├── NotFound            the record asked for does not exist
-    ├── Conflict            it collides with something that already exists
-    ├── StateRefusal        the execution is not in a state that allows it
-    ├── Contention          others were faster; the same request may succeed later (retryable)
-    ├── LimitExceeded       a cap was reached
-    ├── Unavailable         this deployment does not offer the operation
-    ├── RunEnded            an execution that is waited for ended, but not well
+    ├── InvalidInput        the request is invalid; resending it cannot help
+    ├── NotFound            the requested record does not exist
+    ├── Conflict            the request conflicts with an existing record
+    ├── StateRefusal        the current state does not allow the operation
+    ├── Contention          a concurrent request won; the same request may succeed later (retryable)
+    ├── LimitExceeded       a limit was reached
+    ├── Unavailable         this deployment does not support the operation
+    ├── RunEnded            an awaited execution ended without success
     └── StoreError          the store failed
         ├── StoreUnreachable    (retryable)
         │   ├── StoreReadOnly
@@ -23,7 +23,7 @@ class's name in snake case, unless the class states it.
         └── StoreUnusable
             └── StoreReplaced
 
-The nine families never share a class, because callers treat them differently.
+No class belongs to more than one of these nine families, because callers handle each family differently.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _BY_CODE: dict[str, type[FlowFabricError]] = {}
-_HUMP = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
+_WORD_BOUNDARY = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
 
 
 class FlowFabricError(Exception):
-    """Something went wrong inside FlowFabric. See the message and the code."""
+    """Base class of FlowFabric's errors. Each error has a ``message``, a stable ``code`` and ``details``."""
 
     code: ClassVar[str] = "flow_fabric_error"
     retryable: ClassVar[bool] = False
@@ -48,15 +48,15 @@ class FlowFabricError(Exception):
     message: str
     details: dict[str, str]
     runs: Sequence[Any] = ()
-    """If ``submit_many`` has raised it: the runs known to be stored, in the order of their inputs."""
+    """When raised by ``submit_many``: the runs that are confirmed as stored, in input order."""
     unconfirmed: Sequence[int] = ()
-    """If ``submit_many`` has raised it: the positions of the other inputs."""
+    """When raised by ``submit_many``: the indexes of the inputs that are not confirmed as stored."""
     from_transport: bool = False
-    """True if no engine has judged the command: a proxy has answered, or a server that refuses the token."""
+    """True if the error came from a proxy or from the server's token check, not from the engine."""
 
     def __init_subclass__(cls, *, code: str = "", retryable: bool | None = None) -> None:
         super().__init_subclass__()
-        cls.code = code or _HUMP.sub("_", cls.__name__).lower()
+        cls.code = code or _WORD_BOUNDARY.sub("_", cls.__name__).lower()
         cls.default_message = " ".join((cls.__doc__ or cls.code).split())
         if retryable is not None:
             cls.retryable = retryable
@@ -73,22 +73,22 @@ class FlowFabricError(Exception):
     def _describe(self) -> str:
         if not self.details:
             return self.default_message
-        known = ", ".join(f"{name}={value!r}" for name, value in self.details.items())
-        return f"{self.default_message} ({known})"
+        details = ", ".join(f"{name}={value!r}" for name, value in self.details.items())
+        return f"{self.default_message} ({details})"
 
     def __reduce__(self) -> tuple[Any, ...]:
         return rebuilt, (type(self), self.message, self.details)
 
 
 def rebuilt(cls: type[FlowFabricError], message: str, details: dict[str, str]) -> FlowFabricError:
-    """Make the error again that had this message and these details, in another process."""
+    """Rebuild an error from its class, message and details, for example after unpickling."""
     error = cls.__new__(cls, message)
     error.message, error.details = message, details
     return error
 
 
 def error_for_code(code: str) -> type[FlowFabricError] | None:
-    """Find the class of a wire code.
+    """Return the error class for an error code, or None if the code is unknown.
 
     >>> error_for_code("stale_lease").__name__
     'StaleLease'
@@ -99,29 +99,29 @@ def error_for_code(code: str) -> type[FlowFabricError] | None:
 
 
 def all_codes() -> tuple[str, ...]:
-    """List every wire code, sorted."""
+    """Return all error codes, sorted."""
     return tuple(sorted(_BY_CODE))
 
 
-# The families
+# Base classes of the error families
 
 
 class InvalidInput(FlowFabricError, ValueError):
-    """The request breaks a rule. Correct the field that is named and send it again."""
+    """The request is invalid. Correct the named field and send it again."""
 
     @property
     def field(self) -> str:
-        """The path of the field that broke the rule, such as ``fence.lease_id``."""
+        """The path of the invalid field, such as ``fence.lease_id``."""
         return self.details.get("field", "")
 
     @property
     def value(self) -> str:
-        """What the field held, shortened; never payload bytes, tokens or secrets."""
+        """The invalid value, truncated. It never contains payload bytes, tokens or secrets."""
         return self.details.get("value", "")
 
     @property
     def rule(self) -> str:
-        """The rule that was broken; stable words that a program may compare."""
+        """The validation rule that failed. The text is stable, so programs may compare it."""
         return self.details.get("rule", "")
 
     def _describe(self) -> str:
@@ -136,7 +136,7 @@ class NotFound(FlowFabricError):
 
 
 class Conflict(FlowFabricError):
-    """This collides with something that already exists. Read it, then decide anew."""
+    """The request conflicts with an existing record. Read that record before you try again."""
 
 
 class StateRefusal(FlowFabricError):
@@ -144,11 +144,11 @@ class StateRefusal(FlowFabricError):
 
 
 class Contention(FlowFabricError, retryable=True):
-    """Others changed the same record at the same time. Try again after a short pause."""
+    """The record was changed concurrently. Try again after a short pause."""
 
 
 class LimitExceeded(FlowFabricError):
-    """A cap was reached. Raise the cap or send less."""
+    """A limit was reached. Raise the limit or send less."""
 
 
 class Unavailable(FlowFabricError):
@@ -172,11 +172,11 @@ class StoreReadOnly(StoreUnreachable):
 
 
 class StoreOverloaded(StoreUnreachable):
-    """The store has no connection, memory or lock left for this. Raise its limits, then try again."""
+    """The store has run out of connections, memory or locks. Raise its limits, then try again."""
 
 
 class StoreTimeout(StoreError, retryable=True):
-    """The store did not answer in time. It may have acted: repeat with the same request id."""
+    """The store timed out, but may have applied the request. Retry with the same request id."""
 
 
 class StoreCorrupt(StoreError):
@@ -188,18 +188,18 @@ class StoreFull(StoreError):
 
 
 class StoreRejected(StoreError):
-    """The store cannot hold a value of this request. Nothing was written; send a shorter one."""
+    """The store cannot hold a value in this request. Nothing was written; send a shorter value."""
 
 
 class StoreUnusable(StoreError):
-    """The store does not fit this program or its configuration. Correct what the message names."""
+    """The store is incompatible with this program or its configuration. Correct the reported problem."""
 
 
 class StoreReplaced(StoreUnusable):
-    """The store is not the one that was opened any more. Restart this process to use the new one."""
+    """The store was replaced after this process opened it. Restart the process to use the new store."""
 
 
-# Runs that ended
+# Runs that ended without success
 
 
 class RunFailed(RunEnded):
@@ -211,11 +211,11 @@ class RunCancelled(RunEnded):
 
 
 class RunExpired(RunEnded):
-    """The execution ran out of time. Give it more, or find out what took so long."""
+    """The execution ran out of time. Raise its timeout or deadline, or find out why it was slow."""
 
 
 class RunSkipped(RunEnded):
-    """What the execution depends on cannot succeed any more. Replay what it depends on first."""
+    """The execution was skipped because its dependencies cannot succeed. Replay the dependencies first."""
 
 
 class FlowRunFailed(RunEnded):
@@ -230,11 +230,11 @@ class FlowRunCancelled(RunEnded):
 
 
 class InvalidCapabilities(InvalidInput):
-    """A capability list breaks a rule. The detail names the rule; correct the list."""
+    """A capability list is invalid. Correct the list; the details name the failed rule."""
 
 
 class InvalidPolicyJson(InvalidInput):
-    """The policy cannot be honoured. The detail names the field; remove or correct it."""
+    """The policy is malformed or unsupported. Remove or correct the field named in the details."""
 
 
 class CapabilityMismatch(InvalidInput):
@@ -262,7 +262,7 @@ class InvalidSecretHex(InvalidInput):
 
 
 class InvalidGraceMs(InvalidInput):
-    """The grace must be a whole number of milliseconds from 0 to 2**53-1. Correct it."""
+    """The grace period must be a whole number of milliseconds from 0 to 2**53-1. Correct it."""
 
 
 class InvalidBlockingReason(InvalidInput):
@@ -278,7 +278,7 @@ class InvalidToken(InvalidInput):
 
 
 class TokenExpired(InvalidInput):
-    """The waitpoint token's key is past its grace. Fetch a new token for the waitpoint."""
+    """The key that signed the waitpoint token has expired. Fetch a new token for the waitpoint."""
 
 
 class MissingToken(InvalidInput):
@@ -286,7 +286,7 @@ class MissingToken(InvalidInput):
 
 
 class InvalidWaitpointForExecution(InvalidInput):
-    """The waitpoint belongs to another execution or attempt. Use one of this attempt's own."""
+    """The waitpoint belongs to another execution or attempt. Use a waitpoint of this attempt."""
 
 
 class WaitpointNotTokenBound(InvalidInput):
@@ -302,15 +302,15 @@ class AdditionalWaitpointBindingMalformed(InvalidInput):
 
 
 class UsePendingWithExtrasUnsupported(InvalidInput):
-    """A pending waitpoint cannot be combined with others. Suspend on fresh ones instead."""
+    """A pending waitpoint cannot be combined with other waitpoints. Suspend on fresh waitpoints instead."""
 
 
 class InvalidWaitpointKey(InvalidInput):
-    """The waitpoint key breaks a rule. Use 1 to 256 characters without control characters."""
+    """The waitpoint key is invalid. Use 1 to 256 characters without control characters."""
 
 
 class InvalidFrameType(InvalidInput):
-    """The frame type breaks a rule. Use 1 to 256 characters without control characters."""
+    """The frame type is invalid. Use 1 to 256 characters without control characters."""
 
 
 class InvalidOffset(InvalidInput):
@@ -322,35 +322,35 @@ class InvalidDependency(InvalidInput):
 
 
 class PayloadTooLarge(InvalidInput):
-    """The payload is above its cap. Store the bytes elsewhere and send a reference."""
+    """The payload exceeds its size limit. Store the bytes elsewhere and send a reference."""
 
 
 class RetentionLimitExceeded(InvalidInput):
-    """The frame is above the stream's payload cap. Split it into smaller frames."""
+    """The frame exceeds the stream's payload size limit. Split it into smaller frames."""
 
 
 class InvalidEventCursor(InvalidInput):
-    """The cursor names no place in this store's log. Use one that a feed has returned, unchanged."""
+    """The cursor is not a position in this store's event log. Pass a cursor from a feed, unchanged."""
 
 
 class HandleFromOtherBackend(InvalidInput):
-    """The handle was made by another kind of store. Use the engine that made it."""
+    """The handle was issued by another kind of store. Use the engine that issued it."""
 
 
 class Corruption(InvalidInput):
-    """The bytes are not what they claim to be. Use the value exactly as it was handed out."""
+    """The value is corrupt and cannot be decoded. Pass it exactly as it was returned."""
 
 
 class Unauthorized(InvalidInput):
-    """The caller may not do this. Use credentials that allow it."""
+    """The caller is not authorised for this operation. Use credentials that allow it."""
 
 
 class TransactionRequired(InvalidInput):
-    """The connection has no transaction that can go on. Begin one, then call this inside it."""
+    """The connection has no usable transaction. Begin a transaction, then make this call inside it."""
 
 
 class UnusableConnection(InvalidInput):
-    """The connection cannot be used for this store. Use one that the message names."""
+    """The connection cannot be used with this store. Use a supported connection to the store's database."""
 
 
 # Not found
@@ -360,8 +360,8 @@ class ExecutionNotFound(NotFound):
     """The execution does not exist. Check the id and the namespace."""
 
     def __init__(self, execution_id: str | None = None, /, **details: object) -> None:
-        named = {} if execution_id is None else {"execution_id": execution_id}
-        super().__init__(None, **named, **details)
+        id_detail = {} if execution_id is None else {"execution_id": execution_id}
+        super().__init__(None, **id_detail, **details)
 
 
 class WaitpointNotFound(NotFound):
@@ -377,7 +377,7 @@ class StreamNotFound(NotFound):
 
 
 class EventsTrimmed(NotFound):
-    """Events behind the cursor were removed unread. Read the records, then subscribe from now on."""
+    """Events after the cursor were deleted before being read. Read the current state, then resubscribe."""
 
 
 class FlowNotFound(NotFound):
@@ -404,7 +404,7 @@ class IdempotencyConflict(Conflict):
 
 
 class JournalMismatch(Conflict):
-    """The journal has another kind of entry there. The handler's steps changed; restore them."""
+    """The journal has a different kind of entry for this call. The handler's steps changed; restore them."""
 
 
 class ActiveAttemptExists(Conflict):
@@ -412,7 +412,7 @@ class ActiveAttemptExists(Conflict):
 
 
 class WaitpointAlreadyExists(Conflict):
-    """A waitpoint with this id is open. Mint a new waitpoint id."""
+    """A waitpoint with this id is already open. Generate a new waitpoint id."""
 
 
 class RotationConflict(Conflict):
@@ -428,7 +428,7 @@ class DependencyAlreadyExists(Conflict):
 
 
 class CycleDetected(Conflict):
-    """The edge would close a cycle. Remove the edge that leads back."""
+    """The edge would create a dependency cycle. Remove one edge of the cycle."""
 
 
 class SelfReferencingEdge(Conflict):
@@ -455,7 +455,7 @@ class ScheduleConflict(Conflict):
     """The schedule exists with another definition. Change it, delete it, or use another name."""
 
 
-# Refusals by state
+# Operations that the current state does not allow
 
 
 class ExecutionNotActive(StateRefusal):
@@ -463,11 +463,11 @@ class ExecutionNotActive(StateRefusal):
 
 
 class StaleLease(StateRefusal):
-    """The lease was replaced by a newer one. Stop: another worker continues."""
+    """The lease was replaced by a newer lease. Stop: another worker continues the execution."""
 
 
 class LeaseExpired(StateRefusal):
-    """The lease is over. Stop: the work will be reclaimed. Older servers say so by the clock alone."""
+    """The lease has expired. Stop: the work will be reclaimed. Older servers judge expiry by time alone."""
 
 
 class LeaseRevoked(StateRefusal):
@@ -495,11 +495,11 @@ class GrantAlreadyExists(StateRefusal):
 
 
 class ExecutionNotReclaimable(StateRefusal):
-    """The lease has neither expired nor been revoked. Wait for it to lapse or revoke it."""
+    """The lease has neither expired nor been revoked. Wait for it to expire, or revoke it."""
 
 
 class MaxRetriesExhausted(StateRefusal):
-    """The cap on reclaims is reached and the execution failed. Replay it if it should run again."""
+    """The execution reached its reclaim limit and failed. Replay it if it should run again."""
 
 
 class ExecutionNotSuspended(StateRefusal):
@@ -507,7 +507,7 @@ class ExecutionNotSuspended(StateRefusal):
 
 
 class AlreadySuspended(StateRefusal):
-    """The execution has an open suspension. Resume that one first."""
+    """The execution is already suspended. Resume it first."""
 
 
 class WaitpointClosed(StateRefusal):
@@ -527,7 +527,7 @@ class PendingWaitpointExpired(StateRefusal):
 
 
 class TargetNotSignalable(StateRefusal):
-    """The execution takes no signals now. Check that it is waiting."""
+    """The execution does not accept signals now. Check that it is waiting."""
 
 
 class StreamClosed(StateRefusal):
@@ -543,11 +543,11 @@ class StaleOwnerCannotAppend(StateRefusal):
 
 
 class ExecutionNotTerminal(StateRefusal):
-    """The execution has not ended. Only an ended one can be replayed."""
+    """The execution has not ended. Wait for it to end before you replay it."""
 
 
 class MaxReplaysExhausted(StateRefusal):
-    """The cap on replays is reached. Submit the work as a new execution."""
+    """The execution has reached its replay limit. Submit the work as a new execution."""
 
 
 class ReplayNotAllowed(StateRefusal):
@@ -571,11 +571,11 @@ class ExecutionNotInFlow(StateRefusal):
 
 
 class DepsNotSatisfied(StateRefusal):
-    """Dependencies are still open. Wait for them, or replay those that did not succeed."""
+    """The execution has unsatisfied dependencies. Wait for them, or replay those that did not succeed."""
 
 
 class NotBlockedByDeps(StateRefusal):
-    """No dependency blocks it. Nothing needs to be done."""
+    """The execution is not blocked by dependencies. Nothing needs to be done."""
 
 
 class NotRunnable(StateRefusal):
@@ -606,7 +606,7 @@ class LeaseConflict(Contention):
 
 
 class InvalidClaimGrant(Contention):
-    """There is no grant for this worker. Ask for a grant first."""
+    """This worker has no grant for the execution. Request a grant first."""
 
 
 class ClaimGrantExpired(Contention):
@@ -622,7 +622,7 @@ class NotAResumedExecution(Contention, code="not_a_resumed_execution"):
 
 
 class NoEligibleExecution(Contention):
-    """Nothing is waiting. Ask again later."""
+    """No execution is ready to be claimed. Try again later."""
 
 
 class WaitpointPendingUseBufferScript(Contention):
@@ -630,7 +630,7 @@ class WaitpointPendingUseBufferScript(Contention):
 
 
 class TransactionOutdated(Contention):
-    """Others wrote after the transaction began to read. Roll it back and run all of it again."""
+    """A concurrent write made the transaction's snapshot stale. Roll back and retry the transaction."""
 
 
 class StaleGraphRevision(Contention):
@@ -641,7 +641,7 @@ class StaleGraphRevision(Contention):
 
 
 class FlowTooLarge(LimitExceeded):
-    """The flow has as many members, or the execution as many edges, as it may. Use several flows."""
+    """The limit on members per flow or edges per execution is reached. Use several flows."""
 
 
 class SignalLimitExceeded(LimitExceeded):
@@ -649,15 +649,15 @@ class SignalLimitExceeded(LimitExceeded):
 
 
 class RateLimitExceeded(LimitExceeded, retryable=True):
-    """The rate limit is reached. Try again after the window has moved."""
+    """The rate limit is reached. Try again when the rate window has capacity."""
 
 
 class ConcurrencyLimitExceeded(LimitExceeded, retryable=True):
-    """Too many are running at once. Try again when one has ended."""
+    """The concurrency limit is reached. Try again when a running execution has ended."""
 
 
 class ResourceExhausted(LimitExceeded, retryable=True):
-    """The server has no free slot for this. Try again after a short pause."""
+    """The server has no free capacity for this request. Try again after a short pause."""
 
 
 class BudgetExceeded(LimitExceeded):
@@ -665,12 +665,12 @@ class BudgetExceeded(LimitExceeded):
 
 
 class RetryExhausted(LimitExceeded):
-    """The operation kept colliding with others. Slow down and try again."""
+    """The operation repeatedly conflicted with concurrent writes. Slow down and try again."""
 
 
-# Codes of the contract that no rule of the engine raises often enough to be imported by name.
+# Error codes that are part of the public API but are rarely or never raised. Their classes are generated.
 _RARE: tuple[tuple[type[FlowFabricError], str, str], ...] = (
-    (InvalidInput, "invalid_args", "The arguments do not fit together. Correct them."),
+    (InvalidInput, "invalid_args", "The arguments are inconsistent. Correct them."),
     (InvalidInput, "invalid_budget_scope", "The budget scope is not valid. Correct it."),
     (InvalidInput, "budget_override_not_allowed", "The budget may not be overridden. Raise it."),
     (InvalidInput, "invalid_keys_missing_hmac", "The request names no key ring. Name one."),
@@ -682,7 +682,7 @@ _RARE: tuple[tuple[type[FlowFabricError], str, str], ...] = (
     (StateRefusal, "already_satisfied", "This has been done already. Nothing needs to be done."),
     (StateRefusal, "attempt_already_terminal", "The attempt has ended. Nothing needs to be done."),
     (StateRefusal, "attempt_not_in_created_state", "The attempt was started before. Stop."),
-    (StateRefusal, "budget_soft_exceeded", "The budget's soft limit is passed. Spend less."),
+    (StateRefusal, "budget_soft_exceeded", "The budget's soft limit is exceeded. Spend less."),
     (StateRefusal, "duplicate_signal", "The signal was received before. Nothing needs to be done."),
     (StateRefusal, "execution_not_eligible_for_attempt", "No attempt may start now. Wait."),
     (StateRefusal, "ok_already_applied", "This was applied before. Nothing needs to be done."),
