@@ -1,9 +1,9 @@
-"""The contracts: every command with its outcomes, and the values they are made of.
+"""The engine's public API: every command, its outcomes and the value types that they use.
 
-Each subject has a module of its own, and this package offers in one place what these define. To add a
-name, define it in the module of its subject; an alias or a constant needs an annotation, as in
-``Tag: TypeAlias = ...`` and ``LIMIT: Final = ...``. To add a module, add its import below for type
-checkers. At run time, modules are discovered, and imported when one of their names is first used.
+Each subject has its own module, and this package re-exports their names. To add a name, define it in
+its subject's module; an alias or a constant needs an annotation, as in ``Tag: TypeAlias = ...`` and
+``LIMIT: Final = ...``. To add a module, add its import below for type checkers. At run time, modules
+are discovered automatically and imported when one of their names is first used.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ else:
     _HELPERS: Final = frozenset({
         "check", "cron", "durations", "packed", "pages", "predicates", "schema", "wire", "words",
     })  # fmt: skip
-    """The modules that are no subject. Their names are not exported here."""
+    """Helper modules, whose names this package does not re-export."""
 
     _SUBJECTS: Final = tuple(name for name in submodule_names(__name__) if name not in _HELPERS)
 
@@ -70,18 +70,18 @@ else:
         "Detail", "EventsLimit", "FrozenMeta", "Lanes", "NewExecutions", "PayloadSchema", "Result",
         "TRACE_TAGS", "Tag", "WorkerTtlMs", "family_of", "hyphenate", "minted_at_ms",
     })  # fmt: skip
-    """What these modules define for each other and for the engine."""
+    """Internal names that subject modules define but that are left out of ``__all__``."""
 
     def __getattr__(name: str) -> object:
-        found = _offered() if name == "__all__" else load_name(__name__, name, _SUBJECTS)
-        globals()[name] = found
-        return found
+        value = _public_names() if name == "__all__" else load_name(__name__, name, _SUBJECTS)
+        globals()[name] = value
+        return value
 
     def __dir__() -> list[str]:
         return sorted({*__getattr__("__all__"), *globals()})
 
-    def _offered() -> list[str]:
-        """All names, as they stand in ``__all__``."""
+    def _public_names() -> list[str]:
+        """Return the sorted public names of all subject modules, for ``__all__``."""
         names: set[str] = set()
         for subject in _SUBJECTS:
             module = import_module(f"{__name__}.{subject}")

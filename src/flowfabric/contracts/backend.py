@@ -1,4 +1,4 @@
-"""The engine itself: whether it answers, what it stands on, and what it can do."""
+"""Commands that check the store's health and report the deployment's capabilities."""
 
 from __future__ import annotations
 
@@ -9,27 +9,30 @@ from flowfabric.contracts.ids import TimestampMs
 
 
 class Pong(Value):
-    """The store answers; this is its clock."""
+    """The reply to a ping, with the store's current time."""
 
     now_ms: TimestampMs
 
 
 class PingArgs(Command[Pong]):
-    """Make sure that the store answers. A store that fails raises the fault."""
+    """Check that the store responds. If it does not, the store's error is raised."""
 
 
 class BackendCapabilities(Value):
-    """Which store there is, what an acknowledged commit survives, and what can be done."""
+    """The deployment's store type, durability level and supported operations."""
 
     backend_label: str
     """The kind of store: ``memory``, ``sqlite`` or another."""
     durability_level: str
-    """``D0`` memory only, ``D1`` a killed process, ``D2`` power loss, ``D3`` loss of the host."""
+    """The failure that an acknowledged commit survives.
+
+    ``D0``: none (memory only). ``D1``: a killed process. ``D2``: power loss. ``D3``: loss of the host.
+    """
     operations: tuple[str, ...]
-    """Every operation by name, in order."""
+    """The names of all supported operations, sorted."""
     supports: dict[str, bool] = msgspec.field(default_factory=dict)
-    """Abilities that callers ask for by name."""
+    """Feature flags, by feature name."""
 
 
 class CapabilitiesArgs(Command[BackendCapabilities]):
-    """Read what this deployment can do."""
+    """Read the deployment's store type, durability level and supported operations."""

@@ -1,9 +1,8 @@
-"""The shapes every contract has: a command, the outcomes it can have, and plain values.
+"""Base classes of all contracts: ``Command``, ``Outcome`` and ``Value``.
 
-A command is frozen data that says what is asked; it names its result type, so that
-``await engine.execute(command)`` is typed. An outcome is frozen data that says what
-happened; its tag is the variant's name on the wire. All three are frozen and take their
-fields by keyword, without saying so in every class.
+A command describes a request and names its result type, so ``await engine.execute(command)`` is typed.
+An outcome describes a result; its tag is the variant's name on the wire. Subclasses of all three are
+automatically frozen and keyword-only.
 """
 
 from __future__ import annotations
@@ -16,21 +15,21 @@ Result = TypeVar("Result", covariant=True)
 
 
 class FrozenMeta(msgspec.StructMeta):
-    """Makes every struct of the contracts frozen and keyword-only.
+    """Metaclass that makes every contract struct frozen and keyword-only.
 
-    They are plain values and cannot be in a cycle, so the garbage collector need not look at them.
+    The structs cannot be part of a reference cycle, so it also disables garbage collector tracking.
     """
 
     def __new__(mcls, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> Any:
-        """Create the class with these options set."""
+        """Create the struct class, defaulting to ``frozen=True``, ``kw_only=True`` and ``gc=False``."""
         options = {"frozen": True, "kw_only": True, "gc": False, **options}
         return super().__new__(mcls, name, bases, namespace, **options)
 
 
-# The decorator tells type checkers what the metaclass does; msgspec needs no telling.
+# ``dataclass_transform`` describes the metaclass's effect to type checkers; msgspec does not need it.
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(msgspec.field,))
 class Command(msgspec.Struct, Generic[Result], frozen=True, kw_only=True, metaclass=FrozenMeta):
-    """What a caller asks the engine to do. ``Result`` is what ``Engine.execute`` returns."""
+    """A request to the engine. ``Result`` is the type that ``Engine.execute`` returns for it."""
 
     def validate(self) -> None:
         """Check the rules that span several fields.
@@ -42,9 +41,9 @@ class Command(msgspec.Struct, Generic[Result], frozen=True, kw_only=True, metacl
 
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(msgspec.field,))
 class Outcome(msgspec.Struct, frozen=True, kw_only=True, metaclass=FrozenMeta):
-    """What happened. Subclasses set ``tag`` to the variant's name on the wire."""
+    """The result of a command. Subclasses set ``tag`` to the variant's name on the wire."""
 
 
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(msgspec.field,))
 class Value(msgspec.Struct, frozen=True, kw_only=True, metaclass=FrozenMeta):
-    """A part of a command or an outcome, or what a read returns."""
+    """A nested part of a command or outcome, or the result of a read."""

@@ -1,4 +1,4 @@
-"""Keeping runnable executions from being claimed, and letting them go again."""
+"""Commands that block, unblock, pause and unpause executions, to control whether workers claim them."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from flowfabric.contracts.states import PublicState
 
 
 class ExecutionBlocked(Outcome, tag="Blocked"):
-    """The execution is not claimed until it is unblocked."""
+    """The execution is blocked: workers cannot claim it until it is unblocked."""
 
 
 BlockExecutionResult: TypeAlias = ExecutionBlocked
 
 
 class BlockExecutionArgs(Command[BlockExecutionResult]):
-    """Block a runnable execution for one more reason. Reasons that it has already stay."""
+    """Add a blocking reason to a runnable execution. Its existing blocking reasons remain."""
 
     execution_id: ExecutionId
     blocking_reason: OptionalName
@@ -27,32 +27,32 @@ class BlockExecutionArgs(Command[BlockExecutionResult]):
 
 
 class ExecutionUnblocked(Outcome, tag="Unblocked"):
-    """This reason is gone. Others may still block the execution."""
+    """The blocking reason was removed. Other reasons may still block the execution."""
 
 
 UnblockExecutionResult: TypeAlias = ExecutionUnblocked
 
 
 class UnblockExecutionArgs(Command[UnblockExecutionResult]):
-    """Take one reason away. Dependencies and delays cannot be taken away like this."""
+    """Remove one blocking reason from an execution. Dependencies and delays cannot be removed."""
 
     execution_id: ExecutionId
     now: TimestampMs | None = None
     expected_blocking_reason: OptionalName | None = None
-    """The reason to take away; without it, the one that the execution is shown with."""
+    """The blocking reason to remove. Defaults to the reason that the execution currently reports."""
 
 
 class RouteBlocked(Outcome, tag="Blocked"):
-    """The execution waits for a worker that can run it."""
+    """The execution is blocked until a worker that can run it is available."""
 
     execution_id: ExecutionId
 
 
 class RouteBlockRejected(Outcome, tag="LuaRejected"):
-    """The execution could not be blocked; look for other work."""
+    """The execution could not be blocked. The worker should look for other work."""
 
     message: str
-    """The code of the refusal."""
+    """The error code of the rejection."""
 
 
 BlockRouteOutcome: TypeAlias = RouteBlocked | RouteBlockRejected
@@ -65,13 +65,13 @@ class BlockRouteArgs(Command[BlockRouteOutcome]):
     lane_id: LaneId
     partition: Partition
     reason_code: OptionalName
-    """Any code. One that ``block_execution`` knows has the same effect as there."""
+    """A free-form reason code. Codes that ``block_execution`` accepts have the same effect here."""
     reason_detail: Text
     now: TimestampMs | None = None
 
 
 class ExecutionPaused(Outcome, tag="Paused"):
-    """The execution is not claimed until it is unpaused. A run that is under way goes on."""
+    """The execution cannot be claimed until it is unpaused. A handler that is running continues."""
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -81,14 +81,14 @@ PauseExecutionResult: TypeAlias = ExecutionPaused
 
 
 class PauseExecutionArgs(Command[PauseExecutionResult]):
-    """Keep one execution from being claimed. One that runs or waits is held when that is over."""
+    """Pause an execution. If it is running or suspended, the pause applies once it is runnable again."""
 
     execution_id: ExecutionId
     reason: Text = "paused by an operator"
 
 
 class ExecutionUnpaused(Outcome, tag="Unpaused"):
-    """The pause is over. Other reasons may still block the execution."""
+    """The execution is no longer paused. Other reasons may still block it."""
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -98,6 +98,6 @@ UnpauseExecutionResult: TypeAlias = ExecutionUnpaused
 
 
 class UnpauseExecutionArgs(Command[UnpauseExecutionResult]):
-    """End the pause of one execution. One that is not paused stays as it is."""
+    """Unpause an execution. This has no effect if the execution is not paused."""
 
     execution_id: ExecutionId

@@ -1,4 +1,4 @@
-"""Waiting for several things at once, as the branches of a handler do."""
+"""Suspending an execution on several concurrent waits, one for each branch of its handler."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from flowfabric.errors import InvalidInput
 
 
 class BranchWait(Value):
-    """What one branch waits for, and its place in the journal. It goes on where an earlier run left it."""
+    """One branch's wait and its journal key. A wait opened by an earlier run of the handler continues."""
 
     name: Name
     ordinal: Ordinal
@@ -42,15 +42,15 @@ class BranchWait(Value):
     resume_condition: ResumeCondition
     timeout_at: TimestampMs | None = None
     instead_of: UnreadableSignal | None = None
-    """Put this signal aside, which has ended the wait before, and go on waiting for another one."""
+    """An unreadable signal that ended this wait earlier. It is set aside and the wait continues."""
     groups: Annotated[tuple[Name, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
-    """The groups of branches that it waits in. Its new waitpoints are closed when one of them ends."""
+    """The branch groups that contain this wait. Its new waitpoints close when any of the groups ends."""
     reopens: bool = False
-    """Open a published waitpoint again whose earlier outcome the handler did not use."""
+    """Whether to reopen a published waitpoint whose earlier outcome the handler did not use."""
 
 
 class QueuedWait(Value):
-    """A wait for a signal beyond those that one command opens. It wakes the handler all the same."""
+    """A signal wait beyond the limit that one command can open. Its signal still wakes the handler."""
 
     waitpoint_id: WaitpointId
     signal_name: Name
@@ -58,38 +58,38 @@ class QueuedWait(Value):
 
 
 class HeadroomWait(Value):
-    """An amount that a budget has refused to reserve, and that is waited for."""
+    """A wait for a budget to have headroom for a reservation that it rejected."""
 
     budget_id: BudgetId
     dimension: Name
     amount: Amount
     until_open: bool = False
-    """Wait until the budget is no longer closed instead; dimension and amount are ignored."""
+    """If true, wait until the budget reopens, and ignore ``dimension`` and ``amount``."""
 
 
 class BranchesAnswered(Outcome, tag="Answered"):
-    """These waits are over and on record, and the lease still holds."""
+    """The waits that have finished and are stored. The worker still holds the lease."""
 
     entries: tuple[JournalEntry, ...] = ()
     child_groups: tuple[Ordinal, ...] = ()
-    """Those that are decided."""
+    """The awaited child groups whose outcome is decided."""
     headroom: tuple[HeadroomWait, ...] = ()
-    """The amounts that fit by now."""
+    """The awaited reservations that now fit within their budgets."""
     due: tuple[WaitpointId, ...] = ()
-    """The queued waits whose signal or time has come. They end when they are asked for."""
+    """Queued waits whose signal or timeout has arrived. Each finishes when the worker opens it."""
     executions: tuple[ExecutionId, ...] = ()
     """The awaited executions that have ended, or that do not exist in the waiter's namespace."""
 
 
 class BranchesSuspended(Outcome, tag="Suspended"):
-    """The execution waits for all of them at once, and its lease is released."""
+    """The execution is suspended on all of its waits, and its lease is released."""
 
 
 SuspendBranchesResult: TypeAlias = BranchesAnswered | BranchesSuspended
 
 
 class SuspendBranchesArgs(Command[SuspendBranchesResult]):
-    """Release the lease until any of several waits is over, unless one is already."""
+    """Suspend an execution until any of several waits finishes, unless one has already finished."""
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -98,27 +98,29 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     waits: Annotated[tuple[BranchWait, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
     queued: Annotated[tuple[QueuedWait, ...], Meta(max_length=SIGNALS_PER_EXECUTION_MAX)] = ()
     child_groups: Annotated[tuple[Ordinal, ...], Meta(max_length=CHILDREN_MAX)] = ()
-    """The groups of children that are waited for."""
+    """The child groups to wait for, each identified by the number of its first child."""
     headroom: Annotated[tuple[HeadroomWait, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
     executions: Annotated[tuple[ExecutionId, ...], Meta(max_length=AWAITED_EXECUTIONS_MAX)] = ()
-    """Other executions whose end is waited for. Retention keeps them until this execution ends, or is
-    suspended by this command again."""
+    """Other executions to wait for.
+
+    Retention keeps them until this execution ends or is suspended by this command again.
+    """
     wake_at: TimestampMs | None = None
-    """When the handler wants to go on at the latest, whatever comes."""
+    """The latest time to resume the handler, even if no wait has finished."""
     reason_code: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL
     given_up: Annotated[tuple[WaitpointId, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
-    """Waitpoints of waits that the handler has cancelled."""
+    """The waitpoints to close because the handler has cancelled their waits."""
     keep_lease: bool = False
-    """Open the waitpoints and say what has come, but go on: another branch is at work."""
+    """If true, open the waitpoints and report finished waits, but keep the lease for running branches."""
 
     @property
     def is_single_wait(self) -> bool:
-        """Whether the lease is to be released for one wait for signals, and nothing else."""
+        """Whether the command releases the lease for exactly one signal wait and nothing else."""
         others = self.queued or self.child_groups or self.headroom or self.executions
         return len(self.waits) == 1 and not (others or self.keep_lease) and self.wake_at is None
 
     def validate(self) -> None:
-        """Check the conditions, which need no clock."""
+        """Validate the waits and their resume conditions. Deadlines are not checked here."""
         if not (self.waits or self.child_groups or self.headroom or self.executions):
             raise InvalidInput(field="waits", value="()", rule="something to wait for")
         if self.execution_id in self.executions:

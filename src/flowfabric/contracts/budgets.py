@@ -1,8 +1,8 @@
-"""Budgets: what work may spend, in named dimensions, and what happens when it is spent.
+"""Budgets: spending limits in named dimensions, and the action taken when a limit is reached.
 
-A budget counts the usage of one period in each of its dimensions. A report is checked first: one
-that would pass a hard limit is refused and changes nothing but the count of breaches, unless it says
-that the money is spent already. A limit of 0 means that there is none.
+A budget counts usage per dimension for the current period. A usage report that would exceed a hard
+limit is rejected and only increments the breach count, unless the report sets ``already_spent``.
+A limit of 0 means unlimited.
 """
 
 from __future__ import annotations
@@ -40,43 +40,43 @@ class EnforcementMode(Word):
     """Whether hard limits are enforced."""
 
     STRICT = "strict"
-    """A report that would pass a hard limit is refused."""
+    """Reject a usage report that would exceed a hard limit."""
     ADVISORY = "advisory"
-    """Everything is counted and told; nothing is refused."""
+    """Count all usage and report breaches, but never reject a usage report."""
 
 
 class OnHardLimit(Word):
-    """What a refused report means for the executions that the budget is attached to.
+    """The action applied to a budget's executions when a usage report exceeds a hard limit.
 
-    None of them is claimed while a hard limit is reached, whatever this says.
+    With every action, the budget's executions are not claimed while a hard limit is reached.
     """
 
     DENY = "deny"
-    """The reporter is refused; the others go on."""
+    """Reject the usage report. The budget's other running executions continue."""
     FAIL = "fail"
-    """The same, in the word of clients that fail when they are refused."""
+    """A synonym of ``deny``, for clients that fail the execution when a report is rejected."""
     PAUSE = "pause"
-    """None of them is claimed until headroom returns; one that reports is put aside until then."""
+    """Pause the reporting execution, and claim none of the budget's executions, until there is headroom."""
     CANCEL = "cancel"
-    """All of them are cancelled."""
+    """Cancel all executions that the budget is attached to."""
 
 
 class OnSoftLimit(Word):
-    """What passing a soft limit does besides the answer that the reporter gets."""
+    """The action taken when usage exceeds a soft limit. The reporter is always informed of the breach."""
 
     WARN = "warn"
-    """An event is published whenever the usage of a dimension comes to be above its limit."""
+    """Publish an event each time a dimension's usage rises above its soft limit."""
     IGNORE = "ignore"
 
 
 class BudgetCreated(Outcome, tag="Created"):
-    """The budget exists now."""
+    """The budget was created."""
 
     budget_id: BudgetId
 
 
 class BudgetExists(Outcome, tag="AlreadySatisfied"):
-    """The same budget existed before."""
+    """An identical budget already exists."""
 
     budget_id: BudgetId
 
@@ -85,9 +85,9 @@ CreateBudgetResult: TypeAlias = BudgetCreated | BudgetExists
 
 
 class CreateBudgetArgs(Command[CreateBudgetResult]):
-    """Create a budget. Dimensions and limits are parallel lists.
+    """Create a budget. ``dimensions``, ``hard_limits`` and ``soft_limits`` are parallel lists.
 
-    A budget with a name has the id that ``budget_id_of`` makes of the namespace and the name.
+    A named budget must use the id ``budget_id_of(namespace, name)``.
     """
 
     budget_id: BudgetId
@@ -97,19 +97,19 @@ class CreateBudgetArgs(Command[CreateBudgetResult]):
     on_hard_limit: OnHardLimit
     on_soft_limit: OnSoftLimit
     reset_interval_ms: DurationMs
-    """How long a period is, a second or more; 0 for a budget that is never reset by itself."""
+    """The length of a budget period, at least one second. 0 disables automatic resets."""
     dimensions: Dimensions
     hard_limits: Amounts
     soft_limits: Amounts
     namespace: Namespace | None = None
-    """The caller's own when absent; ``default`` for a caller who has none."""
+    """Defaults to the caller's namespace, or to ``default`` if the caller is not bound to a namespace."""
     name: OptionalName = ""
     now: TimestampMs | None = None
     existing_only: bool = False
-    """Only confirm that the same one is there. The server sets it for who may not create any."""
+    """Only check that an identical budget exists. Set by the server if the token may not create budgets."""
 
     def validate(self) -> None:
-        """Check that the lists are parallel, name each dimension once, and that a period is long enough."""
+        """Check that the lists have equal lengths, dimensions are unique and the period is long enough."""
         require_parallel(self.dimensions, hard_limits=self.hard_limits, soft_limits=self.soft_limits)
         require_distinct(self.dimensions)
         if 0 < self.reset_interval_ms < BUDGET_PERIOD_MS_MIN:
@@ -121,67 +121,67 @@ class CreateBudgetArgs(Command[CreateBudgetResult]):
 
 
 class DeclareBudgetArgs(Command[Declared]):
-    """Create a budget, or give it newly declared values. Limits that an operator has overridden stay."""
+    """Create a budget or update its declared values. Operator overrides stay in force."""
 
     budget: CreateBudgetArgs
     declarer: Declarer = Declarer()
 
     def validate(self) -> None:
-        """Check the budget."""
+        """Validate the nested budget definition."""
         self.budget.validate()
 
 
 class BudgetLimitsChanged(Outcome, tag="Changed"):
-    """These limits hold from now on."""
+    """The budget's limits after the change."""
 
     hard_limits: dict[str, Amount]
     soft_limits: dict[str, Amount]
 
 
 class ChangeBudgetLimitsArgs(Command[BudgetLimitsChanged]):
-    """Override the limits of the dimensions that are named; the others stay. Usage is not touched."""
+    """Override a budget's limits for the given dimensions. Other limits and the usage are unchanged."""
 
     budget_id: BudgetId
     dimensions: Dimensions
     hard_limits: Amounts
     soft_limits: Amounts
     reason: Text = ""
-    """Why, for the operators' log."""
+    """The reason for the change, recorded in the operator log."""
 
     def validate(self) -> None:
-        """Check that the lists are parallel and name each dimension once."""
+        """Check that the lists have equal lengths and that the dimensions are unique."""
         require_parallel(self.dimensions, hard_limits=self.hard_limits, soft_limits=self.soft_limits)
         require_distinct(self.dimensions)
 
 
 class RemoveBudgetOverridesArgs(Command[OverridesRemoved]):
-    """Return to the declared limits of a budget."""
+    """Remove operator overrides from a budget, restoring its declared limits."""
 
     budget_id: BudgetId
     settings: SettingNames = ()
-    """Such as ``hard.tokens`` or ``soft.tokens``; all overrides when empty."""
+    """The overrides to remove, such as ``hard.tokens`` or ``soft.tokens``. Empty removes all."""
     reason: Text = ""
 
 
 class BudgetReset(Outcome, tag="Reset"):
-    """A new period has begun."""
+    """The budget was reset and a new period has started."""
 
     next_reset_at: TimestampMs
-    """When the next one begins by itself; 0 if none does."""
+    """The time of the next automatic reset, or 0 if the budget does not reset automatically."""
 
 
 ResetBudgetResult: TypeAlias = BudgetReset
 
 
 class ResetBudgetArgs(Command[ResetBudgetResult]):
-    """Begin a new period now: usage is zero again. The schedule of the resets stays as it is."""
+    """Reset a budget's usage to zero and start a new period. Scheduled resets are unaffected."""
 
     budget_id: BudgetId
     now: TimestampMs | None = None
 
 
 class BudgetStatus(Value):
-    """A budget as operators see it."""
+    """A budget's limits, usage and breach history."""
 
     budget_id: str
     scope_type: str
@@ -200,66 +200,66 @@ class BudgetStatus(Value):
     on_hard_limit: str = ""
     on_soft_limit: str = ""
     closed_at: TimestampMs | None = None
-    """Since when attached executions are not claimed; None while they are."""
+    """When the budget closed, which stops its executions from being claimed. None while it is open."""
     reserved: dict[str, Amount] = msgspec.field(default_factory=dict)
-    """The part of the usage that is held for calls which are running."""
+    """The part of ``usage`` that is reserved for calls in progress."""
     overrides: tuple[Override, ...] = ()
 
 
 class GetBudgetStatusArgs(Command[BudgetStatus]):
-    """Read a budget."""
+    """Read a budget's limits, usage and breach history."""
 
     budget_id: BudgetId
 
 
 class BudgetUsageAndLimits(Value):
-    """What admission looks at."""
+    """The usage and hard limits that decide whether a budget's executions may be claimed."""
 
     usage: dict[str, Amount]
     hard_limits: dict[str, Amount]
     has_headroom: bool
-    """Whether attached executions are claimed."""
+    """Whether executions attached to the budget may be claimed."""
 
 
 class ReadBudgetUsageAndLimitsArgs(Command[BudgetUsageAndLimits]):
-    """Read what admission looks at."""
+    """Read a budget's usage and hard limits, and whether it has headroom."""
 
     budget_id: BudgetId
 
 
 class UsageApplied(Outcome, tag="Ok"):
-    """Everything was counted, and no limit is passed."""
+    """The usage was counted and no limit is exceeded."""
 
 
 class UsageSoftBreach(Outcome, tag="SoftBreach"):
-    """Everything was counted, and a soft limit is passed."""
+    """The usage was counted and a soft limit is exceeded."""
 
     dimension: str
     current_usage: Amount
-    """With this report."""
+    """The dimension's usage, including this report."""
     soft_limit: Amount
 
 
 class UsageHardBreach(Outcome, tag="HardBreach"):
-    """A hard limit is passed. Nothing was counted, unless the report was ``already_spent``."""
+    """A hard limit is exceeded. The usage was not counted, unless the report set ``already_spent``."""
 
     dimension: str
     current_usage: Amount
-    """What counts now: without this report if it was refused."""
+    """The dimension's current usage. It excludes this report if the report was rejected."""
     hard_limit: Amount
     on_hard_limit: OnHardLimit = OnHardLimit.DENY
-    """What the budget does about it."""
+    """The action that the budget takes for this breach."""
 
 
 class UsageAlreadyApplied(Outcome, tag="AlreadyApplied"):
-    """A report with this key was counted before."""
+    """A usage report with this deduplication key was already counted."""
 
 
 ReportUsageResult: TypeAlias = UsageApplied | UsageSoftBreach | UsageHardBreach | UsageAlreadyApplied
 
 
 class ReportUsageArgs(Command[ReportUsageResult]):
-    """Count what the holder of a lease has spent. A dimension that is named twice is summed first."""
+    """Report a lease holder's usage to a budget. Amounts for a repeated dimension are summed first."""
 
     budget_id: BudgetId
     execution_id: ExecutionId
@@ -268,20 +268,22 @@ class ReportUsageArgs(Command[ReportUsageResult]):
     deltas: Amounts
     now: TimestampMs | None = None
     dedup_key: IdempotencyKey | None = None
-    """A report with the same key and content counts once in 24 hours."""
+    """A deduplication key: reports with the same key and content count once within 24 hours."""
     already_spent: bool = False
-    """Count it beyond a hard limit, too, and answer with the breach; also to a repetition, as long as
-    the limit is passed."""
+    """If true, count the usage even above a hard limit, and return the breach.
+
+    A repeated report also returns the breach for as long as the limit is exceeded.
+    """
     known_dimensions_only: bool = False
-    """Leave out the dimensions that the budget does not name."""
+    """If true, ignore dimensions that the budget does not define."""
 
     def validate(self) -> None:
-        """Check that the lists are parallel."""
+        """Check that ``dimensions`` and ``deltas`` have the same length."""
         require_parallel(self.dimensions, deltas=self.deltas)
 
 
 class ReportUsageAdminArgs(Command[ReportUsageResult]):
-    """Count what was spent outside of any execution."""
+    """Charge a budget for usage that occurred outside any execution."""
 
     budget_id: BudgetId
     dimensions: Dimensions
@@ -290,22 +292,22 @@ class ReportUsageAdminArgs(Command[ReportUsageResult]):
     now: TimestampMs | None = None
 
     def validate(self) -> None:
-        """Check that the lists are parallel."""
+        """Check that ``dimensions`` and ``deltas`` have the same length."""
         require_parallel(self.dimensions, deltas=self.deltas)
 
 
 class RecordSpendArgs(Command[ReportUsageResult]):
-    """Count what an execution has spent, on behalf of a system that holds no lease."""
+    """Record an execution's spending against a budget, from a caller that holds no lease."""
 
     budget_id: BudgetId
     execution_id: ExecutionId
     deltas: AmountByDimension
     idempotency_key: IdempotencyKey | None = None
-    """A spend with the same key and content counts once in 24 hours."""
+    """Requests with the same key and content count once within 24 hours."""
 
 
 class SpendReleased(Outcome, tag="Released"):
-    """What the execution had spent in this period is free again."""
+    """The execution's spending in the current period was returned to the budget."""
 
     released: dict[str, Amount]
 
@@ -318,27 +320,27 @@ ReleaseBudgetResult: TypeAlias = SpendReleased | NothingToRelease
 
 
 class ReleaseBudgetArgs(Command[ReleaseBudgetResult]):
-    """Take back what an execution has spent in the current period. Earlier periods stay as they are."""
+    """Refund an execution's spending in the current budget period. Earlier periods are unchanged."""
 
     budget_id: BudgetId
     execution_id: ExecutionId
 
 
 class BudgetReconciled(Outcome, tag="Reconciled"):
-    """The usage was ``consistent`` with the ledgers, was ``corrected``, or is ``busy``."""
+    """The result of reconciling a budget: ``action`` is ``consistent``, ``corrected`` or ``busy``."""
 
     action: str
     usage: dict[str, Amount]
 
 
 class ReconcileBudgetCountersArgs(Command[BudgetReconciled]):
-    """Add up what all executions have spent in this period, and correct the usage if it differs."""
+    """Sum a budget's ledgers for the current period, and correct its usage counters if they differ."""
 
     budget_id: BudgetId
 
 
 def require_parallel(dimensions: tuple[str, ...], **lists: tuple[int, ...]) -> None:
-    """Refuse lists that are not as long as the list of dimensions."""
+    """Raise ``InvalidInput`` if any list's length differs from that of ``dimensions``."""
     for field, amounts in lists.items():
         if len(amounts) != len(dimensions):
             raise InvalidInput(
@@ -349,7 +351,7 @@ def require_parallel(dimensions: tuple[str, ...], **lists: tuple[int, ...]) -> N
 
 
 def require_distinct(dimensions: tuple[str, ...]) -> None:
-    """Refuse a dimension that is named twice, because only one of its limits could hold."""
-    for place, dimension in enumerate(dimensions):
-        if dimension in dimensions[:place]:
+    """Raise ``InvalidInput`` if a dimension appears twice, since only one of its limits could apply."""
+    for index, dimension in enumerate(dimensions):
+        if dimension in dimensions[:index]:
             raise InvalidInput(field="dimensions", value=repr(dimension), rule="each dimension once")

@@ -1,4 +1,4 @@
-"""Bulk actions: replaying, cancelling, pausing or unpausing every execution that fits a filter."""
+"""Bulk actions: replaying, cancelling, pausing or unpausing every execution that matches a filter."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from flowfabric.errors import InvalidInput
 
 
 class BulkAct(Word):
-    """What is done to each execution."""
+    """The operation that a bulk action applies to each matching execution."""
 
     REPLAY = "replay"
     CANCEL = "cancel"
@@ -25,7 +25,7 @@ class BulkAct(Word):
 
 
 class BulkState(Word):
-    """How far a bulk action is."""
+    """The status of a bulk action."""
 
     RUNNING = "running"
     DONE = "done"
@@ -33,7 +33,7 @@ class BulkState(Word):
 
 
 class BulkRefusal(Value):
-    """Why one execution was left as it was."""
+    """An execution that a bulk action could not change, with the error code and message."""
 
     execution_id: ExecutionId
     code: str
@@ -41,7 +41,7 @@ class BulkRefusal(Value):
 
 
 class BulkView(Value):
-    """A bulk action and what it has done so far."""
+    """A bulk action's definition and progress."""
 
     bulk_id: BulkId
     namespace: Namespace
@@ -57,28 +57,28 @@ class BulkView(Value):
     done: Amount
     refused: Amount
     refusals: tuple[BulkRefusal, ...]
-    """The first hundred."""
+    """Details of the first 100 refused executions."""
     children_left_out: Amount = 0
-    """How many attached children fit the filter of a replay. They are replayed through their parents."""
+    """The number of attached children that match a replay's filter. Their parents replay them."""
 
 
 class BulkPreview(Value):
-    """What a bulk action would act on, as far as one call has looked."""
+    """A count and examples of the executions that a bulk action would affect. The count may be partial."""
 
     count: Amount
     exact: bool
     examples: tuple[ExecutionSummary, ...]
-    """Three at most."""
+    """Up to three matching executions."""
     oldest_at: TimestampMs | None = None
-    """The earliest end among them, or submission where there is no end."""
+    """The earliest end time among the matches, using the submission time for unfinished executions."""
     next_cursor: str | None = None
-    """Where to go on counting, if the count is not exact."""
+    """The cursor for continuing the count, if the count is not exact."""
     children_left_out: Amount = 0
-    """As in ``BulkView``; they are not in the count."""
+    """The number of attached children that a replay leaves to their parents. ``count`` excludes them."""
 
 
 class PreviewBulkArgs(Command[BulkPreview]):
-    """Count the executions that a bulk action would act on, and change nothing."""
+    """Count the executions that a bulk action would affect, without changing them."""
 
     act: BulkAct
     filter: ExecutionFilter
@@ -86,11 +86,11 @@ class PreviewBulkArgs(Command[BulkPreview]):
 
 
 class StartBulkArgs(Command[BulkView]):
-    """Start a bulk action and do its first round; a background duty does the rest.
+    """Start a bulk action and process its first batch. A background duty processes the rest.
 
-    It acts on what exists now and what the act applies to: a replay on what has ended, the others on
-    what has not. A replay leaves attached children to their parents, unless the filter names the parent.
-    Starting it again with the same id finds the first one.
+    Only executions that already exist are affected: finished executions for a replay, unfinished executions
+    for the other actions. A replay leaves attached children to their parents, unless the filter names the
+    parent. Repeating the command with the same id returns the existing bulk action.
     """
 
     bulk_id: BulkId
@@ -99,46 +99,46 @@ class StartBulkArgs(Command[BulkView]):
     filter: ExecutionFilter
     keep_journal: bool = False
     at_once: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] | None = None
-    """How many of its replays may run, or wait for a worker, at the same time."""
+    """The maximum number of replayed executions that may be running or queued at the same time."""
     reason: Text = ""
     as_of: TimestampMs | None = None
-    """Leave out what was submitted or ended after this instant, such as that of a preview."""
+    """Exclude executions that were submitted or ended after this time, such as the time of a preview."""
 
     def validate(self) -> None:
-        """Refuse options of a replay for other acts."""
+        """Reject ``keep_journal`` and ``at_once`` unless the action is a replay."""
         if self.act is not BulkAct.REPLAY and (self.keep_journal or self.at_once):
             raise InvalidInput(field="act", value=self.act, rule="replay, to use keep_journal or at_once")
 
 
 class AdvanceBulkArgs(Command[BulkView | None]):
-    """Do more rounds of a bulk action now, of 256 executions each; ``None`` when it does not exist."""
+    """Process more batches of a bulk action now, 256 executions each; ``None`` if it does not exist."""
 
     bulk_id: BulkId
     rounds: Annotated[int, Meta(ge=1, le=100)] = 1
 
 
 class StopBulkArgs(Command[BulkView | None]):
-    """Stop a bulk action after the round that has begun; ``None`` when it does not exist."""
+    """Stop a bulk action after its current batch; ``None`` if it does not exist."""
 
     bulk_id: BulkId
     reason: Text = ""
 
 
 class DescribeBulkArgs(Command[BulkView | None]):
-    """Read a bulk action; ``None`` when it does not exist, or ended more than a week ago."""
+    """Read a bulk action; ``None`` if it does not exist or ended more than a week ago."""
 
     bulk_id: BulkId
 
 
 class ListBulksPage(Value):
-    """Bulk actions, the newest first. The cursor is opaque."""
+    """A page of bulk actions, newest first. The cursor is opaque."""
 
     bulks: tuple[BulkView, ...]
     next_cursor: str | None = None
 
 
 class ListBulksArgs(Command[ListBulksPage]):
-    """List bulk actions after a cursor."""
+    """List bulk actions, newest first."""
 
     cursor: OptionalName | None = None
     limit: Annotated[int, Meta(ge=1, le=100)] = 20

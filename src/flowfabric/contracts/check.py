@@ -1,7 +1,8 @@
-"""Checking a command that was built in Python, where msgspec checks nothing.
+"""Validation of commands constructed in Python, which msgspec does not validate.
 
-The limits stand in one place, the types. Decoding checks them by itself; here a quick predicate
-passes what is good, and a walk over the fields says what is wrong with the rest.
+Limits are declared once, in the type annotations, and msgspec enforces them when decoding. For commands
+constructed directly, a fast compiled predicate accepts valid values. If the predicate fails, a slower
+walk over the fields finds the error.
 """
 
 from __future__ import annotations
@@ -44,10 +45,10 @@ _TAG_KEY_RULES = (_PATTERN_RULES[TAG_KEY_PATTERN], _PATTERN_RULES[PREFIXED_TAG_K
 
 
 def check(command: Command[Any]) -> None:
-    """Check every limit of a command's fields, then the rules that span fields.
+    """Validate a command's fields against their limits, then run its cross-field checks.
 
     Raises:
-        InvalidInput: the field, the value and the rule are named; bytes and secrets are not shown.
+        InvalidInput: a check failed. The error names the field, value and rule, but hides bytes and secrets.
     """
     if not passes(command):
         _check_value(command, type(command), "", is_secret=False)
@@ -55,10 +56,10 @@ def check(command: Command[Any]) -> None:
 
 
 def _check_value(value: Any, hint: Any, path: str, *, is_secret: bool) -> None:
-    """Check a value and all that it holds."""
-    plain, rules, is_marked = unwrap(hint)
-    is_secret = is_secret or is_marked
-    kind, parts = get_origin(plain) or plain, get_args(plain)
+    """Validate a value against its type hint, recursing into fields and items."""
+    base_type, rules, is_marked_secret = unwrap(hint)
+    is_secret = is_secret or is_marked_secret
+    kind, parts = get_origin(base_type) or base_type, get_args(base_type)
     rule: str | None
     if kind in (Union, UnionType):
         member = next((part for part in parts if unwrap(part)[0] is type(value)), None)
@@ -68,18 +69,20 @@ def _check_value(value: Any, hint: Any, path: str, *, is_secret: bool) -> None:
         rule = "must be " + " or ".join(part.__name__ for part in parts if part is not NoneType)
     else:
         is_word = "takes_words" in rules and isinstance(value, str)
-        rule = (None if is_word else _broken_type(value, kind)) or _broken_limit(value, rules)
+        rule = (None if is_word else _type_violation(value, kind)) or _limit_violation(value, rules)
     if rule is not None:
-        refusal = InvalidTagKey if rule in _TAG_KEY_RULES else InvalidInput
-        raise refusal(field=path.lstrip("."), value="<redacted>" if is_secret else _shown(value), rule=rule)
+        error_class = InvalidTagKey if rule in _TAG_KEY_RULES else InvalidInput
+        raise error_class(
+            field=path.lstrip("."), value="<redacted>" if is_secret else _safe_repr(value), rule=rule
+        )
 
     if isinstance(value, msgspec.Struct):
         for name, field_hint in _fields_of(kind):
             _check_value(getattr(value, name), field_hint, f"{path}.{name}", is_secret=is_secret)
     elif kind is dict:
         for key, entry in value.items():
-            _check_value(key, parts[0], f"{path}[{_shown(key)}]", is_secret=is_secret)
-            _check_value(entry, parts[1], f"{path}[{_shown(key)}]", is_secret=is_secret)
+            _check_value(key, parts[0], f"{path}[{_safe_repr(key)}]", is_secret=is_secret)
+            _check_value(entry, parts[1], f"{path}[{_safe_repr(key)}]", is_secret=is_secret)
     elif kind in (tuple, frozenset):
         for index, entry in enumerate(value):
             _check_value(entry, parts[0], f"{path}[{index}]", is_secret=is_secret)
@@ -91,7 +94,7 @@ def _fields_of(struct: type[msgspec.Struct]) -> list[tuple[str, Any]]:
     return [(name, hints[name]) for name in struct.__struct_fields__]
 
 
-def _broken_type(value: Any, kind: type[Any]) -> str | None:
+def _type_violation(value: Any, kind: type[Any]) -> str | None:
     if type(value) is kind or (kind is float and type(value) is int):
         return None
     if issubclass(kind, Enum):
@@ -99,8 +102,8 @@ def _broken_type(value: Any, kind: type[Any]) -> str | None:
     return None if kind in (tuple, frozenset) and isinstance(value, kind) else f"must be {kind.__name__}"
 
 
-def _broken_limit(value: Any, rules: dict[str, Any]) -> str | None:
-    fewest, most = rules.get("min_length", 0), rules.get("max_length", _NO_LIMIT)
+def _limit_violation(value: Any, rules: dict[str, Any]) -> str | None:
+    min_length, max_length = rules.get("min_length", 0), rules.get("max_length", _NO_LIMIT)
     lowest, above, highest = (
         rules.get("ge", -_NO_LIMIT),
         rules.get("gt", -_NO_LIMIT),
@@ -110,18 +113,18 @@ def _broken_limit(value: Any, rules: dict[str, Any]) -> str | None:
     match value:
         case int() | float() if not (lowest <= value <= highest and value > above):
             return f"{max(lowest, above)} to {highest}"
-        case str() if not fewest <= len(value) <= most:
-            return f"{fewest} to {most} characters"
+        case str() if not min_length <= len(value) <= max_length:
+            return f"{min_length} to {max_length} characters"
         case str() if not re.search(pattern, value):
             return _PATTERN_RULES.get(pattern, f"must match {pattern}")
-        case tuple() | frozenset() if not fewest <= len(value) <= most:
-            return f"{fewest} to {most} entries"
-        case dict() | bytes() if len(value) > most:
-            return f"at most {most} {'entries' if isinstance(value, dict) else 'bytes'}"
+        case tuple() | frozenset() if not min_length <= len(value) <= max_length:
+            return f"{min_length} to {max_length} entries"
+        case dict() | bytes() if len(value) > max_length:
+            return f"at most {max_length} {'entries' if isinstance(value, dict) else 'bytes'}"
     return None
 
 
-def _shown(value: object) -> str:
+def _safe_repr(value: object) -> str:
     if isinstance(value, (bytes, bytearray)):
         return f"<{len(value)} bytes>"
     if isinstance(value, str):

@@ -1,7 +1,7 @@
-"""Children: executions that a handler submits, waits for, and takes along when it is cancelled.
+"""Child executions, which a handler submits and awaits, and which are cancelled with their parent.
 
-The children that one call of a handler submits are a *group*. A parent numbers its children from 0, and a
-group is known by the number of its first child.
+The children submitted by one call in a handler form a *group*. A parent numbers its children from 0, and a
+group is identified by the number of its first child.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ ChildCount: TypeAlias = Annotated[int, Meta(ge=1, le=CHILDREN_MAX)]
 
 
 class ChildGroupEntry(Value):
-    """What the journal has about a group."""
+    """The value stored in the journal for a child group."""
 
     parent_id: ExecutionId
-    """Who has submitted it. In the journal of a fork that is the original."""
+    """The execution that submitted the group. In a fork's journal, this is the original execution."""
     group: Ordinal
     size: ChildCount
     first_child_id: ExecutionId
@@ -36,7 +36,7 @@ class ChildGroupEntry(Value):
 
     @staticmethod
     def read(value: bytes | None) -> ChildGroupEntry | None:
-        """The group that a journal entry with this value stands for; None if it is something else."""
+        """Decode a journal entry's value as a child group. Return None if it is not a child group."""
         try:
             data, _ = msgspec.msgpack.decode(value or b"", type=tuple[bytes, str])
             return msgspec.json.decode(data, type=ChildGroupEntry)
@@ -45,18 +45,18 @@ class ChildGroupEntry(Value):
 
 
 class ChildrenSubmitted(Outcome, tag="Submitted"):
-    """The children exist, and their group is in the journal."""
+    """The children were created and their group is recorded in the parent's journal."""
 
     entry: ChildGroupEntry
     submit_from: Ordinal | None = None
-    """The position of the child to send next; None if no more are wanted."""
+    """The position in the group of the next child to submit, or None if no more are needed."""
 
 
 SubmitChildrenResult: TypeAlias = ChildrenSubmitted
 
 
 class SubmitChildrenArgs(Command[SubmitChildrenResult]):
-    """Submit some children of the group at one place of the journal, under the parent's fence."""
+    """Submit a batch of children for the group at one journal key. Requires the parent's fence."""
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -64,26 +64,26 @@ class SubmitChildrenArgs(Command[SubmitChildrenResult]):
     name: Name
     ordinal: Ordinal
     size: ChildCount
-    """How many the whole group has."""
+    """The total number of children in the group."""
     children: Annotated[tuple[CreateExecutionArgs, ...], Meta(min_length=1, max_length=CHILDREN_PER_COMMIT)]
-    """The engine replaces their ids."""
+    """The children to submit. The engine replaces their execution ids."""
     offset: Ordinal = 0
-    """The position of the first of them in the group."""
+    """The position in the group of the first child in this batch."""
     concurrency: ChildCount | None = None
     waits_for_all: bool = False
-    """Otherwise the first failure decides the group, and its other children are cancelled."""
+    """If false, the first failure ends the group and cancels its other children."""
     detach: bool = False
     resumes: bool = False
-    """Let children go on even if this very attempt has cancelled them."""
+    """Whether to restart the children even if the parent's current attempt cancelled them."""
     result_name: Name | None = None
-    """Where the journal is to keep the result of an only child, if it is small."""
+    """The journal entry name under which a single child's result is cached, if the result is small."""
     lineage: Annotated[tuple[Text, ...], Meta(max_length=CHILD_DEPTH_MAX)] = ()
-    """The branches of the handler that the group is cancelled with."""
+    """The handler branches whose cancellation also cancels the group."""
     fingerprint: Amount = 0
-    """A digest of the inputs, for the group's journal entry."""
+    """A digest of the children's inputs, stored in the group's journal entry."""
 
     def validate(self) -> None:
-        """Check the children, and that the group has room for them."""
+        """Validate each child, the total input size, and that the batch fits within the group."""
         if self.offset + len(self.children) > self.size:
             raise InvalidInput(field="offset", value=self.offset, rule=f"within a group of {self.size}")
         if (total := sum(len(child.input_payload) for child in self.children)) > SUBMIT_BYTES_MAX:
@@ -95,14 +95,14 @@ class SubmitChildrenArgs(Command[SubmitChildrenResult]):
 
 
 class ChildrenCancelled(Outcome, tag="Cancelled"):
-    """Those that had not ended are cancelled, or soon will be."""
+    """The group's unfinished children are cancelled, or will be shortly."""
 
 
 CancelChildrenResult: TypeAlias = ChildrenCancelled
 
 
 class CancelChildrenArgs(Command[CancelChildrenResult]):
-    """Cancel the children of a group, under the parent's fence."""
+    """Cancel the children of a group. Requires the parent's fence."""
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -110,39 +110,39 @@ class CancelChildrenArgs(Command[CancelChildrenResult]):
     group: Ordinal
     reason: Text
     for_good: bool = False
-    """Otherwise they go on if a later attempt of the parent asks for them."""
+    """If true, the cancellation is final. Otherwise a later attempt of the parent can restart the group."""
     rollback: bool = True
-    """As in ``CancelExecutionArgs``."""
+    """Whether each child runs its compensations before it ends."""
 
 
 class ChildGroupView(Value):
-    """How a group stands."""
+    """The status of a child group."""
 
     submit_from: Ordinal | None = None
-    """The position of the child that the parent has to send next, because it is missing or may run again."""
+    """The position of the next child that the parent must submit, because it is missing or may re-run."""
     is_lost: bool = False
-    """Without results: whether it cannot succeed unless the parent sends it again."""
+    """Whether the group cannot succeed unless it is submitted again. Set only for reads without results."""
     failure: RunView | None = None
-    """The child whose failure has decided the group."""
+    """The child whose failure ended the group."""
     ended: tuple[RunView, ...] = ()
-    """A page of the children, once all have ended."""
+    """A page of the group's children, returned once all of them have ended."""
 
 
 class ReadChildGroupArgs(Command[ChildGroupView]):
-    """Read what has become of the children of a group."""
+    """Read the status and results of a child group."""
 
     execution_id: ExecutionId
     group: Ordinal
     offset: Ordinal = 0
     with_results: bool = True
     with_open: bool = False
-    """Give a page of the children whether or not they have ended."""
+    """If true, return a page of children even if some have not ended."""
     resumes: bool = False
-    """As in ``SubmitChildrenArgs``."""
+    """Whether children cancelled by the parent's current attempt count as due for resubmission."""
 
 
 class ChildInfo(Value):
-    """One child in a list."""
+    """A summary of one child execution."""
 
     execution_id: ExecutionId
     execution_kind: str
@@ -152,11 +152,11 @@ class ChildInfo(Value):
     completed_at: TimestampMs | None = None
     child_count: Amount = 0
     spent: dict[str, int] = msgspec.field(default_factory=dict)
-    """By the child and its descendants."""
+    """The amounts spent by the child and its descendants, by dimension."""
 
 
 class ChildrenPage(Value):
-    """Some children of an execution, the oldest first, and its own parent."""
+    """A page of an execution's children, oldest first, with the id of the execution's own parent."""
 
     parent_id: ExecutionId | None = None
     total: Amount = 0

@@ -1,4 +1,4 @@
-"""Resume conditions: what has to happen before a suspended execution continues."""
+"""Resume conditions, which define the signals that a suspended execution needs in order to continue."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _MEMBERS_MAX = 256
 
 
 class ByName(Value, tag="ByName"):
-    """Matches signals of one name."""
+    """Matches signals with the given name."""
 
     name: OptionalName
 
@@ -30,7 +30,7 @@ SignalMatcher: TypeAlias = ByName | Wildcard
 
 
 class CountKind(Word):
-    """What a count counts."""
+    """The unit that a ``Count`` condition counts: distinct waitpoints, signals or sources."""
 
     DISTINCT_WAITPOINTS = "DistinctWaitpoints"
     DISTINCT_SIGNALS = "DistinctSignals"
@@ -38,28 +38,28 @@ class CountKind(Word):
 
 
 class Single(Value, tag="Single"):
-    """One matching signal on one waitpoint."""
+    """A condition satisfied by one matching signal on one waitpoint."""
 
     waitpoint_key: OptionalName
     matcher: SignalMatcher = Wildcard()
 
 
 class OperatorOnly(Value, tag="OperatorOnly"):
-    """No signal is enough; only an operator resumes."""
+    """A condition that no signal satisfies: only an operator can resume the execution."""
 
 
 class TimeoutOnly(Value, tag="TimeoutOnly"):
-    """No signal is enough; only the deadline ends the wait."""
+    """A condition that no signal satisfies: only the timeout ends the wait."""
 
 
 class AllOf(Value, tag_field="kind", tag="AllOf"):
-    """Every member must be met."""
+    """A condition satisfied when all of its member conditions are satisfied."""
 
     members: Annotated[tuple[ResumeCondition, ...], Meta(max_length=_MEMBERS_MAX)]
 
 
 class Count(Value, tag_field="kind", tag="Count"):
-    """At least ``n`` different signals, waitpoints or sources must match."""
+    """A condition satisfied by at least ``n`` distinct matching signals, waitpoints or sources."""
 
     n: Annotated[int, Meta(ge=0, le=U32_MAX)]
     count_kind: CountKind
@@ -71,12 +71,12 @@ CompositeBody: TypeAlias = AllOf | Count
 
 
 class Composite(Value, tag="Composite"):
-    """A condition made of others."""
+    """A compound resume condition that wraps an ``AllOf`` or a ``Count``."""
 
     body: CompositeBody
 
 
-# Union, because the alias is recursive through a name that exists only below.
+# Written with ``Union`` because the alias is recursive: ``AllOf.members`` refers to it.
 ResumeCondition: TypeAlias = Union[Single, OperatorOnly, TimeoutOnly, Composite]  # noqa: UP007
 
 
@@ -85,22 +85,22 @@ class CompositeValidationError(InvalidInput):
 
     @property
     def detail(self) -> str:
-        """What is wrong, and the path of the node: ``count_n_zero at path members[1]``."""
+        """The failed rule and the path of the invalid node, such as ``count_n_zero at path members[1]``."""
         return self.rule
 
 
 def all_of_waitpoints(waitpoint_keys: Iterable[str]) -> Composite:
-    """Build the condition that every one of these waitpoints gets a signal."""
+    """Build a condition that requires a signal on each of the given waitpoints."""
     return Composite(body=AllOf(members=tuple(Single(waitpoint_key=k) for k in waitpoint_keys)))
 
 
 def referenced_waitpoint_keys(condition: ResumeCondition) -> tuple[str, ...]:
-    """List the waitpoint keys that a condition names, depth first, each once."""
+    """Return the waitpoint keys that a condition references, depth first and without duplicates."""
     return tuple(dict.fromkeys(key for keys, _ in _leaves(condition) for key in keys))
 
 
 def _leaves(condition: ResumeCondition) -> Iterator[tuple[tuple[str, ...], SignalMatcher | None]]:
-    """The waitpoint keys and the matcher of each node that signals can satisfy."""
+    """Yield the waitpoint keys and the matcher of each node that signals can satisfy."""
     match condition:
         case Single():
             yield (condition.waitpoint_key,), condition.matcher
@@ -112,7 +112,7 @@ def _leaves(condition: ResumeCondition) -> Iterator[tuple[tuple[str, ...], Signa
 
 
 def check_matchers(condition: ResumeCondition) -> None:
-    """Refuse a matcher that asks for a signal without a name.
+    """Reject a condition that matches on an empty signal name.
 
     Raises:
         InvalidInput: the rule is ``signal_name_empty``.
@@ -136,27 +136,29 @@ def validate_composite(condition: ResumeCondition) -> None:
 
 def _check_body(body: CompositeBody, depth: int, path: str) -> None:
     if depth > MAX_COMPOSITE_DEPTH:
-        raise _broken(f"depth {depth} exceeds cap {MAX_COMPOSITE_DEPTH}", path)
+        raise _validation_error(f"depth {depth} exceeds cap {MAX_COMPOSITE_DEPTH}", path)
     if isinstance(body, Count):
         _check_count(body, path)
         return
     if not body.members:
-        raise _broken("allof_empty_members", path)
+        raise _validation_error("allof_empty_members", path)
     for index, member in enumerate(body.members):
         if isinstance(member, Composite):
-            place = f"members[{index}]"
-            _check_body(member.body, depth + 1, f"{path}.{place}" if path else place)
+            segment = f"members[{index}]"
+            _check_body(member.body, depth + 1, f"{path}.{segment}" if path else segment)
 
 
 def _check_count(body: Count, path: str) -> None:
     if body.n == 0:
-        raise _broken("count_n_zero", path)
+        raise _validation_error("count_n_zero", path)
     if not body.waitpoints:
-        raise _broken("count_waitpoints_empty", path)
+        raise _validation_error("count_waitpoints_empty", path)
     available = len(set(body.waitpoints))
     if body.count_kind is CountKind.DISTINCT_WAITPOINTS and body.n > available:
-        raise _broken(f"count_exceeds_waitpoint_set: n={body.n} > waitpoints.len()={available}", path)
+        raise _validation_error(
+            f"count_exceeds_waitpoint_set: n={body.n} > waitpoints.len()={available}", path
+        )
 
 
-def _broken(what: str, path: str) -> CompositeValidationError:
-    return CompositeValidationError(field="resume_condition", rule=f"{what} at path {path or '<root>'}")
+def _validation_error(problem: str, path: str) -> CompositeValidationError:
+    return CompositeValidationError(field="resume_condition", rule=f"{problem} at path {path or '<root>'}")

@@ -1,4 +1,4 @@
-"""Counting executions: by filter, by state and lane, and by the reason of their failure."""
+"""Commands that count executions by filter, state, lane, handler version or failure reason."""
 
 from __future__ import annotations
 
@@ -15,50 +15,50 @@ from flowfabric.contracts.states import PublicState
 
 
 class ExecutionCount(Value):
-    """How many executions fit a filter, as far as one call has looked."""
+    """The number of matching executions found by one call. The count may be partial."""
 
     count: Amount
     next_cursor: str | None = None
-    """Where to go on counting; absent when all are counted."""
+    """The cursor for continuing the count, or None if the count is complete."""
 
 
 class CountExecutionsArgs(Command[ExecutionCount]):
-    """Count the executions that fit a filter. Add up the answers until one has no cursor."""
+    """Count the executions that match a filter. Sum the results until no cursor is returned."""
 
     filter: ExecutionFilter = msgspec.field(default_factory=ExecutionFilter)
     cursor: OptionalName | None = None
 
 
 class CappedCount(Value):
-    """A number; if it is not exact, there are at least so many."""
+    """A count that is only a lower bound if ``exact`` is false."""
 
     count: Amount
     exact: bool = True
 
 
 class LaneCounts(Value):
-    """The load of one lane."""
+    """The number of executions in each state in one lane."""
 
     namespace: Namespace
     lane_id: LaneId
     states: dict[str, CappedCount]
     oldest_waiting_since: TimestampMs | None = None
-    """The longest that any work at the head of its queues has waited for a worker, as an instant."""
+    """The time since which the oldest execution at the head of the lane's queues has awaited a worker."""
 
 
 class StateCounts(Value):
-    """How many executions are in each public state."""
+    """The number of executions in each public state."""
 
     states: dict[str, CappedCount]
     retrying: CappedCount
-    """These are counted in their states, too."""
+    """The number of executions being retried. They are also included in ``states``."""
     lanes: tuple[LaneCounts, ...] = ()
 
 
 class CountStatesArgs(Command[StateCounts]):
-    """Count what fits a filter by state, and by state in each of the first hundred lanes.
+    """Count matching executions by state, in total and for each of the first 100 lanes.
 
-    A count stops at 10,000, or after looking at ``rows_max`` executions where no index answers the filter.
+    Each count stops at 10,000, or after scanning ``rows_max`` executions if no index covers the filter.
     """
 
     filter: ExecutionFilter = msgspec.field(default_factory=ExecutionFilter)
@@ -67,7 +67,7 @@ class CountStatesArgs(Command[StateCounts]):
 
 
 class VersionCount(Value):
-    """How much open work of a kind began with one version of its handler."""
+    """The number of unfinished executions of a kind that started with a given handler version."""
 
     namespace: Namespace
     kind: str
@@ -76,18 +76,21 @@ class VersionCount(Value):
 
 
 class VersionCounts(Value):
-    """Open work that has begun. If the counts are not exact, there is more, and perhaps of other versions."""
+    """Counts of started, unfinished executions by kind and handler version.
+
+    If ``exact`` is false, there are more executions, possibly of other versions.
+    """
 
     versions: tuple[VersionCount, ...]
     exact: bool
 
 
 class CountVersionsArgs(Command[VersionCounts]):
-    """Count open work by kind and version, looking at 1,000 executions of each state at most."""
+    """Count unfinished executions by kind and version, scanning at most 1,000 in each state."""
 
 
 class FailureReason(Value):
-    """Failures of one kind and step whose reasons differ only in numbers, quotations and addresses."""
+    """A group of failures of one kind and step, with reasons differing only in numbers, quotes or URLs."""
 
     reason_id: str
     namespace: Namespace
@@ -95,17 +98,17 @@ class FailureReason(Value):
     state: PublicState
     step: str
     text: str
-    """The reason, with … for what differs."""
+    """The failure reason, with … in place of the parts that vary."""
     count: Amount
     exact: bool
     first_at: TimestampMs
-    """The earliest failure that was counted."""
+    """The time of the earliest failure counted in this group."""
     last_at: TimestampMs
     last_execution_id: ExecutionId
 
 
 class ListFailureReasonsArgs(Command[tuple[FailureReason, ...]]):
-    """Group what has failed or expired by its reason, the most frequent first."""
+    """Group failed and expired executions by reason, most frequent first."""
 
     since: Since | None = None
     kind: Name | None = None

@@ -1,4 +1,4 @@
-"""Cron expressions: the forms that cronsim lacks, and steps that do not do what they seem to."""
+"""Cron expression helpers: expand syntax that cronsim lacks, and warn about misleading step values."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ _STEP: Final = re.compile(r"/([0-9]+)")
 
 
 def cron_fields(expression: str) -> list[str]:
-    """The fields of an expression, with macros and weekday ranges that pass Sunday written out.
+    """Split a cron expression into fields, expanding macros and weekday ranges that wrap past Sunday.
 
     >>> cron_fields("@daily"), cron_fields("0 8 * * sat-sun,WED")[-1]
     (['0', '0', '*', '*', '*'], '6,0,WED')
     """
     fields = _MACROS.get(expression.strip().upper(), expression).upper().split()
     if len(fields) == len(_FIELD_SIZES):
-        fields[-1] = ",".join(map(_unwrapped, fields[-1].split(",")))
+        fields[-1] = ",".join(map(_expand_wrapping_range, fields[-1].split(",")))
     return fields
 
 
 def cron_warning(expression: str) -> str:
-    """A sentence about a step that is larger than its field, such as ``*/90`` minutes; empty if none is."""
+    """Return a warning if a step exceeds its field's range, such as ``*/90`` minutes, or else ``""``."""
     for (name, size), field in zip(_FIELD_SIZES.items(), cron_fields(expression), strict=False):
         if any(int(step) > size for step in _STEP.findall(field)):
             return (
@@ -44,11 +44,11 @@ def cron_warning(expression: str) -> str:
     return ""
 
 
-def _unwrapped(term: str) -> str:
-    found = _RANGE.fullmatch(term)
-    if found is None or not {found[1], found[2]} <= _DAY_NUMBERS.keys():
+def _expand_wrapping_range(term: str) -> str:
+    match = _RANGE.fullmatch(term)
+    if match is None or not {match[1], match[2]} <= _DAY_NUMBERS.keys():
         return term
-    first, last = _DAY_NUMBERS[found[1]], _DAY_NUMBERS[found[2]]
+    first, last = _DAY_NUMBERS[match[1]], _DAY_NUMBERS[match[2]]
     if first <= last:
         return term
-    return ",".join(str(day % 7) for day in range(first, last + 8, int(found[3] or 1)))
+    return ",".join(str(day % 7) for day in range(first, last + 8, int(match[3] or 1)))

@@ -1,4 +1,4 @@
-"""Positions in a frame stream: the words ``start`` and ``end``, or an entry's id."""
+"""Cursors for frame streams: ``start``, ``end`` or an entry id."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ class StreamCursorParseError(InvalidInput, code="stream_cursor_error"):
     """The stream cursor is malformed. Use start, end, <ms> or <ms>-<seq>."""
 
     def _describe(self) -> str:
-        return _WORDS.get(self.rule, self.default_message).format(self.value)
+        return _MESSAGES.get(self.rule, self.default_message).format(self.value)
 
 
-_WORDS: Final = {
+_MESSAGES: Final = {
     "Empty": "stream cursor must not be empty",
     "BareMarkerRejected": "bare marker {} is not a valid stream cursor; use 'start' or 'end'",
     "Malformed": "invalid stream cursor {} (expected 'start', 'end', '<ms>', or '<ms>-<seq>')",
 }
-"""What is said of each rule."""
+"""The error message for each parsing rule."""
 
 StreamCursorError = StreamCursorParseError
-"""The older name of the same."""
+"""Former name of ``StreamCursorParseError``."""
 
 
 class StreamCursor(msgspec.Struct, frozen=True):
-    """A position in a frame stream; a bare string on the wire.
+    """A position in a frame stream, serialised as a bare string.
 
     Raises:
         StreamCursorParseError: the rule is ``Empty``, ``BareMarkerRejected`` or ``Malformed``.
@@ -45,7 +45,7 @@ class StreamCursor(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         if self.value not in ("start", "end") and not _ENTRY.fullmatch(self.value):
             raise StreamCursorParseError(
-                field="cursor", value=repr(self.value[:64]), rule=_broken_rule(self.value)
+                field="cursor", value=repr(self.value[:64]), rule=_violated_rule(self.value)
             )
 
     def __str__(self) -> str:
@@ -53,12 +53,15 @@ class StreamCursor(msgspec.Struct, frozen=True):
 
     @property
     def is_concrete(self) -> bool:
-        """Whether this names an entry, which is all that a tail accepts."""
+        """Whether the cursor is an entry id rather than ``start`` or ``end``.
+
+        Tailing requires an entry id.
+        """
         return self.value not in ("start", "end")
 
     @property
     def position(self) -> tuple[int, int]:
-        """Milliseconds and sequence of a concrete cursor; a missing sequence is 0."""
+        """The entry id as ``(milliseconds, sequence)``. A missing sequence is 0."""
         entry = _ENTRY.fullmatch(self.value)
         assert entry is not None, "only a concrete cursor has a position"
         return int(entry[1]), int(entry[2] or 0)
@@ -67,10 +70,10 @@ class StreamCursor(msgspec.Struct, frozen=True):
 START = StreamCursor("start")
 END = StreamCursor("end")
 BEGINNING = StreamCursor("0-0")
-"""Where a tail starts to see every entry."""
+"""The cursor from which tailing a stream returns every entry."""
 
 
-def _broken_rule(text: str) -> str:
+def _violated_rule(text: str) -> str:
     if not text:
         return "Empty"
     return "BareMarkerRejected" if text in ("-", "+") else "Malformed"

@@ -1,4 +1,4 @@
-"""Declarations: what workers publish about their handlers, for submitters that know only a kind's name."""
+"""Handler declarations, which workers publish so that clients can submit work by kind name alone."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ class HandlerDeclaration(Value):
     """The first paragraph of the handler's docstring."""
     input_schema: JsonText = ""
     input_is_optional: bool = False
-    """Whether ``null`` is accepted besides what the schema allows."""
+    """Whether ``null`` is a valid input in addition to values that match the schema."""
     result_schema: JsonText = ""
     lane_id: LaneId = "default"
     priority: Priority = 0
     policy: ExecutionPolicy | None = None
-    """Includes the required capabilities and the schemas of the signals."""
+    """The handler's policy, including its required capabilities and signal schemas."""
 
 
 class DeclarationPublished(Value):
     """The declaration is stored, and the worker is listed as serving it."""
 
     has_rivals: bool = False
-    """Whether other workers serve another declaration of the kind, as during a deployment."""
+    """Whether other workers serve a different declaration of this kind, as during a rolling deployment."""
 
 
 class PublishDeclarationArgs(Command[DeclarationPublished]):
-    """Store a handler's declaration and say that this worker serves it. Repeating it changes nothing.
+    """Store a handler declaration and list this worker as serving it. The command is idempotent.
 
-    It also takes note of workers of the kind that have died, so a worker repeats it from time to time.
+    It also detects dead workers of the same kind, so workers repeat it periodically.
     """
 
     namespace: Namespace
@@ -63,11 +63,11 @@ class PublishDeclarationArgs(Command[DeclarationPublished]):
 
 
 class DeclarationWithdrawn(Value):
-    """The worker is not listed for the kind."""
+    """The worker is no longer listed as serving the kind."""
 
 
 class WithdrawDeclarationArgs(Command[DeclarationWithdrawn]):
-    """Say that a worker no longer serves a kind. The declaration stays."""
+    """Stop listing a worker as serving a kind. The declaration remains stored."""
 
     namespace: Namespace
     worker_instance_id: WorkerInstanceId
@@ -75,13 +75,13 @@ class WithdrawDeclarationArgs(Command[DeclarationWithdrawn]):
 
 
 class DeclarationsDeleted(Value):
-    """The kind has no declarations, until a worker publishes one."""
+    """The kind has no declarations until a worker publishes a new one."""
 
     existed: bool
 
 
 class DeleteDeclarationsArgs(Command[DeclarationsDeleted]):
-    """Delete all declarations of a kind, so that submissions by name are taken as they come."""
+    """Delete all declarations of a kind, so that submissions by name get no validation or defaults."""
 
     namespace: Namespace
     kind: Name
@@ -89,29 +89,29 @@ class DeleteDeclarationsArgs(Command[DeclarationsDeleted]):
 
 
 class DeclarationInfo(Value):
-    """A stored declaration."""
+    """A stored handler declaration and its status."""
 
     namespace: Namespace
     declaration: HandlerDeclaration
     published_at: TimestampMs
     is_served: bool
-    """Whether a worker has this handler. A worker that was killed counts until another one notices."""
+    """Whether any worker serves this declaration. A killed worker counts until another worker notices."""
     is_current: bool
-    """Whether submissions by name get their lane, priority and policy from it."""
+    """Whether submissions by name take their lane, priority and policy from this declaration."""
 
 
 class DeclarationsPage(Value):
-    """Declarations in the order of their kinds, the newest of each kind first."""
+    """A page of handler declarations, sorted by kind and newest first within each kind."""
 
     declarations: tuple[DeclarationInfo, ...]
     next_cursor: str | None = None
 
 
 class ListDeclarationsArgs(Command[DeclarationsPage]):
-    """List the declarations of a namespace, or of one kind in it."""
+    """List the handler declarations of a namespace, optionally for a single kind."""
 
     namespace: Namespace
     kind: Name | None = None
     cursor: Text | None = None
     limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = 100
-    """How many kinds a page has at most."""
+    """The maximum number of kinds per page."""

@@ -1,4 +1,4 @@
-"""Lengths of time as people write them."""
+"""Parsing of durations such as ``30s`` or ``1h30m``."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ _PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
 
 
 def parse_duration_ms(text: str) -> int:
-    """Read a length of time in milliseconds.
+    """Parse a duration and return it in milliseconds.
 
     Raises:
-        ValueError: this is not one; the message says how they are written.
+        ValueError: the text is not a duration. The message lists the accepted forms.
 
     >>> parse_duration_ms("1h30m"), parse_duration_ms("250ms"), parse_duration_ms("0.5s")
     (5400000, 250, 500)

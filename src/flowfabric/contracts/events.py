@@ -1,8 +1,8 @@
-"""Feeds: what happened, in commit order, from a cursor on.
+"""Event feeds, which return events in commit order starting from a cursor.
 
-A cursor is opaque text. It names a place in the log of one store; the empty one stands for «from
-now on», and ``start`` for the oldest event that is kept. Whoever keeps the cursor of the last event
-it has dealt with, and comes back with it, gets every event at least once.
+A cursor is an opaque position in one store's event log. The empty cursor means "from now on", and ``start``
+means the oldest retained event. A consumer that saves the cursor of the last event it processed, and
+resumes from that cursor, receives every event at least once.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Family(Word):
 
 
 class LeaseChange(Word):
-    """What became of a lease."""
+    """The change that a lease event reports."""
 
     ACQUIRED = "acquired"
     RENEWED = "renewed"
@@ -68,42 +68,42 @@ class LeaseChange(Word):
 
 
 class SignalResult(Word):
-    """What a signal did. One that repeats another does nothing, so it is in no feed."""
+    """The effect of a signal. Duplicate signals have no effect and produce no event."""
 
     SATISFIED = "satisfied"
-    """The wait is over."""
+    """The signal satisfied the resume condition and ended the wait."""
     APPENDED = "appended"
-    """It counts, and more is waited for."""
+    """The signal counts towards the resume condition, which needs more signals."""
     BUFFERED = "buffered"
-    """It is kept for a wait that has not begun."""
+    """The signal was buffered for a wait that has not started yet."""
     IGNORED = "ignored"
-    """The condition does not ask for it."""
+    """The signal does not match the resume condition."""
 
 
 class TagChange(Word):
-    """Whether tags came or went. They go with their execution, when its retention is over."""
+    """Whether tags were attached or cleared. Tags are cleared when retention deletes their execution."""
 
     ATTACHED = "attached"
     CLEARED = "cleared"
 
 
 class FeedEvent(Value):
-    """What all events tell."""
+    """Base class with the fields common to all feed events."""
 
     cursor: EventCursor
-    """Continue behind this event with it."""
+    """The cursor to pass in order to continue reading after this event."""
     at_ms: TimestampMs
     namespace: str
-    """Empty for what an operator did to all of them at once."""
+    """The event's namespace. Empty for an operator action that affects all namespaces."""
     execution_id: str
-    """Empty for what concerns more than one execution, such as a whole flow."""
+    """The execution's id. Empty if the event concerns several executions, such as a whole flow."""
     flow_id: str | None = None
     tags: dict[str, str] = msgspec.field(default_factory=dict)
-    """Those of the execution at that moment."""
+    """The execution's tags at the time of the event."""
 
 
 class CompletionEvent(FeedEvent, tag="Completion"):
-    """An execution ended. A replayed one ends once in every generation."""
+    """An execution ended. A replayed execution produces one such event per generation."""
 
     outcome: TerminalOutcome
     generation: Amount
@@ -112,7 +112,7 @@ class CompletionEvent(FeedEvent, tag="Completion"):
 
 
 class LeaseEvent(FeedEvent, tag="Lease"):
-    """Something became of a lease."""
+    """A lease was acquired, renewed, released, revoked or reclaimed, or it expired."""
 
     change: LeaseChange
     lease_id: LeaseId
@@ -122,10 +122,10 @@ class LeaseEvent(FeedEvent, tag="Lease"):
     worker_id: str
     worker_instance_id: str
     expires_at: TimestampMs | None = None
-    """Of a renewed lease."""
+    """The new expiry time, set when a lease is renewed."""
     reason: str | None = None
     previous_epoch: LeaseEpoch | None = None
-    """Of a reclaimed lease: that of the one that had lapsed, and who held it."""
+    """The epoch of the previous lease. Set on a reclaim, together with ``previous_worker_instance_id``."""
     previous_worker_instance_id: str | None = None
 
 
@@ -141,14 +141,14 @@ class SignalEvent(FeedEvent, tag="Signal"):
 
 
 class TagEvent(FeedEvent, tag="Tag"):
-    """An execution got tags, or went away with those it had."""
+    """Tags were set on an execution, or cleared because the execution was deleted."""
 
     change: TagChange
     changed: dict[str, str]
 
 
 class HistoryEvent(FeedEvent, tag="History"):
-    """Anything else that happened to an execution or a flow, or what an operator did."""
+    """A generic event about an execution, a flow or an operator action, identified by ``name``."""
 
     family: Family
     name: str
@@ -167,42 +167,42 @@ _FAMILY_OF: Final[dict[type[FeedEvent], Family]] = {
 
 
 def family_of(event: AnyEvent) -> Family:
-    """The feed that an event belongs to."""
+    """Return the feed that an event belongs to."""
     return event.family if isinstance(event, HistoryEvent) else _FAMILY_OF[type(event)]
 
 
 class EventsPage(Outcome, tag="Events"):
-    """Events in commit order, and where to go on, which moves on even where nothing matched."""
+    """A page of events in commit order. ``next_cursor`` advances even if no event matched."""
 
     events: tuple[AnyEvent, ...]
     next_cursor: EventCursor
 
 
 class TailEventsArgs(Command[EventsPage]):
-    """Read what follows a cursor; if nothing does, wait for it.
+    """Read the events after a cursor, waiting up to ``block_ms`` if there are none yet.
 
-    Nothing is held for a reader that stays away, and nothing is left out for one that is slow.
+    The engine holds nothing for an absent consumer, and skips no events for a slow consumer.
     """
 
     families: Annotated[frozenset[Family], Meta(min_length=1)]
     after: EventCursor = FROM_NOW
     execution_id: ExecutionId | None = None
     flow_id: FlowId | None = None
-    """Only of this flow and its members."""
+    """Return only events of this flow and its members."""
     tag: Tag | None = None
-    """Only of executions that had this tag when it happened."""
+    """Return only events of executions that had this tag at the time of the event."""
     limit: EventsLimit = _PAGE
     block_ms: Annotated[int, Meta(ge=0, le=TAIL_BLOCK_MS_MAX)] = 0
 
 
 class EventHistory(Outcome, tag="History"):
-    """What is kept of the history of one execution."""
+    """A page of the retained events of one execution."""
 
     events: tuple[AnyEvent, ...]
     next_cursor: EventCursor | None
-    """None if there is no more."""
+    """The cursor for the next page, or None on the last page."""
     trimmed: bool
-    """True if the log may have held earlier events, which were removed since."""
+    """True if earlier events may have been deleted from the log."""
 
 
 class ListEventsArgs(Command[EventHistory]):

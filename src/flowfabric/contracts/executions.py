@@ -1,4 +1,4 @@
-"""Creating, ending, delaying, replaying and labelling executions."""
+"""Commands that create, end, delay, replay and tag executions."""
 
 from __future__ import annotations
 
@@ -48,18 +48,18 @@ Percent: TypeAlias = Annotated[int, Meta(ge=0, le=100)]
 
 
 TRACE_TAGS: Final = {"traceparent": "w3c.traceparent", "tracestate": "w3c.tracestate"}
-"""The tags in which the trace of a submitter travels, by the headers whose values they have."""
+"""Maps each W3C trace header to the tag that carries its value from submitter to worker."""
 
 
 class ExecutionCreated(Outcome, tag="Created"):
-    """The execution exists now."""
+    """The execution was created."""
 
     execution_id: ExecutionId
     public_state: PublicState
 
 
 class ExecutionDuplicate(Outcome, tag="Duplicate"):
-    """The execution existed before; this is its id."""
+    """The execution already exists. ``execution_id`` is the id of the existing execution."""
 
     execution_id: ExecutionId
 
@@ -68,12 +68,12 @@ CreateExecutionResult: TypeAlias = ExecutionCreated | ExecutionDuplicate
 
 
 class DeclaredPart(Word):
-    """A part of a submission that the published declaration of its kind supplies or checks."""
+    """A part of a submission that the handler declaration for its kind supplies or validates."""
 
     INPUT = "input"
     """The input is checked against the declared schema."""
     POLICY = "policy"
-    """The declared policy fills the parts that the submission's own leaves unset."""
+    """The declared policy supplies the fields that the submission's policy leaves unset."""
     LANE = "lane"
     """The declared lane replaces ``lane_id``."""
     PRIORITY = "priority"
@@ -81,7 +81,7 @@ class DeclaredPart(Word):
 
 
 class CreateExecutionArgs(Command[CreateExecutionResult]):
-    """Admit a unit of work. The priority is clamped to 0..9000."""
+    """Create an execution. The priority is clamped to 0..9000."""
 
     execution_id: ExecutionId
     namespace: Namespace
@@ -99,12 +99,12 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     partition_id: PartitionIndex | None = None
     now: TimestampMs | None = None
     quota_key: OptionalName | None = None
-    """Each key has the limits of the execution's quota policy for itself."""
+    """A key, such as a tenant id, to which the execution's quota policy applies its limits separately."""
     declared_parts: Annotated[tuple[DeclaredPart, ...], Meta(max_length=len(DeclaredPart))] = (
         DeclaredPart.INPUT,
         DeclaredPart.POLICY,
     )
-    """A submitter that has the handler itself names none."""
+    """The parts to check or take from the handler declaration. Empty if the submitter has the handler."""
 
     def validate(self) -> None:
         """Check the required capabilities."""
@@ -113,19 +113,19 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
 
 
 class ExecutionCompleted(Outcome, tag="Completed", omit_defaults=True):
-    """The execution ended well."""
+    """The execution completed successfully."""
 
     execution_id: ExecutionId
     public_state: PublicState
     unread_signals: tuple[str, ...] | None = None
-    """The names of signals that it has accepted and no wait has taken, if there are any."""
+    """The names of signals that the execution accepted but never consumed, if any."""
 
 
 CompleteExecutionResult: TypeAlias = ExecutionCompleted
 
 
 class CompleteExecutionArgs(Command[CompleteExecutionResult]):
-    """End the execution well. Without a fence the source must be ``operator_override``."""
+    """Complete an execution successfully. Without a fence, ``source`` must be ``operator_override``."""
 
     execution_id: ExecutionId
     fence: LeaseFence | None = None
@@ -135,11 +135,11 @@ class CompleteExecutionArgs(Command[CompleteExecutionResult]):
     source: CancelSource = OPERATOR_OVERRIDE
     now: TimestampMs | None = None
     unreached_steps: Text = ""
-    """Names recorded steps that the completing run of the handler did not reach. An event reports them."""
+    """The names of journalled steps that the handler's final run did not reach, reported in an event."""
 
 
 class RetryScheduled(Outcome, tag="RetryScheduled"):
-    """The attempt failed and another one will be made."""
+    """The attempt failed and a retry is scheduled."""
 
     delay_until: TimestampMs
     next_attempt_index: AttemptIndex
@@ -162,11 +162,11 @@ class FailExecutionArgs(Command[FailExecutionResult]):
     failure_category: OptionalName
     retry_policy_json: JsonText = ""
     next_attempt_policy_json: JsonText = ""
-    """A policy for the retry. As at a claim, only the parts that the execution lacks are stored."""
+    """A policy for the retry. As with a claim, only fields that the execution's policy lacks are stored."""
     retry_after_ms: Amount | None = None
     """How long to wait before the next attempt, in place of the policy's backoff."""
     is_final: bool = False
-    """Make no further attempt, whatever the policy allows."""
+    """If true, do not retry, even if the policy allows it."""
     source: CancelSource = OPERATOR_OVERRIDE
     failure_step: OptionalName = ""
     """The step that raised the error, if one did."""
@@ -174,7 +174,7 @@ class FailExecutionArgs(Command[FailExecutionResult]):
 
 
 class ExecutionCancelled(Outcome, tag="Cancelled"):
-    """The execution is cancelled, or rolls back first. ``cancelled_from`` is the phase it ended in."""
+    """The execution is cancelled, or will be after its rollback. ``cancelled_from`` is its last phase."""
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -195,11 +195,11 @@ class CancelExecutionArgs(Command[CancelExecutionResult]):
     attempt_id: AttemptId | None = None
     now: TimestampMs | None = None
     rollback: bool = True
-    """Whether its compensations run first. Without them it ends at once, also during a rollback."""
+    """Whether to run compensations first. If false, the execution ends at once, even during a rollback."""
 
 
 class ExecutionDelayed(Outcome, tag="Delayed"):
-    """The execution sleeps and its lease is released."""
+    """The execution is delayed and its lease is released."""
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -209,7 +209,7 @@ DelayExecutionResult: TypeAlias = ExecutionDelayed
 
 
 class DelayExecutionArgs(Command[DelayExecutionResult]):
-    """Put running work to sleep; the same attempt continues afterwards."""
+    """Release a running execution until ``delay_until``. The same attempt then continues."""
 
     execution_id: ExecutionId
     fence: LeaseFence | None = None
@@ -220,7 +220,7 @@ class DelayExecutionArgs(Command[DelayExecutionResult]):
 
 
 class ExecutionHeldBack(Outcome, tag="HeldBack"):
-    """The execution waits for a worker with other code; it is tried again at this instant at the latest."""
+    """The execution waits for a worker with different code, and is retried by ``retry_at`` at the latest."""
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -231,21 +231,21 @@ HoldBackExecutionResult: TypeAlias = ExecutionHeldBack
 
 
 class HoldBackExecutionArgs(Command[HoldBackExecutionResult]):
-    """Give running work back that this worker's code cannot go on with.
+    """Release a running execution that this worker's handler code cannot continue.
 
-    Nothing has failed and no retry is used; the same attempt continues with the next claim. The
-    pause before it grows each time.
+    This is not a failure and uses no retry: the next claim continues the same attempt. The delay before that
+    claim grows each time the execution is held back.
     """
 
     execution_id: ExecutionId
     fence: LeaseFence
     attempt_index: AttemptIndex
     reason: Text
-    """What does not fit, for people."""
+    """A human-readable description of the mismatch between the code and the execution."""
     release: OptionalName = ""
-    """The code that the worker has. A worker that registers with another one tries again at once."""
+    """Identifies the worker's code. A worker registering with a different release retries immediately."""
     has_begun: bool = True
-    """False if no handler has got anywhere with it. The next claim sets its version then."""
+    """False if no handler has made progress yet. The next claim then sets the execution's version."""
 
 
 class MovedToWaitingChildren(Outcome, tag="Moved"):
@@ -259,7 +259,7 @@ MoveToWaitingChildrenResult: TypeAlias = MovedToWaitingChildren
 
 
 class MoveToWaitingChildrenArgs(Command[MoveToWaitingChildrenResult]):
-    """Let running work wait for its dependencies; the same attempt continues afterwards."""
+    """Release a running execution until its dependencies are met. The same attempt then continues."""
 
     execution_id: ExecutionId
     fence: LeaseFence | None = None
@@ -269,7 +269,7 @@ class MoveToWaitingChildrenArgs(Command[MoveToWaitingChildrenResult]):
 
 
 class PriorityChanged(Outcome, tag="Changed"):
-    """The execution has its new place in the queue."""
+    """The execution's priority, and with it its position in the queue, was changed."""
 
     execution_id: ExecutionId
 
@@ -278,7 +278,7 @@ ChangePriorityResult: TypeAlias = PriorityChanged
 
 
 class ChangePriorityArgs(Command[ChangePriorityResult]):
-    """Change the priority of waiting work. The value is clamped to 0..9000."""
+    """Change the priority of a waiting execution. The value is clamped to 0..9000."""
 
     execution_id: ExecutionId
     new_priority: Priority
@@ -294,7 +294,7 @@ UpdateProgressResult: TypeAlias = ProgressUpdated
 
 
 class UpdateProgressArgs(Command[UpdateProgressResult]):
-    """Report how far the attempt is. What is left unset keeps its value."""
+    """Report an attempt's progress. Fields left unset keep their previous values."""
 
     execution_id: ExecutionId
     lease_id: LeaseId
@@ -306,34 +306,34 @@ class UpdateProgressArgs(Command[UpdateProgressResult]):
 
 
 class ExpireReason(Word):
-    """Which deadline struck."""
+    """The time limit that was exceeded."""
 
     ATTEMPT_TIMEOUT = "attempt_timeout"
     EXECUTION_DEADLINE = "execution_deadline"
 
 
 class ExecutionExpired(Outcome, tag="Expired"):
-    """The deadline has struck and was acted upon."""
+    """The timeout or deadline had passed and was enforced."""
 
     execution_id: ExecutionId
 
 
 class ExecutionAlreadyTerminal(Outcome, tag="AlreadyTerminal"):
-    """The execution has ended, is gone, or its deadline is not due."""
+    """Nothing expired: the execution has ended, does not exist, or has not reached its deadline."""
 
 
 ExpireExecutionResult: TypeAlias = ExecutionExpired | ExecutionAlreadyTerminal
 
 
 class ExpireExecutionArgs(Command[ExpireExecutionResult]):
-    """Act on a deadline, which is checked again first."""
+    """Enforce an execution's attempt timeout or deadline, after checking again that it has passed."""
 
     execution_id: ExecutionId
     expire_reason: ExpireReason
 
 
 class ExecutionReplayed(Outcome, tag="Replayed"):
-    """The ended execution will run again in a new attempt."""
+    """The finished execution will run again in a new attempt."""
 
     public_state: PublicState
 
@@ -342,17 +342,17 @@ ReplayExecutionResult: TypeAlias = ExecutionReplayed
 
 
 class ReplayExecutionArgs(Command[ReplayExecutionResult]):
-    """Run an ended execution again, with an empty journal unless ``keep_journal`` is set."""
+    """Replay a finished execution, with an empty journal unless ``keep_journal`` is set."""
 
     execution_id: ExecutionId
     keep_journal: bool = False
     now: TimestampMs | None = None
     reason: Text = ""
-    """For the operator log."""
+    """The reason for the replay, recorded in the operator log."""
     generation: Amount | None = None
-    """Only if it was replayed exactly so often before: two who saw the same failure replay it once."""
+    """Replay only if the replay count equals this, so that concurrent requests replay a failure once."""
     limits: AmountByDimension | None = None
-    """New limits for these dimensions; the others stay."""
+    """New spending limits for the given dimensions. Other dimensions keep their limits."""
 
 
 class DelayedPromoted(Outcome, tag="Promoted"):
@@ -362,7 +362,7 @@ class DelayedPromoted(Outcome, tag="Promoted"):
 
 
 class DelayedNotPromoted(Outcome, tag="AlreadySatisfied"):
-    """Nothing was due; the reason says why."""
+    """The execution was not due for promotion. ``reason`` explains why."""
 
     reason: str
 
@@ -371,14 +371,14 @@ PromoteDelayedResult: TypeAlias = DelayedPromoted | DelayedNotPromoted
 
 
 class PromoteDelayedArgs(Command[PromoteDelayedResult]):
-    """Make an execution claimable whose delay is over."""
+    """Make a delayed execution claimable once its delay has passed."""
 
     execution_id: ExecutionId
     now: TimestampMs | None = None
 
 
 class TagsSet(Outcome, tag="Ok"):
-    """The tags are stored; ``count`` is how many were given."""
+    """The tags were stored. ``count`` is the number of tags in the request."""
 
     count: Amount
 
@@ -387,19 +387,19 @@ SetExecutionTagsResult: TypeAlias = TagsSet
 
 
 class SetExecutionTagsArgs(Command[SetExecutionTagsResult]):
-    """Add or replace tags; tags that are not named stay."""
+    """Add or replace tags on an execution. Other tags are unchanged."""
 
     execution_id: ExecutionId
     tags: PrefixedTags
 
     def validate(self) -> None:
-        """Refuse an empty list."""
+        """Reject an empty set of tags."""
         if not self.tags:
             raise InvalidInput(field="tags", value="{}", rule="at least one tag")
 
 
 class SetExecutionTagArgs(Command[SetExecutionTagsResult]):
-    """Add or replace one tag."""
+    """Add or replace one tag on an execution."""
 
     execution_id: ExecutionId
     key: PrefixedTagKey
@@ -407,7 +407,7 @@ class SetExecutionTagArgs(Command[SetExecutionTagsResult]):
 
 
 class GetExecutionTagArgs(Command[str | None]):
-    """Read one tag; ``None`` when it is not set."""
+    """Read one tag of an execution; ``None`` if it is not set."""
 
     execution_id: ExecutionId
     key: TagKey

@@ -1,4 +1,4 @@
-"""Why an execution does not run: one reason, and what would change it."""
+"""Explanations of why an execution is not running and how it can proceed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Detail: TypeAlias = str | int | bool | tuple[str, ...] | None
 
 
 class WaitingReason(Word):
-    """The one reason that comes first."""
+    """The primary reason for an execution's current state."""
 
     RUNNING = "running"
     ENDED = "ended"
@@ -38,24 +38,23 @@ class WaitingReason(Word):
 
 
 class Explanation(Value):
-    """Why an execution stands where it stands."""
+    """The reason for an execution's current state, and how that state can change."""
 
     execution_id: ExecutionId
     public_state: PublicState
     code: WaitingReason
     sentence: str
-    """The reason in words for people."""
+    """The reason as a human-readable sentence."""
     would_change_it: str
-    """What has to happen, or be done, for it to go on; empty for one that runs."""
+    """The event or action that would let the execution proceed. Empty if it is running."""
     details: dict[str, Detail] = msgspec.field(default_factory=dict)
-    """What the sentence is made of, for programs; the names depend on the code."""
+    """The facts in ``sentence``, in machine-readable form. The keys depend on ``code``."""
 
 
 class ExplainExecutionArgs(Command[Explanation | None]):
-    """Say why an execution does not run; ``None`` when it does not exist.
+    """Explain why an execution is not running; ``None`` if it does not exist.
 
-    Nothing is changed. What is counted, such as the work before it in the queue, is counted up to
-    a bound.
+    The command is read-only. Counts, such as the number of executions ahead in the queue, are capped.
     """
 
     execution_id: ExecutionId

@@ -1,4 +1,4 @@
-"""Filters: which executions a list, a count or a bulk action means."""
+"""Filters that select executions for lists, counts and bulk actions."""
 
 from __future__ import annotations
 
@@ -16,71 +16,71 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.errors import InvalidInput
 
 Since: TypeAlias = TimestampMs | Name
-"""An instant: milliseconds since 1970, ISO 8601 with a zone, or a duration before now, such as ``6h``."""
+"""A time: milliseconds since 1970, ISO 8601 with a zone, or a duration before now, such as ``6h``."""
 
 
 class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, repr_omit_defaults=True):
-    """Conditions that must all hold. An unknown one is refused: ignoring it would select too much."""
+    """Conditions that an execution must all meet. Unknown fields are rejected, to avoid matching too much."""
 
     kind: Name | None = None
     state: PublicState | None = None
     lane: LaneId | None = None
     reason: Text | None = None
-    """A part of the reason why it failed, is retried or was cancelled, in upper or lower case."""
+    """A case-insensitive substring of the failure, retry or cancellation reason."""
     reason_id: Name | None = None
-    """One group of failures, as ``list_failure_reasons`` names it."""
+    """The id of a failure group, as returned by ``list_failure_reasons``."""
     tags: Tags = msgspec.field(default_factory=dict)
     since: Since | None = None
-    """It ended at this instant or later; or, if it has not ended, it was submitted then."""
+    """Match executions that ended at or after this time. Unfinished executions use their submission time."""
     changed_after: Since | None = None
-    """Its state last changed after this instant."""
+    """Match executions whose state last changed after this time."""
     open: bool = False
-    """Only what has not ended."""
+    """Match only unfinished executions."""
     retrying: bool = False
-    """Only what has failed an attempt, and waits for the next one or runs it."""
+    """Match only executions that are waiting for a retry or running one."""
     flow_id: FlowId | None = None
     parent_id: ExecutionId | None = None
     schedule: Name | None = None
     version: Amount | None = None
-    """The version of the handler that began it; 0 for what has not begun."""
+    """The handler version that the execution started with. 0 matches executions that have not started."""
 
     @property
     def required_tags(self) -> dict[str, str]:
-        """The tags, with the one that a schedule gives to what it submits."""
+        """The tags that an execution must have: ``tags``, plus the schedule tag if ``schedule`` is set."""
         return self.tags if self.schedule is None else {**self.tags, SCHEDULE_TAG: self.schedule}
 
     def at(self, now: int) -> ExecutionFilter:
-        """The same filter with its instants in milliseconds, so that it means the same later.
+        """Return a copy with relative times resolved against ``now``, so that its meaning stays fixed.
 
         Raises:
-            InvalidInput: an instant cannot be read, or the reason is empty.
+            InvalidInput: a time cannot be parsed, or ``reason`` is blank.
         """
         if self.reason is not None and not self.reason.strip():
             raise InvalidInput(field="reason", value=repr(self.reason[:64]), rule="some text, or absent")
-        given = {"since": self.since, "changed_after": self.changed_after}
-        fixed = {name: parse_since(value, now, name) for name, value in given.items() if value is not None}
-        return msgspec.structs.replace(self, **fixed)
+        times = {"since": self.since, "changed_after": self.changed_after}
+        resolved = {name: parse_since(value, now, name) for name, value in times.items() if value is not None}
+        return msgspec.structs.replace(self, **resolved)
 
 
 def parse_since(since: Since, now: int, field: str = "since") -> int:
-    """The instant in milliseconds since 1970.
+    """Convert a timestamp, ISO 8601 time or duration before ``now`` to milliseconds since 1970.
 
     >>> parse_since("1m", 100_000), parse_since("1970-01-01T00:00:01Z", 0), parse_since("7", 0)
     (40000, 1000, 7)
 
     Raises:
-        InvalidInput: it is no instant and no duration, or has no zone.
+        InvalidInput: the value is neither a time nor a duration, or has no time zone.
     """
     if isinstance(since, int) or (since.isascii() and since.isdigit()):
         return min(int(since), SAFE_INTEGER_MAX)
     rule = "a duration such as 3d, or a time with its zone such as 2027-03-01T08:00+01:00"
-    refusal = InvalidInput(field=field, value=repr(since[:64]), rule=rule)
+    error = InvalidInput(field=field, value=repr(since[:64]), rule=rule)
     try:
         if "-" not in since:
             return max(0, now - parse_duration_ms(since))
         instant = datetime.fromisoformat(since)
     except ValueError:
-        raise refusal from None
+        raise error from None
     if instant.tzinfo is None:
-        raise refusal
+        raise error
     return max(0, round(instant.timestamp() * 1_000))

@@ -1,4 +1,4 @@
-"""Flows: executions that belong together, and the dependencies between them."""
+"""Flows: groups of executions and the dependencies between them."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ ALL_REQUIRED = "all_required"
 ENGINE = "engine"
 
 SIBLING_QUORUM_SATISFIED: Final = "sibling_quorum_satisfied"
-"""Why a join cancels an upstream that is still at work: enough others have succeeded."""
+"""The cancellation reason for an unfinished upstream after enough other upstreams have succeeded."""
 SIBLING_QUORUM_IMPOSSIBLE: Final = "sibling_quorum_impossible"
-"""The same, when too many others have not."""
+"""The cancellation reason for an unfinished upstream after its join can no longer be satisfied."""
 
 _PAGE = 50
 
@@ -56,28 +56,28 @@ NewExecutions: TypeAlias = Annotated[
 QuorumSize: TypeAlias = Annotated[int, Meta(ge=1, le=U32_MAX)]
 
 
-# Policies of joins
+# Join policies
 
 
 class OnSatisfied(Word):
-    """What becomes of the upstreams that are still at work once a join is decided."""
+    """Whether unfinished upstreams are cancelled or left running once their join is decided."""
 
     CANCEL_REMAINING = "cancel_remaining"
     LET_RUN = "let_run"
 
 
 class AllOfEdges(Value, tag_field="kind", tag="all_of"):
-    """Every upstream has to succeed."""
+    """A join policy that requires every upstream to succeed."""
 
 
 class AnyOfEdges(Value, tag_field="kind", tag="any_of"):
-    """One upstream has to succeed."""
+    """A join policy that requires any one upstream to succeed."""
 
     on_satisfied: OnSatisfied = OnSatisfied.CANCEL_REMAINING
 
 
 class QuorumOfEdges(Value, tag_field="kind", tag="quorum"):
-    """``k`` upstreams have to succeed."""
+    """A join policy that requires ``k`` upstreams to succeed."""
 
     k: QuorumSize
     on_satisfied: OnSatisfied = OnSatisfied.CANCEL_REMAINING
@@ -87,7 +87,7 @@ EdgeDependencyPolicy: TypeAlias = AllOfEdges | AnyOfEdges | QuorumOfEdges
 
 
 class EdgeGroupState(Word):
-    """Whether a join is decided."""
+    """The state of a join."""
 
     PENDING = "pending"
     SATISFIED = "satisfied"
@@ -96,7 +96,7 @@ class EdgeGroupState(Word):
 
 
 class EdgeGroupSnapshot(Value):
-    """The join before one execution: all its incoming edges together."""
+    """The state of an execution's join, which combines all of its incoming edges."""
 
     downstream_execution_id: ExecutionId
     policy: EdgeDependencyPolicy
@@ -112,13 +112,13 @@ class EdgeGroupSnapshot(Value):
 
 
 class FlowCreated(Outcome, tag="Created"):
-    """The flow exists now."""
+    """The flow was created."""
 
     flow_id: FlowId
 
 
 class FlowExists(Outcome, tag="AlreadySatisfied"):
-    """The flow existed before."""
+    """The flow already exists."""
 
     flow_id: FlowId
 
@@ -127,10 +127,10 @@ CreateFlowResult: TypeAlias = FlowCreated | FlowExists
 
 
 class CreateFlowArgs(Command[CreateFlowResult]):
-    """Open a flow, to which executions and edges can be added.
+    """Create an empty flow, to which executions and edges can be added.
 
-    Until it is sealed or cancelled, it reads ``completed`` or ``failed`` whenever all its members have ended,
-    a new member reopens it, and retention removes it after 30 idle days.
+    Until the flow is sealed or cancelled, it is reported as ``completed`` or ``failed`` whenever all its
+    members have ended, a new member reopens it, and retention deletes it after 30 idle days.
     """
 
     flow_id: FlowId
@@ -140,14 +140,14 @@ class CreateFlowArgs(Command[CreateFlowResult]):
 
 
 class MemberAdded(Outcome, tag="Added"):
-    """The execution belongs to the flow now."""
+    """The execution was added to the flow."""
 
     execution_id: ExecutionId
     new_node_count: Count32
 
 
 class MemberExists(Outcome, tag="AlreadyMember"):
-    """The execution belonged to the flow before."""
+    """The execution is already a member of the flow."""
 
     execution_id: ExecutionId
     node_count: Count32
@@ -157,7 +157,7 @@ AddExecutionToFlowResult: TypeAlias = MemberAdded | MemberExists
 
 
 class AddExecutionToFlowArgs(Command[AddExecutionToFlowResult]):
-    """Make an execution a member of a flow. Both have to be in the same partition."""
+    """Add an execution to a flow. Both must be in the same partition."""
 
     flow_id: FlowId
     execution_id: ExecutionId
@@ -168,7 +168,7 @@ class AddExecutionToFlowArgs(Command[AddExecutionToFlowResult]):
 
 
 class FlowCancellationPolicy(Word):
-    """What a cancelled flow does to its members."""
+    """Which members are cancelled together with a flow."""
 
     FLOW_ONLY = "flow_only"
     CANCEL_FLOW_ONLY = "cancel_flow_only"
@@ -177,9 +177,9 @@ class FlowCancellationPolicy(Word):
 
 
 class FlowCancelled(Outcome, tag="Cancelled"):
-    """The flow is cancelled, and so are all members that its policy cancels.
+    """The flow is cancelled, along with all members that the cancellation policy selects.
 
-    All members are named; for a flow that had ended before, at most the first thousand.
+    ``member_execution_ids`` lists all members, or at most the first 1,000 if the flow had already ended.
     """
 
     cancellation_policy: str
@@ -195,7 +195,7 @@ class CancellationScheduled(Outcome, tag="CancellationScheduled"):
 
 
 class PartiallyCancelled(Outcome, tag="PartiallyCancelled"):
-    """The flow is cancelled; some members could not be cancelled yet and are tried again."""
+    """The flow is cancelled. Some members could not be cancelled yet, and the engine will retry them."""
 
     cancellation_policy: str
     member_execution_ids: tuple[str, ...]
@@ -206,7 +206,7 @@ CancelFlowResult: TypeAlias = FlowCancelled | CancellationScheduled | PartiallyC
 
 
 class CancelFlowArgs(Command[CancelFlowResult]):
-    """Cancel a flow and, as the policy says, its members; ``wait`` to know what became of them."""
+    """Cancel a flow and the members that the policy selects. Set ``wait`` to await the members' outcome."""
 
     flow_id: FlowId
     reason: Text
@@ -216,16 +216,16 @@ class CancelFlowArgs(Command[CancelFlowResult]):
 
 
 class FlowCancelStarted(Outcome, tag="Cancelled"):
-    """This call has cancelled the flow. These are its members."""
+    """This request cancelled the flow. ``member_execution_ids`` lists its members."""
 
     cancellation_policy: str
     member_execution_ids: tuple[str, ...]
     member_count: Count32 = 0
-    """How many members there are in all."""
+    """The total number of members in the flow."""
 
 
 class FlowAlreadyEnded(Outcome, tag="AlreadyTerminal"):
-    """The flow had ended before; this is what is stored about it, and its members."""
+    """The flow had already ended. The fields give its members and any stored cancellation details."""
 
     stored_cancellation_policy: str | None
     stored_cancel_reason: str | None
@@ -236,7 +236,7 @@ CancelFlowHeader: TypeAlias = FlowCancelStarted | FlowAlreadyEnded
 
 
 class CancelFlowHeaderArgs(Command[CancelFlowHeader]):
-    """Only mark the flow and the members to cancel; a background duty cancels those."""
+    """Mark a flow as cancelled without waiting. A background duty then cancels its members."""
 
     flow_id: FlowId
     reason: Text
@@ -245,11 +245,11 @@ class CancelFlowHeaderArgs(Command[CancelFlowHeader]):
 
 
 class CancelMemberAcknowledged(Outcome, tag="Acknowledged"):
-    """The member is not on the list of those to cancel any more, or never was."""
+    """The member is not, or is no longer, on the flow's list of pending cancellations."""
 
 
 class AckCancelMemberArgs(Command[CancelMemberAcknowledged]):
-    """Take one member off the list of those that a cancelled flow has still to cancel."""
+    """Remove one member from a cancelled flow's list of pending cancellations."""
 
     flow_id: FlowId
     execution_id: ExecutionId
@@ -259,10 +259,10 @@ class AckCancelMemberArgs(Command[CancelMemberAcknowledged]):
 
 
 class EdgeStaged(Outcome, tag="Staged"):
-    """The edge is in the graph and holds its downstream back.
+    """The edge was added to the graph and blocks its downstream execution.
 
-    The end of its upstream counts once the edge is applied. Stage all edges of a join before the
-    first is applied, so that it is not decided by some of them.
+    The upstream's outcome counts only once the edge is applied. Stage all edges of a join before applying any
+    of them, so that a subset of the edges cannot decide the join.
     """
 
     edge_id: EdgeId
@@ -273,34 +273,34 @@ StageDependencyEdgeResult: TypeAlias = EdgeStaged
 
 
 class StageDependencyEdgeArgs(Command[StageDependencyEdgeResult]):
-    """Put an edge into the graph of a flow whose revision the caller knows."""
+    """Add an edge to a flow's graph, provided that the graph is at ``expected_graph_revision``."""
 
     flow_id: FlowId
     edge_id: EdgeId
     upstream_execution_id: ExecutionId
     downstream_execution_id: ExecutionId
     dependency_kind: OptionalName = SUCCESS_ONLY
-    """A label that reads return as given. Every edge waits for the success of its upstream."""
+    """A label that is stored and returned unchanged. Every edge waits for its upstream to succeed."""
     data_passing_ref: OptionalName | None = None
     expected_graph_revision: Amount
     now: TimestampMs | None = None
 
 
 class DependencyApplied(Outcome, tag="Applied"):
-    """The downstream depends on the upstream now."""
+    """The edge was applied: the downstream execution now depends on the upstream execution."""
 
     unsatisfied_count: Count32
 
 
 class DependencyAlreadyApplied(Outcome, tag="AlreadyApplied"):
-    """The edge was applied before."""
+    """The edge was already applied."""
 
 
 ApplyDependencyToChildResult: TypeAlias = DependencyApplied | DependencyAlreadyApplied
 
 
 class ApplyDependencyToChildArgs(Command[ApplyDependencyToChildResult]):
-    """Let the downstream of a staged edge depend on it. An upstream that has ended counts at once."""
+    """Apply a staged edge to its downstream. If the upstream has ended, its outcome counts immediately."""
 
     flow_id: FlowId
     edge_id: EdgeId
@@ -313,22 +313,22 @@ class ApplyDependencyToChildArgs(Command[ApplyDependencyToChildResult]):
 
 
 class DependencySatisfied(Outcome, tag="Satisfied"):
-    """The upstream has succeeded."""
+    """The dependency is satisfied: the upstream execution succeeded."""
 
 
 class DependencyImpossible(Outcome, tag="Impossible"):
-    """The upstream has ended without success."""
+    """The dependency cannot be satisfied: the upstream execution ended without success."""
 
 
 class DependencyAlreadyResolved(Outcome, tag="AlreadyResolved"):
-    """The edge was resolved before."""
+    """The edge was already resolved."""
 
 
 ResolveDependencyResult: TypeAlias = DependencySatisfied | DependencyImpossible | DependencyAlreadyResolved
 
 
 class ResolveDependencyArgs(Command[ResolveDependencyResult]):
-    """Resolve an edge whose upstream has ended. The outcome has to be the upstream's own."""
+    """Resolve an edge whose upstream has ended. ``upstream_outcome`` must match the actual outcome."""
 
     flow_id: FlowId
     edge_id: EdgeId
@@ -337,7 +337,7 @@ class ResolveDependencyArgs(Command[ResolveDependencyResult]):
 
 
 class NewEdge(Value):
-    """One edge to add."""
+    """A dependency edge to add to a flow."""
 
     edge_id: EdgeId
     upstream_execution_id: ExecutionId
@@ -346,14 +346,14 @@ class NewEdge(Value):
 
 
 class GroupPolicy(Value):
-    """How the incoming edges of one execution are joined."""
+    """The join policy for the incoming edges of one execution."""
 
     downstream_execution_id: ExecutionId
     policy: EdgeDependencyPolicy
 
 
 class EdgesAdded(Outcome, tag="Added"):
-    """All edges are in the graph and count."""
+    """All edges were added to the graph and applied."""
 
     edge_count: Count32
     new_graph_revision: Amount
@@ -363,10 +363,10 @@ AddEdgesResult: TypeAlias = EdgesAdded
 
 
 class AddEdgesArgs(Command[AddEdgesResult]):
-    """Add edges and the policies of their joins, all or none; ``seal`` closes the graph for good.
+    """Atomically add edges and join policies to a flow. ``seal`` permanently closes the graph.
 
-    A sealed flow ends with its last member. It has completed if every member that no other depends on
-    has succeeded, and else it has failed.
+    A sealed flow ends when its last member ends. It completes if every member without dependents succeeded,
+    and fails otherwise.
     """
 
     flow_id: FlowId
@@ -376,13 +376,13 @@ class AddEdgesArgs(Command[AddEdgesResult]):
     expected_graph_revision: Amount | None = None
 
     def validate(self) -> None:
-        """Refuse an edge or a join that is named twice."""
+        """Reject duplicate edges and duplicate join policies."""
         _require_distinct("edges", [edge.edge_id for edge in self.edges])
         _require_distinct("groups", [group.downstream_execution_id for group in self.groups])
 
 
 class FlowSubmitted(Outcome, tag="Submitted"):
-    """The flow exists with all its members, joined as asked."""
+    """The flow was created with all of its members, edges and joins."""
 
     flow_id: FlowId
     execution_ids: tuple[ExecutionId, ...]
@@ -392,9 +392,9 @@ SubmitFlowResult: TypeAlias = FlowSubmitted | FlowExists
 
 
 class SubmitFlowArgs(Command[SubmitFlowResult]):
-    """Create a flow with its members, edges and joins in one step, and seal it.
+    """Atomically create a flow with its members, edges and joins, and by default seal it.
 
-    No member can be claimed before its edges are there, as it can when they are added one by one.
+    Unlike with a flow built step by step, no member can be claimed before its edges exist.
     """
 
     flow_id: FlowId
@@ -405,12 +405,12 @@ class SubmitFlowArgs(Command[SubmitFlowResult]):
     groups: Annotated[tuple[GroupPolicy, ...], Meta(max_length=EDGES_PER_REQUEST_MAX)] = ()
     seal: bool = True
     member_names: Annotated[tuple[OptionalName, ...], Meta(max_length=MEMBERS_PER_REQUEST_MAX)] = ()
-    """What lists and graphs call the members, in their order."""
+    """The members' display names for lists and graphs, in the same order as ``executions``."""
 
     def validate(self) -> None:
-        """Refuse what is named twice, what is too large, and idempotency keys.
+        """Reject duplicate ids, oversized inputs and members with idempotency keys.
 
-        The flow's id is that of the request.
+        Members need no idempotency keys, because the flow id identifies the request.
         """
         _require_distinct("executions", [execution.execution_id for execution in self.executions])
         _require_distinct("edges", [edge.edge_id for edge in self.edges])
@@ -432,18 +432,18 @@ class SubmitFlowArgs(Command[SubmitFlowResult]):
 
 
 class EdgeGroupPolicySet(Outcome, tag="Set"):
-    """The policy is stored."""
+    """The join policy was stored."""
 
 
 class EdgeGroupPolicyAlreadySet(Outcome, tag="AlreadySet"):
-    """The same policy was stored before."""
+    """The same join policy was already stored."""
 
 
 SetEdgeGroupPolicyResult: TypeAlias = EdgeGroupPolicySet | EdgeGroupPolicyAlreadySet
 
 
 class SetEdgeGroupPolicyArgs(Command[SetEdgeGroupPolicyResult]):
-    """Say how the incoming edges of an execution are joined, before the first one is staged."""
+    """Set the join policy for an execution's incoming edges. Send it before staging the first edge."""
 
     flow_id: FlowId
     downstream_execution_id: ExecutionId
@@ -455,38 +455,41 @@ class SetEdgeGroupPolicyArgs(Command[SetEdgeGroupPolicyResult]):
 
 
 class BlockedPromoted(Outcome, tag="Promoted"):
-    """No dependency holds the execution back."""
+    """The execution is not blocked by any dependency."""
 
 
 PromoteBlockedToEligibleResult: TypeAlias = BlockedPromoted
 
 
 class PromoteBlockedToEligibleArgs(Command[PromoteBlockedToEligibleResult]):
-    """Make sure that no dependency holds an execution back whose join is satisfied."""
+    """Ensure that an execution whose join is satisfied is no longer blocked by dependencies."""
 
     execution_id: ExecutionId
     now: TimestampMs | None = None
 
 
 class EligibilityStatus(Outcome, tag="Status"):
-    """What the dependencies of an execution say."""
+    """Whether an execution's dependencies allow it to run."""
 
     status: str
-    """``eligible``, ``blocked_by_dependencies``, ``impossible``, ``not_runnable``, ``terminal`` or
-    ``not_found``."""
+    """The execution's eligibility according to its dependencies.
+
+    One of ``eligible``, ``blocked_by_dependencies``, ``impossible``, ``not_runnable``, ``terminal`` or
+    ``not_found``.
+    """
 
 
 EvaluateFlowEligibilityResult: TypeAlias = EligibilityStatus
 
 
 class EvaluateFlowEligibilityArgs(Command[EvaluateFlowEligibilityResult]):
-    """Read whether the dependencies of an execution let it run."""
+    """Read whether an execution's dependencies allow it to run."""
 
     execution_id: ExecutionId
 
 
 class CompletionCascaded(Outcome, tag="Cascaded"):
-    """So many edges were resolved; so many downstreams were skipped because of it."""
+    """The number of edges resolved, and the number of downstream executions skipped as a result."""
 
     resolved: Count32
     skipped: Count32
@@ -496,7 +499,7 @@ CascadeCompletionResult: TypeAlias = CompletionCascaded
 
 
 class CascadeCompletionArgs(Command[CascadeCompletionResult]):
-    """Resolve the outgoing edges of an execution that has ended; what is resolved stays as it is."""
+    """Resolve the outgoing edges of a finished execution. Edges already resolved are unchanged."""
 
     execution_id: ExecutionId
 
@@ -508,13 +511,13 @@ SetFlowTagsResult: TypeAlias = TagsSet
 
 
 class SetFlowTagsArgs(Command[SetFlowTagsResult]):
-    """Add or replace tags of a flow; tags that are not named stay."""
+    """Add or replace tags on a flow. Other tags are unchanged."""
 
     flow_id: FlowId
     tags: PrefixedTags
 
     def validate(self) -> None:
-        """Refuse an empty list."""
+        """Reject an empty set of tags."""
         if not self.tags:
             raise InvalidInput(field="tags", value="{}", rule="at least one tag")
 
@@ -538,7 +541,7 @@ class GetFlowTagArgs(Command[str | None]):
 
 
 class FlowSnapshot(Value):
-    """One flow at one moment."""
+    """A snapshot of a flow's state."""
 
     flow_id: FlowId
     flow_kind: str
@@ -554,10 +557,10 @@ class FlowSnapshot(Value):
     cancellation_policy: str | None = None
     tags: dict[str, str] = msgspec.field(default_factory=dict)
     edge_groups: tuple[EdgeGroupSnapshot, ...] = ()
-    """The joins of the first 1,000 members; ``list_flow_members`` has all of them, page by page."""
+    """The joins of the first 1,000 members. Use ``list_flow_members`` to page through all joins."""
     sealed: bool = False
     outcomes: dict[str, int] = msgspec.field(default_factory=dict)
-    """How many members have ended in which way."""
+    """The number of finished members, by outcome."""
 
 
 class DescribeFlowArgs(Command[FlowSnapshot | None]):
@@ -567,31 +570,31 @@ class DescribeFlowArgs(Command[FlowSnapshot | None]):
 
 
 class FlowMemberInfo(Value):
-    """One member of a flow, and the join before it."""
+    """A flow member and the state of its join."""
 
     position: Amount
     execution_id: ExecutionId
     execution_kind: str
     public_state: PublicState
     cancel_requested: bool = False
-    """True while the cancelled flow has still to cancel this member."""
+    """True if the flow is cancelled and this member's cancellation is still pending."""
     join: EdgeGroupSnapshot | None = None
-    """None for a member without incoming edges."""
+    """The join of the member's incoming edges, or None if it has no incoming edges."""
     failure_reason: str = ""
-    """The beginning of the reason why it failed, expired or was cancelled."""
+    """The reason why the member failed, expired or was cancelled, truncated."""
     name: str = ""
-    """Its name in the flow, if the submitter gave one."""
+    """The member's name in the flow, if the submitter gave it a name."""
 
 
 class ListFlowMembersPage(Value):
-    """Members in the order in which they were added."""
+    """A page of flow members, in the order in which they were added."""
 
     members: tuple[FlowMemberInfo, ...]
     next_cursor: Amount | None = None
 
 
 class ListFlowMembersArgs(Command[ListFlowMembersPage | None]):
-    """List the members of a flow after a position; ``None`` when the flow does not exist."""
+    """List a flow's members, starting after the position ``cursor``; ``None`` if the flow does not exist."""
 
     flow_id: FlowId
     cursor: Amount | None = None
@@ -599,7 +602,7 @@ class ListFlowMembersArgs(Command[ListFlowMembersPage | None]):
 
 
 class FlowStatus(Word):
-    """Whether a flow is at work, and how it ended."""
+    """The status of a flow: active, or its final outcome."""
 
     ACTIVE = "active"
     COMPLETED = "completed"
@@ -608,7 +611,7 @@ class FlowStatus(Word):
 
 
 class FlowSummary(Value):
-    """What a list shows of a flow."""
+    """A summary of a flow, as shown in lists."""
 
     flow_id: FlowId
     created_at: TimestampMs
@@ -617,9 +620,9 @@ class FlowSummary(Value):
     public_flow_state: str = ""
     node_count: Amount = 0
     ended_count: Amount = 0
-    """How many members have ended, in whatever way."""
+    """The number of members that have ended, with any outcome."""
     failed_count: Amount = 0
-    """How many of these have failed or expired."""
+    """The number of members that have failed or expired."""
     namespace: str = ""
 
 
@@ -631,11 +634,11 @@ class ListFlowsPage(Value):
 
 
 class ListFlowsArgs(Command[ListFlowsPage]):
-    """List flows after a cursor, of one partition or of all.
+    """List flows, in one partition or in all partitions.
 
-    Those of one partition come in the order of their ids, those of all in the store's order of
-    keys. One call looks at about 5,000 flows at most, so where others have most of them a page may
-    be short, or empty, and have a cursor to go on with all the same.
+    Flows of one partition are sorted by id; across partitions they follow the store's key order. One call
+    scans at most about 5,000 flows. If most of them belong to other namespaces, a page may be short or empty
+    and still have a cursor.
     """
 
     partition: PartitionIndex | None = None
@@ -647,21 +650,21 @@ class ListFlowsArgs(Command[ListFlowsPage]):
 
 
 class ListRecentFlowsPage(Value):
-    """Flows, the newest first. The cursor is opaque."""
+    """A page of flows, newest first. The cursor is opaque."""
 
     flows: tuple[FlowSummary, ...]
     next_cursor: str | None = None
 
 
 class ListRecentFlowsArgs(Command[ListRecentFlowsPage]):
-    """List flows after a cursor, the newest first."""
+    """List flows, newest first."""
 
     cursor: OptionalName | None = None
     limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = _PAGE
 
 
 class GraphEdge(Value):
-    """The downstream waits for the upstream."""
+    """An edge in a flow graph: ``downstream`` depends on ``upstream``."""
 
     upstream: ExecutionId
     downstream: ExecutionId
@@ -681,16 +684,16 @@ class ReadFlowGraphArgs(Command[FlowGraph | None]):
 
 
 class FlowReplayed(Value):
-    """How many members run again, and how many could not."""
+    """The number of flow members that were replayed, and the number that could not be."""
 
     replayed: Amount
     refused: Amount
     refusals: tuple[BulkRefusal, ...] = ()
-    """The first hundred."""
+    """Details of the first 100 members that could not be replayed."""
 
 
 class ReplayFlowArgs(Command[FlowReplayed]):
-    """Replay the members that have failed or expired, and those that were skipped; upstreams first."""
+    """Replay a flow's failed, expired and skipped members, upstreams first."""
 
     flow_id: FlowId
     keep_journal: bool = False
@@ -698,7 +701,7 @@ class ReplayFlowArgs(Command[FlowReplayed]):
 
 
 class EdgeSnapshot(Value):
-    """One dependency of one execution on another."""
+    """A snapshot of one dependency edge between two executions."""
 
     edge_id: EdgeId
     flow_id: FlowId
@@ -720,24 +723,24 @@ class DescribeEdgeArgs(Command[EdgeSnapshot | None]):
 
 
 class OutgoingEdges(Value, tag="Outgoing"):
-    """The edges that leave an execution."""
+    """Selects the outgoing edges of an execution."""
 
     from_node: ExecutionId
 
     @property
     def subject(self) -> ExecutionId:
-        """The execution whose edges are meant."""
+        """The execution whose outgoing edges are selected."""
         return self.from_node
 
 
 class IncomingEdges(Value, tag="Incoming"):
-    """The edges that lead to an execution."""
+    """Selects the incoming edges of an execution."""
 
     to_node: ExecutionId
 
     @property
     def subject(self) -> ExecutionId:
-        """The execution whose edges are meant."""
+        """The execution whose incoming edges are selected."""
         return self.to_node
 
 
@@ -745,37 +748,37 @@ EdgeDirection: TypeAlias = OutgoingEdges | IncomingEdges
 
 
 class EdgeList(Value):
-    """Edges in the order in which they were staged."""
+    """A list of edges, in the order in which they were staged."""
 
     edges: tuple[EdgeSnapshot, ...]
 
 
 class ListEdgesArgs(Command[EdgeList]):
-    """List the edges at one side of an execution."""
+    """List the incoming or the outgoing edges of an execution."""
 
     flow_id: FlowId
     direction: EdgeDirection
 
 
 class ParentResult(Value):
-    """The result of one upstream that has succeeded."""
+    """The result of one successful upstream execution."""
 
     edge_id: EdgeId
     upstream_execution_id: ExecutionId
     name: str
-    """The edge's ``data_passing_ref``, which asks for the result."""
+    """The ``data_passing_ref`` of the edge that passes this result downstream."""
     result: bytes | None = None
     encoding: str | None = None
 
 
 class ParentResults(Value):
-    """What the upstreams of an execution hand down to it, in the order of the edges."""
+    """The results of an execution's upstreams, in edge order."""
 
     results: tuple[ParentResult, ...]
 
 
 class ReadParentResultsArgs(Command[ParentResults]):
-    """Read what the satisfied edges with a ``data_passing_ref`` hand down to an execution."""
+    """Read an execution's upstream results, for satisfied edges that have a ``data_passing_ref``."""
 
     execution_id: ExecutionId
 

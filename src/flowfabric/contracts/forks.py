@@ -1,4 +1,4 @@
-"""Forks: a new execution that begins with a part of another one's journal."""
+"""Forks: new executions that start from a copy of part of another execution's journal."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from flowfabric.contracts.executions import Payload
 from flowfabric.contracts.ids import ExecutionId, Name, OptionalName, Text
 
 FORKED_FROM_TAG: Final = "flowfabric.forked_from"
-"""The tag of a fork whose value is the id of its original."""
+"""The tag that holds the id of the execution from which a fork was copied."""
 
 
 class ExecutionForked(Value):
-    """The fork has its journal and waits for a worker."""
+    """The fork was created with its copied journal and is waiting for a worker."""
 
     execution_id: ExecutionId
 
 
 class ForkExecutionArgs(Command[ExecutionForked]):
-    """Submit a copy of an execution with all that was recorded before the first use of a step.
+    """Submit a copy of an execution, keeping the journal entries recorded before ``step`` first ran.
 
-    The id of the fork follows from the request id, so a repeated request finds the same fork.
+    The fork's id is derived from the request id, so a repeated request returns the same fork.
     """
 
     execution_id: ExecutionId
     step: Name
     input_payload: Payload | None = None
-    """Absent, the input of the original."""
+    """The fork's input. Defaults to the original execution's input."""
     payload_encoding: OptionalName | None = None
     reason: Text = ""
-    """For the operator log."""
+    """The reason for the fork, recorded in the operator log."""

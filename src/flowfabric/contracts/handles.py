@@ -1,7 +1,7 @@
-"""The handle: a worker's opaque proof of its lease, and its byte codec.
+"""Lease handles: a worker's opaque proof of its lease, and their binary encoding.
 
-The bytes are little-endian and version 2; version 1, which lacks the marker and the store's
-tag, is read but never written. A handle is neither signed nor encrypted.
+Handles are written in version 2 of the format, little-endian. Version 1, which lacks the version marker and
+the store tag, is read but never written. A handle is neither signed nor encrypted.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _HANDLE_BYTES_MAX = 4096
 
 
 class BackendTag(Word):
-    """The kind of store that made a handle."""
+    """The kind of store that issued a handle."""
 
     VALKEY = "Valkey"
     POSTGRES = "Postgres"
@@ -49,12 +49,12 @@ TAG_BYTES = {
     BackendTag.SQLITE: 0x03,
     BackendTag.MEMORY: 0x04,
 }
-"""The byte that stands for a kind of store, in handles and in cursors of events."""
+"""The byte that identifies each kind of store in handles and event cursors."""
 _TAGS = {byte: tag for tag, byte in TAG_BYTES.items()}
 
 
 class HandleKind(Word):
-    """How the holder came by the handle; a suspended one carries no lease."""
+    """How a handle was obtained. A ``Suspended`` handle carries no lease."""
 
     FRESH = "Fresh"
     RESUMED = "Resumed"
@@ -71,7 +71,7 @@ class Handle(Value):
 
 
 class HandlePayload(Value):
-    """What a handle's bytes say."""
+    """The decoded contents of a handle."""
 
     execution_id: ExecutionId
     attempt_index: AttemptIndex
@@ -84,59 +84,59 @@ class HandlePayload(Value):
 
     @property
     def fence(self) -> LeaseFence:
-        """The triple that fences the holder's writes."""
+        """The lease id, lease epoch and attempt id that fence the holder's writes."""
         return LeaseFence(lease_id=self.lease_id, lease_epoch=self.lease_epoch, attempt_id=self.attempt_id)
 
 
 def encode_handle(backend: BackendTag, kind: HandleKind, payload: HandlePayload) -> Handle:
-    """Make a handle."""
+    """Encode a payload as a handle."""
     opaque = b"".join(
         (
             bytes((_MARKER_V2, _WIRE_VERSION, TAG_BYTES[backend])),
-            _text(payload.execution_id),
+            _encode_text(payload.execution_id),
             struct.pack("<I", payload.attempt_index),
-            _text(payload.attempt_id),
-            _text(payload.lease_id),
+            _encode_text(payload.attempt_id),
+            _encode_text(payload.lease_id),
             struct.pack("<QQ", payload.lease_epoch, payload.lease_ttl_ms),
-            _text(payload.lane_id),
-            _text(payload.worker_instance_id),
+            _encode_text(payload.lane_id),
+            _encode_text(payload.worker_instance_id),
         )
     )
     return Handle(backend=backend, kind=kind, opaque=opaque)
 
 
 def decode_handle(handle: Handle, expected: BackendTag | None = None) -> HandlePayload:
-    """Read a handle.
+    """Decode a handle and check which kind of store issued it.
 
     Raises:
-        Corruption: the bytes are not a handle.
-        HandleFromOtherBackend: the bytes name another kind of store than ``expected`` or ``handle.backend``.
+        Corruption: the bytes are not a valid handle.
+        HandleFromOtherBackend: the encoded store kind differs from ``expected`` or ``handle.backend``.
     """
     backend, payload = decode_handle_bytes(handle.opaque)
-    for named in (expected, handle.backend):
-        if named not in (None, backend):
-            raise HandleFromOtherBackend(made_by=backend, expected=named)
+    for required in (expected, handle.backend):
+        if required not in (None, backend):
+            raise HandleFromOtherBackend(made_by=backend, expected=required)
     return payload
 
 
 def decode_handle_bytes(opaque: bytes) -> tuple[BackendTag, HandlePayload]:
-    """Read a handle's bytes, of version 2 or 1.
+    """Decode the bytes of a version 1 or 2 handle into its store kind and payload.
 
     Raises:
         Corruption: the bytes are not a handle.
     """
     reader = _Reader(opaque)
-    backend = _read_head(reader)
+    backend = _read_header(reader)
     try:
         payload = _read_payload(reader)
     except FlowFabricError as error:
         raise _corrupt(str(error)) from error
-    if reader.rest():
+    if reader.remaining():
         raise _corrupt("trailing bytes")
     return backend, payload
 
 
-def _read_head(reader: _Reader) -> BackendTag:
+def _read_header(reader: _Reader) -> BackendTag:
     lead = reader.byte()
     if lead == _WIRE_VERSION:
         return BackendTag.VALKEY
@@ -165,18 +165,18 @@ def _read_payload(reader: _Reader) -> HandlePayload:
 
 
 class _Reader:
-    """Takes fields off the front of some bytes; running out is corruption."""
+    """Reads fields sequentially from a byte string, raising ``Corruption`` if it is truncated."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        self._at = 0
+        self._offset = 0
 
     def take(self, size: int) -> bytes:
-        end = self._at + size
+        end = self._offset + size
         if end > len(self._data):
             raise _corrupt("truncated")
-        part = self._data[self._at : end]
-        self._at = end
+        part = self._data[self._offset : end]
+        self._offset = end
         return part
 
     def byte(self) -> int:
@@ -192,11 +192,11 @@ class _Reader:
         except UnicodeDecodeError as error:
             raise _corrupt("invalid UTF-8") from error
 
-    def rest(self) -> int:
-        return len(self._data) - self._at
+    def remaining(self) -> int:
+        return len(self._data) - self._offset
 
 
-def _text(value: str) -> bytes:
+def _encode_text(value: str) -> bytes:
     data = value.encode()
     return struct.pack("<I", len(data)) + data
 

@@ -1,4 +1,4 @@
-"""What has happened to one execution: its attempts and its signals."""
+"""Commands that list an execution's attempts and the signals that it received."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _PAGE = 50
 
 
 class AttemptInfo(Value):
-    """One attempt, and where it comes from."""
+    """One attempt of an execution, with its cause and outcome."""
 
     attempt_id: AttemptId
     attempt_index: AttemptIndex
@@ -31,12 +31,12 @@ class AttemptInfo(Value):
     attempt_state: AttemptLifecycle
     previous_attempt_index: AttemptIndex | None = None
     cause: str = ""
-    """Why it was opened: the reason of the retry, the reclaim or the replay."""
+    """The reason for the retry, reclaim or replay that started this attempt."""
     generation: Amount = 0
-    """The replay generation that it belongs to."""
+    """The replay generation that the attempt belongs to."""
     worker_id: str
     worker_instance_id: str
-    """The latest worker; a resumed attempt may have had others before."""
+    """The worker that last ran the attempt. A resumed attempt may have run on other workers before."""
     started_at: TimestampMs
     ended_at: TimestampMs | None = None
     suspended_at: TimestampMs | None = None
@@ -45,20 +45,20 @@ class AttemptInfo(Value):
     failure_category: str = ""
     failure_step: str = ""
     failure_traceback: str = ""
-    """Empty unless tracebacks are asked for."""
+    """The failure's traceback. Empty unless the request set ``with_tracebacks``."""
     stream_closed_at: TimestampMs | None = None
     stream_closed_reason: str | None = None
 
 
 class ListAttemptsPage(Value):
-    """Attempts in their order."""
+    """A page of attempts, oldest first."""
 
     attempts: tuple[AttemptInfo, ...]
     next_cursor: AttemptIndex | None = None
 
 
 class ListAttemptsArgs(Command[ListAttemptsPage]):
-    """List the attempts of an execution, those after an index."""
+    """List an execution's attempts, starting after the attempt index ``cursor``."""
 
     execution_id: ExecutionId
     cursor: AttemptIndex | None = None
@@ -67,7 +67,7 @@ class ListAttemptsArgs(Command[ListAttemptsPage]):
 
 
 class SignalInfo(Value):
-    """One signal on record."""
+    """A stored signal."""
 
     sequence: Amount
     signal_id: SignalId
@@ -79,25 +79,25 @@ class SignalInfo(Value):
     waitpoint_key: str
     target_scope: str
     effect: str
-    """What it did when it arrived."""
+    """The effect that the signal had when it arrived."""
     accepted_at: TimestampMs
     created_at: TimestampMs | None = None
     correlation_id: str | None = None
     idempotency_key: str | None = None
     payload: bytes | None = None
-    """None unless payloads are asked for."""
+    """The signal's payload. None unless the request set ``with_payloads``."""
     payload_encoding: str | None = None
 
 
 class ListSignalsPage(Value):
-    """Signals in the order in which they arrived."""
+    """A page of signals, in order of arrival."""
 
     signals: tuple[SignalInfo, ...]
     next_cursor: Amount | None = None
 
 
 class ListSignalsArgs(Command[ListSignalsPage]):
-    """List the signals that an execution has received after a sequence number."""
+    """List an execution's signals, starting after the sequence number ``cursor``."""
 
     execution_id: ExecutionId
     cursor: Amount | None = None

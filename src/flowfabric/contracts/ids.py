@@ -1,7 +1,7 @@
-"""Identifiers and constrained scalars: their types and their parsing.
+"""Identifier and constrained scalar types, and functions that parse them.
 
-An id is a plain string whose type carries its pattern, so a command that holds one is checked
-without a conversion. Ids are canonical: hyphenated lower-case uuids.
+An id is an ordinary string whose type annotation carries its pattern, so commands are validated without
+converting it. The canonical form of an id uses hyphenated lower-case UUIDs.
 """
 
 from __future__ import annotations
@@ -60,19 +60,22 @@ LaneId: TypeAlias = Annotated[str, Meta(min_length=1, max_length=LANE_BYTES_MAX,
 IdempotencyKey: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX, pattern=NO_CONTROL_PATTERN)]
 
 Name: TypeAlias = _Name
-"""1 to 256 characters, none of them a control character."""
+"""A name of 1 to 256 characters, without control characters."""
 OptionalName: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX, pattern=NO_CONTROL_PATTERN)]
-"""Like a name, but may be empty."""
+"""A name of up to 256 characters, without control characters. It may be empty."""
 Text: TypeAlias = Annotated[str, Meta(max_length=TEXT_CHARS_MAX, pattern=TEXT_PATTERN)]
-"""Words for people: up to 4096 characters, newlines allowed."""
+"""Human-readable text of up to 4096 characters. Newlines are allowed."""
 JsonText: TypeAlias = Annotated[str, Meta(max_length=JSON_CHARS_MAX, pattern=TEXT_PATTERN)]
-"""A JSON document that travels as a string; empty means none."""
+"""A JSON document as a string. The empty string means no document."""
 CancelSource: TypeAlias = _Name
-"""Who ends the work: ``operator_override``, ``lease_holder``, ``flow_cascade``,
-``system_timeout`` or any other word."""
+"""The initiator of a command that ends or releases an execution.
+
+Any name is accepted. Common values are ``operator_override``, ``lease_holder``, ``flow_cascade`` and
+``system_timeout``.
+"""
 OPERATOR_OVERRIDE: Final = "operator_override"
 DEFAULT_NAMESPACE = "default"
-"""What belongs to nobody in particular: neither the caller nor the command names a namespace."""
+"""The namespace used when neither the caller nor the command specifies a namespace."""
 
 TagKey: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX, pattern=TAG_KEY_PATTERN)]
 PrefixedTagKey: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX, pattern=PREFIXED_TAG_KEY_PATTERN)]
@@ -96,12 +99,12 @@ Priority: TypeAlias = Annotated[int, Meta(ge=I32_MIN, le=I32_MAX)]
 _EXECUTION_TAG = re.compile(r"\{fp:([^}]*)\}:(.*)", re.DOTALL)
 _CANONICAL_UUID = re.compile(UUID_PATTERN)
 _DECIMAL = re.compile(r"[0-9]{1,5}")
-_NAMES = uuid.UUID("5e8ad1a0-7d0c-5f0e-9a51-0d7a4c3f2b16")
-"""Never change it: every id that was made from a name follows from it."""
+_UUID_NAMESPACE = uuid.UUID("5e8ad1a0-7d0c-5f0e-9a51-0d7a4c3f2b16")
+"""The UUID namespace for ids derived from names. Never change it: stored ids depend on it."""
 
 
 class LeaseFence(Value):
-    """What proves that a writer still owns the attempt. The three travel together."""
+    """The fencing token that proves a writer still owns an attempt: lease id, epoch and attempt id."""
 
     lease_id: LeaseId
     lease_epoch: LeaseEpoch
@@ -109,7 +112,7 @@ class LeaseFence(Value):
 
 
 class ExecutionIdError(InvalidInput):
-    """The execution id is malformed. Use an id such as {fp:7}:<uuid> as it was handed out."""
+    """The execution id is malformed. Pass an id such as {fp:7}:<uuid> exactly as it was returned."""
 
 
 class LaneIdError(InvalidInput):
@@ -117,25 +120,25 @@ class LaneIdError(InvalidInput):
 
 
 def parse_execution_id(text: str) -> ExecutionId:
-    """Parse an execution id into its canonical form. The partition in it is kept.
+    """Parse an execution id into canonical form, preserving its partition number.
 
     Raises:
         ExecutionIdError: the rule is ``MissingTag``, ``InvalidPartitionIndex`` or ``InvalidUuid``.
     """
     parts = _EXECUTION_TAG.fullmatch(text)
     if parts is None:
-        raise ExecutionIdError(field="execution_id", value=_shown(text), rule="MissingTag")
+        raise ExecutionIdError(field="execution_id", value=_short_repr(text), rule="MissingTag")
     digits, tail = parts.groups()
     if not _DECIMAL.fullmatch(digits) or int(digits) > U16_MAX:
-        raise ExecutionIdError(field="execution_id", value=_shown(text), rule="InvalidPartitionIndex")
+        raise ExecutionIdError(field="execution_id", value=_short_repr(text), rule="InvalidPartitionIndex")
     canonical = _canonical_uuid(tail)
     if canonical is None:
-        raise ExecutionIdError(field="execution_id", value=_shown(text), rule="InvalidUuid")
+        raise ExecutionIdError(field="execution_id", value=_short_repr(text), rule="InvalidUuid")
     return f"{{fp:{int(digits)}}}:{canonical}"
 
 
 def short_execution_id(execution_id: ExecutionId) -> str:
-    """The id without braces, which addresses and shells would need escaped: ``86:0f2b…``."""
+    """Return the id without braces, such as ``86:0f2b…``, which needs no escaping in URLs or shells."""
     return execution_id.removeprefix("{fp:").replace("}", "", 1)
 
 
@@ -143,21 +146,21 @@ def parse_any_execution_id(text: str) -> ExecutionId:
     """Parse an execution id in its full or its short form.
 
     Raises:
-        ExecutionIdError: it is neither.
+        ExecutionIdError: the text is in neither form.
     """
     partition, colon, rest = text.partition(":")
     return parse_execution_id(f"{{fp:{partition}}}:{rest}" if colon and partition.isdigit() else text)
 
 
 def parse_uuid(text: str, field: str = "id") -> str:
-    """Parse any textual form of a uuid into the canonical one.
+    """Parse a UUID in any textual form, and return its canonical form.
 
     Raises:
         InvalidInput: the text is not a uuid.
     """
     canonical = _canonical_uuid(text)
     if canonical is None:
-        raise InvalidInput(field=field, value=_shown(text), rule="InvalidUuid")
+        raise InvalidInput(field=field, value=_short_repr(text), rule="InvalidUuid")
     return canonical
 
 
@@ -171,23 +174,23 @@ def parse_lane_id(text: str) -> LaneId:
         raise LaneIdError(field="lane_id", value="''", rule="Empty")
     size = len(text.encode("utf-8", "surrogatepass"))
     if size > LANE_BYTES_MAX:
-        raise LaneIdError(field="lane_id", value=_shown(text), rule="TooLong", length=size)
+        raise LaneIdError(field="lane_id", value=_short_repr(text), rule="TooLong", length=size)
     for index, character in enumerate(text):
         if not " " <= character <= "~":
-            raise LaneIdError(field="lane_id", value=_shown(text), rule="NonPrintable", index=index)
+            raise LaneIdError(field="lane_id", value=_short_repr(text), rule="NonPrintable", index=index)
     return text
 
 
 def partition_of(execution_id: str) -> int:
-    """Read the partition out of a canonical execution id."""
+    """Return the partition number in a canonical execution id."""
     return int(execution_id[4 : execution_id.index("}")])
 
 
 def minted_at_ms(execution_id: str) -> int | None:
-    """When a canonical execution id was minted, by its minter's clock; None if it does not tell.
+    """Return the timestamp in an execution id, by its creator's clock, or None if it is not a UUIDv7.
 
     >>> minted_at_ms("{fp:7}:01997b3e-8000-7000-8000-000000000000")
-    1758727864320
+    1758709317632
     """
     digits = execution_id.rpartition(":")[2].replace("-", "")
     return int(digits[:12], 16) if digits[12] == "7" else None
@@ -199,33 +202,37 @@ def flow_partition(flow_id: str, count: int = FLOW_PARTITIONS) -> int:
 
 
 def lane_partition(lane: str, count: int = FLOW_PARTITIONS) -> int:
-    """Compute the partition that gathers a lane's executions outside flows."""
+    """Compute the partition for a lane's executions that do not belong to a flow."""
     return partition_index(lane.encode(), count)
 
 
 def budget_id_of(namespace: str, name: str) -> BudgetId:
-    """The id of a namespace's budget, by its name. A name that is an id stands for itself."""
+    """Return the id of the budget with this name. A name that is already a UUID is returned unchanged."""
     return _id_of("budget", namespace, name)
 
 
 def quota_policy_id_of(namespace: str, name: str) -> QuotaPolicyId:
-    """The id of a namespace's quota policy, by its name. A name that is an id stands for itself."""
+    """Return the id of the quota policy with this name. A UUID is returned unchanged."""
     return _id_of("quota", namespace, name)
 
 
 def quota_key_id_of(quota_policy_id: str, key: str | None) -> QuotaPolicyId:
-    """The id under which a quota policy counts the work of one key; its own id for work without a key."""
-    return str(uuid.uuid5(_NAMES, f"quota key\x1f{quota_policy_id}\x1f{key}")) if key else quota_policy_id
+    """Return the id under which a quota policy counts one key, or the policy's own id if there is no key."""
+    return (
+        str(uuid.uuid5(_UUID_NAMESPACE, f"quota key\x1f{quota_policy_id}\x1f{key}"))
+        if key
+        else quota_policy_id
+    )
 
 
 def _id_of(kind: str, namespace: str, name: str) -> str:
     if _CANONICAL_UUID.fullmatch(name):
         return name
-    return str(uuid.uuid5(_NAMES, f"{kind}\x1f{namespace}\x1f{name}"))
+    return str(uuid.uuid5(_UUID_NAMESPACE, f"{kind}\x1f{namespace}\x1f{name}"))
 
 
 def hyphenate(digits: str) -> str:
-    """Write the 32 hexadecimal digits of a uuid in their usual form."""
+    """Format the 32 hexadecimal digits of a UUID with hyphens."""
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
 
@@ -238,5 +245,5 @@ def _canonical_uuid(text: str) -> str | None:
         return None
 
 
-def _shown(text: str) -> str:
+def _short_repr(text: str) -> str:
     return repr(text if len(text) <= NAME_CHARS_MAX else text[:64] + "…")

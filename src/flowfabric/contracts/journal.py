@@ -1,4 +1,4 @@
-"""The journal: what handlers that run again have done already, by name and ordinal."""
+"""The journal, which records a handler's completed calls by name and ordinal so that re-runs skip them."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.contracts.words import Word
 
 JOURNAL_FORMAT: Final = 3
-"""The store format whose rules name the branches in new journals."""
+"""The store format version that determines how branches are named in new journals."""
 
 Ordinal: TypeAlias = Annotated[int, Meta(ge=0, le=U32_MAX)]
 StepValue: TypeAlias = Annotated[bytes, Meta(max_length=JOURNAL_BYTES_MAX)]
 
 
 class JournalKind(Word):
-    """What a journal entry remembers."""
+    """The kind of call that a journal entry records."""
 
     STEP = "step"
     WAIT = "wait"
@@ -42,29 +42,29 @@ class JournalKind(Word):
 
 
 class CompensationState(Word):
-    """What a journal entry says about a compensation."""
+    """Whether a journal entry registers a compensation or records that it has run."""
 
     REGISTERED = "registered"
     DONE = "done"
 
 
 class FailedTry(Value):
-    """One try of a step that has failed. It is recorded as the sleep until the next one."""
+    """A failed try of a step. It is journalled as the sleep before the next try."""
 
     step: Name
     number: Amount
-    """Which try of its series it was, from 1."""
+    """The number of this try within its series, starting at 1."""
     series: Annotated[tuple[Amount, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
-    """The same for all tries that count against one limit."""
+    """The identifier shared by all tries that count against the same retry limit."""
     error: Text
     is_last: bool = False
-    """Whether its error has reached the handler."""
+    """Whether this was the final try, whose error was raised to the handler."""
     is_hinted: bool = False
-    """Whether the error has named the time of the next try."""
+    """Whether the error specified the time of the next try."""
 
 
 class ProcessUsage(Value):
-    """What one try has used of a process. Of one that was killed, only the id is known."""
+    """The CPU time and memory used by one try in a subprocess. A killed process reports only its pid."""
 
     pid: Amount
     cpu_ms: Amount | None = None
@@ -77,7 +77,7 @@ class ProcessUsage(Value):
 
 
 class JournalEntry(Value):
-    """One thing that a handler has done; ``ordinal`` counts the uses of the name."""
+    """A recorded step, wait or sleep. ``ordinal`` distinguishes repeated uses of the same name."""
 
     name: str
     ordinal: Ordinal
@@ -87,38 +87,38 @@ class JournalEntry(Value):
     wake_at: TimestampMs | None = None
     signals: tuple[ResumeSignal, ...] = ()
     timed_out: bool = False
-    """Whether a wait ended because its deadline struck."""
+    """Whether the wait ended because it timed out."""
     is_checked: bool = False
-    """Whether the signals of a wait had the type that it asked for when they were accepted."""
+    """Whether the wait's signals were validated against its payload schema when they were accepted."""
     started_at: TimestampMs | None = None
-    """When a step began; of one that was tried several times, when this try did."""
+    """When the step started. For a retried step, when this try started."""
     failed_try: FailedTry | None = None
     compensation: CompensationState | None = None
     process: ProcessUsage | None = None
     fingerprint: Amount = 0
-    """A digest of a step's name and plain arguments; 0 if there is none."""
+    """A digest of the step's name and its plain-data arguments, or 0 if none was computed."""
 
 
 class JournalPage(Value):
-    """Every entry of the current generation, in the order in which they were recorded."""
+    """All journal entries of the current generation, in the order in which they were recorded."""
 
     entries: tuple[JournalEntry, ...] = ()
     generation: Amount = 0
 
 
 class StepRecorded(Outcome, tag="Recorded"):
-    """The entry is in the journal; it is the earlier one when it had been recorded before."""
+    """The entry is in the journal. If the key was already recorded, ``entry`` is the existing entry."""
 
     entry: JournalEntry
     must_stop: bool = False
-    """Whether a rollback waits for the handler to stop."""
+    """Whether the handler must stop so that a pending rollback can start."""
 
 
 RecordStepResult: TypeAlias = StepRecorded
 
 
 class RecordStepArgs(Command[RecordStepResult]):
-    """Record a step's result, under the fence."""
+    """Record a step's result in the journal. Requires the lease's fence."""
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -127,22 +127,22 @@ class RecordStepArgs(Command[RecordStepResult]):
     ordinal: Ordinal
     value: StepValue
     took_ms: Amount | None = None
-    """For how long the step has run."""
+    """How long the step ran, in milliseconds."""
     compensation: CompensationState | None = None
     ends_group: Name | None = None
-    """A group of branches that is over with this entry, so that its waits are closed."""
+    """A branch group that ends with this entry. The group's open waits are closed."""
     unused_signals: Annotated[tuple[Amount, ...], Meta(max_length=SIGNALS_PER_EXECUTION_MAX)] = ()
-    """The sequence numbers of signals that its losers have received. They go back to the mailbox."""
+    """Sequence numbers of signals received by the group's losing branches. They return to the mailbox."""
     given_up: Annotated[tuple[Name, ...], Meta(max_length=SIGNALS_PER_EXECUTION_MAX)] = ()
-    """Further groups of waits, and ids of waitpoints, that are closed with this entry."""
+    """Additional wait groups and waitpoint ids to close together with this entry."""
     fingerprint: Amount = 0
-    """A digest of the step's name and plain arguments."""
+    """A digest of the step's name and its plain-data arguments."""
     withdrawn_question: WaitpointId | None = None
-    """The waitpoint of a question that has changed. It is closed, and no other wait gets its answers."""
+    """The waitpoint of a question that has changed. It is closed, and its answers reach no other wait."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):
-    """Record when a sleep ends, under the fence."""
+    """Record a sleep's wake-up time in the journal. Requires the lease's fence."""
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -152,17 +152,17 @@ class RecordSleepArgs(Command[RecordStepResult]):
     wake_at: TimestampMs
     failed_try: FailedTry | None = None
     took_ms: Amount | None = None
-    """For how long that try has run."""
+    """How long the failed try ran, in milliseconds."""
     process: ProcessUsage | None = None
-    """Makes it the record of a try in a process, which nobody waits for."""
+    """If set, the entry records a try that ran in a subprocess, and the handler does not sleep on it."""
 
 
 class ReadJournalArgs(Command[JournalPage]):
-    """Read the journal of the current generation."""
+    """Read the journal of an execution's current generation."""
 
     execution_id: ExecutionId
     with_order: bool = False
-    """Include the entries in which workers record the order of concurrent calls."""
+    """Whether to include the internal entries that record the order of concurrent calls."""
 
 
 class StepInfo(Value):
@@ -174,14 +174,14 @@ class StepInfo(Value):
 
 
 class StepsPage(Value):
-    """Journal entries by the millisecond in which they were recorded."""
+    """A page of journal entries without values, sorted by the millisecond in which they were recorded."""
 
     steps: tuple[StepInfo, ...]
     next_cursor: str | None = None
 
 
 class ListStepsArgs(Command[StepsPage]):
-    """List what the current journal has recorded from an instant on, without loading any value."""
+    """List the current journal's entries recorded at or after ``since``, without loading their values."""
 
     execution_id: ExecutionId
     since: TimestampMs = 0

@@ -1,4 +1,4 @@
-"""The keys that sign waitpoint tokens, and the token itself, which never prints itself."""
+"""Waitpoint tokens, which are redacted when printed, and commands that manage their signing keys."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SecretHex: TypeAlias = Annotated[str, Secret]
 
 
 class WaitpointToken(msgspec.Struct, frozen=True):
-    """The right to signal one waitpoint: ``<kid>:<hex>``. Printing it hides the digits.
+    """A token that authorises signals to one waitpoint: ``<kid>:<hex>``. Printing redacts the digits.
 
     >>> WaitpointToken("k1:0123456789abcdef0123")
     WaitpointToken(k1:<REDACTED:len=20>)
@@ -44,23 +44,23 @@ class WaitpointToken(msgspec.Struct, frozen=True):
 
     @property
     def kid(self) -> str:
-        """Which key signed the token."""
+        """The id of the key that signed the token."""
         head, colon, _ = self.value.partition(":")
         return head if colon else ""
 
     @property
     def mac(self) -> str:
-        """The signature in hexadecimal digits; everything when there is no key id."""
+        """The signature in hexadecimal, or the whole token if it has no key id."""
         return self.value.rpartition(":")[2] if self.kid else self.value
 
     @property
     def fingerprint(self) -> str:
-        """The first 16 digits, safe to show and to log."""
+        """The first 16 digits of the signature, which are safe to display and log."""
         return self.mac[:_FINGERPRINT_DIGITS]
 
 
 class SecretRotated(Outcome, tag="Rotated"):
-    """The new key signs from now on. ``gc_count`` old keys were removed."""
+    """The new key now signs tokens. ``gc_count`` is the number of old keys that were removed."""
 
     previous_kid: str | None = None
     new_kid: str
@@ -68,7 +68,7 @@ class SecretRotated(Outcome, tag="Rotated"):
 
 
 class SecretUnchanged(Outcome, tag="Noop"):
-    """The same key with the same secret was installed already."""
+    """The same key id and secret were already installed."""
 
     kid: str
 
@@ -77,14 +77,14 @@ RotateWaitpointHmacSecretOutcome: TypeAlias = SecretRotated | SecretUnchanged
 
 
 class RotateWaitpointHmacSecretArgs(Command[RotateWaitpointHmacSecretOutcome]):
-    """Install a new signing key; the old one verifies for ``grace_ms`` more."""
+    """Install a new signing key. The previous key remains valid for verification for ``grace_ms``."""
 
     new_kid: str
     new_secret_hex: SecretHex
     grace_ms: int
 
     def validate(self) -> None:
-        """Check the key id, the secret and the grace, in this order."""
+        """Validate the key id, the secret and the grace period, in that order."""
         _check_rotation(self.new_kid, self.new_secret_hex, self.grace_ms)
 
     def __repr__(self) -> str:
@@ -92,7 +92,7 @@ class RotateWaitpointHmacSecretArgs(Command[RotateWaitpointHmacSecretOutcome]):
 
 
 class RotateWaitpointHmacSecretAllEntry(Value):
-    """What the rotation did in one partition; an error code when it failed there."""
+    """The result of a key rotation in one partition, or the error code if it failed there."""
 
     partition: PartitionIndex
     result: RotateWaitpointHmacSecretOutcome | None = None
@@ -100,20 +100,20 @@ class RotateWaitpointHmacSecretAllEntry(Value):
 
 
 class RotateWaitpointHmacSecretAllResult(Value):
-    """One entry per key ring; there is one, of partition 0."""
+    """The rotation result for each key ring. There is a single key ring, in partition 0."""
 
     entries: tuple[RotateWaitpointHmacSecretAllEntry, ...]
 
 
 class RotateWaitpointHmacSecretAllArgs(Command[RotateWaitpointHmacSecretAllResult]):
-    """Install a new signing key everywhere; the old one verifies for ``grace_ms`` more."""
+    """Install a new signing key in all partitions. The previous key remains valid for ``grace_ms``."""
 
     new_kid: str
     new_secret_hex: SecretHex
     grace_ms: int
 
     def validate(self) -> None:
-        """Check the key id, the secret and the grace, in this order."""
+        """Validate the key id, the secret and the grace period, in that order."""
         _check_rotation(self.new_kid, self.new_secret_hex, self.grace_ms)
 
     def __repr__(self) -> str:
@@ -121,13 +121,13 @@ class RotateWaitpointHmacSecretAllArgs(Command[RotateWaitpointHmacSecretAllResul
 
 
 class SecretSeeded(Outcome, tag="Seeded"):
-    """The first key is installed."""
+    """The first signing key was installed."""
 
     kid: str
 
 
 class SecretAlreadySeeded(Outcome, tag="AlreadySeeded"):
-    """A key was there before. ``same_secret`` says whether it has the secret that was given."""
+    """A signing key already exists. ``same_secret`` is true if its secret matches the request's."""
 
     kid: str
     same_secret: bool
@@ -137,7 +137,7 @@ SeedOutcome: TypeAlias = SecretSeeded | SecretAlreadySeeded
 
 
 class SeedWaitpointHmacSecretArgs(Command[SeedOutcome]):
-    """Install the first signing key; harmless when repeated."""
+    """Install the first signing key. The command is idempotent."""
 
     kid: str
     secret_hex: SecretHex
@@ -154,21 +154,21 @@ class SeedWaitpointHmacSecretArgs(Command[SeedOutcome]):
 
 
 class VerifyingKid(Value):
-    """An old key that still verifies, and until when."""
+    """A previous signing key that is still accepted for verification, and its expiry time."""
 
     kid: str
     expires_at_ms: TimestampMs
 
 
 class WaitpointHmacKids(Value):
-    """Which keys exist; their secrets are never read."""
+    """The ids of the installed signing keys. Secrets are never returned."""
 
     current_kid: str | None = None
     verifying: tuple[VerifyingKid, ...] = ()
 
 
 class ListWaitpointHmacKidsArgs(Command[WaitpointHmacKids]):
-    """List the key ids."""
+    """List the ids of the waitpoint signing keys."""
 
 
 def _check_rotation(kid: str, secret_hex: str, grace_ms: int) -> None:

@@ -1,4 +1,4 @@
-"""Lanes: queues with a name that is unique in its namespace. Nobody has to declare one."""
+"""Lanes: queues whose names are unique within a namespace. Lanes need not be declared before use."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from flowfabric.contracts.states import LaneState
 
 
 class LaneStateSet(Outcome, tag="Set"):
-    """The lane is in the new state, and lets nothing through any more that the state does not."""
+    """The lane's state was changed, and the new state's restrictions already apply."""
 
     namespace: Namespace
     lane_id: LaneId
@@ -30,10 +30,11 @@ SetLaneStateResult: TypeAlias = LaneStateSet | LaneStateUnchanged
 
 
 class SetLaneStateArgs(Command[SetLaneStateResult]):
-    """Say what a lane lets through, whether or not anything is in it yet.
+    """Set a lane's state. The lane need not contain any executions yet.
 
-    ``paused`` gives no work to workers, ``draining`` takes no new work, ``disabled`` does neither.
-    Work that runs goes on in every state, and what waits stays where it is.
+    A ``paused`` lane gives no work to workers, a ``draining`` lane accepts no new work, and a ``disabled``
+    lane has both restrictions. In every state, running executions continue and waiting executions stay
+    queued.
     """
 
     namespace: Namespace
@@ -43,7 +44,7 @@ class SetLaneStateArgs(Command[SetLaneStateResult]):
 
 
 class LaneInfo(Value):
-    """One lane, as an operator has set it. One that nobody has set is active since ever."""
+    """A lane's state and its latest change. A lane whose state was never set is active."""
 
     namespace: Namespace
     lane_id: LaneId

@@ -52,7 +52,7 @@ GrantTtlMs: TypeAlias = Annotated[int, Meta(ge=1, le=GRANT_TTL_MS_MAX)]
 
 
 class ClaimGrant(Value):
-    """A short-lived ticket to claim one execution."""
+    """A short-lived permission for one worker to claim an execution."""
 
     execution_id: ExecutionId
     partition_key: PartitionKey
@@ -65,13 +65,13 @@ class ClaimGrant(Value):
 
 
 class ResumeGrant(ClaimGrant):
-    """A short-lived ticket to continue one interrupted attempt."""
+    """A short-lived permission for one worker to resume an interrupted attempt."""
 
     lane_id: LaneId
 
 
 class ReclaimGrant(ClaimGrant):
-    """A short-lived ticket to take over one execution whose lease has lapsed."""
+    """A short-lived permission for one worker to take over an execution whose lease has expired."""
 
     lane_id: LaneId
 
@@ -84,7 +84,7 @@ class ClaimGrantIssued(Outcome, tag="Granted"):
 
 IssueClaimGrantOutcome: TypeAlias = ClaimGrantIssued
 IssueClaimGrantResult: TypeAlias = IssueClaimGrantOutcome
-"""The older name of the same."""
+"""Former name of ``IssueClaimGrantOutcome``."""
 
 
 class IssueClaimGrantArgs(Command[IssueClaimGrantOutcome]):
@@ -125,7 +125,7 @@ class ScanEligibleArgs(Command[EligibleExecutions]):
 
 
 class NoWork(Outcome, tag="NoWork"):
-    """Nothing in the lane waits for this worker."""
+    """The lane has no execution that this worker can claim."""
 
 
 class WorkGranted(Outcome, tag="Granted"):
@@ -171,9 +171,9 @@ ClaimExecutionResult: TypeAlias = ClaimedExecution
 
 
 class ClaimExecutionArgs(Command[ClaimExecutionResult]):
-    """Turn a grant into a lease with a new attempt.
+    """Exchange a grant for a lease on a new attempt.
 
-    ``attempt_policy_json`` is the handler's policy; it is stored when the execution has none.
+    ``attempt_policy_json`` is the handler's policy, which is stored if the execution has no policy.
     """
 
     execution_id: ExecutionId
@@ -206,7 +206,7 @@ ClaimResumedExecutionResult: TypeAlias = ClaimedResumedExecution
 
 
 class ClaimResumedExecutionArgs(Command[ClaimResumedExecutionResult]):
-    """Turn a grant into a lease on the interrupted attempt."""
+    """Exchange a grant for a lease on an interrupted attempt."""
 
     execution_id: ExecutionId
     worker_id: WorkerId
@@ -237,7 +237,7 @@ IssueGrantAndClaimResult: TypeAlias = GrantedAndClaimed
 
 
 class IssueGrantAndClaimArgs(Command[IssueGrantAndClaimResult]):
-    """Claim one named execution in one step, without asking for capabilities."""
+    """Claim a specific execution in one step, without checking the worker's capabilities."""
 
     execution_id: ExecutionId
     lane_id: LaneId
@@ -251,7 +251,7 @@ class IssueGrantAndClaimArgs(Command[IssueGrantAndClaimResult]):
 
 
 class ClaimedWork(Value):
-    """One claim with everything a handler needs to start."""
+    """A claimed execution, with all the data that its handler needs to start."""
 
     execution_id: ExecutionId
     lease_id: LeaseId
@@ -271,48 +271,51 @@ class ClaimedWork(Value):
     execution_deadline_at: TimestampMs | None = None
     attempt_timeout_at: TimestampMs | None = None
     generation: Amount = 0
-    """How often the execution was replayed; each generation has a journal of its own."""
+    """The execution's replay generation. Each generation has its own journal."""
     notes: bytes | None = None
-    """What earlier runs have noted, as JSON."""
+    """The notes written by earlier runs of the handler, as JSON."""
     has_compensations: bool = False
     rollback: RollbackInfo | None = None
-    """Set if the holder is to run the compensations, and then to complete the execution."""
+    """Set if the worker must run the compensations and then complete the execution."""
     replay_count: Amount = 0
     retry_count: Amount = 0
-    """How many attempts have failed since the last replay."""
+    """The number of failed attempts since the last replay."""
     lost_leases: Amount = 0
-    """How many workers in a row have fallen silent while they ran it. After two it should run alone."""
+    """The number of consecutive workers lost while running this execution. After two it should run alone."""
     version: Amount = 1
-    """The version of the handler that ran the execution first."""
+    """The handler version with which the execution first ran."""
     journal: tuple[JournalEntry, ...] | None = None
-    """All that earlier runs have recorded; None if it has to be read."""
+    """The journal entries of earlier runs, or None if the worker must read them separately."""
     journal_format: Amount = 2
-    """The store format whose rules name the branches in the journal."""
+    """The store format version that determines how branches are named in the journal."""
     closed_budget_ids: tuple[str, ...] = ()
-    """Attached budgets at their hard limit. The holder may only notify approvers and use what it reserved."""
+    """The attached budgets that have reached a hard limit.
+
+    While there are any, the handler may only notify approvers and spend amounts that it already reserved.
+    """
     approval_groups: tuple[str, ...] = ()
-    """With closed budgets: the steps and groups of branches in which approvals are open."""
+    """The steps and branch groups that have open approvals. Set only if ``closed_budget_ids`` is."""
 
     @property
     def fence(self) -> LeaseFence:
-        """The triple that fences the worker's writes."""
+        """The lease id, lease epoch and attempt id that fence the worker's writes."""
         return LeaseFence(lease_id=self.lease_id, lease_epoch=self.lease_epoch, attempt_id=self.attempt_id)
 
 
 class ReadNextClaimArgs(Command[ClaimedWork]):
-    """Read what a handler would be given, for a dry run. Nothing is claimed, and its fence opens nothing."""
+    """Read the data that the next claim would return, for a dry run. Nothing is claimed or writable."""
 
     execution_id: ExecutionId
 
 
 class ClaimBatchResult(Value):
-    """What the worker owns now; empty when nothing was waiting."""
+    """The executions that the worker claimed. Empty if none were available."""
 
     claims: tuple[ClaimedWork, ...] = ()
 
 
 class ClaimBatchArgs(Command[ClaimBatchResult]):
-    """Claim up to ``limit`` executions of some lanes: new, resumed and lapsed ones alike."""
+    """Claim up to ``limit`` executions from the given lanes: new, resumed or with an expired lease."""
 
     lanes: Annotated[tuple[LaneId, ...], Meta(min_length=1, max_length=PAGE_ROWS_MAX)]
     worker_id: WorkerId
@@ -321,26 +324,26 @@ class ClaimBatchArgs(Command[ClaimBatchResult]):
     limit: Annotated[int, Meta(ge=1, le=CLAIM_BATCH_MAX)] = 1
     lease_ttl_ms: LeaseTtlMs
     policies: dict[Name, ExecutionPolicy] = msgspec.field(default_factory=dict)
-    """The worker's own policies by execution kind, for executions that bring none."""
+    """The worker's policies by execution kind, applied to executions that have no policy of their own."""
     kinds: Kinds = frozenset()
-    """What the worker has handlers for. It gets nothing else; without any, it gets everything."""
+    """The execution kinds to claim. If empty, the worker claims executions of every kind."""
     versions: Versions = msgspec.field(default_factory=dict)
-    """The versions of its handlers by kind; 1 where absent. It gets no work that began with a later one."""
+    """The handler version per kind (default 1). Executions started by a later version are not claimed."""
     with_journals: bool = False
-    """Whether resumed work may bring a short journal along."""
+    """Whether to include the journal of a resumed execution in the claim, if the journal is short."""
     reports_stops: bool = False
-    """Whether the worker sends ``ReportStopArgs``. Only then does a place in a quota outlast a lease."""
+    """Whether the worker sends ``ReportStopArgs``. Only then can a quota slot outlast its lease."""
 
     def validate(self) -> None:
         """Check the worker's capabilities."""
         check_capabilities(self.worker_capabilities, "worker")
 
 
-# Holding and losing a lease
+# Lease renewal, expiry and revocation
 
 
 class LeaseRenewed(Outcome, tag="Renewed"):
-    """The lease lasts until the new instant."""
+    """The lease was extended until ``expires_at``."""
 
     expires_at: TimestampMs
 
@@ -349,7 +352,7 @@ RenewLeaseResult: TypeAlias = LeaseRenewed
 
 
 class RenewLeaseArgs(Command[RenewLeaseResult]):
-    """Extend a live lease; an expired one is never revived."""
+    """Extend a live lease. This command never revives an expired lease."""
 
     execution_id: ExecutionId
     attempt_index: AttemptIndex
@@ -357,20 +360,20 @@ class RenewLeaseArgs(Command[RenewLeaseResult]):
     lease_ttl_ms: LeaseTtlMs
     lease_history_grace_ms: DurationMs = LEASE_HISTORY_GRACE_MS
     alone: bool = False
-    """Whether the holder's process runs nothing else, so that nothing else can end it."""
+    """Whether the worker process runs only this execution, so that a crash can be attributed to it."""
 
 
 class StopReported(Outcome, tag="Reported"):
-    """The report was taken note of, or no place was kept for this lease."""
+    """The stop report was recorded, or no quota slot was being held for this lease."""
 
 
 ReportStopResult: TypeAlias = StopReported
 
 
 class ReportStopArgs(Command[ReportStopResult]):
-    """Say whether the code has stopped that ran under a lease which was taken away.
+    """Report whether a handler has stopped running after its lease was taken away.
 
-    Its place in the quota is freed once it has, or when no report has come for as long as the lease lasted.
+    The handler's quota slot is freed when it has stopped, or when no report arrives for one lease duration.
     """
 
     execution_id: ExecutionId
@@ -379,11 +382,11 @@ class ReportStopArgs(Command[ReportStopResult]):
 
 
 class LeaseMarkedExpired(Outcome, tag="MarkedExpired"):
-    """The lease had lapsed and is marked now."""
+    """The lease was past its expiry time and is now marked as expired."""
 
 
 class LeaseMarkNotNeeded(Outcome, tag="AlreadySatisfied"):
-    """Nothing was due; the reason says why."""
+    """The lease did not need to be marked as expired. ``reason`` explains why."""
 
     reason: str
 
@@ -392,20 +395,20 @@ MarkLeaseExpiredResult: TypeAlias = LeaseMarkedExpired | LeaseMarkNotNeeded
 
 
 class MarkLeaseExpiredArgs(Command[MarkLeaseExpiredResult]):
-    """Mark a lease that has lapsed."""
+    """Mark a lease as expired if it is past its expiry time."""
 
     execution_id: ExecutionId
 
 
 class LeaseWasRevoked(Outcome, tag="Revoked"):
-    """The holder has lost the lease; both values are strings on the wire."""
+    """The lease was revoked. Its id and epoch are both serialised as strings."""
 
     lease_id: LeaseId
     lease_epoch: LeaseEpoch
 
 
 class LeaseAlreadyGone(Outcome, tag="AlreadySatisfied"):
-    """There was no live lease to revoke; the reason says why."""
+    """There was no live lease to revoke. ``reason`` explains why."""
 
     reason: str
 
@@ -414,7 +417,7 @@ RevokeLeaseResult: TypeAlias = LeaseWasRevoked | LeaseAlreadyGone
 
 
 class RevokeLeaseArgs(Command[RevokeLeaseResult]):
-    """Take the lease from its holder. An empty expected id matches every lease."""
+    """Revoke an execution's lease. An empty ``expected_lease_id`` matches any lease."""
 
     execution_id: ExecutionId
     expected_lease_id: OptionalName | None = None
@@ -426,7 +429,7 @@ class RevokeLeaseArgs(Command[RevokeLeaseResult]):
 
 
 class NotReclaimable(Outcome, tag="NotReclaimable"):
-    """The lease is live, or the worker may not take it; the detail says which."""
+    """The lease is still live, or this worker may not reclaim it. ``detail`` gives the cause."""
 
     execution_id: ExecutionId
     detail: str
@@ -447,11 +450,11 @@ class ReclaimGranted(Outcome, tag="Granted"):
 
 IssueReclaimGrantOutcome: TypeAlias = ReclaimGranted | NotReclaimable | ReclaimCapExceeded
 IssueReclaimGrantResult: TypeAlias = IssueReclaimGrantOutcome
-"""The older name of the same."""
+"""Former name of ``IssueReclaimGrantOutcome``."""
 
 
 class IssueReclaimGrantArgs(Command[IssueReclaimGrantOutcome]):
-    """Reserve an execution whose lease has lapsed for one worker."""
+    """Reserve an execution with an expired lease, so that one worker can reclaim it."""
 
     execution_id: ExecutionId
     worker_id: WorkerId
@@ -470,7 +473,7 @@ class IssueReclaimGrantArgs(Command[IssueReclaimGrantOutcome]):
 
 
 class ExecutionReclaimed(Outcome, tag="Reclaimed"):
-    """The worker owns a new attempt; the old one is over."""
+    """The worker owns a new attempt, and the previous attempt has ended."""
 
     new_attempt_index: AttemptIndex
     new_attempt_id: AttemptId
@@ -490,11 +493,11 @@ ReclaimExecutionOutcome: TypeAlias = (
     ExecutionReclaimed | NotReclaimable | ReclaimCapExceeded | ReclaimGrantNotFound
 )
 ReclaimExecutionResult: TypeAlias = ReclaimExecutionOutcome
-"""The older name of the same."""
+"""Former name of ``ReclaimExecutionOutcome``."""
 
 
 class ReclaimExecutionArgs(Command[ReclaimExecutionOutcome]):
-    """Turn a reclaim grant into a lease with a new attempt."""
+    """Exchange a reclaim grant for a lease on a new attempt."""
 
     execution_id: ExecutionId
     worker_id: WorkerId
@@ -506,7 +509,7 @@ class ReclaimExecutionArgs(Command[ReclaimExecutionOutcome]):
     attempt_id: AttemptId
     attempt_policy_json: JsonText = ""
     max_reclaim_count: Amount | None = None
-    """1,000 when absent. A cap in the execution's policy wins."""
+    """The maximum number of reclaims, 1,000 by default. A limit in the execution's policy overrides it."""
     old_worker_instance_id: WorkerInstanceId | None = None
     current_attempt_index: AttemptIndex | None = None
-    """A hint: the store knows which attempt is over."""
+    """The index of the interrupted attempt. Only a hint: the engine uses the stored index."""

@@ -1,4 +1,4 @@
-"""The limits of the contracts, each with the unit in its name."""
+"""Size, count and time limits for commands. Each constant's name includes its unit."""
 
 from __future__ import annotations
 
@@ -53,9 +53,8 @@ BUDGET_PERIOD_MS_MIN = 1_000
 LEDGERS_JOINED_EVERY_MS = DAY_MS
 OPERATOR_LOG_RETENTION_MS = 400 * DAY_MS
 IDEMPOTENCY_WINDOW_MS = DAY_MS
-SIGNAL_DEDUP_TTL_MS = (
-    DAY_MS  # what clients of the contracts say; without a word, keys hold as long as their execution
-)
+# The conventional ``dedup_ttl_ms``. If a command omits it, the key lasts as long as its execution.
+SIGNAL_DEDUP_TTL_MS = DAY_MS
 SUSPEND_DEDUP_MS_MAX = 7 * DAY_MS
 SUSPEND_DEDUP_SLACK_MS = 60_000
 SUSPEND_PAST_TOLERANCE_MS = 600_000
@@ -72,9 +71,9 @@ CHILDREN_MAX = 10_000
 CHILDREN_PER_COMMIT = 50
 CHILD_DEPTH_MAX = 100
 BRANCH_WAITS_MAX = 128
-"""How many waits of one handler are open at once. Those beyond it open when others are over."""
+"""The maximum number of open waits per handler. Further waits open as earlier waits finish."""
 AWAITED_EXECUTIONS_MAX = 1_000
-"""For how many executions that are not its children a handler waits at once."""
+"""The maximum number of executions, other than its children, that a handler can await at once."""
 MAX_COMPOSITE_DEPTH: Final = 4
 
 RETRIES_DEFAULT = 3
@@ -85,8 +84,11 @@ GRANTED_RECLAIM_COUNT_MAX = 1_000
 STREAM_RETENTION_MAXLEN = 10_000
 STREAM_READ_HARD_CAP: Final = 10_000
 EARLIER_REQUESTS_MAX = 8
-"""How many earlier answers to commands that are not idempotent a record keeps. A task has no more
-frames than these on their way at a time, so each of them is written once however many replies are lost."""
+"""The number of earlier replies to non-idempotent commands that a record keeps for deduplication.
+
+A task never has more stream frames than this in flight, so each frame is written exactly once, however many
+replies are lost.
+"""
 TAIL_BLOCK_MS_MAX = 30_000
 
 FLOW_NODES_MAX = 10_000

@@ -1,4 +1,4 @@
-"""Notes: one small JSON document in which an execution describes itself."""
+"""Notes: a small JSON document in which a handler describes the state of its execution."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from flowfabric.contracts.limits import NOTES_BYTES_MAX
 
 
 class NotesWritten(Outcome, tag="Written"):
-    """The notes have the change."""
+    """The patch was applied to the execution's notes."""
 
 
 class WriteNotesArgs(Command[NotesWritten]):
-    """Change the notes, under the fence. With a place in the journal it happens once for this place."""
+    """Patch an execution's notes under the lease's fence. With a journal key, the patch applies once."""
 
     execution_id: ExecutionId
     fence: LeaseFence
     attempt_index: AttemptIndex
     notes: Annotated[bytes, Meta(max_length=NOTES_BYTES_MAX)]
-    """A JSON merge patch."""
+    """The change to the notes, as a JSON merge patch."""
     journal_name: Name | None = None
     journal_ordinal: Ordinal = 0
 
@@ -32,7 +32,7 @@ class NotesDocument(Value):
     """The notes of an execution."""
 
     document: bytes
-    """A JSON object."""
+    """The notes, as an encoded JSON object."""
 
 
 class ReadNotesArgs(Command[NotesDocument]):

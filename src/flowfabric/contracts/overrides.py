@@ -1,7 +1,7 @@
-"""Declarations and overrides, which budgets, quota policies and schedules have in common.
+"""Declared values and operator overrides, shared by budgets, quota policies and schedules.
 
-Each has named *settings*. Code *declares* their values, and an operator may *override* single ones.
-An override is in force until it is removed, whatever is declared meanwhile.
+Each of these has named *settings*. Application code *declares* their values, and an operator may *override*
+individual settings. An override stays in force until it is removed, even if the declared value changes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ SettingNames: TypeAlias = Annotated[tuple[Text, ...], Meta(max_length=2 * DIMENS
 
 
 class Override(Value):
-    """An operator's value for one setting, in force instead of the declared one."""
+    """An operator's value for one setting, which replaces the declared value."""
 
     setting: str
     value: SettingValue
@@ -35,25 +35,25 @@ class Override(Value):
 
 
 class Declarer(Value):
-    """The sender of a declaration. It decides between releases that run side by side."""
+    """The sender of a declaration, used to resolve conflicts between releases that run side by side."""
 
     worker_instance_id: OptionalName = ""
-    """The worker that keeps the declaration in force while it is registered; empty for other processes."""
+    """The worker that keeps the declaration in force while registered. Empty for other senders."""
     is_renewal: bool = False
-    """True if a running worker repeats its declaration. A renewal creates nothing that was deleted."""
+    """True if a running worker is repeating its declaration. A renewal never recreates a deleted item."""
 
 
 class Declared(Outcome, tag="Declared"):
     """The outcome of declaring a budget or a quota policy."""
 
     changed: bool
-    """Whether the declared values are others than before."""
+    """Whether the declared values differ from the previous declaration."""
     is_accepted: bool = True
     """False if another release's declaration stays in force."""
     overrides: tuple[Override, ...] = ()
 
 
 class OverridesRemoved(Outcome, tag="Removed"):
-    """These overrides are gone, and the declared values apply. Empty if there were none."""
+    """The overrides that were removed, if any. The declared values apply again."""
 
     removed: tuple[Override, ...]

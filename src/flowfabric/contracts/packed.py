@@ -1,8 +1,8 @@
-"""The other form of commands and outcomes on the wire: msgpack, or JSON with bytes in base64.
+"""The native msgspec encoding of commands and outcomes: msgpack, or JSON with bytes in base64.
 
-It is what ``msgspec`` makes of the types by themselves, so it needs no table and loses nothing;
-variants carry their tag in the field ``type``. The form of ``wire.py`` serves the routes that other
-clients know; this one serves every operation.
+It is derived directly from the types, so it is lossless and needs no mapping tables. Variants carry their tag
+in the field ``type``. Every operation supports this encoding, whereas the encoding in ``wire.py`` serves
+the REST routes that clients in other languages use.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ JSON: Final = "application/json"
 
 class _Decoder(Protocol):
     def decode(self, data: bytes, /) -> Any:
-        """A value of the decoder's type."""
+        """Decode bytes into a value of the decoder's type."""
 
 
 def pack(value: Any, form: str) -> bytes:
-    """Write a command, an outcome or a message made of them."""
+    """Encode a command, an outcome or a message that contains them, in the media type ``form``."""
     return _ENCODERS[form](value)
 
 
 def unpack(data: bytes | msgspec.Raw, kind: Any, form: str) -> Any:
-    """Read a value of type ``kind``.
+    """Decode a value of type ``kind`` from the media type ``form``.
 
     Raises:
-        InvalidInput: the bytes are no such value; the field is named.
+        InvalidInput: the bytes are not a valid value of that type. The error names the field.
     """
     try:
         return _decoder(kind, form).decode(bytes(data))
@@ -43,13 +43,13 @@ def unpack(data: bytes | msgspec.Raw, kind: Any, form: str) -> Any:
 
 
 def refusal_of(error: msgspec.ValidationError) -> InvalidInput:
-    """What a decoder says about a value, with the path of its field.
+    """Convert a msgspec validation error to an ``InvalidInput`` that names the field.
 
     >>> refusal_of(msgspec.ValidationError("Expected `str` - at `key` in `$.tags`")).details
     {'field': 'tags', 'rule': 'Expected `str`'}
     """
-    rule, _, place = str(error).partition(" - at `")
-    return InvalidInput(field=place.rpartition("$")[2].strip("`.") or "body", rule=rule)
+    rule, _, path = str(error).partition(" - at `")
+    return InvalidInput(field=path.rpartition("$")[2].strip("`.") or "body", rule=rule)
 
 
 _ENCODERS: Final = {MSGPACK: msgspec.msgpack.encode, JSON: msgspec.json.encode}

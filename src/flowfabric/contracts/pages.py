@@ -1,4 +1,4 @@
-"""The page size of the contracts' lists. A size above the maximum is capped; a cursor leads to the rest."""
+"""The page size of list commands. Sizes above the maximum are capped; use the cursor to read the rest."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from msgspec.structs import force_setattr
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 
 PageLimit: TypeAlias = Annotated[int, Meta(ge=0)]
-"""How many rows are wanted. A page has at most 1,000."""
+"""The requested number of rows per page. Values above 1,000 are capped."""
 
 
 def cap_limit(command: Any) -> None:
-    """Lower a new command's ``limit`` to the maximum. Other wrong values are left for ``check`` to refuse."""
+    """Cap a new command's ``limit`` at the maximum. Other invalid values are left for ``check`` to reject."""
     if type(command.limit) is int and command.limit > PAGE_ROWS_MAX:
         force_setattr(command, "limit", PAGE_ROWS_MAX)

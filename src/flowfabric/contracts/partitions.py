@@ -1,7 +1,7 @@
-"""Which partition a record belongs to: the arithmetic every client must reproduce.
+"""The mapping from ids to partitions, which every client must compute in the same way.
 
-The index is CRC-16/XMODEM of the id's bytes modulo the family's partition count. An id that
-carries its partition keeps it: the tag is read, never computed again.
+The partition index is the CRC-16/XMODEM of the id's bytes, modulo the family's partition count. If an id
+already contains a partition tag, that tag is used and never recomputed.
 """
 
 from __future__ import annotations
@@ -40,18 +40,18 @@ class PartitionFamily(Word):
 
 
 class PartitionKeyError(InvalidInput):
-    """The partition key is malformed. Use a key such as {fp:7} exactly as it was handed out."""
+    """The partition key is malformed. Pass a key such as {fp:7} exactly as it was returned."""
 
 
 class Partition(Value):
-    """One partition of one family."""
+    """A partition, identified by its family and index."""
 
     family: PartitionFamily = PartitionFamily.FLOW
     index: PartitionIndex
 
     @property
     def key(self) -> PartitionKey:
-        """The wire form, such as ``{fp:7}``."""
+        """The partition key as it is serialised, such as ``{fp:7}``."""
         return f"{{{self.family}:{self.index}}}"
 
 
@@ -81,7 +81,7 @@ def fnv1a_64(data: bytes) -> int:
 
 
 def partition_index(data: bytes, count: int = FLOW_PARTITIONS) -> int:
-    """Compute the partition of some bytes among ``count`` partitions."""
+    """Hash ``data`` to one of ``count`` partitions."""
     return crc_hqx(data, 0) % count
 
 

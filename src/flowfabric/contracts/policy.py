@@ -1,10 +1,9 @@
-"""The execution policy: retries, timeouts, suspension, routing, streams, and its parsing.
+"""Execution policies (retries, timeouts, suspension, routing and streams) and their parsing.
 
-A policy field is honoured or refused with ``invalid_policy_json``, never ignored. These are
-refused: ``fallback_policy``, ``preferred_locality`` and ``isolation_level`` of
-``routing_requirements``, and names that no policy has.
-``priority`` and ``delay_until`` apply when the create command leaves its own unset.
-In JSON, ``required_capabilities`` may also stand at the top level; both lists are then required.
+A policy field is either honoured or rejected with ``invalid_policy_json``, never ignored. Unknown fields are
+rejected, as are ``fallback_policy`` and the routing fields ``preferred_locality`` and ``isolation_level``.
+``priority`` and ``delay_until`` apply only if the create command leaves its own fields unset.
+In JSON, ``required_capabilities`` may also appear at the top level; the two lists are then combined.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ Tally: TypeAlias = Annotated[int, Meta(ge=0, le=U32_MAX)]
 
 
 class TimeoutBehavior(Word):
-    """What happens when a suspension's deadline strikes."""
+    """The action taken when a suspension times out."""
 
     FAIL = "fail"
     CANCEL = "cancel"
@@ -61,12 +60,12 @@ class TimeoutBehavior(Word):
 
     @classmethod
     def _missing_(cls, value: object) -> Self | None:
-        """Accept ``auto_resume``, the short spelling that the contracts also use."""
+        """Accept ``auto_resume`` as an alias of ``auto_resume_with_timeout_signal``."""
         return cls("auto_resume_with_timeout_signal") if value == "auto_resume" else super()._missing_(value)
 
 
 class DurabilityMode(Word):
-    """How soon a stream's frames must be on disk. Both are on disk before they are acknowledged."""
+    """The requested durability of stream frames. In both modes, frames are stored before acknowledgement."""
 
     BUFFERED = "buffered"
     DURABLE = "durable"
@@ -91,7 +90,7 @@ Backoff: TypeAlias = FixedBackoff | ExponentialBackoff
 
 
 class RetryPolicy(Value):
-    """How failures are retried. No categories means that every failure is retried."""
+    """How failed attempts are retried. An empty ``retryable_categories`` allows every category."""
 
     max_retries: Tally = RETRIES_DEFAULT
     backoff: Backoff = ExponentialBackoff()
@@ -107,31 +106,33 @@ class TimeoutPolicy(Value):
 
 
 class SuspensionPolicy(Value):
-    """What a suspension does that names no timeout of its own."""
+    """The timeout and timeout behaviour for suspensions that specify no timeout of their own."""
 
     default_timeout_ms: DurationMs | None = None
     timeout_behavior: TimeoutBehavior = TimeoutBehavior.FAIL
 
 
 class RoutingRequirements(Value):
-    """What a worker must be able to do."""
+    """The capabilities that a worker needs in order to claim the execution."""
 
     required_capabilities: tuple[str, ...] = ()
 
 
 class StreamPolicy(Value):
-    """How the frame streams of an execution are kept."""
+    """The durability and retention of an execution's frame streams."""
 
     durability_mode: DurabilityMode = DurabilityMode.BUFFERED
     retention_maxlen: Tally = STREAM_RETENTION_MAXLEN
-    """How many durable frames of an attempt are kept, the newest; 0 keeps all of them. What is removed is
-    told to readers by a ``frames_removed``."""
+    """The number of most recent durable frames to keep per attempt; 0 keeps all.
+
+    Readers receive a ``frames_removed`` frame in place of the removed frames.
+    """
     retention_ttl_ms: PositiveMs | None = None
-    """How long after its end the execution, and its streams with it, is kept at least."""
+    """The minimum time for which the execution and its streams are kept after the execution ends."""
 
 
 class ExecutionPolicy(Value, gc=True, weakref=True):
-    """How one execution is to be treated. The execution's policy wins over the handler's."""
+    """An execution's retry, timeout, routing and spending settings. They override the handler's policy."""
 
     priority: Priority = 0
     delay_until: TimestampMs | None = None
@@ -145,7 +146,7 @@ class ExecutionPolicy(Value, gc=True, weakref=True):
     stream_policy: StreamPolicy | None = None
     max_signals_per_execution: Amount = SIGNALS_PER_EXECUTION_MAX
     signal_schemas: Annotated[dict[Name, JsonText], Meta(max_length=DECLARED_SIGNALS_MAX)] | None = None
-    """The signals that may be sent before anything waits for them, each with a JSON Schema or nothing."""
+    """Signals that may be sent before the handler waits for them, each with an optional JSON Schema."""
     budget_ids: Annotated[tuple[Name, ...], Meta(max_length=BUDGETS_PER_EXECUTION_MAX)] | None = None
     """Ids or names of the budgets that must have headroom before the execution is claimed."""
     quota_policy_id: Name | None = None
@@ -155,7 +156,7 @@ class ExecutionPolicy(Value, gc=True, weakref=True):
 
     @property
     def reclaim_cap(self) -> int:
-        """How often the execution may be reclaimed; the top-level field wins."""
+        """The maximum number of reclaims. ``max_reclaim_count`` overrides the timeout policy's value."""
         if self.max_reclaim_count is not None:
             return self.max_reclaim_count
         timeouts = self.timeout_policy
@@ -163,35 +164,35 @@ class ExecutionPolicy(Value, gc=True, weakref=True):
 
     @property
     def required_capabilities(self) -> tuple[str, ...]:
-        """What a worker must be able to do, sorted."""
+        """The capabilities that a worker needs in order to claim the execution, sorted."""
         routing = self.routing_requirements
         return () if routing is None else tuple(sorted(set(routing.required_capabilities)))
 
 
 def parse_policy(text: str | bytes) -> ExecutionPolicy | None:
-    """Parse a policy from JSON. Blank text, ``null`` and ``{}`` mean that there is none.
+    """Parse a policy from JSON. Return None for blank text, ``null`` or ``{}``.
 
     Raises:
         InvalidPolicyJson: the text is not JSON, or a field cannot be honoured.
         InvalidCapabilities: the required capabilities break a rule.
     """
-    return policy_from_builtins(_decoded(text))
+    return policy_from_builtins(_decode_json(text))
 
 
 def parse_retry_policy(text: str) -> RetryPolicy | None:
-    """Parse a retry policy from JSON. Blank text, ``null`` and ``{}`` mean that there is none.
+    """Parse a retry policy from JSON. Return None for blank text, ``null`` or ``{}``.
 
     Raises:
         InvalidPolicyJson: the text is not a retry policy, or a field cannot be honoured.
     """
-    raw = _decoded(text)
+    raw = _decode_json(text)
     if raw == {}:
         return None
     policy = policy_from_builtins({"retry_policy": raw})
     return None if policy is None else policy.retry_policy
 
 
-def _decoded(text: str | bytes) -> Any:
+def _decode_json(text: str | bytes) -> Any:
     if not text.strip():
         return None
     if len(text) > JSON_CHARS_MAX:
@@ -203,7 +204,7 @@ def _decoded(text: str | bytes) -> Any:
 
 
 def policy_from_builtins(raw: Any) -> ExecutionPolicy | None:
-    """Make a policy from what a JSON decoder returns.
+    """Build a policy from decoded JSON. Return None for ``None`` or an empty dict.
 
     Raises:
         InvalidPolicyJson: a field cannot be honoured.
@@ -214,11 +215,11 @@ def policy_from_builtins(raw: Any) -> ExecutionPolicy | None:
     if not isinstance(raw, dict):
         raise InvalidPolicyJson(field="policy", rule="not_object")
     raw = _normalise_routing(raw)
-    _refuse_names(raw, ExecutionPolicy, "policy")
-    for name, part in _PARTS.items():
+    _reject_unknown_fields(raw, ExecutionPolicy, "policy")
+    for name, part in _NESTED_POLICIES.items():
         inner = raw.get(name)
         if isinstance(inner, dict):
-            _refuse_names(inner, part, f"policy.{name}")
+            _reject_unknown_fields(inner, part, f"policy.{name}")
     try:
         return msgspec.convert(raw, ExecutionPolicy)
     except msgspec.ValidationError as error:
@@ -229,19 +230,19 @@ def _normalise_routing(raw: dict[str, Any]) -> dict[str, Any]:
     """Check the required capabilities, and move those given at the top level to the routing requirements."""
     raw = raw.copy()
     routing, top_level = raw.get("routing_requirements"), raw.pop("required_capabilities", None)
-    if routing is None and _asks_for_nothing(top_level):
+    if routing is None and _is_empty(top_level):
         return raw
     routing = {} if routing is None else routing
     if not isinstance(routing, dict):
         raise InvalidPolicyJson(field="policy.routing_requirements", rule="routing_requirements:not_object")
     required = check_capabilities(routing.get("required_capabilities", ()))
-    if not _asks_for_nothing(top_level):
+    if not _is_empty(top_level):
         required = check_capabilities((*required, *check_capabilities(top_level)))
     return {**raw, "routing_requirements": {**routing, "required_capabilities": required}}
 
 
-# Where the parts of a policy stand, so that a misplaced name is refused instead of lost.
-_PARTS: dict[str, type[Value]] = {
+# The struct type of each nested policy, used to reject unknown fields instead of silently dropping them.
+_NESTED_POLICIES: dict[str, type[Value]] = {
     "retry_policy": RetryPolicy,
     "timeout_policy": TimeoutPolicy,
     "suspension_policy": SuspensionPolicy,
@@ -250,19 +251,19 @@ _PARTS: dict[str, type[Value]] = {
 }
 
 
-def _refuse_names(raw: dict[str, Any], known: type[Value], path: str) -> None:
+def _reject_unknown_fields(raw: dict[str, Any], struct_type: type[Value], path: str) -> None:
     for name, value in raw.items():
-        if name not in known.__struct_fields__ and not _asks_for_nothing(value):
+        if name not in struct_type.__struct_fields__ and not _is_empty(value):
             raise InvalidPolicyJson(field=f"{path}.{name}", rule=f"{name}:not_supported")
 
 
-def _asks_for_nothing(value: Any) -> bool:
-    """Whether there is nothing to refuse: an empty list, or an object of which all parts are empty."""
-    return value in (None, []) or (isinstance(value, dict) and all(map(_asks_for_nothing, value.values())))
+def _is_empty(value: Any) -> bool:
+    """Return whether a value is null, an empty list, or an object that contains only such values."""
+    return value in (None, []) or (isinstance(value, dict) and all(map(_is_empty, value.values())))
 
 
 def check_capabilities(tokens: Any, side: str = "required") -> tuple[str, ...]:
-    """Check capability tokens and return them sorted, each once.
+    """Validate capability tokens and return them sorted, without duplicates.
 
     Raises:
         InvalidCapabilities: the rule is ``required:not_array``, ``:non_string_token``,
@@ -295,25 +296,25 @@ def _check_token(token: Any, side: str) -> None:
 
 def _capability_error(side: str, rule: str, value: str | None = None) -> InvalidCapabilities:
     field = f"{side}_capabilities"
-    shown = {} if value is None else {"value": value}
-    return InvalidCapabilities(field=field, rule=f"{side}:{rule}", **shown)
+    value_detail = {} if value is None else {"value": value}
+    return InvalidCapabilities(field=field, rule=f"{side}:{rule}", **value_detail)
 
 
 def capabilities_match(required: Iterable[str], offered: Iterable[str]) -> bool:
-    """Say whether a worker that offers these capabilities may take the work."""
+    """Return whether the offered capabilities include all the required capabilities."""
     return set(required).issubset(offered)
 
 
 def missing_capabilities(required: Iterable[str], offered: Iterable[str]) -> tuple[str, ...]:
-    """List what the worker lacks, sorted."""
+    """Return the required capabilities that are not offered, sorted."""
     return tuple(sorted(set(required).difference(offered)))
 
 
 def require_capabilities(required: Iterable[str], offered: Iterable[str]) -> None:
-    """Refuse a worker that lacks a capability.
+    """Check that a worker offers all the required capabilities.
 
     Raises:
-        CapabilityMismatch: the detail ``missing`` lists what is lacking, sorted, with commas.
+        CapabilityMismatch: some are missing. The detail ``missing`` lists them, sorted and comma-separated.
     """
     missing = missing_capabilities(required, offered)
     if missing:

@@ -1,8 +1,8 @@
-"""The quick half of checking: one compiled expression per type that says «certainly good».
+"""The fast path of command validation: one compiled predicate per struct type.
 
-Every command passes here, so this is written as source text and compiled once per type, the way
-``dataclasses`` makes its methods. A predicate that does not pass says nothing: the slow half in
-``check.py`` then finds out what is wrong, and its word counts.
+Every command is validated, so each predicate is generated as source text and compiled once, as
+``dataclasses`` does for its methods. A true result means that the value is valid. A false result is
+inconclusive: the slow path in ``check.py`` then decides, and reports the error.
 """
 
 from __future__ import annotations
@@ -23,20 +23,23 @@ from flowfabric.contracts.keyring import Secret
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.words import OpenWord
 
-_MANY = 8
+_CACHED_LENGTH_MIN = 8
 _RULES = ("ge", "gt", "le", "lt", "min_length", "max_length", "pattern")
 _predicates: dict[type[msgspec.Struct], Callable[[Any], bool]] = {}
-_good_policies: WeakValueDictionary[int, ExecutionPolicy] = WeakValueDictionary()
-"""By identity, since equality takes True for 1. A worker sends the same policies with every claim."""
+_valid_policies: WeakValueDictionary[int, ExecutionPolicy] = WeakValueDictionary()
+"""Validated policies, cached because a worker sends the same policies with every claim.
+
+The cache is keyed by identity, because equality would treat ``True`` and ``1`` as the same.
+"""
 
 
 def passes(struct: msgspec.Struct) -> bool:
-    """Say whether every field certainly keeps its limits."""
+    """Return True if every field is certainly within its limits. False is inconclusive."""
     return (_predicates.get(type(struct)) or _compile(type(struct)))(struct)
 
 
 def unwrap(hint: Any) -> tuple[Any, dict[str, Any], bool]:
-    """Take a type apart: the plain type, its rules, and whether its values are secret."""
+    """Split an annotated type into its base type, its constraints and whether its values are secret."""
     rules: dict[str, Any] = {}
     secret = False
     while get_origin(hint) is Annotated:
@@ -51,12 +54,12 @@ def unwrap(hint: Any) -> tuple[Any, dict[str, Any], bool]:
 
 
 def _policy_passes(policy: ExecutionPolicy) -> bool:
-    if id(policy) not in _good_policies:
+    if id(policy) not in _valid_policies:
         if not passes(policy):
             return False
         with suppress(TypeError):
-            hash(policy)  # fails if it holds a dict, which may be changed later
-            _good_policies[id(policy)] = policy
+            hash(policy)  # fails if the policy contains a dict, which could be mutated later
+            _valid_policies[id(policy)] = policy
     return True
 
 
@@ -65,18 +68,20 @@ def _compile(struct: type[msgspec.Struct]) -> Callable[[Any], bool]:
     hints = get_type_hints(struct, include_extras=True)
     terms = [f"({_term(hints[name], f'(v := s.{name})', 'v', names)})" for name in struct.__struct_fields__]
     source = f"lambda s: {' and '.join(terms) or 'True'}"
-    # The text is made of our own annotations only; no value that a caller sends gets into it.
+    # The source is built only from our own annotations; no caller-supplied value can reach it.
     _predicates[struct] = eval(source, names)  # noqa: S307
     return _predicates[struct]
 
 
 def _term(hint: Any, first: str, var: str, names: dict[str, Any]) -> str:
-    """Write the test of one value; ``first`` reads it, afterwards it is called ``var``."""
-    plain, rules, _ = unwrap(hint)
-    origin = get_origin(plain) or plain
+    """Return source code that validates one value. ``first`` evaluates the value; later uses read ``var``."""
+    base_type, rules, _ = unwrap(hint)
+    origin = get_origin(base_type) or base_type
     if origin in (Union, UnionType):
-        return _union_term(get_args(plain), first, var, names)
-    tests = [f"type({first}) " + ("in (float, int)" if origin is float else f"is {_named(origin, names)}")]
+        return _union_term(get_args(base_type), first, var, names)
+    tests = [
+        f"type({first}) " + ("in (float, int)" if origin is float else f"is {_bind_global(origin, names)}")
+    ]
     if "takes_words" in rules:
         tests = [f"isinstance({first}, str)"]
     if origin is str:
@@ -84,36 +89,38 @@ def _term(hint: Any, first: str, var: str, names: dict[str, Any]) -> str:
     elif origin in (int, float):
         tests += _range_tests(rules, var)
     elif origin in (tuple, frozenset):
-        item = _term(get_args(plain)[0], "i" + var, "i" + var, names)
+        item = _term(get_args(base_type)[0], "i" + var, "i" + var, names)
         each = f"all({item} for i{var} in {var})"
         each = (
-            _unless_passed(each, f"(*{var},)", var, names)
-            if origin is frozenset
-            else f"(not {var} or {each})"
+            _cached_test(each, f"(*{var},)", var, names) if origin is frozenset else f"(not {var} or {each})"
         )
         tests += [*_length_tests(rules, var), each]
     elif origin is dict:
-        tests += [*_length_tests(rules, var), _entries_test(get_args(plain), var, names)]
+        tests += [*_length_tests(rules, var), _entries_test(get_args(base_type), var, names)]
     elif issubclass(origin, msgspec.Struct):
-        tests.append(f"{_named(_policy_passes if origin is ExecutionPolicy else passes, names)}({var})")
+        tests.append(f"{_bind_global(_policy_passes if origin is ExecutionPolicy else passes, names)}({var})")
     else:
         tests += _length_tests(rules, var)
     return " and ".join(tests)
 
 
 def _union_term(members: tuple[Any, ...], first: str, var: str, names: dict[str, Any]) -> str:
-    real = [member for member in members if member is not NoneType]
+    non_null = [member for member in members if member is not NoneType]
     if NoneType in members:
-        inner = _term(real[0], var, var, names) if len(real) == 1 else _union_of(real, var, var, names)
+        inner = (
+            _term(non_null[0], var, var, names)
+            if len(non_null) == 1
+            else _union_of(non_null, var, var, names)
+        )
         return f"{first} is None or {inner}"
-    return _union_of(real, first, var, names)
+    return _union_of(non_null, first, var, names)
 
 
 def _union_of(kinds: list[Any], first: str, var: str, names: dict[str, Any]) -> str:
     if not all(isinstance(kind, msgspec.StructMeta) for kind in kinds):
-        terms = [_term(kind, var if place else first, var, names) for place, kind in enumerate(kinds)]
+        terms = [_term(kind, var if index else first, var, names) for index, kind in enumerate(kinds)]
         return f"({' or '.join(terms)})"
-    any_of = ", ".join(_named(kind, names) for kind in kinds)
+    any_of = ", ".join(_bind_global(kind, names) for kind in kinds)
     return f"type({first}) in ({any_of}) and passes({var})"
 
 
@@ -121,47 +128,47 @@ def _entries_test(parts: tuple[Any, ...], var: str, names: dict[str, Any]) -> st
     key, value = f"k{var}", f"w{var}"
     tests = f"{_term(parts[0], key, key, names)} and {_term(parts[1], value, value, names)}"
     each = f"all({tests} for {key}, {value} in {var}.items())"
-    return _unless_passed(each, f"(*{var}, *{var}.values())", var, names)
+    return _cached_test(each, f"(*{var}, *{var}.values())", var, names)
 
 
-def _unless_passed(test: str, entries: str, var: str, names: dict[str, Any]) -> str:
-    passed = _named(_Passed(), names)
-    remembered = f"{passed}.has({entries}) or ({test} and {passed}.keep({entries}))"
-    return f"(not {var} or ({test} if len({var}) < {_MANY} else {remembered}))"
+def _cached_test(test: str, entries: str, var: str, names: dict[str, Any]) -> str:
+    cache = _bind_global(_LastValidEntries(), names)
+    cached_test = f"{cache}.has({entries}) or ({test} and {cache}.keep({entries}))"
+    return f"(not {var} or ({test} if len({var}) < {_CACHED_LENGTH_MIN} else {cached_test}))"
 
 
-class _Passed:
-    """The entries with which a large collection passed last: a worker names all its kinds in every claim."""
+class _LastValidEntries:
+    """Caches the last large collection that passed validation, as workers resend their kinds every claim."""
 
     entries: tuple[object, ...] = ()
 
     def has(self, entries: tuple[object, ...]) -> bool:
-        known = self.entries
-        return len(entries) == len(known) and all(map(is_, entries, known))
+        cached = self.entries
+        return len(entries) == len(cached) and all(map(is_, entries, cached))
 
     def keep(self, entries: tuple[object, ...]) -> bool:
         with suppress(TypeError):
-            hash(entries)  # fails if one of them may be changed later
+            hash(entries)  # fails if any entry is mutable
             self.entries = entries
         return True
 
 
 def _length_tests(rules: dict[str, Any], var: str) -> list[str]:
-    fewest, most = rules.get("min_length", 0), rules.get("max_length")
-    if most is None:
-        return [f"len({var}) >= {fewest}"] if fewest else []
-    return [f"{fewest} <= len({var}) <= {most}"] if fewest else [f"len({var}) <= {most}"]
+    min_length, max_length = rules.get("min_length", 0), rules.get("max_length")
+    if max_length is None:
+        return [f"len({var}) >= {min_length}"] if min_length else []
+    return [f"{min_length} <= len({var}) <= {max_length}"] if min_length else [f"len({var}) <= {max_length}"]
 
 
 def _pattern_tests(pattern: str | None, var: str, names: dict[str, Any]) -> list[str]:
     if pattern is None:
         return []
-    # Printable text has no control characters, and that is quicker to find out.
+    # Printable text has no control characters, and isprintable() is faster than a regular expression.
     if pattern in (NO_CONTROL_PATTERN, TEXT_PATTERN):
-        return [f"({var}.isprintable() or {_named(re.search, names)}({pattern!r}, {var}) is not None)"]
+        return [f"({var}.isprintable() or {_bind_global(re.search, names)}({pattern!r}, {var}) is not None)"]
     if pattern == LANE_PATTERN:
         return [f"{var}.isascii() and {var}.isprintable()"]
-    return [f"{_named(re.compile(pattern).search, names)}({var}) is not None"]
+    return [f"{_bind_global(re.compile(pattern).search, names)}({var}) is not None"]
 
 
 def _range_tests(rules: dict[str, Any], var: str) -> list[str]:
@@ -169,8 +176,8 @@ def _range_tests(rules: dict[str, Any], var: str) -> list[str]:
     return [f"{var} {sign} {rules[name]!r}" for name, sign in signs.items() if name in rules]
 
 
-def _named(thing: Any, names: dict[str, Any]) -> str:
-    """Give an object a name that the expression can use."""
+def _bind_global(value: Any, names: dict[str, Any]) -> str:
+    """Add an object to the predicate's globals, and return its generated name."""
     name = f"n{len(names)}"
-    names[name] = thing
+    names[name] = value
     return name

@@ -1,4 +1,4 @@
-"""Questions to people: the inbox, and approvals that need the answers of several."""
+"""Questions that handlers ask people: the inbox, and approvals that need several answers."""
 
 from __future__ import annotations
 
@@ -30,33 +30,33 @@ People: TypeAlias = Annotated[tuple[Name, ...], Meta(max_length=APPROVERS_MAX)]
 
 
 class ApprovalTerms(Value):
-    """Who may answer an approval, how many must agree, and by when. Times count from the question."""
+    """An approval's approvers, quorum and time limits. Durations count from when it was requested."""
 
     of: People = ()
-    """Empty lets anybody answer who gives a name."""
+    """The names of the approvers. If empty, any person may answer by giving a name."""
     quorum: Annotated[int, Meta(ge=1, le=APPROVERS_MAX)] = 1
     timeout_ms: DurationMs | None = None
     escalate_after_ms: DurationMs | None = None
     escalate_to: People = ()
-    """Who may answer too, from the escalation on."""
+    """Additional approvers that may answer once ``escalate_after_ms`` has passed."""
 
 
 class ApprovalRequested(Outcome, tag="Requested"):
-    """The approval takes answers, under the terms that it was first requested with."""
+    """The approval accepts answers, under the terms with which it was first requested."""
 
     terms: ApprovalTerms
     question: str
     asked_at: TimestampMs
     now_ms: TimestampMs
     missing: tuple[str, ...]
-    """Who is asked by now and has not answered; nobody once it is decided or past its deadline."""
+    """The current approvers yet to answer. Empty once the approval is decided or overdue."""
     waitpoint_token: WaitpointToken
 
 
 class RequestApprovalArgs(Command[ApprovalRequested]):
-    """Open an approval, or look at the one that an earlier run of the handler has opened.
+    """Open an approval, or return the approval that an earlier run of the handler opened.
 
-    The answer that decides it writes the journal entry that is named here.
+    The deciding answer writes the journal entry identified by ``journal_name`` and ``journal_ordinal``.
     """
 
     execution_id: ExecutionId
@@ -70,12 +70,12 @@ class RequestApprovalArgs(Command[ApprovalRequested]):
     journal_name: Name
     journal_ordinal: Ordinal = 0
     groups: Annotated[tuple[Name, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
-    """The races and other groups of branches that it is asked in; it closes when one of them ends."""
+    """The branch groups, such as races, that contain the approval. It closes when any of them ends."""
     unreadable: Annotated[tuple[UnreadableSignal, ...], Meta(max_length=APPROVERS_MAX)] = ()
-    """Answers that the handler could not read. They are put aside, and the approval opens again."""
+    """Answers that the handler could not decode. They are set aside and the approval reopens."""
 
     def validate(self) -> None:
-        """Refuse terms that could never be met, and half an escalation."""
+        """Reject an unreachable quorum, or an escalation that lacks either its delay or its people."""
         terms = self.terms
         people = len({*terms.of, *terms.escalate_to})
         if terms.of and terms.quorum > people:
@@ -93,17 +93,17 @@ class AnswerQuestionArgs(Command[DeliverSignalResult]):
     name: Name
     """The name of the question, or the id of its waitpoint."""
     by: OptionalName = ""
-    """Who answers; the caller's own name when empty."""
+    """The name of the person answering. Defaults to the caller's name."""
     payload: SignalPayload
-    """JSON. For an approval, an object with a boolean ``approved``."""
+    """The answer as JSON. For an approval, it must be an object with a boolean ``approved``."""
 
 
 class AnswerRevoked(Outcome, tag="Revoked"):
-    """The person has no more say in the approval."""
+    """The person was removed from the approval and can no longer answer it."""
 
 
 class RevokeAnswerArgs(Command[AnswerRevoked]):
-    """Take a person out of an open approval, with their answer and their link."""
+    """Remove a person from an open approval, revoking their answer and their link."""
 
     execution_id: ExecutionId
     name: Name
@@ -119,11 +119,11 @@ class AnswerInfo(Value):
     approved: bool
     answered_at: TimestampMs
     payload: str
-    """JSON."""
+    """The answer's payload, as JSON."""
 
 
 class QuestionInfo(Value):
-    """An open question, with what somebody needs to answer it."""
+    """An open question or approval, with the information needed to answer it."""
 
     namespace: str
     execution_id: ExecutionId
@@ -132,23 +132,23 @@ class QuestionInfo(Value):
     name: str
     question: str
     choices: dict[str, str]
-    """Labels, each with the JSON that choosing it sends."""
+    """Maps each choice's label to the JSON payload that selecting it sends."""
     payload_schema: str
     asked_at: TimestampMs
     deadline: TimestampMs | None
     input_preview: str
-    """The beginning of the execution's input."""
+    """The execution's input, truncated."""
     quorum: Amount = 0
-    """How many must approve; 0 for a question that is no approval."""
+    """The number of approvals required, or 0 if the question is not an approval."""
     of: tuple[str, ...] = ()
-    """Who is asked by now, those of an escalation included."""
+    """The people currently asked to answer, including any added by escalation."""
     missing: tuple[str, ...] = ()
     revoked: tuple[str, ...] = ()
     answers: tuple[AnswerInfo, ...] = ()
 
 
 class QuestionsPage(Value):
-    """Open questions: the earliest deadline first, then those without one, the oldest first."""
+    """A page of open questions, earliest deadline first, then those without a deadline, oldest first."""
 
     questions: tuple[QuestionInfo, ...]
     next_cursor: str | None = None
@@ -158,7 +158,7 @@ class ListQuestionsArgs(Command[QuestionsPage]):
     """List open questions."""
 
     of: Name | None = None
-    """Only what this person may answer and has not answered yet."""
+    """Return only questions that this person may answer and has not yet answered."""
     execution_id: ExecutionId | None = None
     waitpoint_id: WaitpointId | None = None
     approvals_only: bool = False

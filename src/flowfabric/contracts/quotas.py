@@ -1,4 +1,4 @@
-"""Quota policies: how many claims there may be in a sliding window, and how many at the same time."""
+"""Quota policies, which limit the rate of claims in a sliding window and the number of concurrent claims."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ JitterMs: TypeAlias = Annotated[int, Meta(ge=0, le=QUOTA_JITTER_MS_MAX)]
 
 
 class QuotaPolicyCreated(Outcome, tag="Created"):
-    """The quota policy exists now."""
+    """The quota policy was created."""
 
     quota_policy_id: QuotaPolicyId
 
 
 class QuotaPolicyExists(Outcome, tag="AlreadySatisfied"):
-    """The same quota policy existed before."""
+    """An identical quota policy already exists."""
 
     quota_policy_id: QuotaPolicyId
 
@@ -45,9 +45,9 @@ CreateQuotaPolicyResult: TypeAlias = QuotaPolicyCreated | QuotaPolicyExists
 
 
 class CreateQuotaPolicyArgs(Command[CreateQuotaPolicyResult]):
-    """Create a quota policy. A limit of 0 means that there is none.
+    """Create a quota policy. A limit of 0 means unlimited.
 
-    A policy with a name has the id that ``quota_policy_id_of`` makes of the namespace and the name.
+    A named policy must use the id ``quota_policy_id_of(namespace, name)``.
     """
 
     quota_policy_id: QuotaPolicyId
@@ -55,30 +55,30 @@ class CreateQuotaPolicyArgs(Command[CreateQuotaPolicyResult]):
     max_requests_per_window: Amount
     max_concurrent: Amount
     namespace: Namespace | None = None
-    """The caller's own when absent; ``default`` for a caller who has none."""
+    """Defaults to the caller's namespace, or to ``default`` if the caller is not bound to a namespace."""
     name: OptionalName = ""
     now: TimestampMs | None = None
     existing_only: bool = False
-    """Only confirm that the same one is there. The server sets it for who may not create any."""
+    """Only check that an identical policy exists. The server sets this if the token may not create one."""
 
     def validate(self) -> None:
-        """Check the number of requests in a window, and the window unless they are unlimited."""
+        """Validate the rate limit and the length of its window."""
         require_valid_rate(self.window_seconds, self.max_requests_per_window)
 
 
 class DeclareQuotaPolicyArgs(Command[Declared]):
-    """Create a quota policy, or give it newly declared limits. Those that an operator has overridden stay."""
+    """Create a quota policy or update its declared limits. Operator overrides stay in force."""
 
     quota: CreateQuotaPolicyArgs
     declarer: Declarer = Declarer()
 
     def validate(self) -> None:
-        """Check the policy."""
+        """Validate the nested quota policy definition."""
         self.quota.validate()
 
 
 class QuotaLimitsChanged(Outcome, tag="Changed"):
-    """These limits hold from now on."""
+    """The quota policy's limits after the change."""
 
     window_seconds: Amount
     max_requests_per_window: Amount
@@ -86,7 +86,7 @@ class QuotaLimitsChanged(Outcome, tag="Changed"):
 
 
 class ChangeQuotaLimitsArgs(Command[QuotaLimitsChanged]):
-    """Override the limits that are named; the others stay. Running work is not stopped."""
+    """Override the given limits of a quota policy. Other limits and running executions are unaffected."""
 
     quota_policy_id: QuotaPolicyId
     window_seconds: Amount | None = None
@@ -96,44 +96,44 @@ class ChangeQuotaLimitsArgs(Command[QuotaLimitsChanged]):
 
 
 class RemoveQuotaOverridesArgs(Command[OverridesRemoved]):
-    """Return to the declared limits of a quota policy."""
+    """Remove operator overrides from a quota policy, restoring its declared limits."""
 
     quota_policy_id: QuotaPolicyId
     settings: SettingNames = ()
-    """Of ``window_seconds``, ``max_requests`` and ``max_concurrent``; all overrides when empty."""
+    """The overrides to remove: ``window_seconds``, ``max_requests``, ``max_concurrent``, or all if empty."""
     reason: Text = ""
 
 
 class QuotaPolicyLimits(Value):
-    """The limits of a quota policy, and how much of them is taken."""
+    """A quota policy's limits and current usage."""
 
     quota_policy_id: QuotaPolicyId
     window_seconds: Amount
     max_requests_per_window: Amount
     max_concurrent: Amount
     active: Amount
-    """How many are admitted now."""
+    """The number of executions that currently hold a quota slot."""
     name: str = ""
     created_at: TimestampMs | None = None
     window_full_until: TimestampMs | None = None
-    """When the window has room again; None while it has."""
+    """When the rate window will have capacity again, or None if it has capacity now."""
     namespace: str = ""
     overrides: tuple[Override, ...] = ()
 
     @property
     def unlimited(self) -> bool:
-        """Whether the policy admits everything."""
+        """Whether the policy has neither a rate limit nor a concurrency limit."""
         return not (self.max_requests_per_window or self.max_concurrent)
 
 
 class ReadQuotaPolicyLimitsArgs(Command[QuotaPolicyLimits | None]):
-    """Read a quota policy; None if there is none."""
+    """Read a quota policy's limits and usage; ``None`` if it does not exist."""
 
     quota_policy_id: QuotaPolicyId
 
 
 class QuotaPoliciesPage(Value):
-    """Quota policies in the order of their names."""
+    """A page of quota policies, sorted by name."""
 
     quotas: tuple[QuotaPolicyLimits, ...]
     next_cursor: str | None = None
@@ -148,18 +148,18 @@ class ListQuotaPoliciesArgs(Command[QuotaPoliciesPage]):
 
 
 class QuotaKeyUsage(Value):
-    """How busy one key of a quota policy is."""
+    """The usage of one key of a quota policy."""
 
     key: str
     active: Amount
     waiting: Amount
-    """How many executions are held back, counted up to 10,000."""
+    """The number of executions waiting for admission under this key, capped at 10,000."""
     begun: Amount
-    """How many have begun since the key came into use."""
+    """The number of executions started since the key came into use."""
 
 
 class QuotaKeys(Value):
-    """Keys in use: first those for which work waits, then by how much runs and has begun."""
+    """The quota keys in use: keys with waiting executions first, then by running and started counts."""
 
     keys: tuple[QuotaKeyUsage, ...]
 
@@ -172,22 +172,22 @@ class ListQuotaKeysArgs(Command[QuotaKeys]):
 
 
 class AdmissionGranted(Outcome, tag="Admitted"):
-    """The execution may be claimed once."""
+    """The quota policy admitted the execution for one claim."""
 
 
 class AlreadyAdmitted(Outcome, tag="AlreadyAdmitted"):
-    """The execution was admitted to this claim before. Nothing was counted again."""
+    """The execution was already admitted for this claim, and was not counted again."""
 
 
 class AdmissionRateExceeded(Outcome, tag="RateExceeded"):
-    """The window is full."""
+    """Admission was denied because the quota's rate limit is reached."""
 
     retry_after_ms: DurationMs
-    """When the window has room again, counted from now."""
+    """The time from now until the rate window has capacity again."""
 
 
 class AdmissionConcurrencyExceeded(Outcome, tag="ConcurrencyExceeded"):
-    """As many are admitted as may be at the same time."""
+    """Admission was denied because the quota's concurrency limit is reached."""
 
 
 CheckAdmissionResult: TypeAlias = (
@@ -196,9 +196,9 @@ CheckAdmissionResult: TypeAlias = (
 
 
 class CheckAdmissionArgs(Command[CheckAdmissionResult]):
-    """Admit the next claim of an execution, if the quota policy has room for it.
+    """Admit an execution's next claim if the quota policy has capacity.
 
-    The policy's limits decide. A caller that names limits has to name those in force or the declared ones.
+    The stored limits always apply. Any limits in the command must equal the effective or the declared limits.
     """
 
     quota_policy_id: QuotaPolicyId
@@ -208,40 +208,40 @@ class CheckAdmissionArgs(Command[CheckAdmissionResult]):
     rate_limit: Amount | None = None
     concurrency_cap: Amount | None = None
     jitter_ms: JitterMs | None = None
-    """Up to so much is added to ``retry_after_ms`` by chance, to spread those who are refused."""
+    """The maximum random delay added to ``retry_after_ms``, to spread out retries."""
     quota_key: OptionalName | None = None
-    """The key whose limits are asked."""
+    """The quota key whose limits are checked."""
 
 
 class AdmissionReleased(Outcome, tag="Released"):
-    """The execution is not counted as running any more. The window remembers that it was admitted."""
+    """The execution's quota slot was freed. Its admission still counts in the rate window."""
 
 
 ReleaseAdmissionResult: TypeAlias = AdmissionReleased
 
 
 class ReleaseAdmissionArgs(Command[ReleaseAdmissionResult]):
-    """Give an admission back. Doing so twice is harmless."""
+    """Release an execution's quota slot. The command is idempotent."""
 
     quota_policy_id: QuotaPolicyId
     execution_id: ExecutionId
 
 
 class QuotaReconciled(Outcome, tag="Reconciled"):
-    """The counter was ``consistent`` with the admissions, was ``corrected``, or is ``busy``."""
+    """The result of reconciling a quota: ``action`` is ``consistent``, ``corrected`` or ``busy``."""
 
     action: str
     active: Amount
 
 
 class ReconcileQuotaCountersArgs(Command[QuotaReconciled]):
-    """Count the admissions, and correct the counter if it differs."""
+    """Count a quota policy's stored admissions, and correct its counter if it differs."""
 
     quota_policy_id: QuotaPolicyId
 
 
 def require_valid_rate(window_seconds: int, max_requests: int) -> None:
-    """Refuse too many requests, too long a window, and limited requests without a window."""
+    """Raise ``InvalidQuotaSpec`` if the rate or window is too large, or a rate limit has no window."""
     shortest = 1 if max_requests else 0
     if not shortest <= window_seconds <= QUOTA_WINDOW_S_MAX:
         rule = f"from {shortest} to {QUOTA_WINDOW_S_MAX}"

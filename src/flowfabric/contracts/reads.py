@@ -1,4 +1,4 @@
-"""Reading executions: snapshots, states, results and pages of lists."""
+"""Commands that read executions: snapshots, states, results and paginated lists."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ _PAGE = 50
 
 
 class AttemptSummary(Value):
-    """The current attempt."""
+    """The id and index of an execution's current attempt."""
 
     attempt_id: AttemptId
     attempt_index: AttemptIndex
 
 
 class LeaseSummary(Value):
-    """The lease that is held now."""
+    """A summary of an execution's current lease."""
 
     lease_epoch: LeaseEpoch
     worker_instance_id: WorkerInstanceId
@@ -57,7 +57,7 @@ class LeaseSummary(Value):
 
 
 class ExecutionSnapshot(Value):
-    """One execution at one moment."""
+    """A snapshot of an execution's state."""
 
     execution_id: ExecutionId
     flow_id: FlowId | None = None
@@ -75,7 +75,7 @@ class ExecutionSnapshot(Value):
     total_attempt_count: Amount
     tags: dict[str, str] = msgspec.field(default_factory=dict)
     required_capabilities: tuple[str, ...] = ()
-    """What a worker must offer to run it."""
+    """The capabilities that a worker needs in order to claim the execution."""
 
     def __post_init__(self) -> None:
         promote_to_word(self, "blocking_reason", BlockingReason)
@@ -88,7 +88,7 @@ class DescribeExecutionArgs(Command[ExecutionSnapshot | None]):
 
 
 class ExecutionInfo(Value):
-    """One execution with its full state; the three times are strings of digits on the wire."""
+    """An execution with its full state vector. Its three timestamps are serialised as strings of digits."""
 
     execution_id: ExecutionId
     namespace: Namespace
@@ -125,19 +125,19 @@ class StateSummary(Value):
 
 
 class ReadStateVectorArgs(Command[StateSummary | None]):
-    """Read one execution's seven state words; ``None`` when it does not exist."""
+    """Read the seven dimensions of an execution's state; ``None`` if it does not exist."""
 
     execution_id: ExecutionId
 
 
 class GetExecutionResultArgs(Command[bytes | None]):
-    """Read the result; ``None`` when there is none, or not yet."""
+    """Read an execution's result; ``None`` if it has no result or has not finished."""
 
     execution_id: ExecutionId
 
 
 class ExecutionContext(Value):
-    """What a handler is given."""
+    """The input, kind and tags that are passed to an execution's handler."""
 
     input_payload: bytes
     execution_kind: str
@@ -145,7 +145,7 @@ class ExecutionContext(Value):
 
 
 class ReadExecutionContextArgs(Command[ExecutionContext]):
-    """Read what a handler is given."""
+    """Read the input, kind and tags that are passed to an execution's handler."""
 
     execution_id: ExecutionId
 
@@ -169,19 +169,19 @@ class GetExecutionNamespaceArgs(Command[str | None]):
 
 
 class ResolveExecutionFlowIdArgs(Command[str | None]):
-    """Read the flow that an execution belongs to; ``None`` when it is in none, or does not exist."""
+    """Read the id of an execution's flow; ``None`` if the execution is not in a flow or does not exist."""
 
     execution_id: ExecutionId
 
 
 class ExecCoreFields(Value):
-    """Fields of an execution as text; ``None`` for one that is not set, or that there is not."""
+    """Selected fields of an execution as text. Unset and unknown fields are ``None``."""
 
     fields: dict[str, str | None]
 
 
 class ReadExecCoreFieldsArgs(Command[ExecCoreFields | None]):
-    """Read fields of an execution by their names; ``None`` when it does not exist."""
+    """Read selected fields of an execution by name; ``None`` if the execution does not exist."""
 
     execution_id: ExecutionId
     fields: Annotated[tuple[Name, ...], Meta(min_length=1, max_length=EXEC_CORE_FIELDS_MAX)]
@@ -191,14 +191,14 @@ class ReadExecCoreFieldsArgs(Command[ExecCoreFields | None]):
 
 
 class ListExecutionsPage(Value):
-    """Execution ids: of one partition in the order of their text, of all in the store's order of keys."""
+    """A page of execution ids, sorted as text within one partition or in store key order across all."""
 
     executions: tuple[ExecutionId, ...]
     next_cursor: ExecutionId | None = None
 
 
 class ListExecutionsArgs(Command[ListExecutionsPage]):
-    """List executions after a cursor, of one partition or of all."""
+    """List execution ids, in one partition or in all partitions."""
 
     partition: PartitionIndex | None = None
     cursor: ExecutionId | None = None
@@ -209,7 +209,7 @@ class ListExecutionsArgs(Command[ListExecutionsPage]):
 
 
 class ExecutionSummary(Value):
-    """One row of a list; ``created_at`` is a string of digits on the wire."""
+    """A summary of an execution for lists. ``created_at`` is serialised as a string of digits."""
 
     execution_id: ExecutionId
     namespace: Namespace
@@ -219,40 +219,40 @@ class ExecutionSummary(Value):
     priority: int
     created_at: TimestampMs
     blocking_detail: str = ""
-    """What keeps it from running, in words; empty where nothing does."""
+    """A description of why the execution cannot run. Empty if it is not blocked."""
     changed_at: TimestampMs | None = None
-    """When its state last changed."""
+    """When the execution's state last changed."""
     started_at: TimestampMs | None = None
-    """Its first claim since the latest replay."""
+    """When the execution was first claimed, counting from its latest replay."""
     ended_at: TimestampMs | None = None
     attempts: Amount = 0
     retrying: bool = False
     reason: str = ""
-    """Why it has failed, was cancelled or is retried."""
+    """Why the execution failed, was cancelled or is being retried."""
     reason_id: str = ""
     failure_reason: str = ""
     failure_step: str = ""
     flow_id: FlowId | None = None
     input_preview: str | None = None
-    """The first 512 bytes of the input as text, if they were asked for."""
+    """The first 512 bytes of the input as text, if the request set ``with_input``."""
 
 
 class ListExecutionsResult(Value):
-    """Rows with what a list shows. The cursor is opaque."""
+    """A page of execution summaries. The cursor is opaque."""
 
     executions: tuple[ExecutionSummary, ...]
     total_returned: Amount
     next_cursor: str | None = None
     looked_back_to: TimestampMs | None = None
-    """How far back it has looked, if it stopped before the page was full."""
+    """The earliest time that the scan reached, if it stopped before filling the page."""
 
 
 class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
-    """List the executions that fit a filter, with what a list shows.
+    """List summaries of the executions that match a filter.
 
-    Without a state the newest come first; with one, the order in which that state is worked off,
-    and for ended executions the latest end first. One call looks at about 5,000 executions at most,
-    so a page of a rare lane may be short, or empty, and have a cursor to go on with all the same.
+    Without a state filter, the newest executions come first. With a state filter, unfinished executions are
+    in processing order, and finished executions are sorted by end time, latest first. One call scans at most
+    about 5,000 executions, so a page for a rarely used lane may be short or empty and still have a cursor.
     """
 
     lane_id: LaneId | None = None
@@ -261,7 +261,10 @@ class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
     limit: PageLimit = _PAGE
     filter: ExecutionFilter = msgspec.field(default_factory=ExecutionFilter)
     newest_first: bool = False
-    """Also in states that are worked off. More than ten pages of them come in the reverse of that order."""
+    """Whether to list the newest first even for states that are normally listed in processing order.
+
+    If more than ten pages match, the processing order is reversed instead.
+    """
     with_input: bool = False
 
     def __post_init__(self) -> None:
@@ -269,7 +272,7 @@ class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
 
 
 class SuspendedExecutionEntry(Value):
-    """A suspended execution; ``suspended_at_ms`` is its deadline, 9999999999999 for none."""
+    """A suspended execution. ``suspended_at_ms`` holds its deadline, or 9999999999999 if it has none."""
 
     execution_id: ExecutionId
     suspended_at_ms: TimestampMs
@@ -277,14 +280,14 @@ class SuspendedExecutionEntry(Value):
 
 
 class ListSuspendedPage(Value):
-    """Suspended executions, those with the earliest deadline first."""
+    """A page of suspended executions, earliest deadline first."""
 
     entries: tuple[SuspendedExecutionEntry, ...]
     next_cursor: ExecutionId | None = None
 
 
 class ListSuspendedArgs(Command[ListSuspendedPage]):
-    """List suspended executions after a cursor, of one partition or of all."""
+    """List suspended executions, in one partition or in all partitions."""
 
     partition: PartitionIndex | None = None
     cursor: ExecutionId | None = None
@@ -295,16 +298,16 @@ class ListSuspendedArgs(Command[ListSuspendedPage]):
 
 
 class ListLanesPage(Value):
-    """Lane names in order, and what operators have said about these lanes."""
+    """A page of lanes and their states, sorted by name."""
 
     lanes: tuple[LaneId, ...]
     next_cursor: LaneId | None = None
     details: tuple[LaneInfo, ...] = ()
-    """One for each lane; for a caller without a namespace, one for each that has a lane of the name."""
+    """Each lane's state. A caller not bound to a namespace gets one entry per namespace using that name."""
 
 
 class ListLanesArgs(Command[ListLanesPage]):
-    """List the lanes that have executions, ended ones included, or were set by an operator."""
+    """List the lanes that contain executions, finished or not, or whose state an operator has set."""
 
     cursor: LaneId | None = None
     limit: PageLimit = _PAGE
@@ -314,7 +317,7 @@ class ListLanesArgs(Command[ListLanesPage]):
 
 
 class ExpiredLeaseEntry(Value):
-    """A lease that has lapsed and was not taken over yet."""
+    """An expired lease whose execution has not been reclaimed yet."""
 
     execution_id: ExecutionId
     lease_id: LeaseId
@@ -325,21 +328,21 @@ class ExpiredLeaseEntry(Value):
 
 
 class ListExpiredLeasesPage(Value):
-    """Lapsed leases, the oldest first. The cursor is opaque."""
+    """A page of expired leases, oldest first. The cursor is opaque."""
 
     entries: tuple[ExpiredLeaseEntry, ...]
     next_cursor: str | None = None
 
 
 class ListExpiredLeasesArgs(Command[ListExpiredLeasesPage]):
-    """List lapsed leases after a cursor."""
+    """List expired leases whose executions have not been reclaimed yet."""
 
     cursor: OptionalName | None = None
     limit: Annotated[int, Meta(ge=1, le=EXPIRED_LEASES_PAGE_MAX)] = PAGE_ROWS_MAX
 
 
 class ServerTime(Value):
-    """The store's clock."""
+    """The current time according to the store's clock."""
 
     now_ms: TimestampMs
 

@@ -1,4 +1,4 @@
-"""Retention: removing what ended long ago, and the log of events with it."""
+"""Retention: deleting finished executions, flows and events once their retention period has passed."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX, RETENTION_MS
 
 
 class RetentionTrimmed(Outcome, tag="Trimmed"):
-    """What one pass removed."""
+    """The number of executions, flows and events that one retention pass deleted."""
 
     executions: Amount
-    """Those of flows included."""
+    """The number of executions deleted, including flow members."""
     flows: Amount
     events: Amount
     more: bool
-    """True if the pass stopped at its limit."""
+    """True if the pass stopped at its limit, so that more may remain to be deleted."""
 
 
 class TrimRetentionArgs(Command[RetentionTrimmed]):
-    """Remove what ended longer ago than the retention, the oldest first, and the events of that time.
+    """Delete finished executions and flows past their retention period, oldest first, and old events.
 
-    It concerns all namespaces, so a caller that is bound to one is refused.
+    The command affects all namespaces, so it is rejected for a caller that is bound to one namespace.
     """
 
     retention_ms: DurationMs = RETENTION_MS
     failed_retention_ms: DurationMs | None = None
-    """How long what has failed or expired is kept; absent, as long as the rest."""
+    """The retention period for failed and expired executions. Defaults to ``retention_ms``."""
     limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = PAGE_ROWS_MAX
-    """How many executions and flows the pass looks at, at most."""
+    """The maximum number of executions and flows that the pass examines."""

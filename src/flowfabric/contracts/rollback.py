@@ -1,4 +1,4 @@
-"""Rollback: an execution that cannot be finished runs its compensations before it ends."""
+"""Rollback: an execution that cannot complete runs its compensations before it ends."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from flowfabric.contracts.states import TerminalOutcome
 
 
 class RollbackInfo(Value):
-    """How far the rollback of an execution has got."""
+    """The progress of an execution's rollback."""
 
     outcome: TerminalOutcome
-    """How the execution ends once all is undone."""
+    """The outcome that the execution will have once all its compensations have run."""
     requested_at: TimestampMs
     done: Amount
     total: Amount
     left: Amount = 0
-    """How many it has left to the forks or the original that share them."""
+    """The number of compensations skipped because a fork or the original execution shares them."""
     is_shared: bool = False
-    """Whether it may share compensations, so that each has to be claimed before it runs."""
+    """Whether compensations may be shared with forks, in which case each must be claimed before it runs."""
 
 
 class RollbackBegun(Outcome, tag="Begun"):
@@ -29,36 +29,40 @@ class RollbackBegun(Outcome, tag="Begun"):
 
 
 class RollbackNotPending(Outcome, tag="NotPending"):
-    """No rollback waits for this lease, and nothing has changed."""
+    """No rollback is waiting for this lease, so nothing was changed."""
 
 
 BeginRollbackResult: TypeAlias = RollbackBegun | RollbackNotPending
 
 
 class BeginRollbackArgs(Command[BeginRollbackResult]):
-    """Say that a handler has stopped, so that its rollback need not wait until the lease runs out."""
+    """Report that a handler has stopped, so that its rollback can start before the lease expires."""
 
     execution_id: ExecutionId
     fence: LeaseFence
 
 
 class CompensationClaimed(Outcome, tag="Claimed"):
-    """This rollback runs the compensation, and no other one does."""
+    """This rollback has the exclusive right to run the compensation."""
 
 
 class CompensationLeft(Outcome, tag="Left"):
-    """It is skipped: a fork or the original rests on its effect or has undone it, or this is no rollback."""
+    """The caller must skip the compensation.
+
+    A fork or the original execution still depends on the step's effect or has already undone it, or the
+    execution is not rolling back.
+    """
 
 
 ClaimCompensationResult: TypeAlias = CompensationClaimed | CompensationLeft
 
 
 class ClaimCompensationArgs(Command[ClaimCompensationResult]):
-    """Ask, right before a compensation would run, whether it is this rollback's to run."""
+    """Claim the exclusive right to run a shared compensation, immediately before running it."""
 
     execution_id: ExecutionId
     fence: LeaseFence
     attempt_index: AttemptIndex
     name: Name
     ordinal: Ordinal
-    """With the name, the place of the journal entry that has registered it."""
+    """Together with ``name``, the key of the journal entry that registered the compensation."""

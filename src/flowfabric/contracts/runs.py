@@ -1,4 +1,4 @@
-"""What someone who waits for an execution wants to know: is it over, and how did it end."""
+"""Commands for clients that await an execution: find it, and read its status and outcome."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from flowfabric.contracts.states import PublicState
 
 
 class RunView(Value):
-    """One execution as its submitter sees it."""
+    """An execution's status, progress and outcome, as shown to its submitter."""
 
     execution_id: ExecutionId
     execution_kind: str
@@ -17,7 +17,7 @@ class RunView(Value):
     current_attempt_index: AttemptIndex
     total_attempt_count: Amount
     generation: Amount
-    """How often the execution was replayed."""
+    """The number of times that the execution has been replayed."""
     result: bytes | None = None
     result_encoding: str | None = None
     failure_reason: str = ""
@@ -27,17 +27,17 @@ class RunView(Value):
     progress_pct: int | None = None
     progress_message: str | None = None
     notes_version: Amount = 0
-    """How often its notes were written."""
+    """The number of times that the execution's notes have been written."""
     completed_at: TimestampMs | None = None
     failure_step: str = ""
     """The step that raised the error, if one did."""
     failure_traceback: str = ""
     input: bytes | None = None
-    """As it is stored; only of what has failed or expired."""
+    """The input as it is stored. Returned only for failed and expired executions."""
 
 
 class ReadRunArgs(Command[RunView]):
-    """Read how an execution stands and, once it has ended, how it ended."""
+    """Read an execution's status and, once it has ended, its outcome."""
 
     execution_id: ExecutionId
 

@@ -1,4 +1,4 @@
-"""Schedules: each says when an execution is submitted. Names are unique in a namespace."""
+"""Schedules, which submit executions at recurring times. Their names are unique within a namespace."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from flowfabric.contracts.words import Word
 from flowfabric.errors import InvalidInput
 
 SCHEDULE_TAG: Final = "flowfabric.schedule"
-"""The tag that names the schedule of an execution."""
+"""The tag that holds the name of the schedule that submitted an execution."""
 SCHEDULED_AT_TAG: Final = "flowfabric.scheduled_at"
-"""The tag with its time on the schedule: ISO 8601, in the schedule's zone."""
+"""The tag that holds an execution's scheduled time, in ISO 8601 in the schedule's time zone."""
 
 _CRON_FIELDS: Final = 5
 _PERIOD_MS_MIN: Final = 1_000
@@ -38,7 +38,7 @@ _Span: TypeAlias = Annotated[int, Meta(ge=0, le=100 * 366 * 86_400_000)]
 
 
 class Overlap(Word):
-    """What happens at a scheduled time while the run before has not ended."""
+    """The action taken when a scheduled time arrives while the previous run is unfinished."""
 
     SKIP = "skip"
     QUEUE = "queue"
@@ -47,7 +47,7 @@ class Overlap(Word):
 
 
 class CatchUp(Word):
-    """Which of the times that were missed are run after all."""
+    """Which missed scheduled times are run late: the latest, none or all."""
 
     LATEST = "latest"
     NONE = "none"
@@ -78,12 +78,12 @@ class ScheduleTiming(Value):
 
     @property
     def zone(self) -> tzinfo:
-        """The time zone.
+        """The schedule's time zone.
 
         Raises:
-            InvalidInput: this machine does not know it.
+            InvalidInput: the zone is not in this machine's time zone database.
         """
-        from zoneinfo import ZoneInfo  # noqa: PLC0415 - few programs need it
+        from zoneinfo import ZoneInfo  # noqa: PLC0415 - imported lazily: few programs need it
 
         try:
             return UTC if self.tz == "UTC" else ZoneInfo(self.tz)
@@ -92,10 +92,10 @@ class ScheduleTiming(Value):
             raise InvalidInput(field="tz", value=repr(self.tz), rule=rule) from None
 
     def validate(self) -> None:
-        """Check the zone, and the expression or the period.
+        """Validate the time zone and the cron expression or period.
 
         Raises:
-            InvalidInput: one is wrong, or no day ever matches the expression.
+            InvalidInput: one of them is invalid, or the expression never matches any date.
         """
         start = datetime(2000, 1, 1, tzinfo=self.zone)
         if not self.cron:
@@ -104,7 +104,7 @@ class ScheduleTiming(Value):
             return
         if self.every_ms:
             raise InvalidInput(field="every_ms", rule="a cron expression or a period, not both")
-        from cronsim import CronSim, CronSimError  # noqa: PLC0415 - few programs need it
+        from cronsim import CronSim, CronSimError  # noqa: PLC0415 - imported lazily: few programs need it
 
         rule = "five fields (minute, hour, day of month, month, day of week), such as '30 2 * * MON-FRI'"
         rule += ", or one of @hourly, @daily, @weekly, @monthly and @yearly"
@@ -126,7 +126,7 @@ class ScheduledRun(Value):
 
 
 class ScheduleOmission(Value):
-    """Times in a row that did not run, and why. ``what`` is ``missed`` or ``skipped``."""
+    """Consecutive scheduled times that did not run, and why. ``what`` is ``missed`` or ``skipped``."""
 
     what: str
     count: Amount
@@ -136,7 +136,7 @@ class ScheduleOmission(Value):
 
 
 class ScheduleInfo(Value):
-    """One schedule at one moment. ``runs`` and ``omissions`` are the latest ones, the newest first."""
+    """A snapshot of a schedule. ``runs`` and ``omissions`` hold the most recent entries, newest first."""
 
     namespace: Namespace
     name: Name
@@ -144,53 +144,53 @@ class ScheduleInfo(Value):
     execution_kind: Name
     lane_id: LaneId
     declared: bool
-    """Whether a handler declares it in code."""
+    """Whether the schedule is declared in code, on a handler."""
     paused: bool
     pause_reason: str
     next_at: TimestampMs | None
-    """None while it is paused."""
+    """The next scheduled time, or None while the schedule is paused."""
     upcoming: tuple[TimestampMs, ...]
     missed: Amount
     skipped: Amount
     queued: Amount
-    """How many times wait for an earlier run to end, those of a backfill included."""
+    """The number of scheduled times, including backfilled times, that wait for an earlier run to end."""
     runs: tuple[ScheduledRun, ...]
     omissions: tuple[ScheduleOmission, ...]
     overrides: tuple[Override, ...] = ()
     warning: str = ""
-    """A warning about a probable mistake in its cron expression."""
+    """A warning about a probable mistake in the schedule's cron expression."""
 
 
 class ScheduleUpdated(Outcome, tag="Updated", omit_defaults=True):
-    """The schedule is as was asked for. ``changed`` is false if it was so before."""
+    """The schedule is in the requested state. ``changed`` is false if it already was."""
 
     changed: bool
     is_accepted: bool = True
-    """False for a declaration if that of another release stays in force."""
+    """False if a declaration was not applied because another release's declaration stays in force."""
     overrides: tuple[Override, ...] = ()
-    """For a declaration: the overrides that stay in force."""
+    """The operator overrides that stay in force. Set only in the reply to a declaration."""
 
 
 class CreateScheduleArgs(Command[ScheduleUpdated]):
-    """Create a schedule, unless the same one exists."""
+    """Create a schedule, unless an identical schedule exists."""
 
     namespace: Namespace
     name: Name
     timing: ScheduleTiming
     submission: CreateExecutionArgs
-    """What is submitted each time. The schedule sets its id and its namespace."""
+    """The template for each submitted execution. The schedule sets its id and namespace."""
     delay_ms: DurationMs = 0
-    """How long each execution waits after it was submitted."""
+    """The delay between each execution's submission and the time when it may be claimed."""
     existing_only: bool = False
-    """Only confirm that the same one is there. The server sets it for who may not create any."""
+    """Only check that an identical schedule exists. The server sets this if the token may not create one."""
 
     def validate(self) -> None:
-        """Check the timing, and that the submission can be repeated."""
+        """Validate the timing, and check that the submission can be used as a template."""
         _check_definition(self.timing, self.submission)
 
 
 class DeclareScheduleArgs(Command[ScheduleUpdated]):
-    """Declare a schedule, or that a handler has none. The highest version wins, and overrides stay."""
+    """Declare a schedule, or that a handler has no schedule. The highest version wins; overrides remain."""
 
     namespace: Namespace
     name: Name
@@ -198,14 +198,14 @@ class DeclareScheduleArgs(Command[ScheduleUpdated]):
     timing: ScheduleTiming | None = None
     submission: CreateExecutionArgs | None = None
     by_handler: bool = True
-    """False for a schedule that an app creates when it starts. It has no version."""
+    """False if an app creates the schedule at start-up instead of a handler. It then has no version."""
     delay_ms: DurationMs = 0
     declarer: Declarer = Declarer()
     existing_only: bool = False
-    """Change nothing. The server sets it for tokens that may not create schedules."""
+    """If true, change nothing. The server sets this for tokens that may not create schedules."""
 
     def validate(self) -> None:
-        """Check the timing, and that the submission can be repeated."""
+        """Validate the timing, and check that the submission can be used as a template."""
         if self.timing is not None and self.submission is not None:
             _check_definition(self.timing, self.submission)
         elif self.timing is not None or self.submission is not None or not self.by_handler:
@@ -213,7 +213,7 @@ class DeclareScheduleArgs(Command[ScheduleUpdated]):
 
 
 class ChangeScheduleArgs(Command[ScheduleUpdated]):
-    """Override the parts of a schedule's timing that differ, from now on."""
+    """Override the parts of a schedule's timing that differ from ``timing``, with immediate effect."""
 
     namespace: Namespace
     name: Name
@@ -221,22 +221,22 @@ class ChangeScheduleArgs(Command[ScheduleUpdated]):
     reason: Text = ""
 
     def validate(self) -> None:
-        """Check the timing."""
+        """Validate the new timing's time zone and its cron expression or period."""
         self.timing.validate()
 
 
 class RemoveScheduleOverridesArgs(Command[OverridesRemoved]):
-    """Return to the declared timing of a schedule. A pause stays."""
+    """Remove operator overrides from a schedule, restoring its declared timing. A pause remains."""
 
     namespace: Namespace
     name: Name
     settings: SettingNames = ()
-    """Of ``when``, ``overlap``, ``catch_up`` and ``jitter_ms``; all overrides when empty."""
+    """The overrides to remove: ``when``, ``overlap``, ``catch_up``, ``jitter_ms``, or all if empty."""
     reason: Text = ""
 
 
 class PauseScheduleArgs(Command[ScheduleUpdated]):
-    """Submit nothing until the schedule is resumed. Times that are queued are skipped."""
+    """Pause a schedule so that it submits nothing. Queued scheduled times are skipped."""
 
     namespace: Namespace
     name: Name
@@ -244,7 +244,7 @@ class PauseScheduleArgs(Command[ScheduleUpdated]):
 
 
 class ResumeScheduleArgs(Command[ScheduleUpdated]):
-    """Go on with the next time. Those of the pause are not made up for."""
+    """Resume a paused schedule at its next scheduled time. Times missed during the pause do not run."""
 
     namespace: Namespace
     name: Name
@@ -252,7 +252,7 @@ class ResumeScheduleArgs(Command[ScheduleUpdated]):
 
 
 class DeleteScheduleArgs(Command[ScheduleUpdated]):
-    """Remove a schedule. What it has submitted goes on."""
+    """Delete a schedule. Executions that it has already submitted continue."""
 
     namespace: Namespace
     name: Name
@@ -260,7 +260,7 @@ class DeleteScheduleArgs(Command[ScheduleUpdated]):
 
 
 class TriggerScheduleArgs(Command[ScheduledRun]):
-    """Submit one run now, also while the schedule is paused or another run has not ended."""
+    """Submit one run of a schedule now, even if it is paused or a previous run is unfinished."""
 
     namespace: Namespace
     name: Name
@@ -268,13 +268,13 @@ class TriggerScheduleArgs(Command[ScheduledRun]):
 
 
 class BackfillQueued(Outcome, tag="Queued"):
-    """So many times will run, one after another."""
+    """The backfill was queued: ``count`` scheduled times will run, one after another."""
 
     count: Amount
 
 
 class BackfillScheduleArgs(Command[BackfillQueued]):
-    """Run the past times from ``start`` to before ``end`` that have not run."""
+    """Run a schedule's past times that never ran, from ``start`` (inclusive) to ``end`` (exclusive)."""
 
     namespace: Namespace
     name: Name
@@ -283,7 +283,7 @@ class BackfillScheduleArgs(Command[BackfillQueued]):
     reason: Text = ""
 
     def validate(self) -> None:
-        """Check the order of the two instants."""
+        """Check that ``end`` is not before ``start``."""
         if self.end < self.start:
             raise InvalidInput(field="end", value=self.end, rule="not before start")
 
@@ -296,7 +296,7 @@ class DescribeScheduleArgs(Command[ScheduleInfo]):
 
 
 class SchedulesPage(Value):
-    """Schedules in the order of their names."""
+    """A page of schedules, sorted by name."""
 
     schedules: tuple[ScheduleInfo, ...]
     next_cursor: str | None = None

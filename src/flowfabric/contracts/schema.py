@@ -1,8 +1,8 @@
-"""JSON schemas of the contracts, in both of their JSON forms.
+"""JSON Schemas for the contracts, in both of their JSON encodings.
 
-``PUBLIC`` is the form of ``wire.py``: bytes as arrays of numbers, variants as their name around
-their fields. ``PLAIN`` is the form of ``packed.py``: bytes in base64, variants with a field ``type``.
-The schemas say what the types say; rules that span fields are only in the commands' ``validate``.
+``PUBLIC`` is the encoding of ``wire.py``: bytes are arrays of numbers, and variants are externally tagged.
+``PLAIN`` is the encoding of ``packed.py``: bytes are base64, and variants have a ``type`` field.
+The schemas cover only the type annotations, not the cross-field rules in the commands' ``validate``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from flowfabric.contracts.wire import BARE, DIGITS, NEWTYPES, is_external
 
 
 class Form(StrEnum):
-    """How values are written."""
+    """The JSON encoding that a schema describes."""
 
     PUBLIC = "public"
     PLAIN = "plain"
@@ -41,7 +41,7 @@ _SCALARS: Final[dict[Any, Schema]] = {
 _LIMITS: Final = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
 _SIZES: Final = {str: ("minLength", "maxLength"), dict: ("minProperties", "maxProperties")}
 _ITEMS: Final = ("minItems", "maxItems")
-_NUMBERS: Final[Schema] = {"type": "array", "items": {"type": "integer", "minimum": 0, "maximum": 255}}
+_BYTE_ARRAY: Final[Schema] = {"type": "array", "items": {"type": "integer", "minimum": 0, "maximum": 255}}
 _FRAME: Final[Schema] = {
     "type": "object",
     "properties": {
@@ -53,10 +53,10 @@ _FRAME: Final[Schema] = {
 
 
 class Schemas:
-    """Writes schemas, and gathers those of structs under their names.
+    """Generates JSON Schemas, and collects the schemas of structs as named components.
 
     Attributes:
-        found: the schemas of structs, by name.
+        found: the struct schemas generated so far, by component name.
     """
 
     def __init__(self, form: Form, prefix: str = "#/components/schemas/") -> None:
@@ -65,34 +65,34 @@ class Schemas:
         self._prefix = prefix
 
     def of(self, hint: Any) -> Schema:
-        """The schema of a type."""
-        plain, rules, _ = unwrap(hint)
-        origin = get_origin(plain) or plain
+        """Return the JSON Schema for a type hint."""
+        base_type, rules, _ = unwrap(hint)
+        origin = get_origin(base_type) or base_type
         if origin in (Union, UnionType):
-            return {"anyOf": [self.of(member) for member in get_args(plain)]}
+            return {"anyOf": [self.of(member) for member in get_args(base_type)]}
         if origin is Literal:
-            return {"enum": list(get_args(plain))}
-        schema = self._plain(plain, origin)
+            return {"enum": list(get_args(base_type))}
+        schema = self._base_schema(base_type, origin)
         return {**schema, **_limits(origin, rules)}
 
-    def _plain(self, plain: Any, origin: Any) -> Schema:
+    def _base_schema(self, base_type: Any, origin: Any) -> Schema:
         if origin in _SCALARS:
             return dict(_SCALARS[origin])
         if origin is bytes:
-            return dict(_NUMBERS) if self.form is Form.PUBLIC else {"type": "string", "format": "byte"}
+            return dict(_BYTE_ARRAY) if self.form is Form.PUBLIC else {"type": "string", "format": "byte"}
         if origin is NoneType:
             return {"type": "null"}
         if origin is dict:
-            return {"type": "object", "additionalProperties": self.of(get_args(plain)[1])}
+            return {"type": "object", "additionalProperties": self.of(get_args(base_type)[1])}
         if origin in (tuple, list, frozenset):
-            return {"type": "array", "items": self.of(get_args(plain)[0])}
+            return {"type": "array", "items": self.of(get_args(base_type)[0])}
         if issubclass(origin, Enum):
             return {"type": "string", "enum": [member.value for member in origin]}
         assert issubclass(origin, msgspec.Struct), origin
         return self._reference(origin)
 
     def _reference(self, kind: type[msgspec.Struct]) -> Schema:
-        """A reference to the schema of a struct, which is written when it is first asked for."""
+        """Return a ``$ref`` to a struct's schema, generating the schema on first use."""
         if self.form is Form.PUBLIC and kind in BARE:
             return {"type": "string"}
         name = f"{self.form.title()}{kind.__name__}"
@@ -147,17 +147,17 @@ _DIGITS_SCHEMA: Final[Schema] = {"type": ["string", "null"], "pattern": "^[0-9]+
 
 
 def _limits(origin: Any, rules: dict[str, Any]) -> Schema:
-    found = {_LIMITS[name]: rules[name] for name in _LIMITS.keys() & rules.keys()}
-    least, most = _SIZES.get(origin, _ITEMS)
+    keywords = {_LIMITS[name]: rules[name] for name in _LIMITS.keys() & rules.keys()}
+    min_keyword, max_keyword = _SIZES.get(origin, _ITEMS)
     if "min_length" in rules:
-        found[least] = rules["min_length"]
+        keywords[min_keyword] = rules["min_length"]
     if "max_length" in rules:
-        found[most] = rules["max_length"]
+        keywords[max_keyword] = rules["max_length"]
     if "pattern" in rules:
-        found["pattern"] = _portable(rules["pattern"])
-    return found
+        keywords["pattern"] = _portable(rules["pattern"])
+    return keywords
 
 
 def _portable(pattern: str) -> str:
-    """A pattern without what only Python knows. JSON has no lone surrogates to speak of."""
+    """Convert a pattern to portable syntax, dropping Python-only anchors and the lone surrogate range."""
     return pattern.replace(r"\A", "^").replace(r"\Z", "$").replace(r"\ud800-\udfff", "")

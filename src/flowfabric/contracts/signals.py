@@ -1,4 +1,4 @@
-"""Signals: delivering them, buffering early ones, and reading those that resumed a run."""
+"""Commands that deliver signals, buffer early signals, and read the signals that resumed an attempt."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ SignalPayload: TypeAlias = Annotated[bytes, Meta(max_length=SIGNAL_BYTES_MAX)]
 
 
 LINK_SOURCE: Final = "link"
-"""The source type of an answer that was given on the page of a link."""
+"""The source type of an answer submitted through a link's web page."""
 
 
 class SignalEffect(Word):
-    """What a signal did."""
+    """The effect of a signal on its waitpoint."""
 
     RESUME_CONDITION_SATISFIED = "resume_condition_satisfied"
     APPENDED_TO_WAITPOINT = "appended_to_waitpoint"
@@ -45,7 +45,7 @@ class SignalEffect(Word):
 
 
 class SignalAccepted(Outcome, tag="Accepted"):
-    """The signal is recorded; the effect says what it changed."""
+    """The signal was stored. ``effect`` describes its effect on the waitpoint."""
 
     signal_id: SignalId
     effect: SignalEffect
@@ -68,7 +68,7 @@ BufferSignalResult: TypeAlias = SignalBuffered | SignalDuplicate
 
 
 class DeliverSignalArgs(Command[DeliverSignalResult]):
-    """Send a signal to a waitpoint; a pending one keeps it for later."""
+    """Send a signal to a waitpoint. A pending waitpoint buffers the signal until it is activated."""
 
     execution_id: ExecutionId
     waitpoint_id: WaitpointId
@@ -92,9 +92,9 @@ class DeliverSignalArgs(Command[DeliverSignalResult]):
 
 
 class SendSignalArgs(Command[DeliverSignalResult]):
-    """Send a signal by its name: to what waits for it now, else to whatever waits for it next.
+    """Send a signal by name to an execution's current wait for it, or buffer it for the next such wait.
 
-    The idempotency key holds for as long as the execution is kept.
+    The idempotency key is valid for as long as the execution is stored.
     """
 
     execution_id: ExecutionId
@@ -109,7 +109,7 @@ class SendSignalArgs(Command[DeliverSignalResult]):
     idempotency_key: IdempotencyKey | None = None
     target_scope: OptionalName = "execution"
     declared_only: bool = False
-    """Refuse a name that the execution has not declared, even if it waits for it."""
+    """If true, reject a signal name that the execution has not declared, even if it is being awaited."""
 
 
 class BufferSignalArgs(Command[BufferSignalResult]):
@@ -131,7 +131,7 @@ class BufferSignalArgs(Command[BufferSignalResult]):
 
 
 class DeliverApprovalSignalArgs(Command[DeliverSignalResult]):
-    """Send an operator's decision; the token is looked up instead of presented.
+    """Send an operator's approval decision. The engine looks up the waitpoint token itself.
 
     The idempotency key is ``approval:<signal_name>:<idempotency_suffix>``.
     """
@@ -165,7 +165,7 @@ class ResumeSignal(Value):
     waitpoint_id: WaitpointId | None = None
     waitpoint_key: str = ""
     sequence: Amount = 0
-    """Its number among all signals that the execution has received."""
+    """The signal's sequence number among all signals that the execution has received."""
 
 
 class ObservedSignals(Value):

@@ -1,7 +1,7 @@
-"""Reserving before a paid call, settling after it, and reading what was spent.
+"""Commands that reserve usage before a paid call, settle it afterwards, and read spending.
 
-A reservation is made in one *account*: a budget, or without a ``budget_id`` the costs of the execution and
-its ancestors, which their own limits bound.
+A reservation is made in one *account*. With a ``budget_id``, the account is that budget. Otherwise it is the
+cost totals of the execution and its ancestors, each bounded by its own limits.
 """
 
 from __future__ import annotations
@@ -28,26 +28,26 @@ from flowfabric.contracts.overrides import Override
 
 
 class UsageCounted(Outcome, tag="Counted"):
-    """The amounts count, and no hard limit is passed."""
+    """The amounts were counted and no hard limit is exceeded."""
 
 
 class OverLimit(Outcome, tag="OverLimit"):
-    """A hard limit is passed, or would be."""
+    """A hard limit is exceeded, or would be exceeded by the request."""
 
     name: str
-    """The budget, or the execution whose limit it is."""
+    """The budget or execution whose limit is exceeded."""
     dimension: str
     current_usage: Amount
     hard_limit: Amount
     on_hard_limit: OnHardLimit = OnHardLimit.DENY
-    """The action for this refusal. ``pause`` means that the caller should wait for headroom."""
+    """The action for this breach. ``pause`` means that the caller should wait for headroom."""
 
 
 ReserveUsageResult: TypeAlias = UsageCounted | OverLimit
 
 
 class ReserveUsageArgs(Command[ReserveUsageResult]):
-    """Count amounts before they are spent, unless they would pass a hard limit."""
+    """Reserve amounts before they are spent, unless they would exceed a hard limit."""
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -55,25 +55,25 @@ class ReserveUsageArgs(Command[ReserveUsageResult]):
     amounts: AmountByDimension
     budget_id: BudgetId | None = None
     known_dimensions_only: bool = False
-    """Leave out the dimensions that the budget does not name."""
+    """If true, ignore dimensions that the budget does not define."""
     step: OptionalName = ""
     is_lasting: bool = False
-    """It stays open while the attempt waits without a worker, and a later run of the handler settles it."""
+    """If true, the reservation stays open while the attempt is suspended, and a re-run settles it."""
     is_forced: bool = False
-    """Count the amounts even if they do not fit."""
+    """If true, reserve the amounts even if they exceed a hard limit."""
     own_amounts: AmountByDimension = msgspec.field(default_factory=dict)
-    """What the caller holds of this budget in enclosing blocks. Waiting cannot free that."""
+    """The amounts that the caller has reserved in enclosing blocks, which waiting cannot free."""
 
 
 class UsageSettled(Outcome, tag="Settled"):
-    """The reservation is over, or was before."""
+    """The reservation is settled, either by this request or by an earlier request."""
 
 
 SettleUsageResult: TypeAlias = UsageSettled
 
 
 class SettleUsageArgs(Command[SettleUsageResult]):
-    """Count what was spent in place of what was reserved. Knowing the reservation's id gives the right."""
+    """Replace a reservation with the amounts actually spent. The reservation id authorises the request."""
 
     execution_id: ExecutionId
     reservation_id: Name
@@ -85,41 +85,41 @@ RecordCostResult: TypeAlias = UsageCounted | OverLimit
 
 
 class RecordCostArgs(Command[RecordCostResult]):
-    """Add what was spent without a reservation to the costs of an execution, also past a limit."""
+    """Add unreserved spending to an execution's costs, even if this exceeds a limit."""
 
     execution_id: ExecutionId
     fence: LeaseFence
     amounts: AmountByDimension
     dedup_key: IdempotencyKey
-    """The same amounts count once in 24 hours under one key."""
+    """A deduplication key: requests with the same key and amounts count once within 24 hours."""
     step: OptionalName = ""
 
 
 class Cost(Value):
-    """What an execution has spent or holds reserved, in all its attempts and replays."""
+    """The amounts that an execution has spent or reserved, across all its attempts and replays."""
 
     own: dict[str, Amount] = msgspec.field(default_factory=dict)
     tree: dict[str, Amount] = msgspec.field(default_factory=dict)
-    """Together with its descendants."""
+    """The combined amounts of the execution and its descendants."""
     limits: dict[str, Amount] = msgspec.field(default_factory=dict)
     steps: dict[str, dict[str, Amount]] = msgspec.field(default_factory=dict)
-    """By ``name[ordinal]``, for the first 200 steps that have spent something."""
+    """The amounts per step, keyed by ``name[ordinal]``, for the first 200 steps with any spending."""
 
 
 class ReadCostArgs(Command[Cost]):
-    """Read what an execution has cost."""
+    """Read the amounts that an execution has spent or reserved."""
 
     execution_id: ExecutionId
 
 
 class BudgetSummary(Value):
-    """One budget in a list."""
+    """A summary of a budget, as shown in lists."""
 
     budget_id: BudgetId
     name: str
     namespace: str
     usage: dict[str, Amount]
-    """What is spent or reserved."""
+    """The amounts spent or reserved, by dimension."""
     reserved: dict[str, Amount]
     hard_limits: dict[str, Amount]
     soft_limits: dict[str, Amount]
@@ -127,12 +127,12 @@ class BudgetSummary(Value):
     closed_at: TimestampMs | None = None
     next_reset_at: TimestampMs | None = None
     waiting: Amount = 0
-    """How many executions wait for headroom, up to 1,000."""
+    """The number of executions waiting for headroom, capped at 1,000."""
     overrides: tuple[Override, ...] = ()
 
 
 class BudgetsPage(Value):
-    """Some budgets."""
+    """A page of budget summaries."""
 
     budgets: tuple[BudgetSummary, ...] = ()
     next_after: BudgetId | None = None
@@ -147,25 +147,25 @@ class ListBudgetsArgs(Command[BudgetsPage]):
 
 
 class Spender(Value):
-    """Who has spent how much of a budget."""
+    """The amounts that one spender has charged to a budget."""
 
     spender: str
-    """An execution; ``admin`` for reports from outside, ``forgotten`` for executions that are gone."""
+    """An execution id, ``admin`` for usage outside any execution, or ``forgotten`` for deleted executions."""
     execution_kind: str = ""
     spent: dict[str, Amount]
 
 
 class TopSpenders(Value):
-    """Those who have spent most of one dimension, in that order."""
+    """A budget's largest spenders in one dimension, largest first."""
 
     dimension: str = ""
     spenders: tuple[Spender, ...] = ()
 
 
 class ListTopSpendersArgs(Command[TopSpenders]):
-    """List who has spent most of a budget in its current period."""
+    """List a budget's largest spenders in its current period."""
 
     budget_id: BudgetId
     dimension: Name | None = None
-    """When absent, the one that is nearest to its hard limit."""
+    """The dimension to rank by. Defaults to the dimension closest to its hard limit."""
     limit: Annotated[int, Meta(ge=1, le=100)] = 10

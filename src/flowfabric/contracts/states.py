@@ -1,4 +1,4 @@
-"""Every word a state can be: one enumeration per dimension, and the vector of the seven."""
+"""State enumerations, and the state vector that combines the seven dimensions of an execution's state."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from flowfabric.contracts.words import Word
 
 
 class LifecyclePhase(Word):
-    """Where an execution is in its life."""
+    """The phase of an execution's lifecycle."""
 
     SUBMITTED = "submitted"
     RUNNABLE = "runnable"
@@ -17,7 +17,7 @@ class LifecyclePhase(Word):
 
 
 class OwnershipState(Word):
-    """Who holds the execution."""
+    """Whether an execution is leased to a worker, and the state of that lease."""
 
     UNOWNED = "unowned"
     LEASED = "leased"
@@ -40,7 +40,7 @@ class EligibilityState(Word):
 
 
 class BlockingReason(Word):
-    """What the execution waits for."""
+    """The reason why an execution is waiting."""
 
     NONE = "none"
     WAITING_FOR_WORKER = "waiting_for_worker"
@@ -73,7 +73,7 @@ class TerminalOutcome(Word):
 
 
 class AttemptState(Word):
-    """What the execution's current attempt is doing, or what the next claim will do."""
+    """The state of an execution's current attempt, or the kind of attempt that its next claim starts."""
 
     NONE = "none"
     PENDING_FIRST_ATTEMPT = "pending_first_attempt"
@@ -85,7 +85,7 @@ class AttemptState(Word):
 
 
 class AttemptLifecycle(Word):
-    """Where one attempt is in its life; the last four are final."""
+    """The lifecycle state of one attempt. The ``ended_*`` and ``interrupted_reclaimed`` states are final."""
 
     CREATED = "created"
     STARTED = "started"
@@ -97,7 +97,7 @@ class AttemptLifecycle(Word):
 
 
 class AttemptType(Word):
-    """Why an attempt was opened."""
+    """The reason why an attempt was started."""
 
     INITIAL = "initial"
     RETRY = "retry"
@@ -107,7 +107,7 @@ class AttemptType(Word):
 
 
 class PublicState(Word):
-    """The one word shown to users; it follows from the other six dimensions."""
+    """The execution state shown to users, derived from the other six state dimensions."""
 
     WAITING = "waiting"
     DELAYED = "delayed"
@@ -124,7 +124,7 @@ class PublicState(Word):
 
 
 class LaneState(Word):
-    """What a lane lets through."""
+    """The state of a lane, which controls whether it accepts submissions and gives work to workers."""
 
     ACTIVE = "active"
     PAUSED = "paused"
@@ -133,7 +133,7 @@ class LaneState(Word):
 
 
 class WaitpointState(Word):
-    """Where a waitpoint is in its life."""
+    """The lifecycle state of a waitpoint."""
 
     PENDING = "pending"
     ACTIVE = "active"

@@ -1,4 +1,4 @@
-"""Frame streams: what an attempt writes while it runs, and how it is read."""
+"""Frame streams: commands that write and read the output of a running attempt."""
 
 from __future__ import annotations
 
@@ -35,24 +35,26 @@ _READ_LIMIT = 100
 _FLOOR, _CEILING, _ALPHA = 64, 16_384, 0.2
 
 FRAMES_REMOVED = "frames_removed"
-"""The type of the frame that readers get in the place of those that the stream's limit has removed. Its
-payload says how many they are: ``{"removed": 600}``."""
+"""The type of the placeholder frame that readers receive for frames removed by the stream's length limit.
+
+Its payload gives the number of removed frames, such as ``{"removed": 600}``.
+"""
 
 Uint32: TypeAlias = Annotated[int, Meta(ge=0, le=U32_MAX)]
 
 
 class DurableMode(Value, tag_field="mode", tag="durable"):
-    """Frames are kept until the stream is longer than its retention."""
+    """A stream mode that keeps frames until the stream exceeds its maximum length."""
 
 
 class SummaryMode(Value, tag_field="mode", tag="summary"):
-    """Each frame is a JSON merge patch to one summary document."""
+    """A stream mode in which each frame is a JSON merge patch to one summary document."""
 
     patch_kind: Name = "json-merge-patch"
 
 
 class BestEffortMode(Value, tag_field="mode", tag="best_effort"):
-    """Frames are live output; how many are kept follows from the rate and ``ttl_ms``."""
+    """A stream mode for live output. The number of frames kept depends on the write rate and ``ttl_ms``."""
 
     ttl_ms: PositiveMs
     maxlen_floor: Uint32 = _FLOOR
@@ -71,7 +73,7 @@ class StreamVisibility(Word):
 
 
 class FrameAppended(Outcome, tag="Appended"):
-    """The frame is in the stream. ``frame_count`` counts all that were ever written."""
+    """The frame was appended. ``frame_count`` is the total number of frames ever written to the stream."""
 
     entry_id: str
     frame_count: Amount
@@ -82,10 +84,9 @@ AppendFrameResult: TypeAlias = FrameAppended
 
 
 class AppendFrameArgs(Command[AppendFrameResult]):
-    """Write one frame to the attempt's stream.
+    """Append one frame to an attempt's stream.
 
-    A payload above ``max_payload_bytes`` (65536 unless set) is refused by the rule with
-    ``retention_limit_exceeded``.
+    A payload larger than ``max_payload_bytes`` (default 65536) is rejected with ``retention_limit_exceeded``.
     """
 
     execution_id: ExecutionId
@@ -118,10 +119,10 @@ class StreamFrame(Value):
 
 
 class StreamFrames(Value):
-    """Some frames, and when and why the stream was closed if it was.
+    """A page of frames and, if the stream is closed, when and why it was closed.
 
-    Where the oldest frame that is kept is not the first that was written, a ``frames_removed`` is before
-    it, beyond the number of frames that were asked for.
+    If older frames were removed, a ``frames_removed`` frame precedes the oldest retained frame. It does not
+    count towards the requested number of frames.
     """
 
     frames: tuple[StreamFrame, ...] = ()
@@ -130,7 +131,7 @@ class StreamFrames(Value):
 
     @property
     def is_closed(self) -> bool:
-        """Whether no more frames can come."""
+        """Whether the stream is closed, so that no more frames will be appended."""
         return self.closed_at is not None
 
 
@@ -148,7 +149,7 @@ class ReadFramesArgs(Command[ReadFramesResult]):
     visibility: StreamVisibility = StreamVisibility.ALL
 
     def validate(self) -> None:
-        """Check the limit."""
+        """Check that ``count_limit`` is within range."""
         _check_count_limit(self.count_limit)
 
 
@@ -163,7 +164,7 @@ class TailFramesArgs(Command[ReadFramesResult]):
     visibility: StreamVisibility = StreamVisibility.ALL
 
     def validate(self) -> None:
-        """Check the limit, and that the position is an entry's id."""
+        """Check that ``count_limit`` is within range and that ``after`` is an entry id."""
         _check_count_limit(self.count_limit)
         if not self.after.is_concrete:
             raise InvalidInput(field="after", value=self.after, rule="a concrete cursor such as 0-0")

@@ -77,13 +77,13 @@ class SuspensionRequester(Word):
 
 
 class ResumeTarget(Word):
-    """Where a resumed execution goes."""
+    """The lifecycle phase that an execution enters when it is resumed."""
 
     RUNNABLE = "Runnable"
 
 
 class ResumePolicy(Value):
-    """What happens when the condition is met."""
+    """Options that apply when a suspension's resume condition is met."""
 
     resume_target: ResumeTarget = ResumeTarget.RUNNABLE
     consume_matched_signals: bool = True
@@ -97,15 +97,15 @@ PayloadSchema: TypeAlias = Annotated[str, Meta(max_length=PAYLOAD_SCHEMA_CHARS_M
 
 
 class Choice(Value):
-    """An answer that people can pick."""
+    """A predefined answer to a question."""
 
     label: Name
     payload: Text
-    """The JSON that picking it sends."""
+    """The JSON payload that is sent when this choice is selected."""
 
 
 class Prompt(Value):
-    """What a wait asks of people. With it the wait is in the inbox."""
+    """A question for people, attached to a wait. A wait with a prompt appears in the inbox."""
 
     signal_name: Name
     question: Text = ""
@@ -122,11 +122,11 @@ class FreshWaitpoint(Value, tag="Fresh"):
 
 
 class UsePendingWaitpoint(Value, tag="UsePending"):
-    """A waitpoint that was created before; the suspension activates it."""
+    """An existing pending waitpoint, which the suspension activates."""
 
     waitpoint_id: WaitpointId
     payload_schema: PayloadSchema = ""
-    """Empty to keep what was said when it was created."""
+    """The JSON Schema for signal payloads. If empty, the waitpoint keeps the schema it was created with."""
     prompt: Prompt | None = None
 
 
@@ -134,14 +134,14 @@ WaitpointBinding: TypeAlias = FreshWaitpoint | UsePendingWaitpoint
 
 
 class UnreadableSignal(Value):
-    """A signal that has ended a wait, and that its handler could not read."""
+    """A signal that ended a wait, but whose payload the handler could not decode."""
 
     sequence: Amount
     reason: Text
 
 
 class AdditionalWaitpointBinding(Value):
-    """A waitpoint beyond the first one, with its token."""
+    """A suspension's waitpoint other than the primary waitpoint, with its token."""
 
     waitpoint_id: WaitpointId
     waitpoint_key: str
@@ -159,14 +159,14 @@ class SuspendOutcomeDetails(Value):
 
 
 class ExecutionSuspended(Outcome, tag="Suspended"):
-    """The execution waits and its lease is released."""
+    """The execution is suspended and its lease is released."""
 
     details: SuspendOutcomeDetails
     handle: Handle
 
 
 class SuspendAlreadySatisfied(Outcome, tag="AlreadySatisfied"):
-    """Early signals met the condition: nothing changed and the lease still holds."""
+    """Buffered signals already met the condition, so the execution is not suspended and keeps its lease."""
 
     details: SuspendOutcomeDetails
 
@@ -176,10 +176,10 @@ SuspendExecutionResult: TypeAlias = SuspendOutcome
 
 
 class SuspendExecutionArgs(Command[SuspendOutcome]):
-    """Release the lease and wait for signals, an operator or a time.
+    """Suspend an execution, releasing its lease until a signal, an operator or a timeout resumes it.
 
-    The first waitpoint is the primary one. This one command serves both contracts that suspend,
-    the one with a fence and the one with a handle, whose name is ``SuspendArgs``.
+    The first waitpoint is the primary waitpoint. ``SuspendArgs`` is an alias of this command, used by callers
+    that hold a handle instead of a fence.
     """
 
     execution_id: ExecutionId
@@ -190,13 +190,13 @@ class SuspendExecutionArgs(Command[SuspendOutcome]):
     resume_condition: ResumeCondition
     resume_policy: ResumePolicy = ResumePolicy()
     reason_code: Annotated[OptionalName, OpenWord] = SuspensionReasonCode.WAITING_FOR_SIGNAL
-    """A ``SuspensionReasonCode``, or the caller's own code, which blocks as ``waiting_for_signal``."""
+    """A ``SuspensionReasonCode``, or a custom code whose blocking reason is ``waiting_for_signal``."""
     requested_by: Annotated[OptionalName, OpenWord] = SuspensionRequester.WORKER
     timeout_at: TimestampMs | None = None
     timeout_behavior: TimeoutBehavior = TimeoutBehavior.FAIL
     continuation_metadata_pointer: Text | None = None
     instead_of: UnreadableSignal | None = None
-    """Put this signal aside, and go on waiting for another one until the first deadline."""
+    """An unreadable signal to set aside. The wait continues, with its original deadline."""
     idempotency_key: IdempotencyKey | None = None
     now: TimestampMs | None = None
 
@@ -206,11 +206,11 @@ class SuspendExecutionArgs(Command[SuspendOutcome]):
 
     @property
     def primary(self) -> WaitpointBinding:
-        """The first waitpoint."""
+        """The primary waitpoint, which is the first in ``waitpoints``."""
         return self.waitpoints[0]
 
     def validate(self) -> None:
-        """Check everything that needs no clock."""
+        """Run all checks that do not depend on the current time."""
         validate_suspend(self)
 
 
@@ -218,31 +218,31 @@ SuspendArgs: TypeAlias = SuspendExecutionArgs
 
 
 def validate_suspend(args: SuspendExecutionArgs, now_ms: int | None = None) -> None:
-    """Check a suspension in the contract's order; the time only when ``now_ms`` is given.
+    """Validate a suspend command in a fixed order. The deadline is checked only if ``now_ms`` is given.
 
     Raises:
-        InvalidInput: the rule names what is wrong, such as ``waitpoint_key_mismatch``.
+        InvalidInput: a check failed. The rule identifies it, such as ``waitpoint_key_mismatch``.
     """
     _check_bindings(args)
     if isinstance(args.resume_condition, TimeoutOnly) and args.timeout_at is None:
-        raise _refused("timeout_at", "timeout_only_without_deadline")
+        raise _invalid_input("timeout_at", "timeout_only_without_deadline")
     check_matchers(args.resume_condition)
     _check_deadline(args.timeout_at, now_ms)
     try:
         validate_composite(args.resume_condition)
     except CompositeValidationError as error:
-        raise _refused("resume_condition", error.detail) from None
+        raise _invalid_input("resume_condition", error.detail) from None
 
 
 def _check_bindings(args: SuspendExecutionArgs) -> None:
     if not args.waitpoints:
-        raise _refused("waitpoints", "waitpoints_empty")
+        raise _invalid_input("waitpoints", "waitpoints_empty")
     primary, condition = args.primary, args.resume_condition
     if isinstance(primary, FreshWaitpoint):
         if isinstance(condition, Single) and condition.waitpoint_key != primary.waitpoint_key:
-            raise _refused("resume_condition", "waitpoint_key_mismatch")
+            raise _invalid_input("resume_condition", "waitpoint_key_mismatch")
         if not primary.waitpoint_key:
-            raise _refused("waitpoints", "waitpoint_binding_empty_key at waitpoints[0]")
+            raise _invalid_input("waitpoints", "waitpoint_binding_empty_key at waitpoints[0]")
     if len(args.waitpoints) > 1:
         _check_additional(args.waitpoints)
         _cross_check(args)
@@ -250,23 +250,23 @@ def _check_bindings(args: SuspendExecutionArgs) -> None:
 
 def _check_additional(waitpoints: tuple[WaitpointBinding, ...]) -> None:
     for index, binding in enumerate(waitpoints[1:], 1):
-        place = f"at waitpoints[{index}]"
+        location = f"at waitpoints[{index}]"
         if not isinstance(binding, FreshWaitpoint):
-            raise _refused("waitpoints", f"additional_waitpoint_binding_must_be_fresh {place}")
+            raise _invalid_input("waitpoints", f"additional_waitpoint_binding_must_be_fresh {location}")
         if not binding.waitpoint_key:
-            raise _refused("waitpoints", f"additional_waitpoint_binding_empty_key {place}")
+            raise _invalid_input("waitpoints", f"additional_waitpoint_binding_empty_key {location}")
 
 
 def _cross_check(args: SuspendExecutionArgs) -> None:
     bound = [b.waitpoint_key for b in args.waitpoints if isinstance(b, FreshWaitpoint)]
     referenced = referenced_waitpoint_keys(args.resume_condition)
     for key in referenced:
-        # A pending primary keeps its key in the store, so a missing key may be its own.
+        # A pending primary waitpoint's key is only in the store, so an unbound key may belong to it.
         if key not in bound and len(bound) == len(args.waitpoints):
-            raise _refused("waitpoints", f"referenced_waitpoint_key_missing_binding: {key}")
+            raise _invalid_input("waitpoints", f"referenced_waitpoint_key_missing_binding: {key}")
     for key in bound:
         if key not in referenced:
-            raise _refused("waitpoints", f"extra_binding_not_referenced_by_condition: {key}")
+            raise _invalid_input("waitpoints", f"extra_binding_not_referenced_by_condition: {key}")
 
 
 def _check_deadline(timeout_at: int | None, now_ms: int | None) -> None:
@@ -276,12 +276,12 @@ def _check_deadline(timeout_at: int | None, now_ms: int | None) -> None:
         raise InvalidInput(field="timeout_at", value=timeout_at, rule="timeout_at_in_past")
 
 
-def _refused(field: str, rule: str) -> InvalidInput:
+def _invalid_input(field: str, rule: str) -> InvalidInput:
     return InvalidInput(field=field, rule=rule)
 
 
 class ResumeTrigger(Word):
-    """Who resumes."""
+    """The cause of a resumption."""
 
     SIGNAL = "signal"
     OPERATOR = "operator"
@@ -289,7 +289,7 @@ class ResumeTrigger(Word):
 
 
 class ExecutionResumed(Outcome, tag="Resumed"):
-    """The execution waits for a worker, who continues the same attempt."""
+    """The execution was resumed. The next worker to claim it continues the same attempt."""
 
     public_state: PublicState
 
@@ -298,7 +298,7 @@ ResumeExecutionResult: TypeAlias = ExecutionResumed
 
 
 class ResumeExecutionArgs(Command[ResumeExecutionResult]):
-    """End a suspension without a signal."""
+    """Resume a suspended execution without sending a signal."""
 
     execution_id: ExecutionId
     trigger_type: ResumeTrigger = ResumeTrigger.SIGNAL
@@ -306,7 +306,7 @@ class ResumeExecutionArgs(Command[ResumeExecutionResult]):
 
 
 class PendingWaitpointCreated(Outcome, tag="Created"):
-    """The waitpoint takes signals, which are kept until a suspension activates it."""
+    """The pending waitpoint was created. It buffers signals until a suspension activates it."""
 
     waitpoint_id: WaitpointId
     waitpoint_key: str
@@ -317,9 +317,9 @@ CreatePendingWaitpointResult: TypeAlias = PendingWaitpointCreated
 
 
 class CreatePendingWaitpointArgs(Command[CreatePendingWaitpointResult]):
-    """Publish a waitpoint before suspending, so that no early signal is lost.
+    """Create a pending waitpoint before suspending, so that no early signal is lost.
 
-    With a place in the journal it is recorded there in the same commit, as the result of a step.
+    If a journal key is given, the same commit records the waitpoint in the journal as a step result.
     """
 
     execution_id: ExecutionId
@@ -336,14 +336,14 @@ class CreatePendingWaitpointArgs(Command[CreatePendingWaitpointResult]):
 
 
 class WaitpointWasClosed(Outcome, tag="Closed"):
-    """The waitpoint takes no more signals."""
+    """The waitpoint is closed and accepts no more signals."""
 
 
 CloseWaitpointResult: TypeAlias = WaitpointWasClosed
 
 
 class CloseWaitpointArgs(Command[CloseWaitpointResult]):
-    """Close a waitpoint. The execution id says where it is kept."""
+    """Close a waitpoint. The execution id is needed to locate the waitpoint in the store."""
 
     execution_id: ExecutionId
     waitpoint_id: WaitpointId
@@ -351,13 +351,13 @@ class CloseWaitpointArgs(Command[CloseWaitpointResult]):
 
 
 class SuspensionExpired(Outcome, tag="Expired"):
-    """The deadline has struck and the behaviour was applied."""
+    """The suspension timed out and its timeout behaviour was applied."""
 
     behavior_applied: str
 
 
 class SuspensionNotExpired(Outcome, tag="AlreadySatisfied"):
-    """Nothing was due; the reason says why."""
+    """The suspension was not due to time out. ``reason`` explains why."""
 
     reason: str
 
@@ -366,13 +366,13 @@ ExpireSuspensionResult: TypeAlias = SuspensionExpired | SuspensionNotExpired
 
 
 class ExpireSuspensionArgs(Command[ExpireSuspensionResult]):
-    """Act on a suspension's deadline, which is checked again first."""
+    """Apply a suspension's timeout behaviour, after checking again that its deadline has passed."""
 
     execution_id: ExecutionId
 
 
 class PendingWaitpointInfo(Value):
-    """One open waitpoint. No required names means that every signal counts."""
+    """An open waitpoint. If ``required_signal_names`` is empty, a signal of any name counts."""
 
     waitpoint_id: WaitpointId
     waitpoint_key: str
@@ -387,7 +387,7 @@ class PendingWaitpointInfo(Value):
 
 
 class KeptSignal(Value):
-    """A signal in the mailbox: nothing has waited for it yet."""
+    """A signal buffered in the execution's mailbox because no wait has consumed it yet."""
 
     sequence: Amount
     signal_id: SignalId
@@ -401,7 +401,7 @@ class ListPendingWaitpointsResult(Value):
     entries: tuple[PendingWaitpointInfo, ...]
     next_cursor: WaitpointId | None = None
     mailbox: tuple[KeptSignal, ...] = ()
-    """The first signals that are kept, on the first page only."""
+    """The first signals buffered in the execution's mailbox. Returned only on the first page."""
 
 
 class ListPendingWaitpointsArgs(Command[ListPendingWaitpointsResult]):

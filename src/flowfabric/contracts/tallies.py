@@ -13,24 +13,24 @@ from flowfabric.contracts.words import Word
 
 
 class TallyGrouping(Word):
-    """What is counted apart."""
+    """The field by which tallies are grouped."""
 
     LANE = "lane"
 
 
 class TallyPoint(Value):
-    """What ended in the interval that begins at ``at``. What expired counts as failed."""
+    """The completions and failures in the interval that starts at ``at``. Expiry counts as failure."""
 
     at: TimestampMs
     completed: Amount
     failed: Amount
     namespace: str = ""
     lane_id: str = ""
-    """Empty, like the namespace, unless lanes are counted apart."""
+    """The lane that was counted. Like ``namespace``, it is empty unless tallies are grouped by lane."""
 
 
 class TallySeries(Value):
-    """The intervals in which anything ended, the earliest first."""
+    """A time series of the intervals in which any execution ended, earliest first."""
 
     points: tuple[TallyPoint, ...]
     since: TimestampMs
@@ -38,9 +38,9 @@ class TallySeries(Value):
 
 
 class ReadTalliesArgs(Command[TallySeries]):
-    """Read completions and failures over time. Other processes' last ten seconds may be missing."""
+    """Read completions and failures over time. The last ten seconds of other processes may be missing."""
 
     since: Since = "1h"
     by: TallyGrouping | None = None
     minutes: Annotated[int, Meta(ge=1, le=1_440)] = 1
-    """The length of an interval."""
+    """The length of each interval, in minutes."""

@@ -1,10 +1,10 @@
-"""The public JSON form of the contracts, made here and nowhere else.
+"""The public JSON encoding of the contracts. This module is its only implementation.
 
-- An outcome is externally tagged: ``{"Created": {...}}``; one without fields is a bare string.
-- Bytes are arrays of numbers. Sets are sorted arrays. Enumerations are their words.
-- An optional field prints as ``null``, except where the contract leaves it out.
-- Reading ignores unknown fields and brings ids into their canonical form. Only inside a policy
-  is an unknown field refused, because a policy is honoured or refused, never ignored.
+- Outcomes are externally tagged, as in ``{"Created": {...}}``. An outcome without fields is a bare string.
+- Bytes are arrays of numbers, sets are sorted arrays, and enumerations are their string values.
+- An unset optional field is written as ``null``, unless ``OMITTED`` lists it.
+- Decoding ignores unknown fields and converts ids to canonical form. Unknown fields inside a policy are
+  rejected, because a policy must never be partly ignored.
 """
 
 from __future__ import annotations
@@ -57,21 +57,21 @@ from flowfabric.errors import InvalidInput
 T = TypeVar("T")
 _Struct = type[msgspec.Struct]
 
-# Structs that are nothing but their one field on the wire.
+# Structs that are serialised as the bare value of their single field.
 BARE: dict[_Struct, str] = {WaitpointToken: "value", StreamCursor: "value"}
-# Variants whose content is their one field: {"ByName": "approve"}.
+# Variants whose tag maps directly to the value of their single field: {"ByName": "approve"}.
 NEWTYPES: dict[_Struct, str] = {
     ByName: "name",
     Composite: "body",
     WorkGranted: "grant",
     ReclaimGranted: "grant",
 }
-# The default tag field of msgspec stands for external tags, except in these.
+# A struct with msgspec's default tag field is externally tagged, unless it is listed here.
 _INTERNALLY_TAGGED: frozenset[_Struct] = frozenset({FixedBackoff, ExponentialBackoff})
 _EXTERNAL = "type"
 
 _ALL = ("*",)
-# Optional fields that are left out when unset; all others print as null.
+# Optional fields that are omitted when unset. All other unset fields are written as null.
 OMITTED: dict[_Struct, tuple[str, ...]] = {
     ExecutionPolicy: _ALL,
     RetryPolicy: _ALL,
@@ -90,7 +90,7 @@ OMITTED: dict[_Struct, tuple[str, ...]] = {
     ExecutionCompleted: ("unread_signals",),
     FrameAppended: ("summary_version",),
 }
-# Numbers that the contract writes as strings of digits.
+# Integer fields that are serialised as strings of digits.
 DIGITS: dict[_Struct, tuple[str, ...]] = {
     BudgetStatus: ("last_breach_at", "next_reset_at", "created_at", "closed_at"),
     ExecutionInfo: ("created_at", "started_at", "completed_at"),
@@ -105,7 +105,7 @@ def from_json(data: bytes | str, kind: type[T]) -> T: ...
 @overload
 def from_json(data: bytes | str, kind: Any) -> Any: ...
 def from_json(data: bytes | str, kind: Any) -> Any:
-    """Read a command, a result or a read model of type ``kind`` from JSON.
+    """Decode a command, result or read model of type ``kind`` from JSON.
 
     Raises:
         InvalidInput: the text is not JSON, or not of this type; the field is named.
@@ -117,12 +117,12 @@ def from_json(data: bytes | str, kind: Any) -> Any:
 
 
 def to_json(value: Any) -> bytes:
-    """Write a command, a result or a read model as JSON."""
+    """Encode a command, result or read model as JSON."""
     return msgspec.json.encode(to_wire(value))
 
 
 def from_wire(raw: Any, kind: Any) -> Any:
-    """Make a value of type ``kind`` from what a JSON decoder returns.
+    """Convert decoded JSON to a value of type ``kind``.
 
     Raises:
         InvalidInput: the value is not of this type; the field is named.
@@ -134,7 +134,7 @@ def from_wire(raw: Any, kind: Any) -> Any:
 
 
 def to_wire(value: Any) -> Any:
-    """Turn a value into what a JSON encoder takes."""
+    """Convert a value to built-in types that a JSON encoder accepts."""
     if type(value) in (str, int, NoneType):
         return value
     if isinstance(value, msgspec.Struct):
@@ -153,7 +153,7 @@ def to_wire(value: Any) -> Any:
 
 
 def reclaim_grant_to_wire(result: IssueReclaimGrantOutcome) -> dict[str, Any]:
-    """Write the answer of the reclaim route, the only one that is tagged by ``status``."""
+    """Encode the reclaim route's response, which is the only response tagged by a ``status`` field."""
     if isinstance(result, ReclaimGranted):
         return {"status": "granted", **to_wire(result.grant)}
     [(tag, fields)] = to_wire(result).items()
@@ -202,15 +202,15 @@ def _tag(kind: _Struct) -> str:
 
 
 def is_external(kind: _Struct) -> bool:
-    """Whether a variant is written as its name around its fields."""
+    """Return whether a variant is externally tagged, as in ``{"Tag": {...}}``."""
     return kind.__struct_config__.tag_field == _EXTERNAL and kind not in _INTERNALLY_TAGGED
 
 
-# Reading: each type gets a function from its JSON form to the form that msgspec converts
+# Reading: each type has a reader that converts its public JSON form to the input of ``msgspec.convert``
 
 _Reader = Callable[[Any], Any]
 
-# All ids that are uuids have the type of a flow's.
+# All UUID id types are aliases of one type, so the ``FlowId`` entry covers them all.
 _CANONICAL: dict[Any, Callable[[str], str]] = {
     ids.ExecutionId: ids.parse_execution_id,
     ids.FlowId: ids.parse_uuid,
@@ -244,10 +244,10 @@ def _read_scalar(raw: Any) -> Any:
 
 
 def _read_bytes(raw: Any) -> Any:
-    """Read an array of numbers; a string would be taken for base64 by msgspec, so it is refused."""
+    """Convert an array of numbers to bytes. Strings are rejected, since msgspec would read them as base64."""
     if isinstance(raw, list):
         try:
-            return bytes(bytearray(msgspec.convert(raw, list[int])))  # true and false would count as 1 and 0
+            return bytes(bytearray(msgspec.convert(raw, list[int])))  # convert() rejects booleans
         except (msgspec.ValidationError, ValueError) as error:
             raise msgspec.ValidationError("Expected an array of numbers from 0 to 255") from error
     if isinstance(raw, str):
@@ -302,12 +302,16 @@ def _struct_reader(kind: _Struct) -> _Reader:
         return _read_policy
     if kind is StreamFrame:
         return _read_frame
-    known = frozenset(kind.__struct_fields__)
+    field_names = frozenset(kind.__struct_fields__)
 
     def read_struct(raw: Any) -> Any:
         if not isinstance(raw, dict):
             return raw
-        native = raw.copy() if known.issuperset(raw) else {name: raw[name] for name in raw if name in known}
+        native = (
+            raw.copy()
+            if field_names.issuperset(raw)
+            else {name: raw[name] for name in raw if name in field_names}
+        )
         for name, read in _field_readers(kind):
             try:
                 if name in raw:
@@ -322,7 +326,7 @@ def _struct_reader(kind: _Struct) -> _Reader:
 
 @cache
 def _field_readers(kind: _Struct) -> list[tuple[str, _Reader]]:
-    """The fields that msgspec cannot take as they are. Made at the first read: a type may hold itself."""
+    """Return readers for the fields that need conversion. Built on first use, as types may be recursive."""
     hints, digits = get_type_hints(kind, include_extras=True), DIGITS.get(kind, ())
     readers = [
         (name, _read_digits if name in digits else _reader(hints[name])) for name in kind.__struct_fields__

@@ -1,7 +1,7 @@
-"""The words of the contracts: enumerations that a newer release may add to.
+"""String enumerations that newer releases may extend.
 
-What we are asked for must be in words that we know. An answer of a newer server may have others, and
-whoever reads it can mostly go on: inside of ``unknown_words_kept`` they become members by themselves.
+Requests must use known values. A response from a newer server may contain unknown values, which a client can
+usually tolerate: inside ``unknown_words_kept``, they are decoded as ad hoc members.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _keeps_unknown: Final = ContextVar("keeps_unknown", default=False)
 
 
 class Word(StrEnum):
-    """An enumeration whose members are texts."""
+    """A string enumeration that accepts unknown values inside ``unknown_words_kept``."""
 
     @classmethod
     def _missing_(cls, value: object) -> Self | None:
@@ -36,11 +36,11 @@ class Word(StrEnum):
 
 
 class OpenWord:
-    """Marks a text field that takes the members of an enumeration as well as any other text."""
+    """Marks a string field that accepts both the members of an enumeration and any other string."""
 
 
 def promote_to_word(struct: Struct, field: str, known: type[Word]) -> None:
-    """Replace the text in a new struct's field by the member that equals it, so that ``is`` works."""
+    """Replace a new struct's string field with the equal enumeration member, if any, so that ``is`` works."""
     text = getattr(struct, field)
     if type(text) is str and (member := _members_by_value(known).get(text)) is not None:
         force_setattr(struct, field, member)
@@ -53,15 +53,15 @@ def _members_by_value(known: type[Word]) -> dict[str, Word]:
 
 @contextmanager
 def unknown_words_kept() -> Iterator[None]:
-    """Take every text for a word, for as long as the context is open.
+    """Make every ``Word`` enumeration accept unknown values while the context is active.
 
     >>> from flowfabric.contracts.states import PublicState
     >>> with unknown_words_kept():
     ...     PublicState("resting")
     <PublicState.resting: 'resting'>
     """
-    before = _keeps_unknown.set(True)
+    token = _keeps_unknown.set(True)
     try:
         yield
     finally:
-        _keeps_unknown.reset(before)
+        _keeps_unknown.reset(token)

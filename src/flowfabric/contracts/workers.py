@@ -1,7 +1,7 @@
-"""The worker registry: which workers there are, what they offer, and when they were last heard of.
+"""The worker registry, which lists workers with their capabilities and latest heartbeats.
 
-The registry informs and never permits: a claim needs no registration. What it adds is that the
-work of a worker that is known to be dead need not wait for its leases to run out.
+Registration is optional: an unregistered worker can still claim executions. Its benefit is that a dead
+worker's executions can be reclaimed without waiting for their leases to expire.
 """
 
 from __future__ import annotations
@@ -46,30 +46,30 @@ _PAGE = 50
 
 
 class WorkerRegistered(Outcome, tag="Registered"):
-    """The worker is on record, and was not before."""
+    """The worker was newly registered."""
 
     next_expiry_ms: TimestampMs
 
 
 class WorkerRefreshed(Outcome, tag="Refreshed"):
-    """The worker was on record and is known to be alive until this instant, if nothing is heard."""
+    """The registration was refreshed, and expires at ``next_expiry_ms`` without another heartbeat."""
 
     next_expiry_ms: TimestampMs
 
 
 class WorkerNotRegistered(Outcome, tag="NotRegistered"):
-    """No such worker is on record: it never was, was silent too long, or was marked as dead."""
+    """The worker is not registered: it never was, its registration expired, or it was marked as dead."""
 
 
 class WorkerMarkedDead(Outcome, tag="Marked"):
-    """The worker is off the record, and its leases are revoked."""
+    """The worker was removed from the registry and its leases are being revoked."""
 
     revoked_leases: Amount = 0
-    """How many were revoked before the answer; a background duty revokes what is left."""
+    """The number of leases revoked before this reply. A background duty revokes the rest."""
 
 
 class WorkerDeregistered(Outcome, tag="Deregistered"):
-    """The worker is off the record. Leases that it may still hold are left alone."""
+    """The worker was removed from the registry. Any leases that it holds are unaffected."""
 
 
 RegisterWorkerResult: TypeAlias = WorkerRegistered | WorkerRefreshed
@@ -79,7 +79,7 @@ DeregisterWorkerResult: TypeAlias = WorkerDeregistered | WorkerNotRegistered
 
 
 class RegisterWorkerArgs(Command[RegisterWorkerResult]):
-    """Put a worker on record, or replace what is said of it."""
+    """Register a worker, or replace its existing registration."""
 
     worker_id: WorkerId
     worker_instance_id: WorkerInstanceId
@@ -87,23 +87,23 @@ class RegisterWorkerArgs(Command[RegisterWorkerResult]):
     lanes: Lanes
     capabilities: Capabilities = frozenset()
     kinds: Kinds = frozenset()
-    """What it has handlers for; empty for a worker that takes everything."""
+    """The execution kinds that the worker has handlers for. Empty if it accepts every kind."""
     versions: Versions = msgspec.field(default_factory=dict)
-    """The versions of its handlers by kind; 1 where absent. It gets no work that began with a later one."""
+    """The handler version per kind (default 1). Executions started by a later version are not claimed."""
     release: OptionalName = ""
-    """What tells its code from that of other releases. It tries what others have held back."""
+    """Identifies the worker's code. Executions held back by other releases are retried on registration."""
     ttl_ms: WorkerTtlMs = WORKER_TTL_MS
     """How long after its last heartbeat the worker counts as alive."""
     concurrency: Annotated[int, Meta(ge=1, le=U32_MAX)] | None = None
-    """How many handlers it runs at the same time."""
+    """The maximum number of handlers that the worker runs concurrently."""
     host: Name | None = None
     pid: Amount | None = None
     draining: bool = False
-    """True once the worker claims nothing more."""
+    """True once the worker has stopped claiming new executions."""
     now: TimestampMs | None = None
 
     def validate(self) -> None:
-        """Check the worker's capabilities, and that its names fit into an index together."""
+        """Validate the capabilities, and check that the namespace and instance id fit in an index row."""
         check_capabilities(self.capabilities, "worker")
         if len(f"{self.namespace * 2}{self.worker_instance_id}".encode()) > REGISTERED_NAMES_BYTES_MAX:
             raise InvalidInput(
@@ -114,7 +114,7 @@ class RegisterWorkerArgs(Command[RegisterWorkerResult]):
 
 
 class HeartbeatWorkerArgs(Command[HeartbeatWorkerResult]):
-    """Say that a worker is alive. One that is not on record has to register again."""
+    """Send a worker's heartbeat. A worker that is no longer registered must register again."""
 
     worker_instance_id: WorkerInstanceId
     namespace: Namespace
@@ -122,10 +122,10 @@ class HeartbeatWorkerArgs(Command[HeartbeatWorkerResult]):
 
 
 class MarkWorkerDeadArgs(Command[MarkWorkerDeadResult]):
-    """Take a worker off the record and its leases away, so that others continue its work at once.
+    """Deregister a worker and revoke its leases, so that other workers can continue its work at once.
 
-    A worker that is alive after all is refused with ``lease_revoked`` from then on and changes
-    nothing; it registers again at its next heartbeat and may claim again.
+    If the worker is in fact alive, its writes are rejected with ``lease_revoked``. It registers again at its
+    next heartbeat and may then claim again.
     """
 
     worker_instance_id: WorkerInstanceId
@@ -135,14 +135,14 @@ class MarkWorkerDeadArgs(Command[MarkWorkerDeadResult]):
 
 
 class DeregisterWorkerArgs(Command[DeregisterWorkerResult]):
-    """Take a worker off the record that has ended on its own account."""
+    """Remove a worker from the registry when it shuts down normally."""
 
     worker_instance_id: WorkerInstanceId
     namespace: Namespace
 
 
 class WorkerInfo(Value):
-    """One worker on record."""
+    """A registered worker."""
 
     worker_id: WorkerId
     worker_instance_id: WorkerInstanceId
@@ -150,36 +150,36 @@ class WorkerInfo(Value):
     lanes: tuple[LaneId, ...]
     capabilities: tuple[str, ...]
     kinds: tuple[str, ...] = ()
-    """What it has handlers for; empty for a worker that takes everything."""
+    """The execution kinds that the worker has handlers for. Empty if it accepts every kind."""
     registered_at_ms: TimestampMs
     last_heartbeat_ms: TimestampMs
     expires_at_ms: TimestampMs
     ttl_ms: WorkerTtlMs
     alive: bool
-    """False from the instant at which a heartbeat is overdue until the worker is taken off the record."""
+    """False if the worker's heartbeat is overdue but it has not yet been removed from the registry."""
     draining: bool
     concurrency: int | None = None
     host: str | None = None
     pid: int | None = None
     held_leases: Amount | None = None
-    """How many executions it runs; None unless asked for."""
+    """The number of executions that the worker is running. None unless the request set ``count_leases``."""
 
 
 class ListWorkersPage(Value):
-    """A page of workers, those that registered first come first. The cursor is opaque."""
+    """A page of workers, in order of registration. The cursor is opaque."""
 
     workers: tuple[WorkerInfo, ...]
     next_cursor: str | None = None
 
 
 class ListWorkersArgs(Command[ListWorkersPage]):
-    """List the workers of a namespace after a cursor, all of them or those that serve a lane."""
+    """List the registered workers of a namespace, optionally only those that serve one lane."""
 
     namespace: Namespace | None = None
-    """The caller's own when absent, and all for a caller without one."""
+    """Defaults to the caller's namespace, or to all namespaces if the caller is not bound to a namespace."""
     lane_id: LaneId | None = None
-    """Only workers that claim from this lane; one that drains claims from none."""
+    """Return only workers that claim from this lane. Draining workers are excluded."""
     cursor: _Cursor | None = None
     limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = _PAGE
     count_leases: bool = False
-    """Also count what each worker runs, which is one more read for each."""
+    """Whether to count each worker's leases, which costs one extra read per worker."""
