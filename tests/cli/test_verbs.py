@@ -128,7 +128,7 @@ def test_another_namespace_sees_nothing(shell: Shell) -> None:
 def test_show_says_what_a_waiting_execution_waits_for(shell: Shell) -> None:
     execution_id = shell.submit("greet", "ada", "--tag", "team.name=media")
     printed = shell.out("show", execution_id)
-    assert "No live worker on record claims from lane 'default'." in printed
+    assert "No live registered worker claims from lane 'default'." in printed
     assert "Start a worker that claims from lane 'default' and has a handler for kind 'greet'." in printed
     assert "team.name=media" in printed
     assert "timeline" in printed

@@ -220,7 +220,9 @@ async def test_the_explanation_names_the_step_the_time_and_who_asked_for_it(simu
         run = await ff.submit(handler)
         await provider.sim.settle()
         sentence = (await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))).sentence
-    assert all(part in sentence for part in ("another try of 'ask'", "12:04", "provider said so", "too many"))
+    assert all(
+        part in sentence for part in ("another try of 'ask'", "12:04", "provider requested", "too many")
+    )
 
 
 @pytest.mark.parametrize("options", [{"retries": -1}, {"timeout": 0}, {"backoff": "long"}, {"tries": 3}])

@@ -1,1 +1,1 @@
-"""The rules, pure and synchronous: no I/O, no clock, no randomness of their own."""
+"""The engine's records and rules. This code is pure and synchronous: no I/O, clock or randomness."""

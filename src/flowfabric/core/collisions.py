@@ -1,8 +1,8 @@
-"""Which lanes share a partition, where ids are minted beside their lane.
+"""A report of lanes that hash to the same partition.
 
-``new_execution_id(lane=…)`` keeps all executions of a lane in one partition. Two lanes in the same
-one do no harm but share the throughput of one place, so who chooses lane names can look here first.
-Ids that spread by their own uuid, as those of ``submit`` do, are not concerned.
+``new_execution_id(lane=…)`` puts all executions of a lane in one partition. Two lanes in the same partition
+work correctly but share its throughput, so this report helps with choosing lane names. Ids that are
+partitioned by their own UUID, such as those from ``submit``, are not affected.
 """
 
 from __future__ import annotations
@@ -27,34 +27,34 @@ REMEDIATE_ABOVE_PERCENT: Final = 15
 
 
 class CollisionSeverity(StrEnum):
-    """How much the lanes are in each other's way, by the part of them that shares a partition."""
+    """The severity of collisions, based on the percentage of lanes that share a partition."""
 
     CLEAN = "clean"
-    """None."""
+    """No lanes share a partition."""
     WATCH = "watch"
-    """Less than 5 %."""
+    """Less than 5 % of the lanes share a partition."""
     ELEVATED = "elevated"
-    """5 to 15 %."""
+    """Between 5 and 15 % of the lanes share a partition."""
     REMEDIATE = "remediate"
-    """More than 15 %."""
+    """More than 15 % of the lanes share a partition."""
 
     @property
     def advice(self) -> str:
-        """What to do, in a sentence."""
+        """The recommended action, as a sentence."""
         return _ADVICE[self]
 
 
 _ADVICE: Final = {
     CollisionSeverity.CLEAN: "Every lane has a partition of its own.",
-    CollisionSeverity.WATCH: "Nothing has to be done unless the lanes that share one are busy.",
-    CollisionSeverity.ELEVATED: "See that no two busy lanes share one; another name moves a lane.",
-    CollisionSeverity.REMEDIATE: "Rename busy lanes that share one, or mint ids without a lane: they spread "
-    "by themselves.",
+    CollisionSeverity.WATCH: "No action is needed unless the lanes that share a partition are busy.",
+    CollisionSeverity.ELEVATED: "Keep busy lanes in separate partitions; renaming a lane moves it.",
+    CollisionSeverity.REMEDIATE: "Rename busy lanes that share a partition, or create ids without a lane, "
+    "which spread across partitions.",
 }
 
 
-class LanePlace(Value):
-    """One lane, its partition, and the other lanes there."""
+class LanePartition(Value):
+    """A lane, its partition, and the other lanes in that partition."""
 
     lane_id: LaneId
     partition: PartitionIndex
@@ -62,45 +62,47 @@ class LanePlace(Value):
 
 
 class CollisionReport(Value):
-    """The lanes in the order of their partitions, and what to make of it."""
+    """The lanes sorted by partition, with the number and severity of their collisions."""
 
     partitions: Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)]
-    lanes: tuple[LanePlace, ...]
+    lanes: tuple[LanePartition, ...]
     colliding: int
-    """How many lanes share a partition with another one."""
+    """The number of lanes that share a partition with another lane."""
     severity: CollisionSeverity
 
 
 def report_collisions(lanes: Iterable[str], partitions: int = FLOW_PARTITIONS) -> CollisionReport:
-    """Say which of these lanes share a partition among so many. A lane that is named twice is one lane.
+    """Report which lanes share a partition, given the partition count. Duplicate names count once.
 
     >>> report_collisions(["hot", "coding"]).severity
     <CollisionSeverity.CLEAN: 'clean'>
 
     Raises:
-        InvalidInput: a name is no lane's, or there cannot be so many partitions.
+        InvalidInput: a lane name is invalid, or the partition count is out of range.
     """
     if not 1 <= partitions <= PARTITIONS_MAX:
         raise InvalidInput(field="partitions", value=str(partitions), rule=f"from 1 to {PARTITIONS_MAX}")
-    housed: dict[int, list[LaneId]] = defaultdict(list)
+    by_partition: dict[int, list[LaneId]] = defaultdict(list)
     for lane in sorted(set(lanes)):
-        housed[lane_partition(parse_lane_id(lane), partitions)].append(lane)
-    places = tuple(
-        LanePlace(lane_id=lane, partition=partition, shared_with=tuple(one for one in shared if one != lane))
-        for partition, shared in sorted(housed.items())
+        by_partition[lane_partition(parse_lane_id(lane), partitions)].append(lane)
+    placements = tuple(
+        LanePartition(
+            lane_id=lane, partition=partition, shared_with=tuple(other for other in shared if other != lane)
+        )
+        for partition, shared in sorted(by_partition.items())
         for lane in shared
     )
-    colliding = sum(bool(place.shared_with) for place in places)
+    colliding = sum(bool(placement.shared_with) for placement in placements)
     return CollisionReport(
         partitions=partitions,
-        lanes=places,
+        lanes=placements,
         colliding=colliding,
-        severity=_severity(colliding, len(places)),
+        severity=_severity(colliding, len(placements)),
     )
 
 
 def _severity(colliding: int, lanes: int) -> CollisionSeverity:
-    """In whole numbers, so that a share of exactly 5 or 15 % falls where it should."""
+    """Classify the collision rate, in integer arithmetic so that the 5 and 15 % boundaries are exact."""
     if colliding == 0:
         return CollisionSeverity.CLEAN
     if 100 * colliding < ELEVATED_FROM_PERCENT * lanes:

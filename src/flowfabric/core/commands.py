@@ -1,4 +1,4 @@
-"""Commands that the engine gives to itself. They have rules like all others, and no wire form."""
+"""Internal commands that the engine sends to itself. They have ordinary rules but no wire encoding."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from flowfabric.core.records import BulkProgress, TallyRow
 
 
 class Settled(Outcome, tag="Settled"):
-    """What a background command did: a verb such as ``expired`` or ``released``, or why it did nothing.
+    """The result of a background command: a verb such as ``expired``, or the reason it had no effect.
 
-    ``gone``: there was nothing left to do. ``kept``: it is not due. ``busy``: the record changed meanwhile.
-    Work that goes in pages answers ``more`` or ``done``.
+    ``gone`` means that no work was left, ``kept`` that the work is not due, and ``busy`` that the record
+    changed concurrently. Paginated commands return ``more`` or ``done``.
     """
 
     action: str
@@ -50,34 +50,37 @@ class ReserveIdempotencyKeyArgs(Command[KeyReserved]):
     digest: bytes
     window_ms: int
     by_name: CreateExecutionArgs | None = None
-    """The submission, if it leaves anything to a declaration. An input that is refused binds no key."""
+    """The submission, if it depends on a handler declaration. A rejected input does not bind the key."""
 
 
 class SettleReservationArgs(Command[Settled]):
-    """Confirm a reservation whose execution exists; free one that a crash left alone or that is over."""
+    """Confirm a key reservation if its execution exists, or free it if it was orphaned or has expired."""
 
     reservation_id: str
 
 
 class CandidateEnded(Outcome, tag="Ended"):
-    """The candidate had been reclaimed too often and has failed for good."""
+    """The claim candidate exceeded its reclaim limit and has failed permanently."""
 
     execution_id: ExecutionId
     reclaim_count: int
 
 
 class CandidateClaimed(Outcome, tag="Claimed"):
-    """The candidate belongs to the worker now."""
+    """The worker has claimed the candidate execution."""
 
     work: ClaimedWork
 
 
 class CandidateLeft(Outcome, tag="Left"):
-    """The worker does not find the candidate again: it lacks the handler, or children roll back first."""
+    """The candidate was moved out of this worker's queues without being claimed.
+
+    Either the worker lacks its handler, or its children must roll back first.
+    """
 
 
 class CandidateHeld(Outcome, tag="Held"):
-    """What is remembered of a claim. The rest of its answer is what the execution's record says."""
+    """The compact stored form of a successful claim. The full reply is rebuilt from the execution record."""
 
     resumed: bool
 
@@ -86,7 +89,7 @@ ClaimCandidateResult: TypeAlias = CandidateClaimed | CandidateEnded | CandidateL
 
 
 class ClaimCandidateArgs(Command[ClaimCandidateResult]):
-    """Claim, resume or reclaim one execution that an index offered, in one commit."""
+    """Claim, resume or reclaim one execution that was read from an index, in a single commit."""
 
     execution_id: ExecutionId
     lane_id: str
@@ -97,30 +100,30 @@ class ClaimCandidateArgs(Command[ClaimCandidateResult]):
     attempt_id: str
     lease_ttl_ms: int
     kinds: frozenset[str] = frozenset()
-    """What the worker has handlers for; empty for a worker that takes everything."""
+    """The execution kinds that the worker has handlers for. Empty if it accepts every kind."""
     versions: dict[str, int] = msgspec.field(default_factory=dict)
-    """The versions of these handlers; 1 where absent."""
+    """The worker's handler versions by kind. The default is 1."""
     policies: dict[str, ExecutionPolicy] = msgspec.field(default_factory=dict)
-    """The worker's own policies by execution kind, for executions that bring none."""
+    """The worker's policies by execution kind, applied to executions that have no policy of their own."""
     reports_stops: bool = False
-    """As in ``ClaimBatchArgs``."""
+    """Whether the worker sends ``ReportStopArgs``. Only then can a quota slot outlast its lease."""
 
 
 class TickScheduleArgs(Command[ScheduleUpdated]):
-    """Submit what is due of a schedule and move it on, in one commit."""
+    """Submit a schedule's due executions and advance it to its next time, in a single commit."""
 
     schedule_identity: str
 
 
 class ExpireLiveFramesArgs(Command[Settled]):
-    """Remove the live frames of a stream whose time is over; the scanner's part of live output."""
+    """Delete a stream's best-effort frames once they have expired. A background duty sends this."""
 
     stream_id: str
-    """The identity of the stream's record, as the index of due live frames has it."""
+    """The identity of the stream's record, as listed in the ``due_live_frames`` index."""
 
 
 class EndReclaimGraceArgs(Command[Settled]):
-    """Make an execution with a lapsed lease claimable once its grace is over."""
+    """Make an execution with an expired lease claimable once its reclaim grace period is over."""
 
     execution_id: ExecutionId
 
@@ -132,13 +135,13 @@ class ExpireWaitpointArgs(Command[Settled]):
 
 
 class IndexExecutionArgs(Command[bool]):
-    """Give an execution of an earlier release the index rows that it lacks."""
+    """Add the missing index rows to an execution that an earlier release wrote."""
 
     execution_id: ExecutionId
 
 
 class CopyJournalArgs(Command[bool]):
-    """Copy some journal entries, named by their identities, into a fork."""
+    """Copy a batch of journal entries, given by identity, into a fork."""
 
     request: ForkExecutionArgs
     fork_id: ExecutionId
@@ -148,7 +151,7 @@ class CopyJournalArgs(Command[bool]):
 
 
 class SaveBulkArgs(Command[bool]):
-    """Save the progress of a bulk action, unless somebody else has since this revision."""
+    """Save a bulk action's progress, unless it has changed since ``revision``."""
 
     bulk_id: BulkId
     revision: int
@@ -157,7 +160,7 @@ class SaveBulkArgs(Command[bool]):
 
 
 class SaveTallyArgs(Command[bool]):
-    """Save what a process has counted in one namespace and hour."""
+    """Save one process's completion and failure counts for one namespace and hour."""
 
     tally_id: Name
     namespace: Namespace
@@ -166,23 +169,23 @@ class SaveTallyArgs(Command[bool]):
 
 
 class ForgetTallyArgs(Command[bool]):
-    """Remove a tally that is old."""
+    """Delete a tally that is past its retention period."""
 
     tally_id: Name
 
 
 class ForgetDedupArgs(Command[Settled]):
-    """Remove a remembered answer whose window is over."""
+    """Delete a deduplication record whose window has ended."""
 
     dedup_id: str
 
 
 class ExpireLeaseArgs(Command[MarkLeaseExpiredResult]):
-    """Mark a lease that has lapsed; the scanner's part, which knows the deployment's grace."""
+    """Mark a lease as expired and apply the deployment's reclaim grace. A background duty sends this."""
 
     execution_id: ExecutionId
     reclaim_grace_ms: int = 0
-    """How long after being marked the lease is held back from automatic reclaiming."""
+    """How long automatic reclaiming is delayed after the lease is marked as expired."""
 
 
 class DeliverMessageArgs(Command[Settled]):
@@ -192,20 +195,20 @@ class DeliverMessageArgs(Command[Settled]):
 
 
 class FlagAwaitedArgs(Command[Settled]):
-    """Note on an execution that another one is about to wait for its end."""
+    """Flag an execution as awaited, before another execution starts waiting for it to end."""
 
     execution_id: ExecutionId
 
 
 class WakeWaitersArgs(Command[Settled]):
-    """Wake the executions that wait for one that has ended."""
+    """Wake all executions that are waiting for the finished execution ``ended_id``."""
 
     ended_id: ExecutionId
     first_page_only: bool = False
 
 
 class WakeWaiterArgs(Command[Settled]):
-    """Wake one of them: a step of ``WakeWaitersArgs``."""
+    """Wake one execution that is waiting for ``ended_id``. This is one step of ``WakeWaitersArgs``."""
 
     execution_id: ExecutionId
     ended_id: ExecutionId
@@ -216,20 +219,20 @@ class SettleWaitersArgs(Command[Settled]):
 
     execution_id: ExecutionId
     generation: int
-    """How often it had been replayed before they were read."""
+    """The finished execution's replay count before its waiters were read."""
 
 
 class RetentionSettled(Outcome, tag="Settled"):
-    """It was ``removed``, or is being removed (``removing``), is ``kept``, or was ``gone`` before."""
+    """The result of a retention command: ``removed``, ``removing``, ``kept`` or already ``gone``."""
 
     action: str
     executions: int = 0
     flows: int = 0
-    """How many of each are gone for good now."""
+    """The number of flows that were completely deleted. ``executions`` counts executions likewise."""
 
 
 class TrimExecutionArgs(Command[RetentionSettled]):
-    """Remove an execution whose retention is over, with all that belongs to it."""
+    """Delete an execution and all its records once its retention period is over."""
 
     execution_id: ExecutionId
     retention_ms: int = RETENTION_MS
@@ -237,20 +240,20 @@ class TrimExecutionArgs(Command[RetentionSettled]):
 
 
 class RemoveExecutionArgs(Command[RetentionSettled]):
-    """Remove some records of such an execution: one step of ``TrimExecutionArgs``."""
+    """Delete one batch of an execution's records. This is one step of ``TrimExecutionArgs``."""
 
     execution_id: ExecutionId
     retention_ms: int = RETENTION_MS
     failed_retention_ms: int | None = None
     keys: tuple[str, ...] = ()
     last: bool = False
-    """True if these, with its own, are the last records it has."""
+    """True if ``keys`` and the execution record itself are the execution's last remaining records."""
     is_needed: bool | None = None
-    """Whether it has waiters, or its limits bound a descendant that has not ended; None if nobody looked."""
+    """Whether the execution has waiters or limits an unfinished descendant. None if not checked."""
 
 
 class TrimFlowArgs(Command[RetentionSettled]):
-    """Remove a flow whose retention is over, with its members."""
+    """Delete a flow and its members once its retention period is over."""
 
     flow_identity: str
     retention_ms: int = RETENTION_MS
@@ -258,14 +261,14 @@ class TrimFlowArgs(Command[RetentionSettled]):
 
 
 class RemoveFlowArgs(Command[RetentionSettled]):
-    """Remove some records of such a flow: one step of ``TrimFlowArgs``."""
+    """Delete one batch of a flow's records. This is one step of ``TrimFlowArgs``."""
 
     flow_identity: str
     retention_ms: int = RETENTION_MS
     failed_retention_ms: int | None = None
     members_kept_until: int = 0
     members_checked_for: int | None = None
-    """The flow's due time when its members were checked; removal begins only if it still is that."""
+    """The flow's due time when its members were checked. Deletion starts only if it is unchanged."""
     keys: tuple[str, ...] = ()
     last: bool = False
 
@@ -277,13 +280,13 @@ class CancelFlowMemberArgs(Command[Settled]):
 
 
 class ExpireWorkerArgs(Command[Settled]):
-    """Take a worker off the record that was silent for too long."""
+    """Remove a worker from the registry because its heartbeat is overdue."""
 
     worker_identity: str
 
 
 class RevokeDeadWorkersLeaseArgs(Command[Settled]):
-    """Take one lease from a worker that is dead, unless it is newer than the death."""
+    """Revoke one lease of a dead worker, unless the lease is newer than the worker's death."""
 
     execution_id: ExecutionId
     worker_instance_id: str
@@ -293,29 +296,29 @@ class RevokeDeadWorkersLeaseArgs(Command[Settled]):
 
 
 class WorkerDeathSettled(Outcome, tag="Settled"):
-    """The death was acted upon: so many leases were revoked."""
+    """A worker's death was processed. ``revoked_leases`` is the number of leases revoked."""
 
     revoked_leases: int
 
 
 class SettleWorkerDeathArgs(Command[WorkerDeathSettled]):
-    """Revoke all leases of a dead worker, then forget the death."""
+    """Revoke all leases of a dead worker, then delete its ``WorkerDeath`` record."""
 
     death_id: str
 
 
 class ForgetWorkerDeathArgs(Command[Settled]):
-    """Remove the record of a death when all leases are revoked."""
+    """Delete a ``WorkerDeath`` record after all the worker's leases have been revoked."""
 
     death_id: str
 
 
 class ActLogged(Outcome, tag="Logged"):
-    """The act is in the operator log."""
+    """The action was recorded in the operator log."""
 
 
 class LogActArgs(Command[ActLogged]):
-    """Log an act of an operator that the engine carries out in many commits."""
+    """Log an operator action that the engine executes in several commits."""
 
     act: str
     namespace: str
@@ -332,12 +335,12 @@ class RollBudgetArgs(Command[Settled]):
 
 
 class CorrectBudgetUsageArgs(Command[Settled]):
-    """Set a budget's usage to what its ledgers add up to."""
+    """Set a budget's usage to the sum of its ledgers."""
 
     budget_id: BudgetId
     period: int
     revision: int
-    """The revision of the usage while the ledgers were added up."""
+    """The revision of the usage record when the ledgers were summed."""
     usage: dict[str, int]
 
 
@@ -351,24 +354,24 @@ class CorrectQuotaCounterArgs(Command[Settled]):
 
 
 class LapseReservationsArgs(Command[Settled]):
-    """Look whether the lease still holds under which the reservations of a ledger were made."""
+    """Check whether the lease under which a ledger's reservations were made is still held."""
 
     ledger_id: str
 
 
 class ForgetLedgersArgs(Command[Settled]):
-    """Remove some ledgers of a past period, or join some of the current one into that of ``FORGOTTEN``."""
+    """Delete a batch of a past period's ledgers, or merge current ledgers into the ``FORGOTTEN`` ledger."""
 
     budget_identity: str
     period: int
     ledger_ids: tuple[str, ...]
-    """Of the current period only those whose executions are gone."""
+    """The ledgers to process. For the current period, only ledgers of deleted executions are listed."""
     last: bool
-    """Whether the period has no others, or none to join for now."""
+    """Whether the period has no more ledgers to delete or, for now, to merge."""
 
 
 class PruneLedgersArgs(Command[Settled]):
-    """Remove the ledgers of a budget's past periods, and join those of executions that are gone."""
+    """Delete a budget's ledgers from past periods, and merge the ledgers of deleted executions."""
 
     budget_identity: str
 
@@ -380,20 +383,20 @@ class ForgetQuotaKeyArgs(Command[Settled]):
 
 
 class UpdateQuotaKeysArgs(Command[Settled]):
-    """Give all keys of a quota policy its changed limits."""
+    """Propagate a quota policy's changed limits to all of its keys."""
 
     quota_identity: str
 
 
 class UpdateQuotaKeyArgs(Command[Settled]):
-    """Give one key the limits of its policy: a step of ``UpdateQuotaKeysArgs``."""
+    """Copy a quota policy's limits to one key. This is one step of ``UpdateQuotaKeysArgs``."""
 
     quota_identity: str
-    """Of the key's copy."""
+    """The identity of the key's copy of the quota policy."""
 
 
 class SettleQuotaKeysArgs(Command[Settled]):
-    """Record that the keys of a quota policy have its limits."""
+    """Record that all keys of a quota policy have received its current limits."""
 
     quota_identity: str
     limits_revision: int
@@ -401,37 +404,37 @@ class SettleQuotaKeysArgs(Command[Settled]):
 
 
 class SettleAdmissionArgs(Command[Settled]):
-    """Take back an admission that no claim has used."""
+    """Release a quota admission that no claim has used."""
 
     admission_id: str
 
 
 class ApplyPendingReleaseArgs(Command[Settled]):
-    """Tell a quota policy that an execution has given up the lease it was admitted to."""
+    """Free the quota slot of an execution that has released the lease it was admitted for."""
 
     release_id: str
 
 
 class ForgetPendingReleaseArgs(Command[Settled]):
-    """Remove the message that the quota policy knows by now."""
+    """Delete a ``PendingRelease`` record after the quota policy has applied it."""
 
     release_id: str
 
 
 class BlockedForHeadroom(Outcome, tag="Settled"):
-    """The execution is ``blocked``, is reclaimed ``later``, or there is ``room`` for it."""
+    """The result of a headroom check: ``blocked``, ``later`` (reclaim postponed) or ``room`` (may run)."""
 
     action: str
     subject: str = ""
-    """The key of the budget or quota policy that a blocked one waits for."""
+    """The key of the budget or quota policy that the blocked execution waits for."""
 
 
 class BlockForHeadroomArgs(Command[BlockedForHeadroom]):
-    """Block an execution for which there is no headroom, so that it leaves the claimable work."""
+    """Block an execution whose budget or quota has no headroom, removing it from the claim queue."""
 
     execution_id: ExecutionId
     policies: dict[str, ExecutionPolicy] = msgspec.field(default_factory=dict)
-    """The worker's own policies by execution kind, for executions that bring none."""
+    """The worker's policies by execution kind, applied to executions that have no policy of their own."""
 
 
 class UnblockWaiterArgs(Command[Settled]):
@@ -453,7 +456,7 @@ class UnblockRouteArgs(Command[Settled]):
 
     execution_id: ExecutionId
     has_worker: bool = False
-    """Whether the sender knows of such a worker. Otherwise the engine searches the registry."""
+    """Whether the sender has already found a capable worker. Otherwise the engine searches the registry."""
 
 
 class CancelForBudgetArgs(Command[Settled]):
@@ -464,7 +467,7 @@ class CancelForBudgetArgs(Command[Settled]):
 
 
 class SettleBudgetHeadroomArgs(Command[Settled]):
-    """Record that a budget's waiters were unblocked, or its work cancelled."""
+    """Record that a budget's waiting executions were unblocked, or that its executions were cancelled."""
 
     budget_identity: str
     turn: int
@@ -473,19 +476,19 @@ class SettleBudgetHeadroomArgs(Command[Settled]):
 
 
 class RoomLeft(Outcome, tag="RoomLeft"):
-    """How many more a quota policy would admit, up to a page, and what it believes about those waiting."""
+    """A quota policy's free capacity, capped at one page, and whether executions may be waiting for it."""
 
     room: int
     turn: int
     waiting: bool
     due: bool
-    """Whether those that wait are to be looked after now."""
+    """Whether the waiting executions are due to be unblocked now."""
     room_to_resume: int | None = None
-    """Of a key: the room for work that comes back from a wait, which the window does not limit."""
+    """For a quota key: the free capacity for resuming executions, which the rate window does not limit."""
 
 
 class ReadRoomArgs(Command[RoomLeft]):
-    """Read how many a quota policy would admit now."""
+    """Read how many executions a quota policy would admit now."""
 
     quota_identity: str
     page: int
@@ -501,7 +504,7 @@ class SettleQuotaHeadroomArgs(Command[Settled]):
 
 
 class ReleaseBlockedWorkArgs(Command[Settled]):
-    """Unblock the waiters of a budget or a quota, page by page, while there is room."""
+    """Unblock the executions waiting for a budget or quota, page by page, while there is headroom."""
 
     subject: str
     """The key of the budget or quota policy."""

@@ -1,12 +1,10 @@
-"""Evaluating a resume condition, one signal at a time.
+"""Evaluation of resume conditions, one signal at a time.
 
-The rules this module keeps:
-
-- What satisfies a node is kept under the node's own path (``""`` for the root, ``members[0]``,
-  ``members[0].members[1]`` below it), so equal nodes never share what they have counted.
-- Whether a node is met is computed from its members upwards, from nothing but these sets.
-- Only a signal on a waitpoint that a node names can satisfy the node. ``OperatorOnly`` and
-  ``TimeoutOnly`` are kinds of their own, which no signal satisfies.
+- A node's *satisfiers*, the signals, waitpoints or sources counted for it, are stored under its path (``""``
+  for the root, then ``members[0]``, ``members[0].members[1]``), so equal nodes never share their counts.
+- Whether a node is met is computed bottom-up, from the satisfiers alone.
+- A node is satisfied only by signals on the waitpoints that it names. No signal satisfies
+  ``OperatorOnly`` or ``TimeoutOnly``.
 """
 
 from __future__ import annotations
@@ -33,19 +31,19 @@ if TYPE_CHECKING:
     from flowfabric.contracts.conditions import ResumeCondition, SignalMatcher
 
 Satisfiers = dict[str, tuple[str, ...]]
-"""Node path -> what has satisfied it so far, in the order of arrival."""
+"""Maps each node's path to the signals, waitpoints or sources counted for it, in order of arrival."""
 
 ROOT: Final = ""
 OPERATOR_ONLY_NAME: Final = "__operator_only__"
 TIMEOUT_ONLY_NAME: Final = "__timeout_only__"
-"""Shown to people where a condition that takes no signals is listed; never compared with a name."""
+"""A display name for a condition that accepts no signals. It is never compared with signal names."""
 
 SOURCE_SEPARATOR: Final = "\x1f"
-"""Control characters are refused in both parts of a source, so two sources never look the same."""
+"""Joins a source's type and identity. Neither may contain control characters, so the result is unique."""
 
 
 class Arrival(msgspec.Struct, frozen=True, kw_only=True):
-    """What a condition looks at in a signal."""
+    """The fields of a signal that are needed to evaluate a resume condition."""
 
     signal_id: str
     signal_name: str
@@ -56,19 +54,22 @@ class Arrival(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Applied(msgspec.Struct, frozen=True, kw_only=True):
-    """What a signal did to a condition."""
+    """The effect of a signal on a condition, with the updated satisfiers."""
 
     effect: SignalEffect
     satisfiers: Satisfiers
 
     @property
     def contributed(self) -> bool:
-        """True if the signal brought the condition closer."""
+        """Whether the signal counted towards the condition."""
         return self.effect in (SignalEffect.APPENDED_TO_WAITPOINT, SignalEffect.RESUME_CONDITION_SATISFIED)
 
 
 def apply_signal(condition: ResumeCondition, satisfiers: Satisfiers, arrival: Arrival) -> Applied:
-    """Add one signal to what has satisfied a condition. Nothing that was passed in is changed."""
+    """Apply one signal to a condition, and return the effect and new satisfiers.
+
+    Arguments are not mutated.
+    """
     candidates = [
         (path, node) for path, node in signal_nodes(condition) if arrival.waitpoint_key in _keys_of(node)
     ]
@@ -79,24 +80,25 @@ def apply_signal(condition: ResumeCondition, satisfiers: Satisfiers, arrival: Ar
         return Applied(effect=SignalEffect.SIGNAL_IGNORED_NOT_IN_CONDITION, satisfiers=satisfiers)
     if not accepting:
         return Applied(effect=SignalEffect.SIGNAL_IGNORED_MATCHER_FAILED, satisfiers=satisfiers)
-    grown = dict(satisfiers)
+    updated = dict(satisfiers)
     for path, node in accepting:
-        before = grown.get(path, ())
+        before = updated.get(path, ())
         if isinstance(node, Single):
-            grown[path] = before or (arrival.signal_id,)
-        elif (satisfier := _counted(node.count_kind, arrival)) not in before:
-            grown[path] = (*before, satisfier)
-    if grown == satisfiers:
+            updated[path] = before or (arrival.signal_id,)
+        elif (satisfier := _satisfier_of(node.count_kind, arrival)) not in before:
+            updated[path] = (*before, satisfier)
+    if updated == satisfiers:
         return Applied(effect=SignalEffect.APPENDED_TO_WAITPOINT_DUPLICATE, satisfiers=satisfiers)
-    if is_met(condition, grown):
-        return Applied(effect=SignalEffect.RESUME_CONDITION_SATISFIED, satisfiers=grown)
-    return Applied(effect=SignalEffect.APPENDED_TO_WAITPOINT, satisfiers=grown)
+    if is_met(condition, updated):
+        return Applied(effect=SignalEffect.RESUME_CONDITION_SATISFIED, satisfiers=updated)
+    return Applied(effect=SignalEffect.APPENDED_TO_WAITPOINT, satisfiers=updated)
 
 
 def awaits(condition: ResumeCondition, satisfiers: Satisfiers, arrival: Arrival) -> bool:
-    """Whether a signal like this one is still waited for at its waitpoint.
+    """Return whether the condition would still consume this signal on its waitpoint.
 
-    Who has voted already is heard again, so that a second vote of theirs counts for no later wait.
+    A second signal from a source that was already counted is consumed too, so that it cannot count for a
+    later wait.
     """
     for path, node in signal_nodes(condition):
         if arrival.waitpoint_key not in _keys_of(node) or not _accepts(node.matcher, arrival):
@@ -105,7 +107,7 @@ def awaits(condition: ResumeCondition, satisfiers: Satisfiers, arrival: Arrival)
         if isinstance(node, Single):
             if not before:
                 return True
-        elif _counted(node.count_kind, arrival) in before:
+        elif _satisfier_of(node.count_kind, arrival) in before:
             if node.count_kind is CountKind.DISTINCT_SOURCES:
                 return True
         elif len(before) < node.n:
@@ -114,7 +116,7 @@ def awaits(condition: ResumeCondition, satisfiers: Satisfiers, arrival: Arrival)
 
 
 def is_met(condition: ResumeCondition, satisfiers: Satisfiers, path: str = ROOT) -> bool:
-    """Whether a node is satisfied, computed from its members upwards."""
+    """Return whether the node at ``path`` is satisfied, evaluating its members recursively."""
     if isinstance(condition, Single):
         return path in satisfiers
     if not isinstance(condition, Composite):
@@ -122,29 +124,31 @@ def is_met(condition: ResumeCondition, satisfiers: Satisfiers, path: str = ROOT)
     body = condition.body
     if isinstance(body, Count):
         return len(satisfiers.get(path, ())) >= body.n
-    return all(is_met(member, satisfiers, place) for place, member in _members(body, path))
+    return all(is_met(member, satisfiers, member_path) for member_path, member in _members(body, path))
 
 
 class Unmet(msgspec.Struct, frozen=True, kw_only=True):
-    """A node that signals can satisfy and have not satisfied yet."""
+    """A condition node that still needs signals, with the numbers received and needed."""
 
     path: str
     waitpoint_keys: tuple[str, ...]
     signal_name: str | None
-    """None if a signal of any name counts."""
+    """The required signal name, or None if a signal of any name counts."""
     received: int
     needed: int
 
     def in_words(self) -> str:
-        """What is missing: ``the signal 'review'``."""
-        what = "a signal" if self.signal_name is None else f"the signal {self.signal_name!r}"
+        """Describe the missing signals, for example ``the signal 'review'``."""
+        signal = "a signal" if self.signal_name is None else f"the signal {self.signal_name!r}"
         return (
-            what if self.needed == 1 else f"{self.needed - self.received} more of {self.needed} times {what}"
+            signal
+            if self.needed == 1
+            else f"{self.needed - self.received} more of {self.needed} times {signal}"
         )
 
 
 def unmet_nodes(condition: ResumeCondition, satisfiers: Satisfiers) -> Iterator[Unmet]:
-    """What the condition still waits for, depth first."""
+    """Yield the nodes that still need signals, depth first."""
     for path, node in signal_nodes(condition):
         received, needed = len(satisfiers.get(path, ())), 1 if isinstance(node, Single) else node.n
         if received < needed:
@@ -159,7 +163,7 @@ def unmet_nodes(condition: ResumeCondition, satisfiers: Satisfiers) -> Iterator[
 
 
 def required_signal_names(condition: ResumeCondition, waitpoint_key: str) -> tuple[str, ...]:
-    """The names that count on one waitpoint; none at all means that every name does."""
+    """Return the signal names that count on one waitpoint. An empty tuple means that any name counts."""
     if isinstance(condition, OperatorOnly):
         return (OPERATOR_ONLY_NAME,)
     if isinstance(condition, TimeoutOnly):
@@ -176,15 +180,15 @@ def required_signal_names(condition: ResumeCondition, waitpoint_key: str) -> tup
 
 
 def signal_nodes(condition: ResumeCondition, path: str = ROOT) -> Iterator[tuple[str, Single | Count]]:
-    """The nodes that signals can satisfy, with their paths, depth first."""
+    """Yield each node that signals can satisfy, with its path, depth first."""
     if isinstance(condition, Single):
         yield path, condition
     elif isinstance(condition, Composite):
         if isinstance(condition.body, Count):
             yield path, condition.body
         else:
-            for place, member in _members(condition.body, path):
-                yield from signal_nodes(member, place)
+            for member_path, member in _members(condition.body, path):
+                yield from signal_nodes(member, member_path)
 
 
 def _members(body: AllOf, path: str) -> Iterator[tuple[str, ResumeCondition]]:
@@ -201,7 +205,7 @@ def _accepts(matcher: SignalMatcher | None, arrival: Arrival) -> bool:
     return not isinstance(matcher, ByName) or matcher.name == arrival.signal_name
 
 
-def _counted(kind: CountKind, arrival: Arrival) -> str:
+def _satisfier_of(kind: CountKind, arrival: Arrival) -> str:
     if kind is CountKind.DISTINCT_WAITPOINTS:
         return arrival.waitpoint_id
     if kind is CountKind.DISTINCT_SIGNALS:

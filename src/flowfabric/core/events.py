@@ -1,7 +1,7 @@
-"""What happened, as one ordered log. The store numbers events in commit order.
+"""The event log. The store numbers events in commit order.
 
-Families are the feeds that can be subscribed to. Names and data are the contracts' words, so a
-feed is a filter over this log and nothing else.
+Each event belongs to a family, which is a feed that clients can subscribe to. Event names and data already
+use the public vocabulary, so a feed is simply a filter over this log.
 """
 
 from __future__ import annotations
@@ -15,27 +15,29 @@ from flowfabric.contracts.events import Family
 __all__ = ["SPARED", "Event", "Family", "StoredEvent"]
 
 SPARED: Final = frozenset({Family.OPERATOR})
-"""The families that the trimming of the log spares. They have a longer retention of their own, and
-what it removes is told by an entry that stays: ``log_trimmed``."""
+"""The event families that ordinary log trimming skips, because they have their own longer retention.
+
+A ``log_trimmed`` event, which is kept, records which events were deleted.
+"""
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """One fact, published in the same commit as the change it tells of."""
+    """An event, published in the same commit as the change that it describes."""
 
     family: Family
     name: str
     namespace: str
     execution_id: str
-    """Empty for a fact about a budget that no execution has brought about."""
+    """The execution's id. Empty for a budget event that no execution caused."""
     at_ms: int
     flow_id: str | None = None
     data: dict[str, str | int | None] = {}
     tags: dict[str, str] = {}
-    """Those the execution had: a feed of one tag is filtered without looking at any record."""
+    """The execution's tags at the time, so that a feed can filter by tag without loading records."""
 
 
 class StoredEvent(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """An event with its place in the log."""
+    """An event with its sequence number in the log."""
 
     sequence: int
     event: Event

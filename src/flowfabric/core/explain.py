@@ -1,6 +1,6 @@
-"""Why an execution does not run: the first reason that applies, and what would change it.
+"""Explains why an execution is not running: the first reason that applies, and how it can proceed.
 
-Everything here is a pure function of facts that ``engine.operations.explain`` gathers.
+These are pure functions of the facts that ``engine.operations.explain`` collects.
 """
 
 from __future__ import annotations
@@ -49,43 +49,43 @@ if TYPE_CHECKING:
     from flowfabric.core.conditions import Unmet
 
 NAMES_SHOWN_MAX: Final = 20
-"""How many upstreams, workers or capabilities an explanation names."""
+"""The maximum number of upstreams, workers or capabilities that an explanation lists."""
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
-    """What an explanation is made of, besides the execution itself."""
+    """An execution and the related records that are needed to explain its state."""
 
     execution: Execution
     now: int
     flow: Flow | None = None
     lane: Lane | None = None
     open_edges: tuple[EdgeSnapshot, ...] = ()
-    """Those incoming edges whose upstream has not ended."""
+    """The incoming edges whose upstream has not ended."""
     cause: Execution | None = None
-    """Of a skipped execution: what failed, or was cancelled, so that it could not run any more."""
+    """For a skipped execution: the failed or cancelled execution that caused it to be skipped."""
     child_groups: tuple[ChildGroup, ...] = ()
-    """Those that it waits for."""
+    """The child groups that the execution waits for."""
     compensating_children: CompensatingChildren | None = None
-    """Those whose rollback its own waits for."""
+    """The children that must roll back before the execution's own rollback can start."""
     suspension: Suspension | None = None
     mailbox: Waitpoint | None = None
-    """Signals that have come and that nothing has waited for."""
+    """The waitpoint that buffers signals that no wait has consumed yet."""
     waitpoints: tuple[Waitpoint, ...] = ()
-    """Those that are open."""
+    """The execution's open waitpoints."""
     next_try: JournalRecord | None = None
-    """The failed try of a step whose next one it waits for."""
+    """The journal entry of a step's failed try, if the execution is waiting to retry that step."""
     workers: tuple[WorkerRegistration, ...] = ()
-    """Those on record that are alive and claim from the execution's lane, up to a bound."""
+    """The live registered workers that claim from the execution's lane, up to a limit."""
     quota: QuotaPolicyLimits | None = None
-    """How the execution's quota key stands, if it waits for that."""
+    """The limits and usage of the execution's quota key, if it is waiting for that quota."""
     ahead: int = 0
-    """How many executions of the lane are claimed first, up to a bound."""
+    """The number of executions ahead of this execution in its lane, up to a limit."""
     ahead_is_all: bool = True
-    """False if there may be more than were counted."""
+    """False if ``ahead`` is only a lower bound."""
 
 
 class Reason(msgspec.Struct, frozen=True):
-    """One reason in words."""
+    """A reason code with its human-readable explanation."""
 
     code: WaitingReason
     sentence: str
@@ -94,7 +94,7 @@ class Reason(msgspec.Struct, frozen=True):
 
 
 def explain(facts: Facts) -> Explanation:
-    """The one reason why an execution stands where it stands."""
+    """Return the primary reason for an execution's current state."""
     execution = facts.execution
     reason = _PHASES[execution.phase](facts)
     if facts.next_try is not None:
@@ -114,7 +114,7 @@ def explain(facts: Facts) -> Explanation:
 def _with_next_try(reason: Reason, entry: JournalRecord) -> Reason:
     failed = entry.failed_try
     assert failed is not None
-    why = "because the provider said so" if failed.is_hinted else "after its backoff"
+    why = "as the provider requested" if failed.is_hinted else "after its backoff"
     sentence = (
         f"It waits for another try of {failed.step!r} at {shown_time(entry.wake_at)}, {why}. "
         f"Try {failed.number} failed with {failed.error}"
@@ -140,7 +140,7 @@ def _with_rollback(reason: Reason, execution: Execution) -> Reason:
     if execution.phase is LifecyclePhase.TERMINAL:
         sentence = f"{reason.sentence} It was rolled back: {progress}."
         if not rollback.is_finished and execution.replay_count < replay_cap(execution):
-            change = "Replay it with --keep-journal to go on rolling back."
+            change = "Replay it with --keep-journal to continue the rollback."
     else:
         sentence = f"It is rolling back: {progress}, and then ends as {rollback.outcome}. {reason.sentence}"
         change = f"{change} To end it without undoing the rest, cancel it with --no-rollback.".lstrip()
@@ -158,12 +158,12 @@ def _ended(facts: Facts) -> Reason:
     left = replay_cap(execution) - execution.replay_count
     change = "Replay it to run it again."
     if left <= 0:
-        change = "Nothing: it has been replayed as often as it may be."
+        change = "Nothing: it has reached its replay limit."
     if cause is not None:
         reason = cause.failure_reason or cause.cancellation_reason
         upstream = f"{cause.execution_kind!r} ({cause.execution_id})"
         why = f"it depends on {upstream}, which is {public_state(cause)}: {reason}"
-        change = "Replay what it depends on."
+        change = "Replay the execution that it depends on."
     unread = () if facts.mailbox is None else names_of(facts.mailbox.buffered)
     left_over = (
         f" Signals that it accepted were never read: {', '.join(map(repr, unread))}." if unread else ""
@@ -185,7 +185,7 @@ def _ended(facts: Facts) -> Reason:
     )
 
 
-# Running, or thought to be
+# Active: running, or with an expired or revoked lease
 
 
 def _active(facts: Facts) -> Reason:
@@ -200,7 +200,7 @@ def _active(facts: Facts) -> Reason:
         }
         sentence = f"It runs on {lease.worker_instance_id}, whose lease ends at {ends} unless it is renewed."
         return Reason(WaitingReason.RUNNING, sentence, "", details)
-    fate = f"ran out at {shown_time(lease.expires_at)}"
+    fate = f"expired at {shown_time(lease.expires_at)}"
     if lease.state is LeaseState.REVOKED:
         fate = f"was revoked: {lease.revoke_reason or 'no reason was given'}"
     details = {
@@ -213,22 +213,22 @@ def _active(facts: Facts) -> Reason:
     }
     sentence = f"The lease of {lease.worker_instance_id} {fate}. It waits for another worker to reclaim it."
     if facts.execution.pause_reason is not None:
-        change = "An operator ends the pause, which keeps it from being reclaimed."
-    elif _lane_is_shut(facts):
-        change = f"Its lane {facts.execution.lane_id!r} is opened again; until then it gives nothing out."
+        change = "An operator unpauses it; it cannot be reclaimed while it is paused."
+    elif _lane_gives_no_work(facts):
+        change = f"Its lane {facts.execution.lane_id!r} is resumed; until then workers cannot claim from it."
     elif lease.reclaimable_at is not None and facts.execution.lost_leases > SUSPECT_LOSSES:
-        sentence += f" So many in a row have fallen silent: {facts.execution.lost_leases}."
+        sentence += f" Consecutive workers lost while running it: {facts.execution.lost_leases}."
         change = f"At {shown_time(lease.reclaimable_at)} a worker may reclaim it, and runs it alone."
     elif lease.reclaimable_at is not None and lease.reclaimable_at > facts.now:
-        change = f"Its grace ends at {shown_time(lease.reclaimable_at)}; then a worker may reclaim it."
-    elif _capable(facts):
+        change = f"Its grace period ends at {shown_time(lease.reclaimable_at)}; then a worker may reclaim it."
+    elif _capable_workers(facts):
         change = "The next free worker reclaims it."
     else:
-        change = _wanted_worker(facts)
+        change = _start_worker_advice(facts)
     return Reason(WaitingReason.LEASE_LAPSED, sentence, change, details)
 
 
-def _lane_is_shut(facts: Facts) -> bool:
+def _lane_gives_no_work(facts: Facts) -> bool:
     return facts.lane is not None and facts.lane.state in GIVES_NO_WORK
 
 
@@ -238,60 +238,64 @@ def _lane_is_shut(facts: Facts) -> bool:
 def _suspended(facts: Facts) -> Reason:
     suspension = facts.suspension
     if suspension is None:
-        words = "It is suspended."
-        return Reason(WaitingReason.SUSPENDED, words, "An operator resumes it.", {})
+        sentence = "It is suspended."
+        return Reason(WaitingReason.SUSPENDED, sentence, "An operator resumes it.", {})
     condition = resume_condition(suspension)
     unmet = tuple(unmet_nodes(condition, suspension.satisfiers))
-    asked = [question for one in facts.waitpoints if (question := questions.open_question(one))]
+    open_questions = [
+        question for waitpoint in facts.waitpoints if (question := questions.open_question(waitpoint))
+    ]
     details: dict[str, Detail] = {
         "suspension_id": suspension.suspension_id,
         "reason_code": suspension.reason_code,
         "waitpoints": suspension.waitpoint_keys,
         "waitpoint_ids": suspension.waitpoint_ids,
     }
-    if asked:
-        return _asking(facts, asked, details)
+    if open_questions:
+        return _awaiting_answers(facts, open_questions, details)
     if isinstance(condition, TimeoutOnly):
-        wanted = "its deadline"
+        awaited_text = "its deadline"
     elif isinstance(condition, OperatorOnly) or not unmet:
-        wanted = "an operator"
+        awaited_text = "an operator"
     else:
-        wanted = " and ".join(map(_unmet_words, unmet[:NAMES_SHOWN_MAX]))
+        awaited_text = " and ".join(map(_describe_unmet, unmet[:NAMES_SHOWN_MAX]))
     if facts.child_groups:
-        wanted += f", or for {_open_children(facts)[0]}"
+        awaited_text += f", or for {_open_children(facts)[0]}"
     if awaited := facts.execution.awaited_executions:
-        wanted += f", or for the end of {_first_ids(awaited)}"
+        awaited_text += f", or for the end of {_first_ids(awaited)}"
         details["executions"] = awaited[:NAMES_SHOWN_MAX]
-    kept = () if facts.mailbox is None else tuple(signal.signal_name for signal in facts.mailbox.buffered)
-    others = ", ".join(map(repr, dict.fromkeys(kept[:NAMES_SHOWN_MAX])))
-    came = f" What has come is not waited for: {others}." if others else ""
+    buffered = () if facts.mailbox is None else tuple(signal.signal_name for signal in facts.mailbox.buffered)
+    others = ", ".join(map(repr, dict.fromkeys(buffered[:NAMES_SHOWN_MAX])))
+    unawaited = f" Signals received that it is not waiting for: {others}." if others else ""
     deadline = suspension.timeout_at
-    who = "The signals that are missing, or an operator" if unmet else "An operator"
-    strikes = "" if deadline is None else f" At {shown_time(deadline)}: {suspension.timeout_behavior}."
+    resumer = "The signals that are missing, or an operator" if unmet else "An operator"
+    on_timeout = "" if deadline is None else f" At {shown_time(deadline)}: {suspension.timeout_behavior}."
     return Reason(
         WaitingReason.SUSPENDED,
-        f"It is suspended ({suspension.reason_code}) and waits for {wanted}.{came}{strikes}",
-        f"{who} who resumes it{'' if deadline is None else ', or its deadline'}.",
+        f"It is suspended ({suspension.reason_code}) and waits for {awaited_text}.{unawaited}{on_timeout}",
+        f"{resumer} who resumes it{'' if deadline is None else ', or its deadline'}.",
         {
             **details,
-            "missing": tuple(map(_unmet_words, unmet[:NAMES_SHOWN_MAX])),
-            "kept_signals": kept[:NAMES_SHOWN_MAX],
+            "missing": tuple(map(_describe_unmet, unmet[:NAMES_SHOWN_MAX])),
+            "kept_signals": buffered[:NAMES_SHOWN_MAX],
             "timeout_at": deadline,
             "timeout_behavior": suspension.timeout_behavior,
         },
     )
 
 
-def _asking(facts: Facts, asked: list[Question], details: dict[str, Detail]) -> Reason:
-    """A wait for people. The timeout of its suspension may be a mere reminder, so it is not shown."""
-    missing = [questions.in_words(question, facts.now) for question in asked]
+def _awaiting_answers(facts: Facts, open_questions: list[Question], details: dict[str, Detail]) -> Reason:
+    """Explain a wait for human answers. The suspension's timeout is omitted, as it may be only a reminder."""
+    missing = [questions.in_words(question, facts.now) for question in open_questions]
     for waitpoint in facts.waitpoints:
         if waitpoint.question is None:
             missing += [f"the signal {name!r}" for name in waitpoint.required_signal_names]
     if awaited := facts.execution.awaited_executions:
         missing.append(f"the end of {_first_ids(awaited)}")
-    deadline = min((one.deadline for one in asked if one.deadline is not None), default=None)
-    ends = "" if deadline is None else f" Time is up at {shown_time(deadline)}."
+    deadline = min(
+        (question.deadline for question in open_questions if question.deadline is not None), default=None
+    )
+    ends = "" if deadline is None else f" It times out at {shown_time(deadline)}."
     return Reason(
         WaitingReason.SUSPENDED,
         f"It waits for {'; and for '.join(missing[:NAMES_SHOWN_MAX])}.{ends}",
@@ -300,7 +304,7 @@ def _asking(facts: Facts, asked: list[Question], details: dict[str, Detail]) -> 
     )
 
 
-def _unmet_words(node: Unmet) -> str:
+def _describe_unmet(node: Unmet) -> str:
     return f"{node.in_words()} at {', '.join(map(repr, node.waitpoint_keys))}"
 
 
@@ -310,11 +314,13 @@ def _unmet_words(node: Unmet) -> str:
 def _runnable(facts: Facts) -> Reason:
     execution, flow = facts.execution, facts.flow
     if flow is not None and flow.cancelled_at is not None and cancels(flow, execution):
-        sentence = f"Its flow was cancelled at {shown_time(flow.cancelled_at)}; it is not given out any more."
+        sentence = (
+            f"Its flow was cancelled at {shown_time(flow.cancelled_at)}, so workers no longer claim it."
+        )
         return Reason(
             WaitingReason.FLOW_CANCELLED,
             sentence,
-            "Nothing: it is cancelled in a moment.",
+            "Nothing: it will be cancelled shortly.",
             {"flow_id": flow.flow_id, "cancelled_at": flow.cancelled_at, "reason": flow.cancel_reason},
         )
     blocker = first_blocker(execution)
@@ -326,11 +332,11 @@ def _runnable(facts: Facts) -> Reason:
         return Reason(
             WaitingReason.GRANTED,
             f"It is reserved for {grant.worker_instance_id} until {ends}, which has not claimed it yet.",
-            "That worker claims it, or the grant runs out.",
+            "That worker claims it, or the grant expires.",
             {"worker_instance_id": grant.worker_instance_id, "grant_expires_at": grant.expires_at},
         )
-    if not _capable(facts):
-        return _unserved(facts)
+    if not _capable_workers(facts):
+        return _no_capable_worker(facts)
     details: dict[str, Detail] = {
         "ahead": facts.ahead,
         "ahead_is_all": facts.ahead_is_all,
@@ -341,35 +347,37 @@ def _runnable(facts: Facts) -> Reason:
         return Reason(
             WaitingReason.WAITING_ITS_TURN,
             f"It waits its turn in lane {facts.execution.lane_id!r}: {count} executions come before it.",
-            "Workers get through them, more workers come, or its priority is raised.",
+            "Workers finish the executions ahead of it, more workers start, or its priority is raised.",
             details,
         )
     sentence = f"It is the next in lane {facts.execution.lane_id!r}."
     return Reason(WaitingReason.CLAIMABLE, sentence, "The next free worker of the lane claims it.", details)
 
 
-def _unserved(facts: Facts) -> Reason:
+def _no_capable_worker(facts: Facts) -> Reason:
     execution = facts.execution
     if not facts.workers:
-        sentence = f"No live worker on record claims from lane {execution.lane_id!r}."
-    elif not _with_handler(facts):
-        sentence = f"No live worker of lane {execution.lane_id!r} has {_wanted_handler(execution)}."
+        sentence = f"No live registered worker claims from lane {execution.lane_id!r}."
+    elif not _workers_with_handler(facts):
+        sentence = f"No live worker of lane {execution.lane_id!r} has {_describe_handler(execution)}."
     else:
-        lacking = ", ".join(_best_missing(facts))
+        lacking = ", ".join(_fewest_missing(facts))
         sentence = f"No live worker of lane {execution.lane_id!r} offers all it requires; missing: {lacking}."
-    return Reason(WaitingReason.NO_CAPABLE_WORKER, sentence, _wanted_worker(facts), _worker_details(facts))
+    return Reason(
+        WaitingReason.NO_CAPABLE_WORKER, sentence, _start_worker_advice(facts), _worker_details(facts)
+    )
 
 
-def _wanted_worker(facts: Facts) -> str:
+def _start_worker_advice(facts: Facts) -> str:
     execution = facts.execution
     offer = f", and offers {', '.join(execution.capabilities)}" if execution.capabilities else ""
     return (
         f"Start a worker that claims from lane {execution.lane_id!r} and has "
-        f"{_wanted_handler(execution)}{offer}."
+        f"{_describe_handler(execution)}{offer}."
     )
 
 
-def _with_handler(facts: Facts) -> list[WorkerRegistration]:
+def _workers_with_handler(facts: Facts) -> list[WorkerRegistration]:
     kind, version = facts.execution.execution_kind, facts.execution.version
     return [
         worker
@@ -378,22 +386,24 @@ def _with_handler(facts: Facts) -> list[WorkerRegistration]:
     ]
 
 
-def _wanted_handler(execution: Execution) -> str:
+def _describe_handler(execution: Execution) -> str:
     version = f" of version {execution.version} or later" if execution.version > 1 else ""
     return f"a handler for kind {execution.execution_kind!r}{version}"
 
 
-def _capable(facts: Facts) -> list[WorkerRegistration]:
+def _capable_workers(facts: Facts) -> list[WorkerRegistration]:
     required = facts.execution.capabilities
     return [
-        worker for worker in _with_handler(facts) if not missing_capabilities(required, worker.capabilities)
+        worker
+        for worker in _workers_with_handler(facts)
+        if not missing_capabilities(required, worker.capabilities)
     ]
 
 
-def _best_missing(facts: Facts) -> tuple[str, ...]:
-    """What the worker lacks that lacks least."""
+def _fewest_missing(facts: Facts) -> tuple[str, ...]:
+    """Return the missing capabilities of the worker that lacks the fewest."""
     required = facts.execution.capabilities
-    lacking = [missing_capabilities(required, worker.capabilities) for worker in _with_handler(facts)]
+    lacking = [missing_capabilities(required, worker.capabilities) for worker in _workers_with_handler(facts)]
     return min(lacking, key=len, default=required)
 
 
@@ -402,12 +412,12 @@ def _worker_details(facts: Facts) -> dict[str, Detail]:
     return {
         "lane_id": facts.execution.lane_id,
         "execution_kind": facts.execution.execution_kind,
-        "workers_with_handler": len(_with_handler(facts)),
+        "workers_with_handler": len(_workers_with_handler(facts)),
         "required_capabilities": facts.execution.capabilities,
-        "missing_capabilities": () if _capable(facts) else _best_missing(facts),
+        "missing_capabilities": () if _capable_workers(facts) else _fewest_missing(facts),
         "offered_capabilities": tuple(sorted(offered)[:NAMES_SHOWN_MAX]),
         "live_workers": len(facts.workers),
-        "capable_workers": len(_capable(facts)),
+        "capable_workers": len(_capable_workers(facts)),
     }
 
 
@@ -416,12 +426,12 @@ def _worker_details(facts: Facts) -> dict[str, Detail]:
 _WINDOWS: Final = {1: "a second", 60: "a minute", 3_600: "an hour", 86_400: "a day"}
 
 UNBLOCK_IT: Final = "An operator unblocks it."
-"""What takes a reason away that was set by hand."""
+"""The remedy for a blocker that was set manually."""
 
 
 def _blocked(facts: Facts, blocker: Blocker) -> Reason:
     execution, until = facts.execution, blocker.until_ms
-    said, change = f": {blocker.detail}" if blocker.detail else "", UNBLOCK_IT
+    detail_text, change = f": {blocker.detail}" if blocker.detail else "", UNBLOCK_IT
     details: dict[str, Detail] = {
         "detail": blocker.detail or None,
         "since": execution.last_transition_at,
@@ -429,11 +439,11 @@ def _blocked(facts: Facts, blocker: Blocker) -> Reason:
     }
     match blocker.kind:
         case BlockerKind.OPERATOR:
-            code, sentence = WaitingReason.PAUSED_BY_OPERATOR, f"An operator has paused it{said}."
+            code, sentence = WaitingReason.PAUSED_BY_OPERATOR, f"An operator has paused it{detail_text}."
         case BlockerKind.LANE:
             code, details = WaitingReason.LANE_NOT_OPEN, {"lane_id": execution.lane_id, **details}
-            sentence = f"Its lane {execution.lane_id!r} gives nothing out{said}."
-            change = "The lane is opened again." if _lane_is_shut(facts) else UNBLOCK_IT
+            sentence = f"Its lane {execution.lane_id!r} gives no work to workers{detail_text}."
+            change = "The lane is resumed." if _lane_gives_no_work(facts) else UNBLOCK_IT
         case BlockerKind.DEPENDENCIES:
             return _by_dependencies(facts)
         case BlockerKind.CHILDREN:
@@ -449,14 +459,17 @@ def _blocked(facts: Facts, blocker: Blocker) -> Reason:
             change = overdue if until <= facts.now else f"Time passes; it is due at {shown_time(until)}."
         case BlockerKind.BUDGET:
             code = WaitingReason.BUDGET_EXHAUSTED
-            sentence = f"A budget that it counts against is used up{said}."
+            sentence = f"A budget that it counts against is used up{detail_text}."
             if blocker.waits_for or execution.awaited_headroom:
                 change = "The budget is raised or reset."
         case BlockerKind.QUOTA:
             if quota := facts.quota:
-                said = f" ({quota.name or quota.quota_policy_id}): {_key_usage(execution, quota)}"
-            code, sentence = WaitingReason.QUOTA_EXHAUSTED, f"A quota lets no more through for now{said}."
-            change = "The window moves on, or running work ends." if blocker.waits_for else UNBLOCK_IT
+                detail_text = f" ({quota.name or quota.quota_policy_id}): {_key_usage(execution, quota)}"
+            code, sentence = (
+                WaitingReason.QUOTA_EXHAUSTED,
+                f"A quota's limit is reached{detail_text}.",
+            )
+            change = "The rate window frees up, or running work ends." if blocker.waits_for else UNBLOCK_IT
         case BlockerKind.ROUTE:
             return _by_route(facts, blocker, details)
     return Reason(code, sentence, change, details)
@@ -480,22 +493,22 @@ def _by_dependencies(facts: Facts) -> Reason:
 
 
 def _by_other_executions(facts: Facts, blocker: Blocker, details: dict[str, Detail]) -> Reason:
-    """A wait for children, for their rollback, or for the end of other executions."""
-    code, wanted, until = WaitingReason.CHILDREN_OPEN, [], blocker.until_ms
+    """Explain a wait for children, for their rollback, or for other executions to end."""
+    code, waits, until = WaitingReason.CHILDREN_OPEN, [], blocker.until_ms
     if awaited := facts.execution.awaited_executions:
         code, details["executions"] = WaitingReason.EXECUTIONS_OPEN, awaited[:NAMES_SHOWN_MAX]
-        wanted.append(f"the end of {_first_ids(awaited)}")
+        waits.append(f"the end of {_first_ids(awaited)}")
     if facts.child_groups:
-        words, details["children"] = _open_children(facts)
-        wanted.append(words)
+        children_text, details["children"] = _open_children(facts)
+        waits.append(children_text)
     if facts.compensating_children is not None:
         parent, numbers = facts.execution, islice(facts.compensating_children.numbers(), NAMES_SHOWN_MAX)
         children = tuple(child_id(parent.execution_id, parent.created_at, number) for number in numbers)
         details["children"] = children
-        wanted.append(f"the rollback of its children: {_first_ids(children)}")
-    instant = "" if until is None else f" It goes on at {shown_time(until)} in any case."
-    change = f"They end; have one of them explained to see what holds it up.{instant}"
-    return Reason(code, f"It waits for {', or for '.join(wanted)}.", change, details)
+        waits.append(f"the rollback of its children: {_first_ids(children)}")
+    instant = "" if until is None else f" It resumes at {shown_time(until)} in any case."
+    change = f"Those executions end; explain one of them to see why it has not.{instant}"
+    return Reason(code, f"It waits for {', or for '.join(waits)}.", change, details)
 
 
 def _first_ids(execution_ids: tuple[str, ...]) -> str:
@@ -503,19 +516,24 @@ def _first_ids(execution_ids: tuple[str, ...]) -> str:
 
 
 def _open_children(facts: Facts) -> tuple[str, tuple[str, ...]]:
-    """The children that are waited for in words, and the ids of the first ones."""
+    """Return a description of the unfinished children, and the ids of the first few."""
     groups = facts.child_groups
     total, ended = sum(group.size for group in groups), sum(group.ended_count for group in groups)
-    ids = (one.child_id(at) for one in groups for at in range(one.submitted) if not one.has_ended(at))
+    ids = (
+        group.child_id(position)
+        for group in groups
+        for position in range(group.submitted)
+        if not group.has_ended(position)
+    )
     children = tuple(islice(ids, NAMES_SHOWN_MAX))
     return f"{total - ended} of {total} children: {_first_ids(children)}", children
 
 
 def _key_usage(execution: Execution, quota: QuotaPolicyLimits) -> str:
-    key, most, seconds = execution.quota_key, quota.max_requests_per_window, quota.window_seconds
+    key, limit, seconds = execution.quota_key, quota.max_requests_per_window, quota.window_seconds
     if (next_at := quota.window_full_until) is not None and execution.counts_in_window:
         window = _WINDOWS.get(seconds) or f"in {shown_duration(seconds * 1_000)}"
-        return f"{most} of {most} {window} for {key!r} are used; next at {shown_time(next_at)}"
+        return f"{limit} of {limit} {window} for {key!r} are used; next at {shown_time(next_at)}"
     if 0 < quota.max_concurrent <= quota.active:
         return f"{quota.active} of {quota.max_concurrent} at once for {key!r} are running"
     return f"earlier work for {key!r} comes first"
@@ -525,15 +543,15 @@ def _by_route(facts: Facts, blocker: Blocker, details: dict[str, Detail]) -> Rea
     if (at := blocker.until_ms) is not None:
         return Reason(
             WaitingReason.NO_CAPABLE_WORKER,
-            f"It is held back, because the worker's code cannot go on with it: {blocker.detail}.",
+            f"It is held back, because the worker's code cannot continue it: {blocker.detail}.",
             f"A worker with other code continues it. Otherwise it is tried again at {shown_time(at)}.",
             {"until_ms": at, "times": facts.execution.held_back_count, **details},
         )
-    if _capable(facts):
-        sentence = "It was put aside because no worker could run it; one can by now."
+    if _capable_workers(facts):
+        sentence = "It was blocked because no worker could run it; a capable worker is now available."
         change = UNBLOCK_IT if blocker.check_at is None else "It is unblocked within seconds."
     else:
-        sentence, change = _unserved(facts).sentence, _wanted_worker(facts)
+        sentence, change = _no_capable_worker(facts).sentence, _start_worker_advice(facts)
     return Reason(WaitingReason.NO_CAPABLE_WORKER, sentence, change, {**_worker_details(facts), **details})
 
 

@@ -1,4 +1,4 @@
-"""Whether an execution fits a filter, and the terms and reasons under which indexes have it."""
+"""Matching executions against filters, and the search terms and failure groups that indexes use."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 FAILURES: Final = frozenset({TerminalOutcome.FAILED, TerminalOutcome.EXPIRED})
 RETRYING: Final = "retrying"
-"""The term of work that is retried."""
+"""The search term under which executions that are being retried are indexed."""
 
 REASON_CHARS_COMPARED: Final = 300
 ELLIPSIS: Final = "…"
@@ -31,71 +31,77 @@ _SECRET: Final = re.compile(f"(?<=:){MAC_PATTERN}|{LINK_PATTERN}")
 _ERROR_CLASS: Final = re.compile(r"(\w+\.)*[A-Z]\w*[a-z]:")
 
 
-def matches(execution: Execution, wanted: ExecutionFilter) -> bool:
-    """Whether the execution fits a filter whose instants are milliseconds; see ``ExecutionFilter.at``."""
+def matches(execution: Execution, criteria: ExecutionFilter) -> bool:
+    """Return whether an execution matches a filter whose times were resolved by ``ExecutionFilter.at``."""
     return (
-        wanted.kind in (None, execution.execution_kind)
-        and wanted.lane in (None, execution.lane_id)
-        and wanted.flow_id in (None, execution.flow_id)
-        and (wanted.parent_id is None or wanted.parent_id == execution.parent_id)
-        and (wanted.version is None or wanted.version == execution.version)
-        and (wanted.state is None or wanted.state == public_state(execution))
-        and not (wanted.open and is_terminal(execution))
-        and (not wanted.retrying or is_retrying(execution))
-        and wanted.required_tags.items() <= execution.tags.items()
-        and (wanted.since is None or ended_or_created_at(execution) >= int(wanted.since))
-        and (wanted.changed_after is None or execution.last_transition_at > int(wanted.changed_after))
-        and (wanted.reason is None or _contains(reason_of(execution), wanted.reason.casefold()))
-        and (wanted.reason_id is None or wanted.reason_id == reason_id_of(execution))
+        criteria.kind in (None, execution.execution_kind)
+        and criteria.lane in (None, execution.lane_id)
+        and criteria.flow_id in (None, execution.flow_id)
+        and (criteria.parent_id is None or criteria.parent_id == execution.parent_id)
+        and (criteria.version is None or criteria.version == execution.version)
+        and (criteria.state is None or criteria.state == public_state(execution))
+        and not (criteria.open and is_terminal(execution))
+        and (not criteria.retrying or is_retrying(execution))
+        and criteria.required_tags.items() <= execution.tags.items()
+        and (criteria.since is None or ended_or_created_at(execution) >= int(criteria.since))
+        and (criteria.changed_after is None or execution.last_transition_at > int(criteria.changed_after))
+        and (criteria.reason is None or _contains(reason_of(execution), criteria.reason.casefold()))
+        and (criteria.reason_id is None or criteria.reason_id == reason_id_of(execution))
     )
 
 
 def _contains(reason: str, part: str) -> bool:
-    """What may be a token is only found whole, or a reader could spell it out search by search."""
+    """Return whether ``reason`` contains ``part``, matching possible tokens only as a whole.
+
+    Otherwise a caller could recover a token one character at a time through repeated searches.
+    """
     if part not in reason.casefold():
         return False
     return (
-        part in _SECRET.sub(lambda found: found[0] if found[0].casefold() in part else "*", reason).casefold()
+        part in _SECRET.sub(lambda match: match[0] if match[0].casefold() in part else "*", reason).casefold()
     )
 
 
 def ended_or_created_at(execution: Execution) -> int:
-    """The instant that ``since`` is compared with."""
+    """Return the time that a filter's ``since`` is compared with."""
     return execution.completed_at or execution.created_at
 
 
 def is_retrying(execution: Execution) -> bool:
-    """Whether an attempt has failed, and the execution waits for the next one or runs it."""
+    """Return whether the execution is waiting for a retry or running one."""
     if execution.phase is LifecyclePhase.ACTIVE:
         return execution.attempt is not None and execution.attempt.attempt_type is AttemptType.RETRY
     return execution.phase is LifecyclePhase.RUNNABLE and execution.continuation is Continuation.RETRY
 
 
 def search_terms(tags: Mapping[str, str], *, retrying: bool) -> list[str]:
-    """The terms of an execution, or of a filter. A trace's tags have none, or all traced work would pay."""
+    """Return the search terms of an execution or filter.
+
+    Trace tags are excluded, because indexing them would add a cost to every traced execution.
+    """
     terms = [digest(key, value) for key, value in tags.items() if key not in TRACE_TAGS.values()]
     return [*terms, RETRYING] if retrying else terms
 
 
 def digest(*parts: str) -> str:
-    """Stands for texts of any length in an index."""
+    """Return a short fixed-length digest that represents strings of any length in an index."""
     return hashlib.sha256("\x00".join(parts).encode(errors="surrogatepass")).hexdigest()[:24]
 
 
 def reason_of(execution: Execution) -> str:
-    """Why it has failed, was cancelled or is retried; empty if none of these."""
+    """Return why the execution failed, was cancelled or is being retried, or else an empty string."""
     retried = execution.retry_reason if is_retrying(execution) else ""
     return execution.failure_reason or execution.cancellation_reason or retried
 
 
 def failure_step_of(execution: Execution) -> str:
-    """The step whose failure has ended the execution, or its latest attempt; empty if there is none."""
+    """Return the step whose failure ended the execution or its latest attempt, or else an empty string."""
     attempt = execution.attempt
     return attempt.failure_step if attempt and attempt.generation == execution.replay_count else ""
 
 
 def reason_id_of(execution: Execution) -> str:
-    """What similar failures have in common; empty unless the execution has failed or expired."""
+    """Return the id shared by similar failures, or an empty string unless the execution failed or expired."""
     if execution.outcome not in FAILURES:
         return ""
     return execution.reason_id or digest(
@@ -107,7 +113,7 @@ def reason_id_of(execution: Execution) -> str:
 
 
 def generalize(reason: str) -> str:
-    """A reason without its numbers, quotations and addresses. Names of error classes stay.
+    """Replace the numbers, quoted strings and addresses in a reason with ``…``, keeping error class names.
 
     >>> generalize("boto.S3Error: no 'a b' at https://example.org/7, isn't there (try=3)")
     "boto.S3Error: no … at …, isn't there (try=…)"
@@ -120,7 +126,7 @@ def generalize(reason: str) -> str:
 
 
 def beginning_of(data: bytes, size: int) -> str:
-    """The first bytes as text. A token that would be cut is left out.
+    """Decode the first ``size`` bytes as text, dropping a token that would be cut off.
 
     >>> beginning_of(b"see k1:" + b"a" * 64, 70), beginning_of(b"at 12:30", 7)
     ('see k1:', 'at 12:3')
@@ -129,7 +135,7 @@ def beginning_of(data: bytes, size: int) -> str:
 
 
 def common_text(*reasons: str) -> str:
-    """What some reasons of one group have in common.
+    """Return the text common to the reasons of one failure group, with ``…`` where they differ.
 
     >>> common_text("HTTP 503 for order 7", "HTTP 503 for order 12")
     'HTTP 503 for order …'

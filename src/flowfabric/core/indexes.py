@@ -1,14 +1,14 @@
-"""Which index rows a record has. A pure function of the record, never maintained by hand.
+"""The index rows of each record, derived from the record by a pure function.
 
-A row is ``(index, scope, sort, member)``. A store keeps the rows of an index ordered by scope,
-sort and member, and updates them from the difference between a record's old and new rows.
+A row is ``(index, scope, sort, member)``. A store keeps an index's rows ordered by scope, sort and member,
+and updates them from the difference between a record's old and new rows.
 
-``eligible`` holds what a worker may claim, in claiming order: the more urgent first, where waiting
-makes urgent. Its scope ends with the capabilities that the work requires, so a worker reads only
-the scopes it can serve, and work it cannot run never stands in its way.
+``eligible`` holds claimable executions in claim order, which combines priority and waiting time. Its scope
+ends with the required capabilities, so a worker reads only the scopes that it can serve and never has to
+skip executions that it cannot run.
 
-``attached`` has what a budget is attached to and has not ended; ``waiting``, in claiming order, what
-waits for the headroom of a budget or a quota policy. Both have the id as their scope.
+``attached`` holds the unfinished executions that a budget is attached to. ``waiting`` holds, in claim order,
+the executions that wait for headroom in a budget or quota policy. Both use the budget or quota id as scope.
 """
 
 from __future__ import annotations
@@ -59,29 +59,29 @@ if TYPE_CHECKING:
 IndexRow = tuple[str, str, int, str]
 
 SEPARATOR: Final = "\x1f"
-"""Joins the parts of a scope. Control characters are refused in every name."""
+"""The separator between the parts of a scope. Names cannot contain control characters."""
 
 INDEXED_BYTES_MAX: Final = 2_600
-"""How long a key, and a whole row of an index, may be. PostgreSQL has the least room, 2,704 bytes."""
+"""The maximum size of a key or of a whole index row. PostgreSQL has the lowest limit, 2,704 bytes."""
 
 REQUIREMENT_BYTES_MAX: Final = 1_024
-"""Lists of capabilities that are longer stand in the index as a digest."""
+"""Capability lists longer than this are replaced by a digest in the index."""
 
 DIGEST_MARK: Final = ","
-"""Begins a digest in the place of capabilities, none of which may have it."""
+"""The prefix of a digest that replaces a capability list. Capabilities cannot contain a comma."""
 
 EVERYWHERE: Final = ""
-"""Stands for all namespaces in a scope; no namespace is named like that."""
+"""The scope that covers all namespaces. No namespace has an empty name."""
 
 AGEING_MS_PER_DOUBLING: Final = 2 * 3_600_000
-"""How much more waiting makes up for a priority (plus one) that is half as high.
+"""The waiting time that is equivalent to doubling ``priority + 1``.
 
-Priority 1 goes before what has waited up to two hours longer at priority 0, priority 9000 before
-what has waited up to a day and two hours longer. So nothing waits for ever behind more urgent work.
+Priority 1 overtakes priority 0 executions that have waited up to two hours longer, and priority 9000
+overtakes those that have waited up to 26 hours longer. Low-priority executions therefore never starve.
 """
 
 FOREVER: Final = 9_999_999_999_999
-"""Sorts a suspended execution without a timeout behind all others."""
+"""The sort value that puts a suspended execution without a timeout after all others."""
 
 CREATED: Final = "created"
 ELIGIBLE: Final = "eligible"
@@ -95,27 +95,30 @@ LAPSED: Final = "lapsed"
 WAITPOINTS: Final = "waitpoints"
 QUESTIONS: Final = "questions"
 ASKED: Final = "asked"
-"""Open questions by namespace and by each person who has still to answer, or by ``ANYBODY``."""
+"""The index of open questions, by namespace and each person yet to answer, or ``ANYBODY``."""
 ANYBODY: Final = ""
 LANES: Final = "lanes"
 JOURNAL: Final = "journal"
 CHILDREN: Final = "children"
 WAITERS: Final = "waiters"
-"""Executions that wait for the end of another one or have yet to read it, by namespace and that one's id."""
+"""The index of executions that await another execution or have yet to read its result.
+
+The scope is the namespace and the awaited execution's id.
+"""
 ATTACHED: Final = "attached"
 WAITING: Final = "waiting"
 WANTED: Final = "wanted"
-"""Who waits to reserve, by budget and dimension, the smallest amount first."""
+"""The index of executions waiting to reserve usage, by budget and dimension, smallest amount first."""
 SPENDERS: Final = "spenders"
 QUOTA_QUEUE: Final = "quota_queue"
-"""Work with a quota key that nothing else keeps from beginning, in the order in which it shall."""
+"""The index of executions that have a quota key and no other blocker, in the order they should start."""
 QUOTA_KEYS: Final = "quota_keys"
-"""The keys of a quota policy that are in use, the busiest last."""
+"""The index of a quota policy's keys in use, busiest last."""
 DUE_QUOTA_KEY: Final = "due_quota_key"
 DUE_QUOTA_LIMITS: Final = "due_quota_limits"
 QUOTAS: Final = "quotas"
 RESUMING: Final = "/resuming"
-"""Ends the scope of ``waiting`` for work that needs no place in the window of its quota."""
+"""The suffix of the ``waiting`` scope for executions that do not count in their quota's rate window."""
 WORKERS: Final = "workers"
 WORKER_LANES: Final = "worker_lanes"
 
@@ -123,18 +126,18 @@ FLOWS: Final = "flows"
 FLOWS_CREATED: Final = "flows_created"
 
 FAILED: Final = "failed"
-"""What has failed or expired, by its end; a scope for each state and kind."""
+"""The index of failed and expired executions by end time, with a scope per state and kind."""
 REASONS: Final = "reasons"
-"""The same, with a scope for each state and reason."""
+"""The index of failed and expired executions by end time, with a scope per state and failure group."""
 TAGGED: Final = "tagged"
-"""Executions by their submission; a scope for each of their search terms."""
+"""The index of executions by submission time, with a scope per search term."""
 BULKS: Final = "bulks"
 DUE_BULK: Final = "due_bulk"
 TALLIES: Final = "tallies"
 DUE_TALLY: Final = "due_tally"
 
 DUE_EXECUTION: Final = "due_execution"
-"""Executions by the first of their timers."""
+"""The index of executions by their earliest timer."""
 DUE_SUSPENSION: Final = "due_suspension"
 DUE_WAITPOINT: Final = "due_waitpoint"
 DUE_RESERVATION: Final = "due_reservation"
@@ -150,7 +153,7 @@ DUE_HEADROOM: Final = "due_headroom"
 DUE_ADMISSION: Final = "due_admission"
 DUE_PENDING_RELEASE: Final = "due_given_back"
 RETENTION: Final = "retention"
-"""Ended executions by their end; in a scope of their own those with a date of their own."""
+"""The index of finished executions by end time. Those with a custom retention date use ``OWN_SCOPE``."""
 FLOW_RETENTION: Final = "flow_retention"
 
 OWN_SCOPE: Final = "own"
@@ -166,10 +169,10 @@ DUE_WORKER: Final = "due_worker"
 DUE_WORKER_DEATH: Final = "due_worker_death"
 
 OUTBOX: Final = frozenset({DUE_MESSAGE, DUE_MEMBER_CANCEL, DUE_PENDING_RELEASE, DUE_HEADROOM, DUE_WAITERS})
-"""What is due in these is dispatched by whoever commits it; their duties only see to what is left."""
+"""The outbox indexes. The committing process dispatches new rows; duties only handle leftover rows."""
 
 PRIMARY: Final = frozenset({ELIGIBLE, DELAYED, BLOCKED, ACTIVE, SUSPENDED, TERMINAL})
-"""Every execution has exactly one row in one of these; a lapsed lease adds one in ``eligible``."""
+"""The primary state indexes. Each execution is in exactly one, plus ``eligible`` if its lease expired."""
 
 NAMES: Final = PRIMARY | {
     CREATED,
@@ -225,17 +228,17 @@ NAMES: Final = PRIMARY | {
     DUE_WORKER,
     DUE_WORKER_DEATH,
 }
-"""Every index there is."""
+"""The names of all indexes."""
 
 
 def scope_of(*parts: str) -> str:
-    """Join the parts of a scope."""
+    """Join parts into an index scope."""
     return SEPARATOR.join(parts)
 
 
 @cache
 def head_start_ms(priority: int) -> int:
-    """How much waiting a priority is worth: a fixed amount for each doubling, even steps between.
+    """Return the head start in the queue for a priority: a fixed time per doubling, linear in between.
 
     >>> [head_start_ms(priority) // 3_600_000 for priority in (0, 1, 3, 7, 9000)]
     [0, 2, 4, 6, 26]
@@ -246,52 +249,54 @@ def head_start_ms(priority: int) -> int:
 
 
 HEAD_START_MS_MAX: Final = head_start_ms(PRIORITY_MAX) + AGEING_MS_PER_DOUBLING
-"""The head start of work that returns, at the highest priority: no work waits longer than this for others
-that became eligible later."""
+"""The largest head start, that of a returning execution at the highest priority.
+
+No execution is overtaken by another that became eligible more than this much later.
+"""
 
 
 def claim_order(priority: int, eligible_since: int, *, returns: bool = False) -> int:
-    """The sort value of ``eligible``: an instant, brought forward by what is urgent about the work.
+    """Return the sort value for ``eligible``: the time of becoming eligible, minus a head start.
 
-    It stands still while work waits, so ageing costs nothing: what comes later has a later value,
-    and sooner or later even the most urgent that comes stands behind. Work that returns, because
-    it resumes, has lost its worker or found no headroom when its turn came, has the head start of
-    one doubling, so that it does not wait for the whole queue again at each of its waits.
+    The value is fixed while the execution waits, so ageing needs no writes: later arrivals have larger
+    values, and eventually even the highest priority sorts after it. An execution *returns* if it resumes,
+    lost its worker or found no headroom at the head of the queue. It gets one extra doubling as a head start,
+    so that it does not go through the whole queue again after each wait.
     """
     head_start = head_start_ms(priority) + (AGEING_MS_PER_DOUBLING if returns else 0)
     return eligible_since + HEAD_START_MS_MAX - head_start
 
 
 def index_rows(record: Record | None) -> set[IndexRow]:
-    """All index rows of a record."""
-    make = _ROWS.get(type(record))
-    return set() if make is None else make(record)
+    """Return all index rows of a record."""
+    rows_of = _ROWS.get(type(record))
+    return set() if rows_of is None else rows_of(record)
 
 
 def eligible_scope(execution: Execution) -> str:
-    """Where workers look for this execution.
+    """Return the ``eligible`` scope in which workers look for this execution.
 
-    Each capability is ended by the separator, which sorts before all that a name may hold. So the
-    scopes of a lane have the order of their lists of capabilities, as a walk over them needs it.
+    Each capability is followed by the separator, which sorts before every character allowed in a name. A
+    lane's scopes therefore sort like their capability lists, which the scan over scopes relies on.
     """
     required = execution.required_capabilities
-    if execution.requirement:  # the kind, and a digest of the capabilities
+    if execution.requirement:  # the handler requirement, then a digest of the capabilities
         required = (*required[: len(required) - len(execution.capabilities)], execution.requirement)
     return SEPARATOR.join((execution.namespace, execution.lane_id, *required, ""))
 
 
 def requirement_of(capabilities: Sequence[str]) -> str:
-    """What stands for these capabilities in the index; empty if they stand there themselves.
+    """Return the digest that replaces a long capability list in the index, or ``""`` if the list fits.
 
     >>> requirement_of(["gpu"]), len(requirement_of(["x" * 2_000]))
     ('', 65)
     """
-    named = SEPARATOR.join(capabilities).encode()
-    return "" if len(named) <= REQUIREMENT_BYTES_MAX else DIGEST_MARK + hashlib.sha256(named).hexdigest()
+    encoded = SEPARATOR.join(capabilities).encode()
+    return "" if len(encoded) <= REQUIREMENT_BYTES_MAX else DIGEST_MARK + hashlib.sha256(encoded).hexdigest()
 
 
 def eligible_row(execution: Execution) -> IndexRow:
-    """The place of claimable work in its queue. It became claimable by its latest transition."""
+    """Return a claimable execution's ``eligible`` row. Its waiting time counts from its last transition."""
     returns = (
         execution.continuation is Continuation.RESUME
         or execution.phase is LifecyclePhase.ACTIVE
@@ -304,9 +309,10 @@ def eligible_row(execution: Execution) -> IndexRow:
 
 
 def quota_queue_row(execution: Execution) -> IndexRow | None:
-    """The place of runnable work among that of its quota key, if it waits for nothing else.
+    """Return an execution's row in its quota key's queue, or None unless the quota is all it waits for.
 
-    The scope has only what the same workers can claim, so work that nobody runs is in nobody's way.
+    The scope includes the ``eligible`` scope, so executions that no worker can run do not hold up other
+    executions.
     """
     if not execution.counts_in_window or any(
         blocker.waits_for != execution.quota_id for blocker in execution.blockers
@@ -317,7 +323,7 @@ def quota_queue_row(execution: Execution) -> IndexRow | None:
 
 
 def timers_of(execution: Execution) -> list[tuple[int, str]]:
-    """The instants at which something has to be done about an execution, each with the name of that."""
+    """Return an execution's pending timers as ``(due time, timer name)`` pairs."""
     phase, lease, attempt = execution.phase, execution.lease, execution.attempt
     timers = []
     if phase is LifecyclePhase.ACTIVE and lease is not None and attempt is not None:
@@ -329,7 +335,9 @@ def timers_of(execution: Execution) -> list[tuple[int, str]]:
             timers.append((lease.reclaimable_at, "reclaim_grace"))
     elif execution.blockers and phase is LifecyclePhase.RUNNABLE:
         timers += [
-            (one.until_ms, "delayed_promoter") for one in execution.blockers if one.until_ms is not None
+            (blocker.until_ms, "delayed_promoter")
+            for blocker in execution.blockers
+            if blocker.until_ms is not None
         ]
         if len(execution.blockers) == 1 and (check_at := execution.blockers[0].check_at) is not None:
             timers.append((check_at, "route_check"))
@@ -357,7 +365,7 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
             rows.add((DUE_WAITERS, "", execution.waiters_due_at, member))
         return rows | _retention_rows(execution)
 
-    # A suspended one has no row of its state here: its suspension knows the timeout, and has that.
+    # Suspended executions are indexed through their suspension record, which holds the timeout.
     if phase is LifecyclePhase.ACTIVE:
         rows |= _active_rows(execution, lane)
     elif phase is LifecyclePhase.RUNNABLE:
@@ -367,18 +375,18 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
     if timers := timers_of(execution):
         rows.add((DUE_EXECUTION, "", min(timers)[0], member))
     if execution.policy is not None and execution.policy.budget_ids and not execution.is_undoing:
-        rows |= {(ATTACHED, found, execution.created_at, member) for found in execution.policy.budget_ids}
+        rows |= {(ATTACHED, budget, execution.created_at, member) for budget in execution.policy.budget_ids}
     return rows
 
 
 def _awaiting_rows(execution: Execution) -> set[IndexRow]:
-    """Where the execution is found when an amount that it waits for is freed, or an execution ends."""
+    """Return the rows that locate the execution when awaited headroom frees up or awaited executions end."""
     member = execution.execution_id
     rows: set[IndexRow] = {
-        (WANTED, scope_of(wanted.budget_id, wanted.dimension), wanted.amount, member)
-        if not wanted.until_open
-        else (WAITING, wanted.budget_id, claim_order(execution.priority, execution.created_at), member)
-        for wanted in execution.awaited_headroom
+        (WANTED, scope_of(wait.budget_id, wait.dimension), wait.amount, member)
+        if not wait.until_open
+        else (WAITING, wait.budget_id, claim_order(execution.priority, execution.created_at), member)
+        for wait in execution.awaited_headroom
     }
     return rows | {
         (WAITERS, scope_of(execution.namespace, awaited), execution.created_at, member)
@@ -400,7 +408,7 @@ def _search_rows(execution: Execution) -> set[IndexRow]:
 
 
 def _retention_rows(execution: Execution) -> set[IndexRow]:
-    """When the execution may be removed. A member of a flow goes with its flow."""
+    """Return the row that schedules the execution's deletion. Flow members are deleted with their flow."""
     since, until = execution.retention_from, kept_until(execution)
     if since is None or execution.flow_id is not None:
         return set()
@@ -458,12 +466,14 @@ def _waitpoint_rows(waitpoint: Waitpoint) -> set[IndexRow]:
         order = question_order(question)
         people = (ANYBODY,) if is_for_anybody(question) else people_missing(question, FOREVER)
         rows.add((QUESTIONS, question.namespace, order, waitpoint.identity))
-        rows |= {(ASKED, scope_of(question.namespace, one), order, waitpoint.identity) for one in people}
+        rows |= {
+            (ASKED, scope_of(question.namespace, person), order, waitpoint.identity) for person in people
+        }
     return rows
 
 
 def question_order(question: Question) -> int:
-    """The sort value of the inbox: by deadline, and behind those by age."""
+    """Return a question's sort value in the inbox: by deadline, then those without a deadline by age."""
     return FOREVER + question.asked_at if question.deadline is None else question.deadline
 
 
@@ -493,7 +503,7 @@ def _message_rows(message: Message) -> set[IndexRow]:
 
 
 def _flow_rows(flow: Flow) -> set[IndexRow]:
-    """One row for those who see one namespace, and one for those who see all."""
+    """Return a flow's rows, listing it both under its namespace and under all namespaces."""
     if flow.removing_since is not None:
         return set()
     partition = str(flow_partition(flow.flow_id))

@@ -1,8 +1,8 @@
-"""Inline graphs: small flows that need no records for their members, edges and joins.
+"""Inline graphs: small flows that store no separate records for their members, edges and joins.
 
-While every join waits for all its upstreams and members only succeed, those records follow from the graph and
-from which members have succeeded, so they are derived for whoever reads them. Any other change first *spills*
-the graph: it stores the derived records, and the flow goes on like one that was built step by step.
+As long as every join requires all its upstreams and members only succeed, those records can be derived on
+demand from the graph and the set of successful members. Any other change first *spills* the graph: the
+derived records are stored, and the flow continues like a flow that was built step by step.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from flowfabric.core.work import Work
 
 
 def derive(flow: Flow, progress: FlowProgress, record_type: type[AnyRecord]) -> dict[str, AnyRecord]:
-    """The records of one type that a flow has without storing them, by identity."""
+    """Derive an inline flow's records of one type, by identity. Return ``{}`` if the flow is not inline."""
     if flow.graph is None or not progress.is_inline:
         return {}
     return {record.identity: record for record in _DERIVED[record_type](flow, flow.graph, progress)}
 
 
 def derive_all(flow: Flow, progress: FlowProgress) -> list[Record]:
-    """The same of all types."""
+    """Derive all member, node, edge and join records of an inline flow."""
     return [record for record_type in _DERIVED for record in derive(flow, progress, record_type).values()]
 
 
@@ -94,7 +94,7 @@ def _groups(flow: Flow, graph: InlineGraph, progress: FlowProgress) -> Iterator[
             total=total,
             satisfied=satisfied[position],
             state=EdgeGroupState.SATISFIED if is_decided else EdgeGroupState.PENDING,
-            decided_at=progress.counted_at if is_decided else None,  # at the latest; no answer shows it
+            decided_at=progress.counted_at if is_decided else None,  # an upper bound; never exposed
         )
 
 

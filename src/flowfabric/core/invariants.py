@@ -1,8 +1,8 @@
-"""What must hold for everything on record, as checks without I/O.
+"""Invariants of the stored data, as pure checks without I/O.
 
-Each invariant is a function from what is held about one execution to the ways in which it is
-broken. They look at records only, never at how a record came to be, so they hold a rule to account
-that forgot something as well as a store that lost something.
+Each invariant is a function that takes the records of one execution or flow and yields a description of each
+violation. The checks depend only on the stored records, not on how they were written, so they detect both
+bugs in rules and data lost by a store.
 """
 
 from __future__ import annotations
@@ -79,21 +79,21 @@ if TYPE_CHECKING:
 
 H = TypeVar("H")
 Finding = tuple[str, str]
-"""The name of an invariant, and how a record breaks it."""
+"""A violated invariant's name and a description of the violation."""
 
 PAUSABLE: Final = (LifecyclePhase.ACTIVE, LifecyclePhase.SUSPENDED)
-"""The phases in which a pause waits until the execution is runnable again."""
+"""The phases in which a pause is deferred until the execution is runnable again."""
 
 STARTED: Final = "started"
 INITIAL: Final = "initial"
 
 
 class Violation(msgspec.Struct, frozen=True, kw_only=True):
-    """One invariant that does not hold."""
+    """A violation of an invariant."""
 
     invariant: str
     subject: str
-    """The key of the record, or the index row, at fault."""
+    """The record key or index row that violates the invariant."""
     detail: str
 
     def __str__(self) -> str:
@@ -101,38 +101,38 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Held(msgspec.Struct, frozen=True, kw_only=True):
-    """What is on record about one execution, besides its index rows and frames."""
+    """All stored data of one execution, except its index rows and stream frames."""
 
     execution: Execution
     payload: Payload | None
     has_result: bool
-    """Whether the result of the current generation is on record."""
+    """Whether the result of the current generation is stored."""
     past_attempts: tuple[PastAttempt, ...]
     suspension: Suspension | None
-    """The open one; else the one whose end the attempt continues."""
+    """The open suspension, or else the suspension from which the attempt resumed."""
     waitpoints: tuple[Waitpoint, ...]
     signal_sequences: frozenset[int]
-    """The sequence numbers of the signals on record."""
+    """The sequence numbers of the stored signals."""
     events: tuple[Event, ...]
-    """The events about it that are kept, in order: see ``latest_life``."""
+    """The execution's retained events in order, as selected by ``latest_life``."""
     history_is_whole: bool = True
-    """Whether these are all; the log may have been trimmed."""
+    """Whether ``events`` is complete. False if the log may have been trimmed."""
     has_compensating_children: bool = False
 
 
 def latest_life(events: list[Event]) -> tuple[Event, ...]:
-    """The events since the latest creation: an execution of the same id may have been removed before."""
+    """Return the events since the last ``created`` event, as a deleted execution may have had the same id."""
     created = [
-        place
-        for place, event in enumerate(events)
+        index
+        for index, event in enumerate(events)
         if event.family is Family.EXECUTION and event.name == "created"
     ]
     return tuple(events[created[-1] :] if created else events)
 
 
 def check_all(invariants: Mapping[str, Callable[[H], Iterable[str]]], held: H) -> list[Finding]:
-    """Every way in which one execution, or one flow, breaks its invariants."""
-    return [(name, detail) for name, broken in invariants.items() for detail in broken(held)]
+    """Return all violations of the given invariants by one execution or flow."""
+    return [(name, detail) for name, check in invariants.items() for detail in check(held)]
 
 
 # State
@@ -167,7 +167,7 @@ def _terminal_is_clean(held: Held) -> Iterator[str]:
             yield f"{execution.phase} with an end: {execution.outcome} at {execution.completed_at}"
         return
     if execution.completed_at is None:
-        yield "no instant of its end"
+        yield "has ended but has no end time"
     left = [
         name
         for name in ("lease", "grant", "blockers", "suspension_id", "waitpoint_id", "open_waitpoint_ids")
@@ -210,7 +210,7 @@ def _active_means_running(held: Held) -> Iterator[str]:
         yield f"leased under epoch {lease.epoch}, the latest is {execution.lease_epoch}"
     timed = attempt is not None and attempt.timeout_at is not None
     if timed and (lease is None or lease.state is not LeaseState.HELD):
-        yield "its attempt's time runs although nobody holds the lease"
+        yield "its attempt timeout is running although the lease is not held"
 
 
 def _grant_fits(held: Held) -> Iterator[str]:
@@ -224,36 +224,36 @@ def _grant_fits(held: Held) -> Iterator[str]:
 
 
 def _one_lease(held: Held) -> Iterator[str]:
-    """Leases follow each other: the one before has been given up, has lapsed or was revoked."""
+    """Check that leases never overlap: each is released, expired or revoked before the next is acquired."""
     if not held.history_is_whole:
         return
     open_epoch, epoch = 0, 0
     for event in _family(held, Family.LEASE):
-        number = int(event.data.get("lease_epoch") or 0)
+        event_epoch = int(event.data.get("lease_epoch") or 0)
         if event.name in ("acquired", "reclaimed"):
-            if number <= epoch:
-                yield f"epoch {number} was granted after {epoch}"
+            if event_epoch <= epoch:
+                yield f"epoch {event_epoch} was granted after {epoch}"
             if open_epoch:
-                yield f"epoch {number} was granted while {open_epoch} was held"
-            open_epoch = epoch = number
-        elif event.name in ("released", "expired", "revoked") and number == open_epoch:
+                yield f"epoch {event_epoch} was granted while {open_epoch} was held"
+            open_epoch = epoch = event_epoch
+        elif event.name in ("released", "expired", "revoked") and event_epoch == open_epoch:
             open_epoch = 0
-        elif event.name == "renewed" and number == epoch:
-            open_epoch = epoch  # its holder came back before anybody else had taken the work over
+        elif event.name == "renewed" and event_epoch == epoch:
+            open_epoch = epoch  # the holder renewed before another worker reclaimed the execution
     lease = held.execution.lease
     if lease is not None and lease.state is LeaseState.HELD and open_epoch != lease.epoch:
         yield f"epoch {lease.epoch} is held, the log has {open_epoch or 'none'}"
 
 
 def _no_early_reclaim(held: Held) -> Iterator[str]:
-    """A lease is marked as expired only after the latest instant it was renewed to."""
+    """Check that no lease was marked as expired before its latest renewed expiry time."""
     expires_at: dict[int, int] = {}
     for event in _family(held, Family.LEASE):
-        number = int(event.data.get("lease_epoch") or 0)
+        epoch = int(event.data.get("lease_epoch") or 0)
         if event.name == "renewed":
-            expires_at[number] = int(event.data.get("expires_at") or 0)
-        elif event.name == "expired" and event.at_ms < expires_at.get(number, 0):
-            yield f"epoch {number} was marked at {event.at_ms}, before {expires_at[number]}"
+            expires_at[epoch] = int(event.data.get("expires_at") or 0)
+        elif event.name == "expired" and event.at_ms < expires_at.get(epoch, 0):
+            yield f"epoch {epoch} was marked at {event.at_ms}, before {expires_at[epoch]}"
 
 
 # Attempts
@@ -269,10 +269,10 @@ def _attempts_without_gaps(held: Held) -> Iterator[str]:
         yield f"the attempts before it are {sorted(indices)} of {execution.attempt_count}"
     for past in held.past_attempts:
         if past.attempt.ended_at is None:
-            yield f"attempt {past.attempt.attempt_index} was followed before it ended"
+            yield f"attempt {past.attempt.attempt_index} was superseded before it ended"
     if attempt is None:
         return
-    # What ended before its first claim and was replayed has a replay as its first attempt.
+    # An execution that ended before its first claim and was then replayed has a replay as its first attempt.
     first = latest == 0 and attempt.generation == 0
     if (attempt.attempt_type == INITIAL) is not first:
         yield f"attempt {latest} is of type {attempt.attempt_type}"
@@ -296,7 +296,7 @@ def _limits_hold(held: Held) -> Iterator[str]:
 
 
 def _one_completion(held: Held) -> Iterator[str]:
-    """Each generation that has ended has exactly one completion event; one that has not, none."""
+    """Check that each finished generation has exactly one completion event, and an unfinished one none."""
     if not held.history_is_whole:
         return
     execution = held.execution
@@ -326,9 +326,9 @@ def _suspension_matches(held: Held) -> Iterator[str]:
         yield "suspended, and its suspension is closed"
     index = None if execution.attempt is None else execution.attempt.attempt_index
     if suspension.attempt_index != index:
-        yield f"the suspension is of attempt {suspension.attempt_index}, the latest is {index}"
-    active = {found.waitpoint_id for found in held.waitpoints if found.state == WaitpointState.ACTIVE}
-    closed = {found.waitpoint_id for found in held.waitpoints if found.state == WaitpointState.CLOSED}
+        yield f"the suspension belongs to attempt {suspension.attempt_index}, the latest is {index}"
+    active = {point.waitpoint_id for point in held.waitpoints if point.state == WaitpointState.ACTIVE}
+    closed = {point.waitpoint_id for point in held.waitpoints if point.state == WaitpointState.CLOSED}
     missing = set(suspension.waitpoint_ids) - active - closed
     if missing:
         yield f"its waitpoints {sorted(missing)} take no signals"
@@ -336,9 +336,9 @@ def _suspension_matches(held: Held) -> Iterator[str]:
 
 def _waitpoints_match(held: Held) -> Iterator[str]:
     execution = held.execution
-    opened = {found.waitpoint_id for found in held.waitpoints if found.state != WaitpointState.CLOSED}
+    opened = {point.waitpoint_id for point in held.waitpoints if point.state != WaitpointState.CLOSED}
     if opened != set(execution.open_waitpoint_ids):
-        yield f"open are {sorted(opened)}, it knows {sorted(execution.open_waitpoint_ids)}"
+        yield f"open waitpoints are {sorted(opened)}, but it lists {sorted(execution.open_waitpoint_ids)}"
     for waitpoint in held.waitpoints:
         if (waitpoint.state == WaitpointState.CLOSED) is (waitpoint.closed_at is None):
             yield f"waitpoint {waitpoint.waitpoint_id} is {waitpoint.state}, closed at {waitpoint.closed_at}"
@@ -348,7 +348,7 @@ def _waitpoints_match(held: Held) -> Iterator[str]:
 
 
 def _resume_has_a_cause(held: Held) -> Iterator[str]:
-    """A suspension ends once, and the signals that ended it are on record."""
+    """Check that each suspension is resumed at most once, and that the signals that resumed it are stored."""
     history = _family(held, Family.EXECUTION)
     ended = [event.data.get("suspension_id") for event in history if event.name == "resumed"]
     if len(set(ended)) < len(ended):
@@ -373,7 +373,7 @@ def _signals_without_gaps(held: Held) -> Iterator[str]:
 
 
 def _waiters_are_listed(held: Held) -> Iterator[str]:
-    """An execution is in the index of waiters for all that it waits for, and only an end wakes waiters."""
+    """Check that every awaited execution is indexed, and that only finished executions wake their waiters."""
     execution = held.execution
     if unlisted := set(execution.awaited_executions) - set(execution.retained_executions):
         yield f"nothing wakes it when {sorted(unlisted)[:3]} end"
@@ -387,12 +387,12 @@ def _rollback_goes_on(held: Held) -> Iterator[str]:
 
 
 def _namespaces_agree(held: Held) -> Iterator[str]:
-    own = held.execution.namespace
-    if held.suspension is not None and held.suspension.namespace != own:
-        yield f"in {own!r}, its suspension in {held.suspension.namespace!r}"
-    foreign = {event.namespace for event in held.events} - {own}
+    namespace = held.execution.namespace
+    if held.suspension is not None and held.suspension.namespace != namespace:
+        yield f"in {namespace!r}, its suspension in {held.suspension.namespace!r}"
+    foreign = {event.namespace for event in held.events} - {namespace}
     if foreign:
-        yield f"in {own!r}, its events in {sorted(foreign)}"
+        yield f"in {namespace!r}, its events in {sorted(foreign)}"
 
 
 INVARIANTS: Final[dict[str, Callable[[Held], Iterable[str]]]] = {
@@ -415,7 +415,7 @@ INVARIANTS: Final[dict[str, Callable[[Held], Iterable[str]]]] = {
     "rollback_goes_on": _rollback_goes_on,
     "namespaces_agree": _namespaces_agree,
 }
-"""What holds for one execution, by name."""
+"""The invariants of an execution, by name."""
 
 
 def _family(held: Held, family: Family) -> Iterator[Event]:
@@ -426,18 +426,18 @@ def _family(held: Held, family: Family) -> Iterator[Event]:
 
 
 class HeldFlow(msgspec.Struct, frozen=True, kw_only=True):
-    """What is on record about one flow."""
+    """All stored data of one flow."""
 
     flow: Flow
     progress: FlowProgress | None
     members: tuple[FlowMember | None, ...]
-    """By position."""
+    """The flow's members by position, with None for a missing record."""
     executions: dict[str, Execution]
     nodes: dict[str, FlowNode]
     groups: dict[str, EdgeGroup]
     edges: dict[str, Edge]
     with_messages: frozenset[str]
-    """The members about which a message is on its way, and the flow if there is one about it."""
+    """The member ids, and the flow's own identity, for which an outbox message is undelivered."""
 
 
 def _members_without_gaps(held: HeldFlow) -> Iterator[str]:
@@ -450,7 +450,7 @@ def _members_without_gaps(held: HeldFlow) -> Iterator[str]:
 
 
 def _graph_is_mirrored(held: HeldFlow) -> Iterator[str]:
-    """Every edge is at both of its ends, and nothing else is."""
+    """Check that the edge records match the links stored at both ends of each edge."""
     nodes = held.nodes.items()
     outgoing = {(link.edge_id, name, link.execution_id) for name, node in nodes for link in node.outgoing}
     incoming = {(link.edge_id, link.execution_id, name) for name, node in nodes for link in node.incoming}
@@ -459,29 +459,29 @@ def _graph_is_mirrored(held: HeldFlow) -> Iterator[str]:
         for edge in held.edges.values()
     }
     for edge_id, *_ in sorted((outgoing ^ incoming) | (outgoing ^ edges)):
-        yield f"edge {edge_id} is not the same at both ends and on record"
+        yield f"edge {edge_id} differs between its record and its two ends"
     if len(edges) != held.flow.edge_count:
         yield f"{len(edges)} edges of {held.flow.edge_count}"
 
 
 def _graph_is_acyclic(held: HeldFlow) -> Iterator[str]:
-    """Taking away what nothing leads to, again and again, leaves nothing."""
-    open_ends = {name: len(node.incoming) for name, node in held.nodes.items()}
-    front = [name for name, count in open_ends.items() if count == 0]
-    while front:
-        node = held.nodes[front.pop()]
-        del open_ends[node.execution_id]
+    """Check for cycles by repeatedly removing nodes without incoming edges (Kahn's algorithm)."""
+    in_degree = {name: len(node.incoming) for name, node in held.nodes.items()}
+    ready = [name for name, count in in_degree.items() if count == 0]
+    while ready:
+        node = held.nodes[ready.pop()]
+        del in_degree[node.execution_id]
         for link in node.outgoing:
-            if link.execution_id in open_ends:
-                open_ends[link.execution_id] -= 1
-                if open_ends[link.execution_id] == 0:
-                    front.append(link.execution_id)
-    if open_ends:
-        yield f"a cycle among {sorted(open_ends)[:5]}"
+            if link.execution_id in in_degree:
+                in_degree[link.execution_id] -= 1
+                if in_degree[link.execution_id] == 0:
+                    ready.append(link.execution_id)
+    if in_degree:
+        yield f"a cycle among {sorted(in_degree)[:5]}"
 
 
 def _edges_counted_once(held: HeldFlow) -> Iterator[str]:
-    """The counts of a join are those of its edges, and the flow knows how many joins are short of edges."""
+    """Check each join's counts against its edges, and the flow's count of joins with too few edges."""
     short = sum(is_short(group) for group in held.groups.values())
     if held.flow.short_joins != short:
         yield f"{held.flow.short_joins} joins are short of edges, not {short}"
@@ -496,7 +496,7 @@ def _edges_counted_once(held: HeldFlow) -> Iterator[str]:
 
 
 def _ends_are_passed_on(held: HeldFlow) -> Iterator[str]:
-    """An edge whose upstream has ended is resolved, or a message about it is on its way."""
+    """Check that each edge whose upstream has ended is resolved or has an undelivered outbox message."""
     for edge in held.edges.values():
         upstream = held.executions.get(edge.upstream_execution_id)
         ended = upstream is not None and upstream.phase is LifecyclePhase.TERMINAL
@@ -505,7 +505,7 @@ def _ends_are_passed_on(held: HeldFlow) -> Iterator[str]:
 
 
 def _one_verdict(held: HeldFlow) -> Iterator[str]:
-    """A join says what its counts say, and its downstream follows it."""
+    """Check that each join's state matches its counts, and that its downstream execution matches the join."""
     for name, group in held.groups.items():
         child = held.executions.get(name)
         decided = group.decided_at is not None
@@ -527,7 +527,7 @@ def _one_verdict(held: HeldFlow) -> Iterator[str]:
 
 
 def _cancelled_with_its_members(held: HeldFlow) -> Iterator[str]:
-    """What a cancelled flow has to cancel has ended, or is on the list of what is to be cancelled."""
+    """Check that each member that a cancelled flow must cancel has ended or has a pending cancellation."""
     for member in held.members:
         execution = None if member is None else held.executions.get(member.execution_id)
         if held.flow.cancelled_at is None or member is None or execution is None:
@@ -535,13 +535,13 @@ def _cancelled_with_its_members(held: HeldFlow) -> Iterator[str]:
         waits = member.cancel_requested_at is not None or held.flow.identity in held.with_messages
         ended = execution.phase is LifecyclePhase.TERMINAL
         if not ended and not waits and cancels(held.flow, execution):
-            yield f"{execution.execution_id} is {execution.phase} and nobody cancels it"
+            yield f"{execution.execution_id} is {execution.phase} and has no pending cancellation"
 
 
 def _members_counted_once(held: HeldFlow) -> Iterator[str]:
-    """The flow's progress is the sum of how its members are counted."""
+    """Check that the flow's progress counts match the outcomes of its members."""
     counted = [member.counted for member in held.members if member is not None and member.counted]
-    outcomes = {word: counted.count(word) for word in counted}
+    outcomes = {outcome: counted.count(outcome) for outcome in counted}
     lost_sinks = sum(member.lost_sink for member in held.members if member is not None)
     if held.progress is None or (held.progress.outcomes, held.progress.lost_sinks) != (outcomes, lost_sinks):
         yield f"its progress is not {outcomes} with {lost_sinks} lost sinks"
@@ -556,20 +556,20 @@ def _members_counted_once(held: HeldFlow) -> Iterator[str]:
 
 
 def _closed_graph_stays(held: HeldFlow) -> Iterator[str]:
-    """A graph that is sealed, or whose flow was cancelled, has got no edge since."""
+    """Check that no edge was added after the flow was sealed or cancelled."""
     ends = [instant for instant in (held.flow.sealed_at, held.flow.cancelled_at) if instant is not None]
     for edge in held.edges.values():
         if ends and edge.created_at > min(ends):
-            yield f"edge {edge.edge_id} is of {edge.created_at}, the graph was closed at {min(ends)}"
+            yield f"edge {edge.edge_id} was added at {edge.created_at}, the graph was closed at {min(ends)}"
 
 
 def _one_namespace(held: HeldFlow) -> Iterator[str]:
-    """A flow, its members and its edges belong to one namespace."""
-    own = held.flow.namespace
+    """Check that a flow, its members and its edges are all in one namespace."""
+    namespace = held.flow.namespace
     parts = (*held.executions.values(), *held.edges.values(), *([held.progress] if held.progress else ()))
     for part in parts:
-        if part.namespace != own:
-            yield f"in {own!r}, {part.key} in {part.namespace!r}"
+        if part.namespace != namespace:
+            yield f"in {namespace!r}, {part.key} in {part.namespace!r}"
 
 
 FLOW_INVARIANTS: Final[dict[str, Callable[[HeldFlow], Iterable[str]]]] = {
@@ -584,26 +584,26 @@ FLOW_INVARIANTS: Final[dict[str, Callable[[HeldFlow], Iterable[str]]]] = {
     "closed_graph_stays": _closed_graph_stays,
     "one_namespace": _one_namespace,
 }
-"""What holds for one flow, by name."""
+"""The invariants of a flow, by name."""
 
 
-# Records that are not about one execution alone
+# Other records
 
 
 def check_reservation(reservation: Reservation, execution: Execution | None, now: int) -> Iterator[Finding]:
-    """An idempotency key is kept in its own place and names one execution of its namespace."""
+    """Check that an idempotency key has the right identity and refers to an execution in its namespace."""
     if reservation.identity != reservation_identity(reservation.namespace, reservation.idempotency_key):
-        yield "create_once", "kept in the wrong place"
+        yield "create_once", "stored under the wrong identity"
     is_due = reservation.outlived or reservation.expires_at <= now
     if reservation.confirmed and execution is None and not is_due:
         yield "create_once", f"its execution {reservation.execution_id} is gone"
-    # One that is not confirmed may have been made for an id that another namespace used since.
+    # An unconfirmed reservation may refer to an id that another namespace has used since.
     if reservation.confirmed and execution is not None and execution.namespace != reservation.namespace:
         yield "namespaces_agree", f"its execution is in {execution.namespace!r}"
 
 
 def check_keyring(ring: Keyring) -> Iterator[Finding]:
-    """One key signs, and it has no expiry; all others have one."""
+    """Check that key ids are unique, and that every key except the current signing key has an expiry."""
     kids = [key.kid for key in ring.keys]
     if len(set(kids)) < len(kids) or ring.current_kid not in kids:
         yield "kid_ring", f"the current key is {ring.current_kid!r} of {kids}"
@@ -613,12 +613,12 @@ def check_keyring(ring: Keyring) -> Iterator[Finding]:
 
 
 def check_worker(worker: WorkerRegistration) -> Iterator[Finding]:
-    """A worker on record claims from some lane and counts as alive for its own time after a heartbeat."""
+    """Check a worker registration's timestamps, lanes and capabilities for consistency."""
     if worker.expires_at != min(worker.last_heartbeat_at + worker.ttl_ms, SAFE_INTEGER_MAX):
-        detail = f"heard of at {worker.last_heartbeat_at}, alive until {worker.expires_at}"
+        detail = f"last heartbeat at {worker.last_heartbeat_at}, alive until {worker.expires_at}"
         yield "worker_is_sound", detail
     if not worker.registered_at <= worker.last_heartbeat_at:
-        yield "worker_is_sound", f"registered at {worker.registered_at}, after it was heard of"
+        yield "worker_is_sound", f"registered at {worker.registered_at}, after its last heartbeat"
     if not worker.lanes or list(worker.capabilities) != sorted(set(worker.capabilities)):
         yield "worker_is_sound", f"lanes {worker.lanes}, capabilities {worker.capabilities}"
 
@@ -626,7 +626,7 @@ def check_worker(worker: WorkerRegistration) -> Iterator[Finding]:
 def check_stream(
     stream: StreamMeta, owner: Execution, counts: dict[str, int], *, in_order: bool
 ) -> Iterator[Finding]:
-    """The frames that are kept are those that the stream's record tells of, and in order."""
+    """Check that the stored frames are in order and match the counts in the stream's record."""
     if stream.attempt_index >= owner.attempt_count:
         yield "frames_match", "there is no such attempt"
     for part, count in counts.items():
@@ -643,7 +643,7 @@ def check_stream(
 def check_budget(
     budget: Budget, usage: BudgetUsage | None, ledgers: Iterable[BudgetLedger]
 ) -> Iterator[Finding]:
-    """The usage of the current period is the sum of its ledgers, and a limit that is reached is enforced."""
+    """Check that a budget's usage equals the sum of its ledgers, and that it is closed at a hard limit."""
     if usage is None:
         yield "conservation", "its counters are gone"
         return
@@ -665,31 +665,31 @@ def check_budget(
 
 
 def check_quota(quota: QuotaPolicy, admissions: int, windows: Iterable[QuotaWindow]) -> Iterator[Finding]:
-    """The counter is the number of admissions on record, and no window has more than it may have."""
+    """Check that a quota's counter matches its stored admissions, and that its limits are respected."""
     if quota.active != admissions:
         yield "quota", f"{quota.active} active, {admissions} admissions"
     if quota.concurrent_max and admissions > quota.concurrent_max + quota.excess:
         yield "quota", f"{admissions} admissions of {quota.concurrent_max}"
     if not quota.requests_max:
         return
-    instants = [at for window in sorted(windows, key=lambda one: one.piece) for at in window.instants]
+    instants = [at for window in sorted(windows, key=lambda segment: segment.piece) for at in window.instants]
     if len(instants) != min(quota.window_position, quota.requests_max):
-        yield "quota", f"{len(instants)} instants in the window of {quota.window_position}"
+        yield "quota", f"{len(instants)} timestamps in the window of {quota.window_position}"
         return
     start = quota.window_position % quota.requests_max
     in_order = [*instants[start:], *instants[:start]]
     if in_order != sorted(in_order):
-        yield "quota", "the instants in the window are not in order"
+        yield "quota", "the timestamps in the window are not in order"
 
 
 # Index rows
 
 
 def owner_key(row: IndexRow) -> Key:
-    """The key of the record that an index row is derived from.
+    """Return the key of the record that an index row is derived from.
 
-    The rows of a suspension name its execution; they are derived from the suspension that the
-    execution names.
+    A suspension's rows contain the execution id, so they map to the execution, which refers to the
+    suspension.
     """
     index, scope, _, member = row
     if index in (indexes.SCHEDULES, indexes.QUOTAS, indexes.DECLARATIONS):
@@ -697,12 +697,12 @@ def owner_key(row: IndexRow) -> Key:
     if index == indexes.WAITPOINTS:
         return key_for(Waitpoint, f"{scope}/{member}")
     if index == indexes.DUE_HEADROOM:
-        return member  # budgets and quota policies are found there by their keys
+        return member  # this index stores the full keys of budgets and quota policies
     return key_for(_OWNERS.get(index, Execution), member)
 
 
 SUSPENSION_INDEXES: Final = frozenset({indexes.SUSPENDED, indexes.DUE_SUSPENSION})
-"""Their rows are derived from the open suspension of the execution that they name."""
+"""The indexes whose rows contain an execution id but are derived from that execution's open suspension."""
 
 _OWNERS: Final[dict[str, type[Record]]] = {
     indexes.DUE_WAITPOINT: Waitpoint,
@@ -743,7 +743,7 @@ _OWNERS: Final[dict[str, type[Record]]] = {
 
 
 def missing_row(row: IndexRow) -> Finding:
-    """What is broken when a record lacks this row."""
+    """Return the violation to report when an expected index row is missing."""
     index, detail = row[0], f"no row {row[:3]} in {row[0]}"
     if index in indexes.PRIMARY:
         return "one_primary_index", detail
@@ -753,18 +753,18 @@ def missing_row(row: IndexRow) -> Finding:
 
 
 def in_namespace(row: IndexRow, namespace: str) -> bool:
-    """Whether a row says by itself that it belongs to a namespace."""
+    """Return whether a row's scope shows that it belongs to the namespace."""
     scope = row[1]
     return scope == namespace or scope.startswith(namespace + indexes.SEPARATOR)
 
 
 def owner_id(record: Record) -> str | None:
-    """The execution that a record belongs to; None if it stands for itself."""
+    """Return the id of the execution that a record belongs to, or None for a standalone record."""
     if isinstance(record, Dedup):
         return record.scope.partition("/")[0] if record.scope.startswith("{fp:") else None
     if isinstance(record, (Execution, Reservation)):
         return None
     if isinstance(record, Message) and record.about == "cancelled":
         return None
-    found: Any = getattr(record, "execution_id", None)
-    return found if isinstance(found, str) else None
+    execution_id: Any = getattr(record, "execution_id", None)
+    return execution_id if isinstance(execution_id, str) else None

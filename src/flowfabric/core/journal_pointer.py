@@ -1,7 +1,7 @@
-"""How a suspension says which journal entry it is: ``journal:<kind>:<ordinal>:<name>``.
+"""Pointers from a suspension to its journal entry, in the form ``journal:<kind>:<ordinal>:<name>``.
 
-The text travels in the suspension's ``continuation_metadata_pointer``. Whoever suspends without a
-journal may put anything else there, so a text of another form is simply not a pointer.
+The pointer is stored in the suspension's ``continuation_metadata_pointer``. Clients that suspend without a
+journal may store any text there, so text in another form is not an error; it is just not a pointer.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX, U32_MAX
 
 TRY: Final = " try"
-"""What follows a step's place in the names of its failed tries."""
+"""The text that follows a step's journal key in the entry names of its failed tries."""
 
 _POINTER: Final = re.compile(
     rf"journal:(?P<kind>wait|sleep):(?P<ordinal>[0-9]{{1,10}}):(?P<name>.{{1,{NAME_CHARS_MAX}}})"
@@ -22,7 +22,7 @@ _POINTER: Final = re.compile(
 
 
 class JournalPointer(NamedTuple):
-    """The place of one entry in the journal."""
+    """The kind and journal key of the entry that a suspension belongs to."""
 
     kind: JournalKind
     ordinal: int
@@ -30,7 +30,7 @@ class JournalPointer(NamedTuple):
 
 
 def journal_pointer(kind: JournalKind, ordinal: int, name: str) -> str:
-    """Write a pointer.
+    """Format a journal pointer.
 
     >>> journal_pointer(JournalKind.WAIT, 0, "approval")
     'journal:wait:0:approval'
@@ -39,22 +39,23 @@ def journal_pointer(kind: JournalKind, ordinal: int, name: str) -> str:
 
 
 def parse_journal_pointer(text: str | None) -> JournalPointer | None:
-    """Read a pointer, or None if the text is not one. Only waits and sleeps end a suspension.
+    """Parse a journal pointer, or return None if the text is not one. Only waits and sleeps have pointers.
 
     >>> parse_journal_pointer("journal:wait:2:review:legal")
     JournalPointer(kind=<JournalKind.WAIT: 'wait'>, ordinal=2, name='review:legal')
     >>> parse_journal_pointer("checkpoint-17") is None
     True
     """
-    found = _POINTER.fullmatch(text or "")
-    if found is None or int(found["ordinal"]) > U32_MAX:
+    match = _POINTER.fullmatch(text or "")
+    if match is None or int(match["ordinal"]) > U32_MAX:
         return None
-    return JournalPointer(JournalKind(found["kind"]), int(found["ordinal"]), found["name"])
+    return JournalPointer(JournalKind(match["kind"]), int(match["ordinal"]), match["name"])
 
 
 def first_wait_id(execution_id: str, name: str) -> str:
-    """The id of both suspension and waitpoint when a handler waits for a signal of this name the first time.
+    """Return the suspension and waitpoint id for a handler's first wait for the signal ``name``.
 
-    It lets a sender load the wait together with the execution. A wait with any other id costs one more load.
+    A predictable id lets the sender of a signal load the wait together with the execution. A wait with any
+    other id costs one extra load.
     """
     return str(uuid.uuid5(uuid.NAMESPACE_OID, f"{execution_id}/wait/{name!a}"))

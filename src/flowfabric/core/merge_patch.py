@@ -1,10 +1,9 @@
-"""JSON merge patches: how a frame in summary mode changes the summary document of its stream.
+"""JSON merge patches (RFC 7396), with which summary-mode frames update a stream's summary document.
 
-The rules are those of RFC 7396. ``null`` deletes a member, an object is merged member by member,
-anything else replaces what was there. An empty object and an empty array stay what they are.
+``null`` deletes a member, objects are merged recursively, and any other value replaces the existing value.
+Empty objects and empty arrays are preserved.
 
-A patch cannot set a member to ``null``, because that deletes it, so the text ``__ff_null__``
-stands for a null that is to be stored.
+Because ``null`` deletes a member, a patch uses the string ``__ff_null__`` to store a null value.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ from flowfabric import errors
 
 NULL_SENTINEL: Final = "__ff_null__"
 MERGE_DEPTH_MAX: Final = 16
-"""How deep objects are merged; the patch itself has depth 0."""
+"""The maximum depth to which objects are merged. The patch itself has depth 0."""
 VALUE_DEPTH_MAX: Final = 32
-"""How deep a patch may nest in all, arrays included."""
+"""The maximum nesting depth of a patch, including arrays."""
 DOCUMENT_BYTES_MAX: Final = 1024 * 1024
 
 EMPTY_DOCUMENT: Final = b"{}"
@@ -58,20 +57,20 @@ def merge(target: Any, patch: dict[str, Any], depth: int = 0) -> dict[str, Any]:
         elif isinstance(value, dict):
             merged[name] = merge(merged.get(name), value, depth + 1)
         else:
-            merged[name] = _stored(value, depth + 1)
+            merged[name] = _replace_sentinels(value, depth + 1)
     return merged
 
 
-def _stored(value: Any, depth: int) -> Any:
-    """The value as it is kept: every sentinel in it has become null."""
+def _replace_sentinels(value: Any, depth: int) -> Any:
+    """Return the value with every null sentinel replaced by None."""
     if depth > VALUE_DEPTH_MAX:
         raise _too_deep()
     if value == NULL_SENTINEL:
         return None
     if isinstance(value, list):
-        return [_stored(item, depth + 1) for item in value]
+        return [_replace_sentinels(item, depth + 1) for item in value]
     if isinstance(value, dict):
-        return {name: _stored(item, depth + 1) for name, item in value.items()}
+        return {name: _replace_sentinels(item, depth + 1) for name, item in value.items()}
     return value
 
 

@@ -1,7 +1,7 @@
-"""The stored form of a handler's delivery order: which call or timer reached its code next.
+"""The stored delivery order: the sequence in which call results and timers reached a handler's code.
 
-The order is kept in journal entries whose names begin with ``ORDER``. They are bookkeeping of the worker, so
-readers of a journal get them only on request.
+The order is stored in journal entries whose names start with ``ORDER``. These entries are internal to the
+worker, so journal reads return them only on request.
 """
 
 from __future__ import annotations
@@ -15,22 +15,22 @@ ORDER: Final = "flowfabric order "
 
 
 class Flag(IntFlag):
-    """What an event says besides its position."""
+    """Flags that describe one event in the delivery order."""
 
     CANCELLED = 1
     """The call ended with ``CancelledError``, because its task was cancelled or its group was decided."""
     INTERRUPTED = 2
-    """Its task was cancelled. Without ``CANCELLED``, the call ended with a value or an error all the same."""
+    """The call's task was cancelled. Without ``CANCELLED``, the call still ended with a value or an error."""
     SEQUENTIAL = 4
-    """The last of some calls that had nothing beside them. The calls before it are not listed."""
+    """The last of a series of calls that ran without concurrent calls. The earlier calls are not listed."""
     OPTIONAL = 8
-    """A later run need not make this call: a progress report, a note, a timer."""
+    """A re-run may omit this call, such as a progress report, a note or a timer."""
     HINT = 16
-    """It came after a failure that is retried, and may have depended on that failure."""
+    """The event followed a failure that will be retried, and may have depended on that failure."""
 
 
 class Event(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
-    """The end of a call, or a timer, as it was delivered to the handler."""
+    """The completion of a call or the firing of a timer, as it was delivered to the handler."""
 
     key: str
     flags: int = 0
@@ -39,10 +39,10 @@ class Event(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True, gc
 
 
 class Splice(msgspec.Struct, array_like=True, frozen=True):
-    """One order entry: it replaces ``removed`` events at ``start`` with ``events``."""
+    """One stored edit to the delivery order: it replaces ``removed`` events at ``start`` with ``events``."""
 
     writer: str
-    """A digest of the release and the attempt that wrote it; empty at the end of a failed attempt."""
+    """A digest of the release and attempt that wrote the edit. Empty if written as a failed attempt ends."""
     start: int
     removed: int
     events: list[Event]
@@ -53,5 +53,5 @@ decode_splice: Final = msgspec.msgpack.Decoder(Splice).decode
 
 
 def is_order_entry(name: str) -> bool:
-    """Whether a journal entry holds a part of an order, or the deadline of an asyncio timer."""
+    """Return whether a journal entry name belongs to a delivery order or an asyncio timer's deadline."""
     return name.startswith(ORDER)

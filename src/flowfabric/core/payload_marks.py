@@ -1,7 +1,7 @@
-"""Marks that Python senders add to a JSON payload, for facts that JSON cannot express.
+"""Marks that Python senders add to a JSON payload to record information that JSON cannot express.
 
-A marked payload is valid JSON, so other languages and earlier releases read it. Digests ignore the marks:
-an idempotency key that an earlier release stored still finds its run.
+A marked payload is still valid JSON, so other languages and earlier releases can read it. Digests ignore the
+marks, so an idempotency key stored by an earlier release still matches.
 """
 
 from __future__ import annotations
@@ -18,37 +18,37 @@ Omitting the field instead would change digests, hide defaults from readers with
 """
 
 UNVALIDATED: Final = b"\t\t "
-"""Whitespace at the end of a result: validating it again would refuse or change it."""
+"""Trailing whitespace that marks a result which a second validation would reject or alter."""
 
 FIELDWISE: Final = b"\t" + UNVALIDATED
-"""The same for a result that Pydantic could not write, so that its models were written like dataclasses."""
+"""Like ``UNVALIDATED``, for a result that Pydantic could not serialise and that was written by field."""
 
 CLASS_KEY: Final = b'"__flowfabric_class__"\t\t'
-"""The first key of an object whose class cannot be told from its fields. Its value is the class's name.
+"""The first key of an object whose class cannot be inferred from its fields. Its value is the class name.
 
-The whitespace tells it from the same key in a user's data.
+The trailing whitespace distinguishes it from the same key in user data.
 """
 
 CLASS_TAG: Final = re.compile(rb"\{" + CLASS_KEY + rb':("(?:[^"\\]|\\.)*"),?')
 
 LABELLED: Final = b"\t\t\t  "
-"""Whitespace after a document's labels, which say what its parts were before they became JSON.
+"""The whitespace that ends a document's labels, which record the Python types of its values.
 
-There is one label for each value and key, in the order of the document: a class name, ``@`` and a time zone,
-both, or nothing. They are joined by commas and deflated, and follow the document with a space for each 0 bit
-and a tab for each 1 bit. ``UNVALIDATED`` and ``FIELDWISE`` come after them.
+There is one label per value and key, in document order. A label holds a class name, ``@`` and a time zone,
+both, or neither. The labels are joined with commas, deflated, and appended to the document with a space for
+each 0 bit and a tab for each 1 bit. ``UNVALIDATED`` and ``FIELDWISE`` come after the labels.
 """
 
 LABELLED_ENDS: Final = (LABELLED, LABELLED + UNVALIDATED, LABELLED + FIELDWISE)
 LABELS_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Once inflated. Labels that are longer are ignored."""
+"""The maximum decompressed size of the labels. Longer labels are ignored."""
 
 _TO_WHITESPACE: Final = bytes.maketrans(b"01", b" \t")
 _TO_BITS: Final = bytes.maketrans(b" \t", b"01")
 
 
 def with_labels(data: bytes, labels: list[str]) -> bytes:
-    """Return a JSON document with these labels."""
+    """Return a JSON document with the given labels appended."""
     document = data.rstrip(b" \t")
     packed = zlib.compress(",".join(labels).encode(), wbits=-15)
     bits = f"{int.from_bytes(packed):0{8 * len(packed)}b}".encode()
@@ -56,7 +56,7 @@ def with_labels(data: bytes, labels: list[str]) -> bytes:
 
 
 def split_labels(data: bytes) -> tuple[bytes, list[str]]:
-    """Return a JSON document without its labels, and the labels; none if they cannot be read."""
+    """Split a JSON document from its labels. The label list is empty if it is absent or unreadable."""
     if not data.endswith(LABELLED_ENDS):
         return data, []
     document = data.rstrip(b" \t")
@@ -70,12 +70,12 @@ def split_labels(data: bytes) -> tuple[bytes, list[str]]:
 
 
 def without_class_tags(data: bytes) -> bytes:
-    """Return a JSON document without the keys that name classes."""
+    """Return a JSON document with the class name keys removed."""
     return CLASS_TAG.sub(b"{", data) if CLASS_KEY in data else data
 
 
 def without_marks(data: bytes, encoding: str | None) -> bytes:
-    """Return an input or a signal's payload as digests and comparisons see it."""
+    """Return an input or signal payload without any marks, for use in digests and comparisons."""
     if encoding != "json":
         return data
     return without_class_tags(split_labels(data)[0].replace(UNSET + b":", b":"))

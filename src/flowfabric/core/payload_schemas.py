@@ -1,8 +1,8 @@
-"""Whether the payload of a signal fits the type that a wait asks for, told without that type.
+"""Validation of signal payloads and inputs against a JSON Schema, without access to their Python type.
 
-The type travels as a JSON Schema. Only what surely does not fit is refused: what a schema cannot say,
-what this module does not know of it, and what takes too long to tell is left to the handler, who has the
-type itself. So a schema that somebody has made to do harm does none.
+Only definite mismatches are rejected. Constraints that the schema cannot express, keywords that this module
+does not support, and checks that would take too long are left to the handler, which has the real type. The
+work is bounded, so a malicious schema cannot stall the engine.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ if TYPE_CHECKING:
 Schema: TypeAlias = "dict[str, Any]"
 
 COERCING: Final = "x-coercing"
-"""A keyword at the top of a schema: its reader takes ``"5"`` for 5, as pydantic's models do."""
+"""A top-level schema keyword meaning that the handler coerces types, as Pydantic reads ``"5"`` as 5."""
 
 UNCHECKED: Final = "x-unchecked"
-"""A keyword of a part whose reader takes more than the schema says. Only the handler checks that part."""
+"""A keyword for a subschema that is stricter than the handler's type. Only the handler checks that part."""
 
 VALIDATED: Final = "x-validated"
-"""A keyword at the top of a schema: its reader may refuse what fits the schema, as a validator does."""
+"""A top-level schema keyword meaning that the handler's validators may reject values that match."""
 
 ALIASES: Final = "x-aliases"
-"""A keyword of an object: the other name by which each of some fields may be sent."""
+"""An object schema keyword that maps field names to the aliases under which they may also be sent."""
 
 CHECKED_KEYWORDS: Final = frozenset({
     "$ref", "additionalProperties", "allOf", "anyOf", "const", "enum", "exclusiveMaximum", "exclusiveMinimum",
@@ -46,8 +46,8 @@ _DESCRIBING_KEYWORDS: Final = frozenset({
     "discriminator", "examples", "readOnly", "title", "writeOnly",
 })  # fmt: skip
 
-_NAMES: Final = {"integer": "int", "number": "float", "string": "str", "boolean": "bool"}
-_KINDS: Final = {
+_PYTHON_NAMES: Final = {"integer": "int", "number": "float", "string": "str", "boolean": "bool"}
+_JSON_TYPES: Final = {
     bool: "boolean",
     int: "integer",
     float: "number",
@@ -64,16 +64,16 @@ _FORMATS: Final = {
     "uuid": UUID,
 }
 STEPS_MAX: Final = 20_000
-"""How many values are compared with a schema; the engine does nothing else meanwhile."""
+"""The maximum number of comparisons per payload. It is bounded because validation blocks the engine."""
 
 _TOO_DEEP: Final = "$: expected fewer levels"
-_TRUTH: Final = frozenset({"0", "1", "f", "false", "n", "no", "off", "on", "t", "true", "y", "yes"})
+_BOOLEAN_STRINGS: Final = frozenset({"0", "1", "f", "false", "n", "no", "off", "on", "t", "true", "y", "yes"})
 
 
 def payload_misfit(schema: str, payload: bytes | None, encoding: str | None) -> str | None:
-    """What is wrong with a payload: ``$.cents: expected int, got str``; None if nothing surely is.
+    """Describe a payload's first schema violation, or return None if there is no definite violation.
 
-    A payload that is not there is ``null``.
+    An example is ``$.cents: expected int, got str``. A missing payload is treated as ``null``.
     """
     try:
         comparison = _Comparison(_parsed(schema))
@@ -84,13 +84,13 @@ def payload_misfit(schema: str, payload: bytes | None, encoding: str | None) -> 
     except RecursionError:
         return _TOO_DEEP
     except (ValueError, TypeError, AttributeError, LookupError):
-        return None  # the payload is no JSON, which the handler may know, or the schema is none
+        return None  # the schema is invalid, or the payload is not JSON, which the handler may accept
 
 
 def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | None:
-    """Describe how an input violates its schema; None unless it certainly does.
+    """Describe an input's first schema violation, or return None if there is no definite violation.
 
-    A handler reads an input that is not labelled as JSON by its own type: as text, or as JSON after all.
+    If the input's encoding is not JSON, the handler decodes it according to its own type, as text or as JSON.
     """
     if not schema:
         return None
@@ -110,26 +110,26 @@ def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | Non
 
 
 def unchecked_keywords(schema: Any) -> list[str]:
-    """The keywords of a schema, at any depth, that ``payload_misfit`` does not enforce."""
-    found: set[str] = set()
+    """Return the keywords in a schema, at any depth, that ``payload_misfit`` does not enforce."""
+    keywords: set[str] = set()
     parts = [schema]
     for part in parts:
         if not isinstance(part, dict):
             continue
-        found |= {key for key in part.keys() - CHECKED_KEYWORDS - _DESCRIBING_KEYWORDS if key[:2] != "x-"}
+        keywords |= {key for key in part.keys() - CHECKED_KEYWORDS - _DESCRIBING_KEYWORDS if key[:2] != "x-"}
         if str(part.get("format", "date")) not in _FORMATS:
-            found.add(f"format: {part['format']}")
+            keywords.add(f"format: {part['format']}")
         if not str(part.get("$ref", "#")).startswith("#"):
-            found.add("$ref to another document")
+            keywords.add("$ref to another document")
         if isinstance(part.get("items"), list):
-            found.add("items as a list")
+            keywords.add("items as a list")
         if "oneOf" in part and "discriminator" not in part:
-            found.add("oneOf, which is read as anyOf")
+            keywords.add("oneOf, which is read as anyOf")
         parts += (part.get("items"), part.get("additionalProperties"))
         for key in ("properties", "$defs", "definitions", "prefixItems", "allOf", "anyOf", "oneOf"):
             inner = part.get(key)
-            parts += inner.values() if isinstance(inner, dict) else _listed(inner)
-    return sorted(found)
+            parts += inner.values() if isinstance(inner, dict) else _as_list(inner)
+    return sorted(keywords)
 
 
 @lru_cache(256)
@@ -139,33 +139,33 @@ def _parsed(schema: str) -> Schema:
 
 
 class _Comparison:
-    """One payload and one schema, with the steps that are left."""
+    """The state of validating one payload: the root schema and the remaining step budget."""
 
     def __init__(self, root: Schema) -> None:
         self.root = root
         self.is_coercing = COERCING in root
-        self._left = STEPS_MAX
+        self._steps_left = STEPS_MAX
 
     def step(self) -> None:
-        """Count one comparison.
+        """Count one comparison against the step budget.
 
         Raises:
-            ValueError: this takes too long.
+            ValueError: the step budget is exhausted.
         """
-        self._left -= 1
-        if self._left < 0:
+        self._steps_left -= 1
+        if self._steps_left < 0:
             raise ValueError("too many steps")
 
     def referenced(self, schema: Schema) -> Schema:
-        """The schema that ``$ref`` points to; one that allows anything if that is in another document."""
+        """Return the target of a schema's ``$ref``, or an empty schema if it is in another document."""
         document, _, pointer = schema["$ref"].partition("#")
-        found = {} if document else self.root
+        target = {} if document else self.root
         for key in () if document else pointer.split("/")[1:]:
-            found = found[key.replace("~1", "/").replace("~0", "~")]
-        return found
+            target = target[key.replace("~1", "/").replace("~0", "~")]
+        return target
 
     def resolved(self, schema: Schema) -> Schema:
-        """The schema, or the one at the end of its references."""
+        """Follow a schema's chain of ``$ref`` references, and return the final schema."""
         while "$ref" in schema:
             self.step()
             schema = self.referenced(schema)
@@ -173,25 +173,25 @@ class _Comparison:
 
 
 def _misfits(comparison: _Comparison, schema: Schema | bool, value: Any, path: str) -> Iterator[str]:  # noqa: FBT001
-    """Everything that is wrong with a value, the first thing first."""
+    """Yield a description of each schema violation in a value, in the order found."""
     comparison.step()
     if isinstance(schema, bool) or UNCHECKED in schema:
         yield from () if schema else (f"{path}: no value is allowed",)
         return
     if "$ref" in schema:
-        comparison.resolved(schema)  # references that go in a circle use up the steps, not the stack
+        comparison.resolved(schema)  # a circular $ref exhausts the step budget, not the stack
         yield from _misfits(comparison, comparison.referenced(schema), value, path)
     for part in schema.get("allOf", ()):
         yield from _misfits(comparison, part, value, path)
     for options in filter(None, (schema.get("anyOf"), schema.get("oneOf"))):
-        yield from _misfits_of_all(comparison, schema, options, value, path)
+        yield from _misfits_of_options(comparison, schema, options, value, path)
     if "const" in schema or "enum" in schema:
         allowed = schema.get("enum", [schema.get("const")])
-        if not any(_is_same(value, one, coercing=comparison.is_coercing) for one in allowed):
+        if not any(_is_same(value, option, coercing=comparison.is_coercing) for option in allowed):
             yield f"{path}: expected one of {', '.join(map(json.dumps, allowed))}"
-    kinds = _listed(schema.get("type", []))
-    if kinds and not any(_is_a(value, kind, schema, coercing=comparison.is_coercing) for kind in kinds):
-        yield f"{path}: expected {_expected(schema)}, got {_got(value)}"
+    kinds = _as_list(schema.get("type", []))
+    if kinds and not any(_has_type(value, kind, schema, coercing=comparison.is_coercing) for kind in kinds):
+        yield f"{path}: expected {_expected(schema)}, got {_type_name(value)}"
     elif isinstance(value, dict):
         yield from _misfits_of_fields(comparison, schema, value, path)
     elif isinstance(value, list):
@@ -200,26 +200,28 @@ def _misfits(comparison: _Comparison, schema: Schema | bool, value: Any, path: s
         yield from _misfits_of_limits(schema, value, path, coercing=comparison.is_coercing)
 
 
-def _misfits_of_all(
+def _misfits_of_options(
     comparison: _Comparison, schema: Schema, options: list[Schema], value: Any, path: str
 ) -> Iterator[str]:
-    """Nothing if one of the options fits; else what is wrong with the one that is meant."""
-    found = [next(_misfits(comparison, option, value, path), None) for option in options]
-    if None in found:
+    """Yield nothing if any option matches. Otherwise report the error of the most likely intended option."""
+    misfits = [next(_misfits(comparison, option, value, path), None) for option in options]
+    if None in misfits:
         return
     resolved = [comparison.resolved(option) for option in options]
-    alike = [
-        misfit for misfit, option in zip(found, resolved, strict=True) if _got(value) == _expected(option)
+    same_type = [
+        misfit
+        for misfit, option in zip(misfits, resolved, strict=True)
+        if _type_name(value) == _expected(option)
     ]
-    tagged = schema.get("discriminator", {})
-    tag = value.get(tagged.get("propertyName")) if isinstance(value, dict) else None
-    if isinstance(tag, str) and tag in tagged.get("mapping", {}):
-        yield from _misfits(comparison, {"$ref": tagged["mapping"][tag]}, value, path)
-    elif len(alike) == 1 and alike[0] is not None:
-        yield alike[0]
+    discriminator = schema.get("discriminator", {})
+    tag = value.get(discriminator.get("propertyName")) if isinstance(value, dict) else None
+    if isinstance(tag, str) and tag in discriminator.get("mapping", {}):
+        yield from _misfits(comparison, {"$ref": discriminator["mapping"][tag]}, value, path)
+    elif len(same_type) == 1 and same_type[0] is not None:
+        yield same_type[0]
     else:
         expected = " or ".join(dict.fromkeys(map(_expected, resolved)))
-        yield f"{path}: expected {expected}, got {_got(value)}"
+        yield f"{path}: expected {expected}, got {_type_name(value)}"
 
 
 def _misfits_of_fields(
@@ -227,53 +229,54 @@ def _misfits_of_fields(
 ) -> Iterator[str]:
     if aliases := schema.get(ALIASES):
         renamed = {name: value[alias] for name, alias in aliases.items() if alias in value}
-        spent = set(aliases.values()) - schema.get("properties", {}).keys()
-        value = {name: part for name, part in value.items() if name not in spent} | renamed
+        alias_only = set(aliases.values()) - schema.get("properties", {}).keys()
+        value = {name: part for name, part in value.items() if name not in alias_only} | renamed
     for name in schema.get("required", ()):
         if name not in value:
             yield f"{path}: {name!r} is missing"
-    least, most = schema.get("minProperties", 0), schema.get("maxProperties", len(value))
-    if not least <= len(value) <= most:
-        yield f"{path}: expected {_span(least, schema.get('maxProperties'))} fields, got {len(value)}"
+    minimum, maximum = schema.get("minProperties", 0), schema.get("maxProperties", len(value))
+    if not minimum <= len(value) <= maximum:
+        expected = _describe_range(minimum, schema.get("maxProperties"))
+        yield f"{path}: expected {expected} fields, got {len(value)}"
     fields, others = schema.get("properties", {}), schema.get("additionalProperties", True)
     if "patternProperties" in schema:  # a field that is not listed may match a pattern
         others = True
     for name, part in value.items():
-        place = f"{path}.{name}" if name.isidentifier() else f"{path}[{json.dumps(name)}]"
+        field_path = f"{path}.{name}" if name.isidentifier() else f"{path}[{json.dumps(name)}]"
         if name in fields:
-            yield from _misfits(comparison, fields[name], part, place)
+            yield from _misfits(comparison, fields[name], part, field_path)
         elif others is False:
-            yield f"{place}: unknown field"
+            yield f"{field_path}: unknown field"
         elif isinstance(others, dict):
-            yield from _misfits(comparison, others, part, place)
+            yield from _misfits(comparison, others, part, field_path)
 
 
 def _misfits_of_items(comparison: _Comparison, schema: Schema, value: list[Any], path: str) -> Iterator[str]:
-    least, most = schema.get("minItems", 0), schema.get("maxItems", len(value))
-    if not least <= len(value) <= most:
-        yield f"{path}: expected {_span(least, schema.get('maxItems'))} items, got {len(value)}"
+    minimum, maximum = schema.get("minItems", 0), schema.get("maxItems", len(value))
+    if not minimum <= len(value) <= maximum:
+        yield f"{path}: expected {_describe_range(minimum, schema.get('maxItems'))} items, got {len(value)}"
         return
     first, rest = schema.get("prefixItems", []), schema.get("items")
     for index, item in enumerate(value):
-        wanted = first[index] if index < len(first) else rest
-        if isinstance(wanted, (dict, bool)):
-            yield from _misfits(comparison, wanted, item, f"{path}[{index}]")
+        item_schema = first[index] if index < len(first) else rest
+        if isinstance(item_schema, (dict, bool)):
+            yield from _misfits(comparison, item_schema, item, f"{path}[{index}]")
 
 
 def _misfits_of_limits(schema: Schema, value: Any, path: str, *, coercing: bool) -> Iterator[str]:
     if isinstance(value, str):
-        if coercing and _listed(schema.get("type")) != ["string"]:
+        if coercing and _as_list(schema.get("type")) != ["string"]:
             return
-        least, most = schema.get("minLength", 0), schema.get("maxLength")
-        if len(value) < least or (most is not None and len(value) > most):
-            yield f"{path}: expected {_span(least, most)} characters, got {len(value)}"
+        minimum, maximum = schema.get("minLength", 0), schema.get("maxLength")
+        if len(value) < minimum or (maximum is not None and len(value) > maximum):
+            yield f"{path}: expected {_describe_range(minimum, maximum)} characters, got {len(value)}"
         elif schema.get("format") in _FORMATS and not _has_format(value, schema["format"], coercing=coercing):
             yield f"{path}: expected a {schema['format']}"
     else:
-        for keyword, is_met, words in _LIMITS:
+        for keyword, is_met, bound in _LIMITS:
             limit = schema.get(keyword)
             if limit is not None and not is_met(value, limit):
-                yield f"{path}: expected {words} {limit}"
+                yield f"{path}: expected {bound} {limit}"
 
 
 _LIMITS: Final[tuple[tuple[str, Callable[[Any, Any], bool], str], ...]] = (
@@ -285,7 +288,7 @@ _LIMITS: Final[tuple[tuple[str, Callable[[Any, Any], bool], str], ...]] = (
 
 
 def _has_format(text: str, name: str, *, coercing: bool) -> bool:
-    """A coercing reader takes more spellings than msgspec, so only what all of them share is checked."""
+    """Return whether text matches a format. Coercing types accept more spellings, so are checked loosely."""
     try:
         if not coercing:
             msgspec.convert(text, _FORMATS[name])
@@ -293,9 +296,9 @@ def _has_format(text: str, name: str, *, coercing: bool) -> bool:
             UUID(text)
         elif name == "decimal":
             Decimal(text)
-        elif name in ("date", "date-time") and not _says_number(text):
+        elif name in ("date", "date-time") and not _is_numeric(text):
             date.fromisoformat(text[:10])
-        elif name == "time" and not _says_number(text):
+        elif name == "time" and not _is_numeric(text):
             time.fromisoformat(text[:5])
     except (ValueError, ArithmeticError):
         return False
@@ -303,28 +306,28 @@ def _has_format(text: str, name: str, *, coercing: bool) -> bool:
 
 
 def _is_same(value: Any, allowed: Any, *, coercing: bool) -> bool:
-    if coercing and isinstance(value, str) and isinstance(allowed, (int, float)) and _says_number(value):
+    if coercing and isinstance(value, str) and isinstance(allowed, (int, float)) and _is_numeric(value):
         return float(value) == allowed
     return bool(value == allowed)
 
 
-def _is_a(value: Any, kind: str, schema: Schema, *, coercing: bool) -> bool:
-    found = "null" if value is None else _KINDS[type(value)]
-    if found == kind or (kind, found) == ("number", "integer"):
+def _has_type(value: Any, kind: str, schema: Schema, *, coercing: bool) -> bool:
+    actual = "null" if value is None else _JSON_TYPES[type(value)]
+    if actual == kind or (kind, actual) == ("number", "integer"):
         return True
-    is_number = found in ("integer", "number")
+    is_number = actual in ("integer", "number")
     if schema.get("format") == "decimal":
         return is_number
-    if not coercing or found in ("null", "array", "object") or kind in ("null", "array", "object"):
+    if not coercing or actual in ("null", "array", "object") or kind in ("null", "array", "object"):
         return False
-    if kind == "integer" and found != "boolean" and _says_number(value):
+    if kind == "integer" and actual != "boolean" and _is_numeric(value):
         return float(value).is_integer() or math.isinf(float(value))
-    if found != "string":
+    if actual != "string":
         return True
-    return value.strip().lower() in _TRUTH if kind == "boolean" else _says_number(value)
+    return value.strip().lower() in _BOOLEAN_STRINGS if kind == "boolean" else _is_numeric(value)
 
 
-def _says_number(text: str | float) -> bool:
+def _is_numeric(text: str | float) -> bool:
     try:
         float(text)
     except ValueError:
@@ -333,20 +336,20 @@ def _says_number(text: str | float) -> bool:
 
 
 def _expected(schema: Schema) -> str:
-    kinds = _listed(schema.get("type", schema.get("title", "another value")))
-    return " or ".join(_NAMES.get(kind, kind) for kind in kinds)
+    kinds = _as_list(schema.get("type", schema.get("title", "another value")))
+    return " or ".join(_PYTHON_NAMES.get(kind, kind) for kind in kinds)
 
 
-def _got(value: Any) -> str:
-    kind = "null" if value is None else _KINDS[type(value)]
-    return _NAMES.get(kind, kind)
+def _type_name(value: Any) -> str:
+    kind = "null" if value is None else _JSON_TYPES[type(value)]
+    return _PYTHON_NAMES.get(kind, kind)
 
 
-def _span(least: int, most: int | None) -> str:
-    if most is None:
-        return f"at least {least}"
-    return str(least) if least == most else f"{least} to {most}"
+def _describe_range(minimum: int, maximum: int | None) -> str:
+    if maximum is None:
+        return f"at least {minimum}"
+    return str(minimum) if minimum == maximum else f"{minimum} to {maximum}"
 
 
-def _listed(value: Any) -> list[Any]:
+def _as_list(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]

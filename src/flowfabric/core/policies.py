@@ -1,4 +1,4 @@
-"""What a policy means: how long to wait before a retry, and whose policy applies."""
+"""Applying execution policies: retry decisions, backoff, and merging execution and handler policies."""
 
 from __future__ import annotations
 
@@ -34,30 +34,30 @@ NEVER_RETRIED: Final = frozenset(
 """Failure categories for which another attempt cannot help."""
 
 EARLY: Final = ("routing_requirements", "signal_schemas", "timeout_policy", "budget_ids", "quota_policy_id")
-"""The parts of a handler's policy that count from the submission on."""
+"""The fields of a handler's policy that apply from submission, before the first claim."""
 
 
 def idempotency_window_ms(policy: ExecutionPolicy | None) -> int:
-    """How long an idempotency key stays bound once its work has ended."""
+    """Return how long an idempotency key stays bound after its execution has ended."""
     if policy is None or policy.dedup_window_ms is None:
         return IDEMPOTENCY_WINDOW_MS
     return policy.dedup_window_ms
 
 
 def may_retry(policy: RetryPolicy | None, category: str, retry_count: int) -> bool:
-    """Whether a failure of this category gets another attempt."""
+    """Return whether a failure of this category should be retried."""
     if policy is None or category in NEVER_RETRIED or retry_count >= policy.max_retries:
         return False
     return not policy.retryable_categories or category in policy.retryable_categories
 
 
 def retry_delay_ms(backoff: Backoff, retry_count: int, random: float) -> int:
-    """How long to wait before the next attempt.
+    """Return the delay before the next attempt.
 
     Args:
-        backoff: the policy's back-off.
-        retry_count: retries already made; 0 gives the first wait.
-        random: in [0, 1); jitter adds up to as much again, never past the maximum.
+        backoff: the retry policy's backoff strategy.
+        retry_count: the number of retries already made; 0 gives the first delay.
+        random: a number in [0, 1) for jitter, which at most doubles the delay and never exceeds the maximum.
     """
     if isinstance(backoff, FixedBackoff):
         return backoff.delay_ms
@@ -68,7 +68,7 @@ def retry_delay_ms(backoff: Backoff, retry_count: int, random: float) -> int:
 
 
 def _exponential_ms(backoff: ExponentialBackoff, retry_count: int) -> float:
-    """The wait without jitter, computed so that no retry count can overflow."""
+    """Return the exponential delay without jitter, computed so that large retry counts cannot overflow."""
     if backoff.initial_delay_ms == 0:
         return 0.0
     ratio = max(backoff.max_delay_ms / backoff.initial_delay_ms, 1.0)
@@ -78,7 +78,7 @@ def _exponential_ms(backoff: ExponentialBackoff, retry_count: int) -> float:
 
 
 def merge_policies(own: ExecutionPolicy | None, handler: ExecutionPolicy | None) -> ExecutionPolicy | None:
-    """The execution's policy, with the handler's parts where it has none."""
+    """Return the execution's policy, with its unset fields filled in from the handler's policy."""
     if own is None or handler is None:
         return own if handler is None else handler
     absent = {name: getattr(handler, name) for name, part in asdict(own).items() if part is None}
@@ -86,17 +86,17 @@ def merge_policies(own: ExecutionPolicy | None, handler: ExecutionPolicy | None)
 
 
 def with_early_parts(own: ExecutionPolicy | None, handler: ExecutionPolicy | None) -> ExecutionPolicy | None:
-    """A submission's policy, with the parts of the handler's that count before the first claim."""
+    """Return a submission's policy, filled in with the handler's fields that apply before the first claim."""
     if handler is None:
         return own
     base = own or ExecutionPolicy()
-    wanted = {name: getattr(handler, name) for name in EARLY if getattr(base, name) is None}
-    found = {name: part for name, part in wanted.items() if part is not None}
-    return replace(base, **found) if found else own
+    candidates = {name: getattr(handler, name) for name in EARLY if getattr(base, name) is None}
+    inherited = {name: part for name, part in candidates.items() if part is not None}
+    return replace(base, **inherited) if inherited else own
 
 
 def resolve_names(policy: ExecutionPolicy | None, namespace: str) -> ExecutionPolicy | None:
-    """The policy with ids in place of the names of budgets and of the quota policy."""
+    """Return the policy with budget and quota policy names replaced by their ids."""
     if policy is None or not (policy.budget_ids or policy.quota_policy_id):
         return policy
     budgets, quota = policy.budget_ids, policy.quota_policy_id
@@ -110,15 +110,15 @@ def resolve_names(policy: ExecutionPolicy | None, namespace: str) -> ExecutionPo
 
 
 def renewed_deadline(execution: Execution, now: int) -> int | None:
-    """The deadline of a replay or a fork that begins now: it has as much time as the submission had.
+    """Return the deadline for a replay or fork that starts now, allowing as much time as the original had.
 
-    A deadline that was given as an instant stays while it is still ahead.
+    An absolute deadline is kept if it is still in the future.
     """
     timeouts = None if execution.policy is None else execution.policy.timeout_policy
     allowed_ms = None if timeouts is None else timeouts.execution_deadline_ms
     instant = execution.submitted_deadline_at
     if instant is None and allowed_ms is None:
-        instant = execution.deadline_at  # records of format 2 have it only here
+        instant = execution.deadline_at  # format 2 records have no submitted_deadline_at
     if instant is not None:
         if instant > now:
             return instant
@@ -127,12 +127,13 @@ def renewed_deadline(execution: Execution, now: int) -> int | None:
 
 
 def adopt_policy(execution: Execution, handler: ExecutionPolicy | None) -> None:
-    """Store the parts of the handler's policy that the execution has none of.
+    """Fill in the unset fields of an execution's policy from its handler's policy.
 
-    A deadline that comes with it counts from the creation or the replay, as one given at the creation does.
+    An inherited deadline counts from the execution's creation or latest replay, like a deadline given at
+    creation.
     """
     had_timeouts = execution.policy is not None and execution.policy.timeout_policy is not None
-    adopted = resolve_names(_sparing(execution, handler), execution.namespace)
+    adopted = resolve_names(_raise_limits_to_usage(execution, handler), execution.namespace)
     execution.policy = merge_policies(execution.policy, adopted)
     if execution.adopts_budgets and execution.policy is not None and adopted is not None:
         budget_ids = tuple(dict.fromkeys((*(execution.policy.budget_ids or ()), *(adopted.budget_ids or ()))))
@@ -146,10 +147,11 @@ def adopt_policy(execution: Execution, handler: ExecutionPolicy | None) -> None:
         execution.deadline_at = min(since + timeouts.execution_deadline_ms, SAFE_INTEGER_MAX)
 
 
-def _sparing(execution: Execution, handler: ExecutionPolicy | None) -> ExecutionPolicy | None:
-    """The handler's policy without a cap below what was used before the handler came along.
+def _raise_limits_to_usage(execution: Execution, handler: ExecutionPolicy | None) -> ExecutionPolicy | None:
+    """Return the handler's policy with each limit raised to at least the count that the execution has used.
 
-    What was allowed then stays within the caps on record; nothing more is allowed by it.
+    Retries, reclaims and replays made before the policy was adopted then stay within the stored limits, and
+    no additional ones are allowed.
     """
     if handler is None:
         return None

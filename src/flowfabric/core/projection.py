@@ -1,4 +1,4 @@
-"""Making what a reader is shown from a record that has most of its fields under the same names."""
+"""Building read models from records whose fields mostly have the same names."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 
 def project(kind: type[S], source: object, /, **fields: object) -> S:
-    """A struct with these fields, and the source's attributes for all its others.
+    """Build a ``kind`` struct from ``fields``, copying all its other fields from ``source``.
 
-    No field falls back to its default, so renaming one on either side cannot go unnoticed.
+    Defaults are never used, so renaming a field on either side raises an error.
 
     >>> Point = msgspec.defstruct("Point", ["real", ("name", str, "")])
     >>> project(Point, 2 + 3j, name="a")

@@ -1,4 +1,7 @@
-"""Who has a say in a question at a given instant. Escalations and deadlines need no timer to take effect."""
+"""Determines which people may answer a question at a given time.
+
+Escalations and deadlines are computed from the current time, so they need no timer to take effect.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,12 @@ if TYPE_CHECKING:
 
 
 def is_approval(waitpoint: Waitpoint) -> bool:
-    """Whether the waitpoint counts the answers of people, instead of passing signals to a condition."""
+    """Return whether the waitpoint is an approval, which counts votes instead of evaluating a condition."""
     return waitpoint.question is not None and waitpoint.question.terms is not None
 
 
 def open_question(waitpoint: Waitpoint) -> Question | None:
-    """What the waitpoint asks, unless it is closed or already holds the answer for its handler."""
+    """Return the waitpoint's question, or None if the waitpoint is closed or has buffered an answer."""
     question = waitpoint.question
     if question is None or waitpoint.state == WaitpointState.CLOSED:
         return None
@@ -24,12 +27,12 @@ def open_question(waitpoint: Waitpoint) -> Question | None:
 
 
 def is_overdue(question: Question, now: int) -> bool:
-    """Whether its deadline has passed."""
+    """Return whether the question's deadline has passed."""
     return question.deadline is not None and question.deadline <= now
 
 
 def people_asked(question: Question, now: int) -> tuple[str, ...]:
-    """Who is asked by name, in the order in which they were named."""
+    """Return the named approvers at time ``now``, including any added by escalation, in their given order."""
     terms = question.terms
     if terms is None:
         return ()
@@ -38,35 +41,35 @@ def people_asked(question: Question, now: int) -> tuple[str, ...]:
 
 
 def is_for_anybody(question: Question) -> bool:
-    """Whether people may answer who are not asked by name."""
+    """Return whether anyone may answer the question, rather than only named people."""
     return question.terms is None or not question.terms.of
 
 
 def may_answer(question: Question, person: str, now: int) -> bool:
-    """Whether an answer of this person would count."""
+    """Return whether an answer from this person would count."""
     if not person.strip() or person in question.revoked:
         return False
     return is_for_anybody(question) or person in people_asked(question, now)
 
 
 def waits_for(question: Question, person: str, now: int) -> bool:
-    """Whether this person may answer and has not done so."""
+    """Return whether this person may answer and has not yet done so."""
     return may_answer(question, person, now) and all(vote.by != person for vote in question.votes)
 
 
 def people_missing(question: Question, now: int) -> tuple[str, ...]:
-    """Who is asked by name and has not answered."""
+    """Return the named approvers that have not yet answered."""
     return tuple(person for person in people_asked(question, now) if waits_for(question, person, now))
 
 
 def is_decided(question: Question) -> bool:
-    """Whether somebody has refused the approval, or enough people have approved."""
+    """Return whether the approval has been refused or has reached its quorum."""
     assert question.terms is not None
     return len(question.votes) >= question.terms.quorum or not all(vote.approved for vote in question.votes)
 
 
 def in_words(question: Question, now: int) -> str:
-    """What is waited for, as a part of a sentence."""
+    """Describe the awaited answer or approval, as a phrase for use in a sentence."""
     text = f" ({question.text})" if question.text else ""
     if question.terms is None:
         return f"an answer to {question.name!r}{text}"

@@ -1,7 +1,7 @@
-"""Which rule answers which command.
+"""The registry that maps each command type to its rule.
 
-``@rule`` binds a command type to the function that decides it. ``subject`` names the record that
-the command is about: it is loaded first, and it remembers the last request and its outcome.
+``@rule`` binds a command type to the function that decides it. Its ``subject`` is the command's main record,
+which is loaded first and stores the last request id and outcome for deduplication.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ R = TypeVar("R")
 
 
 class Rule(msgspec.Struct, kw_only=True):
-    """A command type with the function that decides it; see ``rule``."""
+    """A command type and the function that decides it, as registered by the ``rule`` decorator."""
 
     name: str
     command_type: type[Command[Any]]
@@ -36,13 +36,13 @@ class Rule(msgspec.Struct, kw_only=True):
     expand: Callable[[Work, Any, Any], Any]
 
     def first_reads(self, command: Command[Any]) -> tuple[Key, ...]:
-        """The records that a command is sure to read, its subject first."""
+        """Return the keys of the records that a command always reads, starting with its subject."""
         subject = self.subject(command)
         return self.reads(command) if subject is None else (subject, *self.reads(command))
 
     @property
     def outcome_decoder(self) -> msgspec.msgpack.Decoder[Any]:
-        """What reads an outcome that was remembered."""
+        """The decoder for this rule's stored outcomes."""
         return decoder_of(self.result_type)
 
 
@@ -53,7 +53,7 @@ NOT_IDEMPOTENT: Final[set[str]] = set()
 
 
 def result_type_of(command_type: type[Command[Any]]) -> Any:
-    """The ``Result`` in ``class SomeArgs(Command[Result])``."""
+    """Return the ``Result`` type of a command declared as ``class SomeArgs(Command[Result])``."""
     for base in command_type.__orig_bases__:  # type: ignore[attr-defined]
         arguments = get_args(base)
         if arguments:
@@ -62,26 +62,26 @@ def result_type_of(command_type: type[Command[Any]]) -> Any:
 
 
 def execution_subject(command: Any) -> Key:
-    """The subject of every command that names one execution."""
+    """Return the key of the execution that a command names. This is the default subject."""
     return f"{Execution.KIND}/{command.execution_id}"
 
 
 def no_subject(command: Any) -> None:
-    """For queries, and for commands that are idempotent by themselves."""
+    """Return no subject, for queries and for commands that are inherently idempotent."""
 
 
 def no_reads(command: Any) -> tuple[Key, ...]:
-    """Nothing to load besides the subject."""
+    """Return no keys, for a rule that needs no records prefetched besides its subject."""
     return ()
 
 
-def whole(outcome: R) -> R:
-    """The outcome as it is."""
+def _no_compaction(outcome: R) -> R:
+    """Return the outcome unchanged. This is the default for ``compact``."""
     return outcome
 
 
-def as_remembered(work: Work, command: Any, outcome: R) -> R:
-    """The outcome as it was remembered."""
+def _no_expansion(work: Work, command: Any, outcome: R) -> R:
+    """Return the stored outcome unchanged. This is the default for ``expand``."""
     return outcome
 
 
@@ -93,23 +93,23 @@ def rule(
     creates: Callable[[C], tuple[Key, ...]] = no_reads,
     query: bool = False,
     idempotent: bool = True,
-    compact: Callable[[Any], Any] = whole,
-    expand: Callable[[Work, C, Any], Any] = as_remembered,
+    compact: Callable[[Any], Any] = _no_compaction,
+    expand: Callable[[Work, C, Any], Any] = _no_expansion,
 ) -> Callable[[Callable[[Work, C], R]], Callable[[Work, C], R]]:
-    """Register the decorated function as the rule of ``command_type``.
+    """Register the decorated function as the rule for ``command_type``.
 
     Args:
-        command_type: the command it decides.
-        subject: the key of the record the command is about. It keeps the last request id and
-            outcome whenever the rule changes it.
-        reads: keys that the rule is sure to read, so that they are loaded together.
-        creates: keys of records that it creates, and that are hardly ever there before. They are taken
-            as absent and not loaded, until a commit finds out otherwise.
-        query: True if the rule never changes anything, so that it need not wait for a commit.
-        idempotent: False if the command has an effect again when it is repeated after another one.
-            Then its answer is kept for some time beside those of later commands.
-        compact: takes out of an outcome what is on record anyway, before the outcome is remembered.
-        expand: puts it back when the request is repeated.
+        command_type: the command type that the rule decides.
+        subject: returns the key of the command's main record. Whenever the rule changes that record, the
+            record stores the request id and outcome.
+        reads: returns the keys that the rule always reads, so that they are loaded together.
+        creates: returns the keys of records that the rule creates and that rarely exist already. They are
+            assumed to be absent and are not loaded, unless a commit proves otherwise.
+        query: True if the rule is read-only, so that its reply need not wait for a commit.
+        idempotent: False if repeating the command after another command would apply it twice. Its outcome is
+            then kept for a while alongside the outcomes of later commands.
+        compact: removes data that is already stored elsewhere from an outcome, before the outcome is stored.
+        expand: restores a compacted outcome when the request is repeated.
     """
 
     def register(decide: Callable[[Work, C], R]) -> Callable[[Work, C], R]:

@@ -1,13 +1,11 @@
-"""The execution's state machine: which states are legal, and how the words for them follow.
+"""The execution state machine: its legal states, and the public state derived from a record.
 
-The rules this module keeps:
-
-- An execution's *situation* is one row of ``SITUATIONS``; a record that fits no row is corrupt.
-- The seven dimensions of the contracts' state vector are functions of the record. Nothing stores
-  them, so nothing can leave one of them stale.
-- Blockers have an order of precedence (``BLOCKER_ORDER``); the first one gives the words, all of
-  them have to go before a claim.
-- ``TRANSITIONS`` lists every step there is. The diagram in the documentation is drawn from it.
+- An execution's *situation* is one row of ``SITUATIONS``. A record that matches no row is corrupt.
+- The seven dimensions of the state vector are computed from the record. They are never stored, so they
+  cannot become stale.
+- Blockers have an order of precedence (``BLOCKER_ORDER``). The first blocker determines the reported state,
+  and all blockers must be removed before a claim.
+- ``TRANSITIONS`` lists every legal transition. The diagram in the documentation is generated from it.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState
 if TYPE_CHECKING:
     from flowfabric.core.records import Blocker, Execution
 
-BLOCKER_ORDER: Final = {kind: place for place, kind in enumerate(BlockerKind)}
+BLOCKER_ORDER: Final = {kind: rank for rank, kind in enumerate(BlockerKind)}
 
 ELIGIBILITY_OF_BLOCKER: Final = {
     BlockerKind.OPERATOR: EligibilityState.BLOCKED_BY_OPERATOR,
@@ -82,31 +80,31 @@ ATTEMPT_STATE_OF_CONTINUATION: Final = {
 
 
 def first_blocker(execution: Execution) -> Blocker | None:
-    """The blocker that takes precedence, or None when nothing blocks the execution."""
+    """Return the blocker with the highest precedence, or None if the execution is not blocked."""
     if not execution.blockers:
         return None
     return min(execution.blockers, key=lambda blocker: BLOCKER_ORDER[blocker.kind])
 
 
 def is_terminal(execution: Execution) -> bool:
-    """True once the execution has an outcome."""
+    """Return whether the execution has ended."""
     return execution.phase is LifecyclePhase.TERMINAL
 
 
 def is_eligible(execution: Execution) -> bool:
-    """True if the execution is runnable and nothing blocks it."""
+    """Return whether the execution is runnable and has no blockers."""
     return execution.phase is LifecyclePhase.RUNNABLE and not execution.blockers
 
 
 def ownership_state(execution: Execution) -> OwnershipState:
-    """Who owns the execution."""
+    """Return the ownership state that follows from the execution's lease."""
     if execution.lease is None:
         return OwnershipState.UNOWNED
     return OWNERSHIP_OF_LEASE[execution.lease.state]
 
 
 def eligibility_state(execution: Execution) -> EligibilityState:
-    """Whether the execution may be claimed, and what stands in the way."""
+    """Return whether the execution may be claimed and, if not, which kind of blocker prevents it."""
     if execution.phase is not LifecyclePhase.RUNNABLE:
         return EligibilityState.NOT_APPLICABLE
     blocker = first_blocker(execution)
@@ -114,7 +112,7 @@ def eligibility_state(execution: Execution) -> EligibilityState:
 
 
 def blocking_reason(execution: Execution) -> BlockingReason:
-    """What the execution waits for."""
+    """Return the reason why the execution is waiting."""
     if execution.phase is LifecyclePhase.SUSPENDED:
         return execution.suspended_reason
     if execution.phase is LifecyclePhase.RUNNABLE:
@@ -126,7 +124,7 @@ def blocking_reason(execution: Execution) -> BlockingReason:
 
 
 def blocking_detail(execution: Execution) -> str:
-    """A line for operators that goes with ``blocking_reason``; empty when nothing blocks."""
+    """Return a description for operators to accompany ``blocking_reason``, or ``""`` if not blocked."""
     if execution.phase is LifecyclePhase.RUNNABLE:
         blocker = first_blocker(execution)
         return "" if blocker is None else with_reason_code(blocker.detail, blocker.code)
@@ -144,7 +142,7 @@ def with_reason_code(detail: str, code: str) -> str:
 
 
 def attempt_state(execution: Execution) -> AttemptState:
-    """Where the execution stands with its attempts."""
+    """Return the state of the current attempt, or the kind of attempt that the next claim starts."""
     if execution.phase is LifecyclePhase.TERMINAL:
         if execution.attempt is not None:
             return AttemptState.ATTEMPT_TERMINAL
@@ -157,7 +155,7 @@ def attempt_state(execution: Execution) -> AttemptState:
 
 
 def public_state(execution: Execution) -> PublicState:
-    """The one word that users see."""
+    """Return the execution state that is shown to users."""
     if execution.phase is LifecyclePhase.TERMINAL:
         return PUBLIC_OF_OUTCOME[execution.outcome]
     if execution.phase is LifecyclePhase.SUSPENDED:
@@ -168,7 +166,7 @@ def public_state(execution: Execution) -> PublicState:
 
 
 def state_vector(execution: Execution) -> StateVector:
-    """All seven dimensions."""
+    """Return all seven dimensions of the execution's state."""
     return StateVector(
         lifecycle_phase=execution.phase,
         ownership_state=ownership_state(execution),
@@ -181,7 +179,7 @@ def state_vector(execution: Execution) -> StateVector:
 
 
 class Situation(StrEnum):
-    """The legal states of an execution, named."""
+    """The names of an execution's legal states."""
 
     ELIGIBLE = "eligible"
     DELAYED = "delayed"
@@ -197,8 +195,8 @@ class Situation(StrEnum):
     SKIPPED = "skipped"
 
 
-class Legal(msgspec.Struct, frozen=True):
-    """What the dimensions may be in one situation."""
+class AllowedDimensions(msgspec.Struct, frozen=True):
+    """The values that the state dimensions may have in one situation."""
 
     phase: LifecyclePhase
     attempt: frozenset[AttemptState]
@@ -225,18 +223,18 @@ _ENDED_OR_NEVER_RUN: Final = _ENDED | {
     AttemptState.PENDING_REPLAY_ATTEMPT,
 }
 
-_runnable = partial(Legal, LifecyclePhase.RUNNABLE, _PENDING)
-_active = partial(Legal, LifecyclePhase.ACTIVE)
-_terminal = partial(Legal, LifecyclePhase.TERMINAL)
+_runnable = partial(AllowedDimensions, LifecyclePhase.RUNNABLE, _PENDING)
+_active = partial(AllowedDimensions, LifecyclePhase.ACTIVE)
+_terminal = partial(AllowedDimensions, LifecyclePhase.TERMINAL)
 
-SITUATIONS: Final[dict[Situation, Legal]] = {
+SITUATIONS: Final[dict[Situation, AllowedDimensions]] = {
     Situation.ELIGIBLE: _runnable(eligibility=frozenset({EligibilityState.ELIGIBLE_NOW})),
     Situation.DELAYED: _runnable(eligibility=frozenset({EligibilityState.NOT_ELIGIBLE_UNTIL_TIME})),
     Situation.BLOCKED: _runnable(eligibility=_BLOCKED),
     Situation.RUNNING: _active(frozenset({AttemptState.RUNNING_ATTEMPT}), OwnershipState.LEASED),
     Situation.LEASE_EXPIRED: _active(_INTERRUPTED, OwnershipState.LEASE_EXPIRED_RECLAIMABLE),
     Situation.LEASE_REVOKED: _active(_INTERRUPTED, OwnershipState.LEASE_REVOKED),
-    Situation.SUSPENDED: Legal(LifecyclePhase.SUSPENDED, _INTERRUPTED),
+    Situation.SUSPENDED: AllowedDimensions(LifecyclePhase.SUSPENDED, _INTERRUPTED),
     Situation.COMPLETED: _terminal(_ENDED, outcome=TerminalOutcome.SUCCESS),
     Situation.FAILED: _terminal(_ENDED, outcome=TerminalOutcome.FAILED),
     Situation.CANCELLED: _terminal(_ENDED_OR_NEVER_RUN, outcome=TerminalOutcome.CANCELLED),
@@ -247,7 +245,7 @@ SITUATIONS: Final[dict[Situation, Legal]] = {
 _ENDINGS: Final = (Situation.CANCELLED, Situation.EXPIRED)
 _RUNNABLE: Final = (Situation.ELIGIBLE, Situation.DELAYED, Situation.BLOCKED)
 _REPLAYED: Final = (Situation.ELIGIBLE, Situation.BLOCKED)
-_HOLDERS_WAYS: Final = (
+_HOLDER_TARGETS: Final = (
     *_RUNNABLE,
     Situation.SUSPENDED,
     Situation.COMPLETED,
@@ -255,15 +253,15 @@ _HOLDERS_WAYS: Final = (
     Situation.SKIPPED,
     *_ENDINGS,
 )
-"""Where the holder of a lease can lead its execution, also once the lease has run out."""
-_LAPSED: Final = (Situation.LEASE_EXPIRED, Situation.LEASE_REVOKED)
+"""The situations that a lease holder can move its execution to, even after the lease has expired."""
+_LEASE_LOST: Final = (Situation.LEASE_EXPIRED, Situation.LEASE_REVOKED)
 
 TRANSITIONS: Final[dict[Situation, tuple[Situation, ...]]] = {
     Situation.ELIGIBLE: (Situation.RUNNING, Situation.BLOCKED, Situation.SKIPPED, *_ENDINGS),
     Situation.DELAYED: (Situation.ELIGIBLE, Situation.BLOCKED, Situation.SKIPPED, *_ENDINGS),
     Situation.BLOCKED: (Situation.ELIGIBLE, Situation.DELAYED, Situation.SKIPPED, *_ENDINGS),
-    Situation.RUNNING: (*_HOLDERS_WAYS, *_LAPSED),
-    Situation.LEASE_EXPIRED: (Situation.RUNNING, *_HOLDERS_WAYS),
+    Situation.RUNNING: (*_HOLDER_TARGETS, *_LEASE_LOST),
+    Situation.LEASE_EXPIRED: (Situation.RUNNING, *_HOLDER_TARGETS),
     Situation.LEASE_REVOKED: (
         Situation.ELIGIBLE,
         Situation.BLOCKED,
@@ -279,11 +277,11 @@ TRANSITIONS: Final[dict[Situation, tuple[Situation, ...]]] = {
     Situation.EXPIRED: _REPLAYED,
     Situation.SKIPPED: _REPLAYED,
 }
-"""From each situation, where one command can lead besides staying where it is."""
+"""Maps each situation to the other situations that a single command can move an execution to."""
 
 
 def situation_of(execution: Execution) -> Situation | None:
-    """The row of ``SITUATIONS`` that the execution is in; None if its record is corrupt."""
+    """Return the row of ``SITUATIONS`` that the execution matches, or None if its record is corrupt."""
     vector = state_vector_or_none(execution)
     if vector is None:
         return None
@@ -300,7 +298,7 @@ def situation_of(execution: Execution) -> Situation | None:
 
 
 def state_vector_or_none(execution: Execution) -> StateVector | None:
-    """The state vector, or None for a terminal record without an outcome."""
+    """Return the state vector, or None for a terminal record without an outcome."""
     if is_terminal(execution) and execution.outcome is TerminalOutcome.NONE:
         return None
     return state_vector(execution)

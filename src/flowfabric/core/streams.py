@@ -1,8 +1,8 @@
-"""Frames as stores keep them: the streams they are in, their order, and their bytes.
+"""The storage layout of frames: stream keys, entry ids and encoding.
 
-An attempt has one frame stream for its readers. Stores keep it as three, one for each way of
-keeping frames, so that trimming or expiring the frames of one kind never touches the others.
-Entry ids increase strictly over all three, so merging them by id gives the one stream back.
+Readers see one frame stream per attempt. Stores keep it as three *parts*, one per stream mode, so that
+trimming or expiring the frames of one mode never affects the others. Entry ids increase strictly across all
+three parts, so merging the parts by id restores the single stream.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from flowfabric.contracts.streams import StreamFrame
 from flowfabric.core.work import Frame
 
 Position = tuple[int, int]
-"""Milliseconds and sequence of an entry."""
+"""A stream entry's id as ``(milliseconds, sequence)``."""
 
 DURABLE: Final = "durable"
 SUMMARY: Final = "summary"
@@ -25,30 +25,30 @@ PARTS: Final = (DURABLE, SUMMARY, LIVE)
 
 BEFORE_ALL: Final = (0, 0)
 POSITION_MAX: Final = 2**63 - 1
-"""Above every part of an entry id, and still an integer that each store can hold."""
+"""An upper bound for both numbers of an entry id, small enough for every store's integer type."""
 
 
-class _Stored(msgspec.Struct, frozen=True):
+class _StoredFrame(msgspec.Struct, frozen=True):
     fields: dict[str, str]
     payload: bytes
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(_Stored).decode
+_decode = msgspec.msgpack.Decoder(_StoredFrame).decode
 
 
 def stream_key(execution_id: str, attempt_index: int, part: str) -> str:
-    """The key under which a store keeps one part of an attempt's stream."""
+    """Return the key under which a store keeps one part of an attempt's stream."""
     return f"{execution_id}/{attempt_index}/{part}"
 
 
 def stream_keys(execution_id: str, attempt_index: int) -> tuple[str, ...]:
-    """The keys of all parts of an attempt's stream."""
+    """Return the keys of all three parts of an attempt's stream."""
     return tuple(stream_key(execution_id, attempt_index, part) for part in PARTS)
 
 
 def entry_id(position: Position) -> str:
-    """The id of an entry, as readers see it.
+    """Format a position as the entry id that readers see.
 
     >>> entry_id((1760000003000, 2))
     '1760000003000-2'
@@ -57,7 +57,7 @@ def entry_id(position: Position) -> str:
 
 
 def position_before(position: Position) -> Position:
-    """The last position that is before another one.
+    """Return the position immediately before the given position.
 
     >>> position_before((5, 7)), position_before((5, 0)) == (4, POSITION_MAX)
     ((5, 6), True)
@@ -67,16 +67,16 @@ def position_before(position: Position) -> Position:
 
 
 def parse_position(text: str, *, missing_seq: int) -> Position:
-    """The position that a concrete cursor names; numbers above every entry are cut to the maximum.
+    """Parse an entry id into a position, clamping each number to ``POSITION_MAX``.
 
     >>> parse_position("5", missing_seq=0), parse_position("5-7", missing_seq=0)
     ((5, 0), (5, 7))
     """
     ms, _, seq = text.partition("-")
-    return _number(ms), _number(seq) if seq else missing_seq
+    return _clamped_int(ms), _clamped_int(seq) if seq else missing_seq
 
 
-def _number(digits: str) -> int:
+def _clamped_int(digits: str) -> int:
     significant = digits.lstrip("0")
     if len(significant) > len(str(POSITION_MAX)):
         return POSITION_MAX
@@ -84,13 +84,13 @@ def _number(digits: str) -> int:
 
 
 def encode_frame(stream: str, position: Position, fields: dict[str, str], payload: bytes) -> Frame:
-    """A frame to append to one part of a stream."""
+    """Encode a frame for appending to one part of a stream, with its fields sorted by name."""
     ms, seq = position
-    return Frame(stream, ms, seq, _encode(_Stored(dict(sorted(fields.items())), payload)))
+    return Frame(stream, ms, seq, _encode(_StoredFrame(dict(sorted(fields.items())), payload)))
 
 
 def decode_frame(frame: Frame) -> StreamFrame:
-    """Read a frame back, its fields in the order of their names."""
+    """Decode a stored frame. Its fields are sorted by name."""
     position = entry_id((frame.ms, frame.seq))
     try:
         stored = _decode(frame.data)

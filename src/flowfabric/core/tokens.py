@@ -1,15 +1,13 @@
-"""Waitpoint tokens: the right to signal one waitpoint.
+"""Waitpoint tokens, each of which authorises signals to one waitpoint.
 
-A token is ``<kid>:<mac>``. The mac is HMAC-SHA-256, in 64 lower-case hexadecimal digits, over the
-purpose, the namespace, the execution, the waitpoint's id and key, and when it was created. Every
-part is preceded by its length, so no two lists of parts give the same message.
+A token is ``<kid>:<mac>``. The MAC is an HMAC-SHA-256, in 64 lower-case hexadecimal digits, over the purpose,
+the namespace, the execution id, and the waitpoint's id, key and creation time. Each part is prefixed with its
+length, so different lists of parts never produce the same message.
 
-The rules this module keeps:
-
-- A token verifies only for the waitpoint it was made for, under a key that is current or in grace.
-- Macs are compared in constant time, and an unknown waitpoint costs as much as a wrong token.
-- A personal token is derived from that of the waitpoint and a name, and answers under this name only.
-- A waitpoint stores a digest of its mac. The token is computed again from the key when it is read.
+- A token is valid only for its own waitpoint, and only while its key is current or in its grace period.
+- MACs are compared in constant time, and an unknown waitpoint takes as long to reject as a wrong token.
+- A personal token is derived from the waitpoint's token and a person's name, and is valid only for that name.
+- A waitpoint stores only a digest of its MAC. The token is recomputed from the key when it is read.
 """
 
 from __future__ import annotations
@@ -28,15 +26,15 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Keyring, SigningKey
 
 MAC_PATTERN: Final = "[0-9a-f]{32,64}"
-"""Finds the secret of a token in a text that may have been cut. From less than half, nobody guesses it."""
+"""Matches a token's MAC in text that may be truncated. Less than half of a MAC is too little to guess it."""
 LINK_PATTERN: Final = "(?<=/w/#)eyJlIjoi[A-Za-z0-9_-]*"
-"""The same for a link, whose secret part begins with ``{"e":"`` in base64."""
+"""Matches the secret part of an answer link, which starts with ``{"e":"`` in base64."""
 
 PURPOSE: Final = b"flowfabric/waitpoint/1"
 PERSONAL: Final = "person"
-_SHAPE: Final = re.compile(r"([^:]{1,256}):([0-9a-f]{64})")
+_TOKEN_FORMAT: Final = re.compile(r"([^:]{1,256}):([0-9a-f]{64})")
 _LENGTH_BYTES: Final = 4
-_NOBODYS_WAITPOINT: Final = Waitpoint(
+_DUMMY_WAITPOINT: Final = Waitpoint(
     execution_id="",
     waitpoint_id="",
     waitpoint_key="",
@@ -46,13 +44,13 @@ _NOBODYS_WAITPOINT: Final = Waitpoint(
     token_digest="",
     created_at=0,
 )
-"""Stands in for an unknown waitpoint, so that it is told apart by nothing."""
+"""A placeholder for an unknown waitpoint, so that rejecting it is indistinguishable from a wrong token."""
 
 
 def sign_message(secret: bytes, kid: str, message: bytes) -> str:
-    """Sign any message: ``<kid>:<mac>`` with the mac over the kid, a colon and the message.
+    """Sign a message and return ``<kid>:<mac>``. The MAC covers the key id, a colon and the message.
 
-    This is the form that clients in other languages share, for messages of their own.
+    Clients in other languages use the same format to sign their own messages.
 
     >>> sign_message(b"secret-1", "kid-a", b"hello")[:22]
     'kid-a:d0a1581fa55bac26'
@@ -62,22 +60,22 @@ def sign_message(secret: bytes, kid: str, message: bytes) -> str:
 
 
 def verify_message(secret: bytes, kid: str, message: bytes, token: str) -> None:
-    """Check a token that ``sign_message`` made.
+    """Verify a token created by ``sign_message``.
 
     Raises:
         InvalidToken: the rule is ``malformed``, ``wrong_kid`` or ``signature_mismatch``.
     """
-    shape = _SHAPE.fullmatch(token)
-    if shape is None:
+    match = _TOKEN_FORMAT.fullmatch(token)
+    if match is None:
         raise errors.InvalidToken(field="token", rule="malformed")
-    if shape.group(1) != kid:
+    if match.group(1) != kid:
         raise errors.InvalidToken(field="token", rule="wrong_kid")
     if not hmac.compare_digest(token.encode(), sign_message(secret, kid, message).encode()):
         raise errors.InvalidToken(field="token", rule="signature_mismatch")
 
 
 def waitpoint_mac(key: SigningKey, namespace: str, waitpoint: Waitpoint) -> str:
-    """The mac that belongs to a waitpoint under a key."""
+    """Compute a waitpoint's MAC under a signing key."""
     if not key.secret:
         raise errors.InvalidSecret(kid=key.kid)
     message = token_message(
@@ -91,29 +89,29 @@ def waitpoint_mac(key: SigningKey, namespace: str, waitpoint: Waitpoint) -> str:
 
 
 def token_message(*parts: str) -> bytes:
-    """What is signed: the purpose and the parts, each after its length."""
+    """Return the bytes to sign: the purpose and the given parts, each prefixed with its length."""
     encoded = (PURPOSE, *(part.encode() for part in parts))
     return b"".join(len(part).to_bytes(_LENGTH_BYTES, "big") + part for part in encoded)
 
 
 def personal_token(token: str, person: str) -> str:
-    """The token of one person for the waitpoint that ``token`` opens; ``token`` cannot be told from it."""
+    """Derive one person's token from a waitpoint token. The waitpoint token cannot be recovered from it."""
     kid, _, mac = token.partition(":")
     return f"{kid}:{hmac.new(mac.encode(), token_message(PERSONAL, person), hashlib.sha256).hexdigest()}"
 
 
 def is_personal(waitpoint: Waitpoint, token: WaitpointToken) -> bool:
-    """Whether a token that ``check_token`` has accepted is that of a person."""
+    """Return whether a token that ``check_token`` accepted is a personal token."""
     return not hmac.compare_digest(waitpoint.token_digest, mac_digest(token.mac))
 
 
 def mac_digest(mac: str) -> str:
-    """What is stored of a mac."""
+    """Return the digest that is stored instead of a MAC."""
     return hashlib.sha256(mac.encode()).hexdigest()
 
 
 def sign_waitpoint(ring: Keyring | None, namespace: str, waitpoint: Waitpoint) -> WaitpointToken:
-    """Sign a new waitpoint with the current key, and note key, digest and fingerprint in it.
+    """Sign a new waitpoint with the current key, and set its key id, digest and fingerprint fields.
 
     Raises:
         HmacSecretNotInitialized: no key is installed.
@@ -128,10 +126,10 @@ def sign_waitpoint(ring: Keyring | None, namespace: str, waitpoint: Waitpoint) -
 
 
 def token_of(ring: Keyring | None, namespace: str, waitpoint: Waitpoint, now: int) -> WaitpointToken:
-    """Compute a waitpoint's token again.
+    """Recompute a waitpoint's token.
 
     Raises:
-        TokenExpired: its key is past its grace or has been removed, so no token of it is valid.
+        TokenExpired: the waitpoint's signing key was removed or its grace period has ended.
         HmacSecretNotInitialized, InvalidSecret: see ``sign_waitpoint``.
     """
     current_key(ring)
@@ -150,24 +148,24 @@ def check_token(
     *,
     person: str = "",
 ) -> Waitpoint:
-    """Make sure that the token is the waitpoint's, or that of this person for it; returns the waitpoint.
+    """Verify a waitpoint's token, or ``person``'s personal token for it, and return the waitpoint.
 
-    An unknown waitpoint is refused like a wrong token, after the same work.
+    An unknown waitpoint is rejected like a wrong token, after the same amount of computation.
 
     Raises:
         MissingToken: the token is empty.
-        InvalidToken: it is malformed, its key is unknown, or it belongs to something else.
-        HmacSecretNotInitialized: no key is installed.
-        TokenExpired: its key is past its grace.
-        InvalidSecret: its key is unusable.
+        InvalidToken: the token is malformed, names an unknown key, or belongs to another waitpoint or person.
+        HmacSecretNotInitialized: no signing key is installed.
+        TokenExpired: the grace period of the token's key has ended.
+        InvalidSecret: the token's key is unusable.
     """
     if not token.value:
         raise errors.MissingToken
-    shape = _SHAPE.fullmatch(token.value)
-    if shape is None:
+    match = _TOKEN_FORMAT.fullmatch(token.value)
+    if match is None:
         raise errors.InvalidToken
     current_key(ring)
-    kid, mac = shape.groups()
+    kid, mac = match.groups()
     key = find_key(ring, kid)
     if key is None:
         raise errors.InvalidToken
@@ -179,8 +177,8 @@ def check_token(
 
 
 def _is_token_of(key: SigningKey, namespace: str, waitpoint: Waitpoint | None, mac: str, person: str) -> bool:
-    """Compare the signature, and the digest that was stored when the waitpoint was signed."""
-    expected = waitpoint_mac(key, namespace, _NOBODYS_WAITPOINT if waitpoint is None else waitpoint)
+    """Return whether a MAC is valid for the waitpoint and agrees with the digest stored at signing."""
+    expected = waitpoint_mac(key, namespace, _DUMMY_WAITPOINT if waitpoint is None else waitpoint)
     stored = mac_digest(expected) if waitpoint is None else waitpoint.token_digest
     same_mac = hmac.compare_digest(expected.encode(), mac.encode())
     personal = personal_token(f"{key.kid}:{expected}", person)
@@ -190,7 +188,7 @@ def _is_token_of(key: SigningKey, namespace: str, waitpoint: Waitpoint | None, m
 
 
 def current_key(ring: Keyring | None) -> SigningKey:
-    """The key that signs."""
+    """Return the current signing key, or raise ``HmacSecretNotInitialized``."""
     key = None if ring is None else find_key(ring, ring.current_kid)
     if key is None:
         raise errors.HmacSecretNotInitialized
@@ -198,11 +196,11 @@ def current_key(ring: Keyring | None) -> SigningKey:
 
 
 def find_key(ring: Keyring | None, kid: str) -> SigningKey | None:
-    """The key with this id, whether or not it still verifies."""
+    """Return the key with this id, even if it has expired, or None if there is no such key."""
     keys = () if ring is None else ring.keys
     return next((key for key in keys if key.kid == kid), None)
 
 
 def verifies(key: SigningKey, now: int) -> bool:
-    """True for the current key and for those in grace."""
+    """Return whether a key is current or still within its grace period."""
     return key.expires_at is None or now < key.expires_at

@@ -1,4 +1,4 @@
-"""The few words of stored state that the contracts do not name."""
+"""Enumerations that appear in stored records but not in the public contracts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import StrEnum
 
 
 class BlockerKind(StrEnum):
-    """Who or what blocks an execution, in order of precedence."""
+    """The cause of a blocker, listed in order of precedence."""
 
     OPERATOR = "operator"
     LANE = "lane"
@@ -20,7 +20,7 @@ class BlockerKind(StrEnum):
 
 
 class LeaseState(StrEnum):
-    """What became of a lease that is still on record."""
+    """The state of a lease that is still stored in its execution."""
 
     HELD = "held"
     EXPIRED = "expired"
@@ -28,7 +28,7 @@ class LeaseState(StrEnum):
 
 
 class GrantKind(StrEnum):
-    """What a grant lets its worker do."""
+    """The operation that a grant permits."""
 
     CLAIM = "claim"
     RESUME = "resume"
@@ -36,7 +36,7 @@ class GrantKind(StrEnum):
 
 
 class ShareState(StrEnum):
-    """What a rollback has done about a compensation that it shares with forks."""
+    """Whether a rollback still holds a compensation shared with forks, has skipped it or has claimed it."""
 
     HELD = "held"
     LEFT = "left"
@@ -44,7 +44,7 @@ class ShareState(StrEnum):
 
 
 class Continuation(StrEnum):
-    """What the next claim of an execution does with its attempts."""
+    """The kind of attempt that an execution's next claim starts or resumes."""
 
     FIRST = "first"
     RETRY = "retry"

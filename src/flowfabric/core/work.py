@@ -1,8 +1,8 @@
-"""The working set of a batch, and the view of it that one rule gets.
+"""The working set of a batch of commands, and each rule's view of it.
 
-A rule reads what was loaded, overlaid with what earlier commands of its batch have changed. Its
-own changes stay private until it returns: a refusal, or a record that still has to be loaded,
-leaves no trace. That makes running a rule again harmless, and needs no ``await`` in the core.
+A rule reads the loaded records, overlaid with the changes of earlier commands in its batch. Its own changes
+stay private until it returns, so a rule that raises an error or needs an unloaded record has no effect. A
+rule can therefore be run again safely, and the core needs no ``await``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Missing(Exception):
-    """A rule asked for records that are not in the working set yet."""
+    """Raised when a rule reads records that have not been loaded into the working set yet."""
 
     def __init__(self, *keys: Key) -> None:
         super().__init__(*keys)
@@ -30,16 +30,16 @@ class Missing(Exception):
 
 
 class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """What travels with a command besides its arguments."""
+    """The request metadata that accompanies a command."""
 
     request_id: str
     namespace: str | None = None
     """The only namespace whose records the caller may see; None for an unrestricted caller."""
     actor: str = ""
     random: float = 0.0
-    """A random number in [0, 1), minted with the envelope so that rules stay pure."""
+    """A random number in [0, 1), generated with the envelope so that rules stay pure."""
     backend: BackendTag = BackendTag.MEMORY
-    """The kind of store, which the handles that rules make out have to name."""
+    """The kind of store, which rules encode in the lease handles that they issue."""
 
 
 class Frame(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -52,28 +52,28 @@ class Frame(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Trim(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Keep only the newest ``keep`` frames of a stream."""
+    """An instruction to keep only the newest ``keep`` frames of a stream."""
 
     stream: str
     keep: int
 
 
 class Cache(Protocol):
-    """Records that a commit may rest on without loading them, since it compares their versions."""
+    """A cache of records. Rules may use them without a load, because the commit checks their versions."""
 
     @property
     def in_flight(self) -> Container[Key]:
-        """The records that other batches are just writing."""
+        """The keys of the records that other batches are currently writing."""
 
     def recall(self, key: Key) -> tuple[int, Record | None] | None:
-        """The version and the record, or None when it has to be loaded."""
+        """Return a cached record's version and value, or None on a cache miss."""
 
     def learn(self, rows: Sequence[tuple[Key, int, Record | None]]) -> None:
-        """Take note of what was loaded."""
+        """Add freshly loaded records to the cache."""
 
 
 class WorkingSet:
-    """The records of one batch: what was loaded, and what its commands have made of it."""
+    """The records of one batch, both as loaded and as changed by the batch's commands."""
 
     __slots__ = ("_assumes", "_cache", "_snapshot", "current", "loaded", "now", "unverified", "versions")
 
@@ -82,15 +82,18 @@ class WorkingSet:
         self._assumes = True
         self.now = 0
         self.unverified: set[Key] = set()
-        """Records that were not loaded and may have changed. Nothing but a commit may rest on them."""
+        """The keys of cached or assumed records, which may be stale.
+
+        Only a commit's version check confirms them.
+        """
         self.loaded: dict[Key, Record | None] = {}
         self.versions: dict[Key, int] = {}
         self.current: dict[Key, Record | None] = {}
         self._snapshot: dict[Key, int] = {}
-        """The versions that the latest load has returned, together with ``now``."""
+        """The record versions that the latest load returned, at the time ``now``."""
 
     def put_loaded(self, now: int, rows: Sequence[tuple[Key, int, Record | None]]) -> None:
-        """Take in what a store returned. Version 0 stands for «no such record»."""
+        """Add the rows that a store returned. Version 0 means that the record does not exist."""
         self.now = max(self.now, now)
         snapshot = self._snapshot = {}
         for key, version, record in rows:
@@ -103,32 +106,37 @@ class WorkingSet:
             self._cache.learn(rows)
 
     def is_one_snapshot(self, keys: Iterable[Key]) -> bool:
-        """Whether the latest load has returned all of these records. Unknown keys do not count."""
+        """Return whether all these records came from the latest load.
+
+        Keys that were never loaded are ignored.
+        """
         return all(key in self._snapshot or key not in self.loaded for key in keys)
 
     def has(self, key: Key) -> bool:
-        """Whether the record was loaded, or is in the cache."""
+        """Return whether the record is available, taking it from the cache if it was not loaded."""
         if key in self.loaded:
             return True
-        found = None if self._cache is None else self._cache.recall(key)
-        if found is None:
+        cached = None if self._cache is None else self._cache.recall(key)
+        if cached is None:
             return False
-        self.versions[key], self.loaded[key] = found
+        self.versions[key], self.loaded[key] = cached
         self.unverified.add(key)
         return True
 
     def assume_absent(self, key: Key) -> None:
-        """Go on as if there were no such record, unless it is known; the commit finds out.
+        """Assume that a record does not exist unless it is loaded or cached.
 
-        Where nothing is remembered, once that was wrong, and of what is just being written, nothing is taken
-        for granted.
+        The commit verifies the assumption.
+
+        No assumption is made if there is no cache, if an earlier assumption in this batch was wrong, or if
+        another batch is writing the record.
         """
         if self._assumes and self._cache and key not in self._cache.in_flight and not self.has(key):
             self.versions[key], self.loaded[key] = 0, None
             self.unverified.add(key)
 
     def clear(self, changed: Iterable[Key]) -> None:
-        """Forget everything, so that it is loaded again: these were not as they were thought to be."""
+        """Discard all records after a conflict on the ``changed`` keys, so that they are loaded again."""
         self._assumes = self._assumes and all(map(self.versions.get, changed))
         self.now = 0
         self.loaded.clear()
@@ -138,12 +146,12 @@ class WorkingSet:
         self._snapshot = {}
 
     def absorb(self, work: Work) -> None:
-        """Make the changes of a rule that returned visible to the rules after it."""
+        """Make a finished rule's changes visible to the later rules in the batch."""
         self.current.update(work.writes)
 
 
 class Work:
-    """What one rule may read, and the changes it makes."""
+    """One rule's view of the working set, which tracks its reads and buffers its changes."""
 
     __slots__ = (
         "_set",
@@ -163,23 +171,23 @@ class Work:
         self.envelope = envelope
         self.now = working_set.now
         self.presented_lease_id = ""
-        """The lease whose fence the command has presented, so that it comes from the holder."""
+        """The id of the lease whose fence the command presented, proving that its holder sent it."""
         self.reads: set[Key] = set()
         self.writes: dict[Key, Record | None] = {}
         self.events: list[Event] = []
-        # Few commands write frames, so most need no lists for them.
+        # Few commands write frames, so empty tuples avoid allocating lists for the others.
         self.appends: Sequence[Frame] = ()
         self.trims: Sequence[Trim] = ()
         self.unchecked: Sequence[Key] = ()
-        """The records that were read and whose versions the commit does not compare."""
+        """The keys of records that were read but whose versions the commit does not check."""
 
     @property
     def seen(self) -> set[Key]:
-        """The keys of all records that the rule has looked at."""
+        """The keys of all records that the rule has read, whether checked or unchecked."""
         return self.reads.union(self.unchecked) if self.unchecked else self.reads
 
     def peek(self, key: Key) -> Record | None:
-        """The record with this key as this rule sees it, or None."""
+        """Return the record with this key, including the rule's own changes, or None if it does not exist."""
         if key in self.writes:
             return self.writes[key]
         self.reads.add(key)
@@ -191,38 +199,38 @@ class Work:
         raise Missing(key)
 
     def read(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
-        """The record of this type with this identity, or None. Do not change it: ``edit`` it."""
+        """Return the record with this type and identity, or None. To change it, call ``edit`` first."""
         record = self.peek(f"{record_type.KIND}/{identity}")
         assert record is None or isinstance(record, record_type)
         return record
 
     def read_unchecked(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
-        """The record as it was when it was loaded. The commit does not rest on it.
+        """Return a freshly loaded record without adding it to the commit's version check.
 
-        For a fact that need only have been true: what somebody held when they asked. Whatever must
-        still be true at the commit has to be read.
+        Use this for a fact that only needs to have been true at load time, such as which lease a caller held.
+        Use ``read`` for any fact that must still be true at commit time.
         """
         key = key_for(record_type, identity)
-        rests_on_it = key in self.reads
+        is_checked = key in self.reads
         record = self.read(record_type, identity)
         if key in self._set.unverified:
             raise Missing(key)
-        if not rests_on_it:
+        if not is_checked:
             self.reads.discard(key)
             self.unchecked = (*self.unchecked, key)
         return record
 
     def read_constant(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
-        """Any committed version of a record that is never removed. The commit rests only on its absence.
+        """Return any committed version of a record that is never deleted. The commit checks only its absence.
 
-        For facts that no later version changes, such as that a budget exists and which namespace it has.
+        Use this for facts that never change, such as a budget's existence and namespace.
         """
         key = key_for(record_type, identity)
         record = self._set.loaded[key] if self._set.has(key) else None
         return record if isinstance(record, record_type) else self.read(record_type, identity)
 
     def read_new(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
-        """The record that is about to be made, if it is there after all, which it hardly ever is."""
+        """Read a record that the rule is about to create, optimistically assuming that it is absent."""
         key = key_for(record_type, identity)
         if not self._is_loaded(key):
             self._set.assume_absent(key)
@@ -231,24 +239,24 @@ class Work:
     def read_all(
         self, record_type: type[AnyRecord], identities: Iterable[str], *, unchecked: bool = False
     ) -> list[AnyRecord | None]:
-        """Records of one type, in the order asked for. All that are not loaded are loaded at once.
+        """Return records of one type in the given order, loading all missing records in one batch.
 
-        With ``unchecked`` the commit does not rest on them; see ``read_unchecked``.
+        With ``unchecked``, the commit does not check their versions; see ``read_unchecked``.
         """
         read = self.read_unchecked if unchecked else self.read
-        found: list[AnyRecord | None] = []
+        records: list[AnyRecord | None] = []
         missing: list[Key] = []
         for identity in identities:
             try:
-                found.append(read(record_type, identity))
-            except Missing as one:
-                missing.extend(one.keys)
+                records.append(read(record_type, identity))
+            except Missing as error:
+                missing.extend(error.keys)
         if missing:
             raise Missing(*missing)
-        return found
+        return records
 
     def load(self, *keys: Key) -> None:
-        """Have records of several types loaded together that are going to be read one by one."""
+        """Prefetch records of any types in one batch, before reading them individually."""
         missing = [key for key in keys if not self._is_loaded(key)]
         if missing:
             raise Missing(*missing)
@@ -257,7 +265,7 @@ class Work:
         return key in self.writes or key in self._set.current or self._set.has(key)
 
     def edit(self, record: AnyRecord) -> AnyRecord:
-        """A copy of the record that may be changed and will be committed."""
+        """Return a mutable copy of a record. Changes to the copy are committed."""
         key = record.key
         pending = self.writes.get(key)
         if pending is not None:
@@ -269,59 +277,62 @@ class Work:
         return fresh
 
     def add(self, record: Record) -> None:
-        """Commit a new record, or replace the one with its key, which the rule must have read then."""
+        """Write a record in the commit. To replace an existing record, the rule must have read it first."""
         key = record.key
         self.reads.add(key)
         self.writes[key] = record
 
     def remove(self, record: Record) -> None:
-        """Commit the removal of a record."""
+        """Delete a record in the commit."""
         key = record.key
         self.reads.add(key)
         self.writes[key] = None
 
     def publish(self, event: Event) -> None:
-        """Commit an event together with the changes."""
+        """Add an event to the commit."""
         self.events.append(event)
 
     def append(self, frame: Frame) -> None:
-        """Commit a frame."""
+        """Append a frame to a stream in the commit."""
         self.appends = (*self.appends, frame)
 
     def trim(self, trim: Trim) -> None:
-        """Commit the trimming of a stream, after its appends."""
+        """Trim a stream in the commit, after the commit's frames have been appended."""
         self.trims = (*self.trims, trim)
 
     def discard(self) -> None:
-        """Forget all changes: the rule refused. What it read is kept, its refusal rests on it."""
+        """Discard all changes after the rule raised an error.
+
+        Its reads are kept, as the error depends on them.
+        """
         self.writes.clear()
         self.events.clear()
         self.appends = self.trims = ()
 
     @property
     def changed(self) -> bool:
-        """True if there is anything to commit."""
+        """Whether the rule has made any changes to commit."""
         return bool(self.writes or self.events or self.appends or self.trims)
 
     def require_namespace(self, namespace: str) -> None:
-        """Refuse a command that names another namespace than the caller's.
+        """Check that a command's namespace is the caller's, unless the caller is unrestricted.
 
         Raises:
-            InvalidInput: it does.
+            InvalidInput: the caller is bound to a different namespace.
         """
         bound = self.envelope.namespace
         if bound is not None and namespace != bound:
             raise errors.InvalidInput(field="namespace", value=namespace, rule=f"must be {bound!r}")
 
     def execution(self, execution_id: str, *, unchecked: bool = False) -> Execution:
-        """The execution with this id, in the caller's namespace.
+        """Return the execution with this id, if the caller's namespace may see it.
 
         Args:
-            execution_id: which one.
-            unchecked: whether the commit leaves its version unchecked; see ``read_unchecked``.
+            execution_id: the id of the execution to read.
+            unchecked: if true, the commit does not check the record's version; see ``read_unchecked``.
 
         Raises:
-            ExecutionNotFound: there is none, or it belongs to another namespace.
+            ExecutionNotFound: the execution does not exist or belongs to another namespace.
         """
         record = (self.read_unchecked if unchecked else self.read)(Execution, execution_id)
         namespace = self.envelope.namespace

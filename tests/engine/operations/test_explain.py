@@ -73,7 +73,7 @@ async def test_what_was_skipped_names_what_failed_before_it(bed):
     await bed.settle()
     found = await why(bed, chain.ids["c"])
     assert f"({chain.ids['a']}), which is failed: no lines." in found.sentence
-    assert found.would_change_it == "Replay what it depends on."
+    assert found.would_change_it == "Replay the execution that it depends on."
     assert found.details["caused_by"] == chain.ids["a"]
 
 
@@ -211,7 +211,7 @@ async def test_a_lapsed_lease_of_paused_work_waits_for_the_operator(bed):
     await bed.execute(registering("worker-2"))
     await bed.execute(PauseExecutionArgs(execution_id=claim.execution_id))
     await bed.advance(TTL_MS)
-    assert "An operator ends the pause" in (await why(bed, claim.execution_id)).would_change_it
+    assert "An operator unpauses it" in (await why(bed, claim.execution_id)).would_change_it
 
 
 async def test_a_lapsed_lease_in_a_paused_lane_waits_for_the_lane(bed):
@@ -219,7 +219,7 @@ async def test_a_lapsed_lease_in_a_paused_lane_waits_for_the_lane(bed):
     await bed.execute(registering("worker-2"))
     await bed.execute(SetLaneStateArgs(namespace=NAMESPACE, lane_id=LANE, state=LaneState.PAUSED))
     await bed.advance(TTL_MS)
-    assert "is opened again" in (await why(bed, claim.execution_id)).would_change_it
+    assert "is resumed" in (await why(bed, claim.execution_id)).would_change_it
 
 
 async def test_an_unmarked_lease_that_has_run_out_counts_as_lapsed(bed):
@@ -234,7 +234,7 @@ async def test_a_grace_tells_when_it_ends(bed):
     await bed.execute(ExpireLeaseArgs(execution_id=claim.execution_id, reclaim_grace_ms=500))
     found = await why(bed, claim.execution_id)
     assert found.details["reclaimable_at"] == bed.clock.now_ms + 500
-    assert found.would_change_it.startswith("Its grace ends")
+    assert found.would_change_it.startswith("Its grace period ends")
 
 
 async def test_how_it_ended_and_by_whom(bed):
@@ -281,7 +281,7 @@ async def test_a_suspension_names_what_has_come_and_is_not_waited_for(bed):
         await bed.execute(sent)
     found = await why(bed, place.execution_id)
     assert "waits for the signal 'paid'" in found.sentence
-    assert "What has come is not waited for: 'payed'." in found.sentence
+    assert "Signals received that it is not waiting for: 'payed'." in found.sentence
     assert found.details["kept_signals"] == ("payed", "payed")
 
 
@@ -311,7 +311,7 @@ async def test_what_was_put_aside_for_want_of_a_worker_tells_when_one_is_there(b
     add_blocker(execution, Blocker(kind=BlockerKind.ROUTE, reason=BlockingReason.WAITING_FOR_CAPABLE_WORKER))
     workers = await explaining.live_workers(bed.engine, execution, bed.clock.now_ms)
     found = explain(Facts(execution=execution, now=bed.clock.now_ms, workers=workers))
-    assert "one can by now" in found.sentence
+    assert "a capable worker is now available" in found.sentence
     assert found.would_change_it == UNBLOCK_IT
 
 

@@ -1,11 +1,11 @@
-"""What the engine remembers: one struct per kind of record.
+"""The records that the engine stores, with one struct per kind of record.
 
-A record's key is ``"<kind>/<id>"``. Keys that belong to an execution contain the execution id,
-and with it the partition tag, so everything one command writes shares a partition.
+A record's key is ``"<kind>/<id>"``. The keys of an execution's records contain the execution id, and
+therefore its partition tag, so all records that one command writes share a partition.
 
-The rule this module keeps: nested values are frozen and containers are replaced, never changed
-in place. A shallow copy of a record is therefore a full copy. Fields are only ever added, with
-a default, so that records written by another version can be read.
+Nested values are frozen, and containers are replaced rather than mutated, so a shallow copy of a record is
+a full copy. Fields are only ever added, and always with a default, so that records written by another
+version remain readable.
 """
 
 from flowfabric.core.records.base import *

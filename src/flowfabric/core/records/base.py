@@ -1,4 +1,4 @@
-"""The base of all records, their keys and their encoding."""
+"""The record base class, record keys and record encoding."""
 
 from __future__ import annotations
 
@@ -27,21 +27,24 @@ lease_id epoch worker_id worker_instance_id acquired_at expires_at ttl_ms attemp
 attempt_type state ended_at stream_closed_at stream_closed_reason operation journal_format
 """
 SHORT_NAMES: Final = dict(zip(_FREQUENT_FIELDS.split(), ascii_letters, strict=False))
-"""How the fields that every execution has are stored: names would be half of it. Only add at the end."""
+"""One-letter stored names for common execution fields, whose full names would take half the record.
+
+The letters are assigned by position, so only ever append to ``_FREQUENT_FIELDS``.
+"""
 
 
 class LastRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The latest command that changed a record, and what it was answered."""
+    """A request that changed a record, with its encoded outcome, kept to answer repeated requests."""
 
     request_id: str
     outcome: bytes
-    """May hold a waitpoint token, so it is never shown."""
+    """The encoded outcome. It may contain a waitpoint token, so ``repr`` omits it."""
     operation: str = ""
-    """The command's type. The same id with another command is another request."""
+    """The command's type name. The same request id with a different command is a different request."""
 
     def __repr__(self) -> str:
-        shown = f"request_id={self.request_id!r}, operation={self.operation!r}"
-        return f"LastRequest({shown}, outcome=<{len(self.outcome)} bytes>)"
+        fields = f"request_id={self.request_id!r}, operation={self.operation!r}"
+        return f"LastRequest({fields}, outcome=<{len(self.outcome)} bytes>)"
 
 
 class Record(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
@@ -49,11 +52,11 @@ class Record(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
 
     KIND: ClassVar[str]
     LARGE: ClassVar[bool] = False
-    """True for records that hold payloads: stores keep them apart from the small ones."""
+    """True for record types that hold payloads, which stores keep separately from small records."""
 
     last_request: LastRequest | None = None
     earlier_requests: tuple[LastRequest, ...] = ()
-    """Those before it whose commands would take effect again if they were repeated, the latest last."""
+    """Earlier non-idempotent requests, oldest first, kept so that repeating them has no second effect."""
 
     def __init_subclass__(cls) -> None:
         RECORD_TYPES.setdefault(cls.KIND, cls)
@@ -65,7 +68,7 @@ class Record(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
 
     @property
     def identity(self) -> str:
-        """The part of the key after the kind."""
+        """The record's id within its kind: the part of the key after ``<kind>/``."""
         raise AssertionError
 
 
@@ -73,26 +76,26 @@ AnyRecord = TypeVar("AnyRecord", bound=Record)
 
 
 encode_record = msgspec.msgpack.Encoder().encode
-"""Turn a record into the bytes that stores keep."""
+"""Encode a record as the msgpack bytes that stores persist."""
 
 
 @cache
 def decoder_of(kind: Any) -> msgspec.msgpack.Decoder[Any]:
-    """What reads the msgpack form of a type.
+    """Return the cached msgpack decoder for a type.
 
-    It is made when it is needed first: making those of all records and outcomes takes longer than
-    importing the engine does otherwise, and most processes need few.
+    Decoders are created on first use. Creating them for all records and outcomes would take longer than the
+    rest of the engine's import, and most processes need only a few.
     """
     return msgspec.msgpack.Decoder(kind)
 
 
 def kind_of(key: Key) -> str:
-    """The kind part of a key."""
+    """Return the record kind that a key starts with."""
     return key.partition("/")[0]
 
 
 def decode_record(key: Key, data: bytes) -> Record:
-    """Read a record back.
+    """Decode a stored record, using its key to determine the type.
 
     Raises:
         msgspec.DecodeError: the bytes are not a record of the key's kind.
@@ -100,7 +103,7 @@ def decode_record(key: Key, data: bytes) -> Record:
     decoder: msgspec.msgpack.Decoder[Record] = decoder_of(RECORD_TYPES[key.partition("/")[0]])
     try:
         return decoder.decode(data)
-    except msgspec.ValidationError:  # format 1 has whole names, until the record is written again
+    except msgspec.ValidationError:  # format 1 records keep full field names until they are rewritten
         return decoder.decode(encode_record(_with_short_names(kind_of(key), msgspec.msgpack.decode(data))))
 
 
@@ -114,15 +117,15 @@ def _with_short_names(kind: str, fields: Any) -> Any:
 
 
 def key_for(record_type: type[Record], identity: str) -> Key:
-    """The key of the record of this type with this identity."""
+    """Return the key of the record with this type and identity."""
     return f"{record_type.KIND}/{identity}"
 
 
 def spread_identity(name: str) -> str:
-    """The identity of a record that belongs to no other, in the partition of its own name."""
+    """Return the identity of a standalone record, in the partition that its name hashes to."""
     return f"{Partition(index=partition_index(name.encode())).key}:{name}"
 
 
 def in_order(tags: dict[str, str]) -> dict[str, str]:
-    """Tags in the order of their keys, in which everybody reads them."""
+    """Return the tags sorted by key, so that every reader sees the same order."""
     return dict(sorted(tags.items())) if len(tags) > 1 else tags

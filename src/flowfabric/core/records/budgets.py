@@ -1,4 +1,4 @@
-"""Budgets, their usage, and what each execution has spent."""
+"""Records of budgets, their usage, and the spending of each execution."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from flowfabric.core.records.overrides import Settings
 
 
 class Budget(Record):
-    """What a budget allows, and whether what it is attached to may be claimed.
+    """A budget's limits, and whether its executions may be claimed.
 
-    The counters are kept apart: a claim rests on this record, and must not collide with each
-    report of usage.
+    The usage counters are in a separate record, because every claim reads this record and must not conflict
+    with usage reports.
     """
 
     KIND = "budget"
@@ -40,35 +40,35 @@ class Budget(Record):
     hard_limits: dict[str, int] = {}
     soft_limits: dict[str, int] = {}
     period: int = 0
-    """How often the budget was reset. Usage and ledgers belong to one period."""
+    """The number of times the budget was reset. Usage and ledgers belong to one period."""
     last_reset_at: int | None = None
     next_reset_at: int | None = None
     oldest_period: int = 0
-    """The first period of which ledgers may be left."""
+    """The oldest period that may still have ledgers."""
     joining_at: int | None = None
-    """When the ledgers of executions that are gone are next joined into one."""
+    """When the ledgers of deleted executions are next merged into one ledger."""
     closed_at: int | None = None
-    """Since when nothing that the budget is attached to is claimed."""
+    """When the budget closed. While it is closed, its executions are not claimed."""
     closed_dimension: str = ""
     cancelling_at: int | None = None
-    """Executions created up to then are still to be cancelled."""
+    """If set, the budget's executions created up to this time still have to be cancelled."""
     waking_at: int | None = None
-    """Set while executions that wait for headroom are still to be unblocked."""
+    """Set while executions that wait for headroom still have to be unblocked."""
     largest_wanted: dict[str, int] = {}
-    """The largest reservations that ever had to wait. While they fit, nobody can be waiting."""
+    """The largest reservation that ever had to wait, by dimension. If these fit, no execution is waiting."""
     turn: int = 0
-    """Counts how often there was something to do for those that wait."""
+    """A counter incremented whenever the budget's waiting executions need to be processed again."""
     settings: Settings | None = None
-    """None in a record of format 1 or 2, until it is declared or changed."""
+    """The declared values and overrides. None in format 1 or 2 records until declared or changed."""
 
     @property
     def is_shareable(self) -> bool:
-        """Whether unrestricted callers may use it in any namespace, as clients of the contracts do."""
+        """Whether unrestricted callers, such as low-level clients, may use the budget in any namespace."""
         return self.namespace == DEFAULT_NAMESPACE and not self.name
 
     @property
     def overrides(self) -> tuple[Override, ...]:
-        """The operators' overrides."""
+        """The operator overrides of the budget's limits."""
         return () if self.settings is None else self.settings.overrides
 
     @property
@@ -77,12 +77,12 @@ class Budget(Record):
 
 
 def budget_identity(budget_id: str) -> str:
-    """The identity of a budget, which that of everything about it begins with."""
+    """Return a budget's identity, which is also the prefix of its related records' identities."""
     return f"{{b:{flow_partition(budget_id, BUDGET_PARTITIONS)}}}:{budget_id}"
 
 
 class BudgetUsage(Record):
-    """What was spent in the current period: the sum of its ledgers."""
+    """A budget's usage in the current period, which is the sum of that period's ledgers."""
 
     KIND = "budget_usage"
 
@@ -90,13 +90,13 @@ class BudgetUsage(Record):
     namespace: str
     usage: dict[str, int] = {}
     reserved: dict[str, int] = {}
-    """The part of the usage that is not settled yet."""
+    """The part of ``usage`` that is reserved and not yet settled."""
     breach_count: int = 0
     soft_breach_count: int = 0
     last_breach_at: int | None = None
     last_breach_dimension: str = ""
     revision: int = 0
-    """Counts the changes of the usage."""
+    """A counter incremented on every change to ``usage``."""
 
     @property
     def identity(self) -> str:
@@ -104,7 +104,7 @@ class BudgetUsage(Record):
 
 
 class UsageReservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """Amounts that are counted for a paid call and not settled yet."""
+    """Amounts reserved for a paid call and not yet settled."""
 
     reservation_id: str
     amounts: dict[str, int]
@@ -112,18 +112,18 @@ class UsageReservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     known_dimensions_only: bool = False
     step: str = ""
     has_lapsed: bool = False
-    """Whether its lease has ended, so that it is shown as spent."""
+    """Whether the reservation's lease has ended, so that the amounts are reported as spent."""
     attempt_index: int | None = None
-    """Set if it outlasts its lease: it is open until this attempt ends."""
+    """Set if the reservation outlives its lease. It then stays open until this attempt ends."""
 
     @property
     def is_lasting(self) -> bool:
-        """Whether a later run of the handler may settle it."""
+        """Whether a later run of the handler may settle the reservation."""
         return self.attempt_index is not None
 
 
 class ExecutionCost(Record):
-    """What an execution has spent or reserved. It is kept apart, so spending never collides with a lease."""
+    """An execution's spent and reserved amounts, stored separately to avoid conflicts with lease writes."""
 
     KIND = "cost"
 
@@ -131,7 +131,7 @@ class ExecutionCost(Record):
     namespace: str
     parent_id: str | None = None
     limits: dict[str, int] = {}
-    """Like the parent a copy from the execution, so that a reservation reads one record for each ancestor."""
+    """The execution's limits, copied like ``parent_id`` so that reserving reads one record per ancestor."""
     own: dict[str, int] = {}
     tree: dict[str, int] = {}
     steps: dict[str, dict[str, int]] = {}
@@ -143,7 +143,7 @@ class ExecutionCost(Record):
 
 
 class BudgetLedger(Record):
-    """What one spender has spent of a budget in one period."""
+    """The amounts that one spender has charged to a budget in one period."""
 
     KIND = "budget_ledger"
 
@@ -151,24 +151,24 @@ class BudgetLedger(Record):
     namespace: str
     period: int
     spender: str
-    """An execution id, or ``ADMIN``, or ``FORGOTTEN``."""
+    """The spender: an execution id, ``ADMIN`` or ``FORGOTTEN``."""
     spent: dict[str, int] = {}
-    """With what is reserved."""
+    """The amounts spent by dimension, including open reservations."""
     reservations: tuple[UsageReservation, ...] = ()
     lease_expires_at: int = 0
-    """When to look whether the spender still holds the lease of its open reservations."""
+    """When to check whether the spender still holds the lease under which it made its reservations."""
     is_ranked: bool = False
-    """Whether it stands in the index of spenders; what earlier releases have written does not."""
+    """Whether the ledger is in the spenders index. Ledgers written by earlier releases are not."""
 
     @property
     def open_reservations(self) -> tuple[UsageReservation, ...]:
-        """Those whose calls may still run."""
-        return tuple(one for one in self.reservations if not one.has_lapsed)
+        """The reservations whose calls may still be running."""
+        return tuple(reservation for reservation in self.reservations if not reservation.has_lapsed)
 
     @property
     def reserved(self) -> dict[str, int]:
         """The sum of the open reservations."""
-        return dict(sum((Counter(one.amounts) for one in self.open_reservations), Counter[str]()))
+        return dict(sum((Counter(held.amounts) for held in self.open_reservations), Counter[str]()))
 
     @property
     def identity(self) -> str:
@@ -176,12 +176,12 @@ class BudgetLedger(Record):
 
 
 ADMIN: Final = "admin"
-"""The spender of what is reported outside of any execution."""
+"""The spender name for usage reported outside any execution."""
 
 FORGOTTEN: Final = "forgotten"
-"""The spender of what was spent by executions that are gone."""
+"""The spender name for the merged usage of deleted executions."""
 
 
 def ledger_identity(budget_id: str, period: int, spender: str) -> str:
-    """The identity of one spender's ledger in one period."""
+    """Return the identity of one spender's ledger in one budget period."""
     return f"{budget_identity(budget_id)}/{period}/{spender}"

@@ -1,4 +1,4 @@
-"""A parent's records of its children."""
+"""Records that track a parent execution's children."""
 
 from __future__ import annotations
 
@@ -12,39 +12,39 @@ if TYPE_CHECKING:
 
 
 class ChildGroup(Record):
-    """The children that one call of a handler has submitted, and which of them have ended."""
+    """The children submitted by one call in a handler, and which of them have ended."""
 
     KIND = "child_group"
 
     execution_id: str
-    """The parent."""
+    """The id of the parent execution."""
     parent_created_at: int
     first: int
-    """The number of its first child."""
+    """The number of the group's first child among all the parent's children."""
     size: int
     lease_epoch: int
-    """Of the parent, when it opened the group."""
+    """The parent's lease epoch when it created the group."""
     generation: int = 0
-    """How often the parent had been replayed when it sent the group last."""
+    """The parent's replay count when it last submitted the group."""
     concurrency: int | None = None
     waits_for_all: bool = False
     result_name: str | None = None
     submitted: int = 0
     started: int = 0
-    """How many children the concurrency has let through."""
+    """The number of children that the concurrency limit has allowed to start."""
     ended: bytes = b""
-    """A bit for each position."""
+    """A bitmap, by position in the group, of the children that have ended."""
     failed: int | None = None
-    """The position of the child whose failure has decided the group."""
+    """The position of the child whose failure ended the group."""
     has_failures: bool = False
     is_stopped: bool = False
-    """Whether its children are being cancelled, so that none is let through."""
+    """Whether the group's children are being cancelled, so that no more may start."""
     abandoned_in: int | None = None
-    """How many attempts the parent had made when its handler cancelled the group."""
+    """The parent's attempt count when its handler cancelled the group."""
     replays_failures: bool = False
-    """Whether children that have failed run again, and not only those that their parent has cancelled."""
+    """Whether resubmitting the group re-runs failed children as well as those the parent cancelled."""
     is_final: bool = False
-    """Whether the parent never runs these children again."""
+    """Whether the group is final, so that the parent never re-runs its children."""
 
     @property
     def identity(self) -> str:
@@ -57,51 +57,51 @@ class ChildGroup(Record):
 
     @property
     def running(self) -> int:
-        """How many children were let through and have not ended."""
+        """The number of children that were allowed to start and have not ended."""
         return self.started - (int.from_bytes(self.ended) & ((1 << self.started) - 1)).bit_count()
 
     @property
     def is_decided(self) -> bool:
-        """Whether the parent has nothing left to wait for."""
+        """Whether the group's outcome is known: all children ended, or a failure ended the group."""
         return self.failed is not None or self.ended_count == self.size
 
     def has_ended(self, position: int) -> bool:
-        """Whether the child at a position has ended."""
+        """Return whether the child at a position has ended."""
         return bool(int.from_bytes(self.ended) >> position & 1)
 
     def mark(self, position: int, *, has_ended: bool) -> None:
-        """Note whether the child at a position has ended."""
+        """Record whether the child at a position has ended."""
         self.ended = _with_bit(self.ended, position, is_set=has_ended)
 
     def child_id(self, position: int) -> str:
-        """The id of the child at a position."""
+        """Return the execution id of the child at a position."""
         return child_id(self.execution_id, self.parent_created_at, self.first + position)
 
 
 class CompensatingChildren(Record):
-    """The attached children of an execution that would have to roll back. It exists while there are any."""
+    """The set of an execution's attached children that have compensations. Stored only while non-empty."""
 
     KIND = "compensating_children"
 
     execution_id: str
-    """The parent."""
+    """The id of the parent execution."""
     bits: bytes = b""
-    """A bit for each number of a child."""
+    """A bitmap of the children in the set, by child number."""
 
     @property
     def identity(self) -> str:
         return self.execution_id
 
     def has(self, number: int) -> bool:
-        """Whether the child with this number is among them."""
+        """Return whether the child with this number is in the set."""
         return bool(int.from_bytes(self.bits) >> number & 1)
 
     def mark(self, number: int, *, counts: bool) -> None:
-        """Add the child with this number, or take it out."""
+        """Add the child with this number to the set if ``counts`` is true, or else remove it."""
         self.bits = _with_bit(self.bits, number, is_set=counts)
 
     def numbers(self) -> Iterator[int]:
-        """Their numbers, in order."""
+        """Yield the numbers of the children in the set, in ascending order."""
         return (number for number, bit in enumerate(reversed(f"{int.from_bytes(self.bits):b}")) if bit == "1")
 
 
@@ -111,7 +111,10 @@ def _with_bit(bits: bytes, position: int, *, is_set: bool) -> bytes:
 
 
 def child_id(parent_id: str, parent_created_at: int, number: int) -> str:
-    """The id of a child, in its parent's partition. The instant tells apart parents that have had one id."""
-    partition, _, own = parent_id.rpartition(":")
-    # Siblings sort by their number, which orders those of one millisecond in every queue.
-    return f"{partition}:{str(uuid.uuid5(uuid.UUID(own), str(parent_created_at)))[:-8]}{number:08x}"
+    """Derive a child's execution id, in its parent's partition.
+
+    The parent's creation time distinguishes successive parents that had the same id.
+    """
+    partition, _, parent_uuid = parent_id.rpartition(":")
+    # The id ends with the child's number, so siblings created in the same millisecond queue in order.
+    return f"{partition}:{str(uuid.uuid5(uuid.UUID(parent_uuid), str(parent_created_at)))[:-8]}{number:08x}"

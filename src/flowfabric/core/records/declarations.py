@@ -1,4 +1,4 @@
-"""The published declarations of a kind, and the workers that serve them."""
+"""Records of the handler declarations published for a kind, and of the workers that serve them."""
 
 from __future__ import annotations
 
@@ -12,26 +12,29 @@ from flowfabric.core.records.base import Record, spread_identity
 
 
 class StoredDeclaration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """One declaration of a kind."""
+    """One published handler declaration of a kind."""
 
     number: int
-    """Declarations of a kind are numbered in the order of their publication."""
+    """The declaration's sequence number within its kind, in order of publication."""
     declaration: HandlerDeclaration
     published_at: int
     is_served: bool = True
 
 
 class KindDeclarations(Record):
-    """The declarations of one kind. Every submission by name reads it, so it changes only with them."""
+    """The handler declarations of one kind.
+
+    Every submission by name reads this record, so it changes only when the declarations change.
+    """
 
     KIND = "declarations"
 
     namespace: str
     kind: str
     entries: tuple[StoredDeclaration, ...]
-    """Never empty. The highest version comes first, and within a version the latest publication."""
+    """The declarations, highest version first and then most recently published first. Never empty."""
     last_served: int = 0
-    """While no worker runs: the number of the declaration that was current when the last one stopped."""
+    """The number of the declaration that was current when the last worker stopped, while none is running."""
 
     @property
     def identity(self) -> str:
@@ -39,14 +42,14 @@ class KindDeclarations(Record):
 
     @property
     def in_force(self) -> list[HandlerDeclaration]:
-        """Those that workers serve, the newest first. While no worker runs, the last one served."""
+        """The served declarations, newest first, or the last served declaration if no worker runs."""
         served = [entry.declaration for entry in self.entries if entry.is_served]
         last = next((entry for entry in self.entries if entry.number == self.last_served), self.entries[0])
         return served or [last.declaration]
 
 
 class ServingWorker(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A worker, the number of the declaration that it serves, and since when."""
+    """A worker, the number of the declaration that it serves, and when it began serving it."""
 
     worker_instance_id: str
     number: int
@@ -54,7 +57,7 @@ class ServingWorker(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class KindWorkers(Record):
-    """The workers that serve one kind. It changes whenever one starts or stops; no submission reads it."""
+    """The workers that serve one kind. Each worker start or stop changes it, so submissions never read it."""
 
     KIND = "declaration_workers"
 
@@ -69,5 +72,5 @@ class KindWorkers(Record):
 
 @lru_cache(1_024)
 def kind_identity(namespace: str, kind: str) -> str:
-    """The identity of both records of a kind: a digest, since the names may be too long for an index."""
+    """Return the identity of a kind's records. It is a digest, as the names may be too long for an index."""
     return spread_identity(hashlib.sha256(f"{len(namespace)}/{namespace}/{kind}".encode()).hexdigest()[:32])

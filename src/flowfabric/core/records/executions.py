@@ -1,4 +1,4 @@
-"""Executions with their attempts, leases, inputs, results and idempotency keys."""
+"""Records of executions and their attempts, leases, inputs, results and idempotency keys."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ class Blocker(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     reason: BlockingReason
     detail: str = ""
     until_ms: int | None = None
-    """The instant at which the blocker goes away by itself. Every time blocker has one."""
+    """When the blocker is removed automatically. Always set for a time blocker."""
     waits_for: str = ""
-    """The id of the budget or quota policy whose headroom takes the blocker away."""
+    """The id of the budget or quota policy that must have headroom for the blocker to be removed."""
     code: str = ""
     """The caller's free-form reason code, if it differs from ``reason``."""
     check_at: int | None = None
-    """When to search the registry, once, for a worker that ends this route blocker."""
+    """When to search the worker registry, once, for a capable worker that would lift this route blocker."""
 
 
 class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -52,24 +52,24 @@ class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_
     state: LeaseState = LeaseState.HELD
     last_renewed_at: int | None = None
     ended_at: int | None = None
-    """When an expired or revoked lease was found or made so."""
+    """When the lease was marked as expired or was revoked."""
     reclaimable_at: int | None = None
     revoke_reason: str = ""
     alone: bool = False
-    """Whether nothing else runs in the holder's process."""
+    """Whether the holder's process runs only this execution."""
     reports_stop: bool = False
-    """Whether it has a place in a quota, and its holder says when the handler's code has stopped."""
+    """Whether the lease holds a quota slot and its holder will report when the handler has stopped."""
 
 
 class ReleasedLease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, gc=False):
-    """The fence under which a lease was given up, and the answer its holder got."""
+    """The fence of a released lease, and the outcome that was returned to its holder."""
 
     lease_id: str
     epoch: int
     attempt_id: str
     operation: str
     outcome: bytes
-    """May hold a waitpoint token, so it is never shown."""
+    """The encoded outcome. It may contain a waitpoint token, so ``repr`` omits it."""
 
     def __repr__(self) -> str:
         fence = f"{self.lease_id!r}, {self.epoch}, {self.attempt_id!r}"
@@ -77,7 +77,7 @@ class ReleasedLease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=Tru
 
 
 class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """A short-lived ticket that lets one worker claim, resume or reclaim an execution."""
+    """A short-lived permission for one worker to claim, resume or reclaim an execution."""
 
     kind: GrantKind
     worker_id: str
@@ -90,7 +90,7 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
 
 
 class Attempt(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """One run of an execution's handler.
+    """One attempt to run an execution's handler.
 
     The latest attempt is nested in its execution; earlier ones are ``PastAttempt`` records.
     """
@@ -106,7 +106,7 @@ class Attempt(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omi
     resumed_at: int | None = None
     suspended_at: int | None = None
     suspension_id: str = ""
-    """What the attempt was put aside for: a suspension, a delay, or waiting for children."""
+    """Identifies the cause of the attempt's interruption: a suspension, a delay or a wait for children."""
     stream_closed_at: int | None = None
     stream_closed_reason: str | None = None
     failure_reason: str = ""
@@ -117,14 +117,14 @@ class Attempt(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omi
     """Why a retry, reclaim or replay attempt was opened."""
     policy_json: str = ""
     timeout_ms: int | None = None
-    """Leased time this attempt may still use; the part already used was subtracted at release."""
+    """The leased time that the attempt may still use. Time already used is subtracted at each release."""
     timeout_at: int | None = None
     """When the attempt times out; set only while its lease is held."""
     generation: int = 0
 
 
 class ChildSuccess(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """When a child has succeeded, and which of its results that gave."""
+    """When a child succeeded, and the generation and attempt count that identify its result."""
 
     generation: int
     attempt_count: int
@@ -132,42 +132,42 @@ class ChildSuccess(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class ParentLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """Whose handler has submitted an execution."""
+    """A child execution's link to the parent that submitted it."""
 
     execution_id: str
     group: int
     position: int
     depth: int
-    """How many ancestors it has; 0 if it is detached."""
+    """The child's number of ancestors, or 0 if it is detached."""
     lease_epoch: int
-    """Of the parent, when it asked for the child last. An earlier cancellation does not reach the child."""
+    """The parent's lease epoch when it last submitted the child, which ignores older cancellations."""
     queue_lag_ms: int = 0
     is_wanted_again: bool = False
-    """Whether it is replayed after its rollback, during which its parent came back to it."""
+    """Whether to replay the child after its rollback, because the parent resubmitted it meanwhile."""
     first_success: ChildSuccess | None = None
-    """Set when it is replayed after a success. Its parent sees this, whatever comes of the replay."""
+    """The child's first success, set when it is replayed. The parent keeps seeing that result."""
     compensation_depth: int = 0
-    """1 for a child that a rollback has submitted, 2 for a child of that one, and so on; else 0."""
+    """1 for a child submitted during a rollback, 2 for its children, and so on. Otherwise 0."""
 
 
 class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """The end of an execution that waits for its compensations."""
+    """The progress of a rollback, and the outcome that the execution gets when the rollback finishes."""
 
     outcome: TerminalOutcome
     requested_at: int
     lease_epoch: int
-    """That of the last lease under which the handler went forward."""
+    """The epoch of the last lease under which the handler ran normally, before the rollback."""
     failure_reason: str = ""
     failure_category: str = ""
     done: int = 0
     """How many compensations have run."""
     left: int = 0
-    """How many it has left to executions that share them."""
+    """The number of compensations skipped because other executions share them."""
     is_finished: bool = False
 
 
 class PastAttempt(Record):
-    """An attempt that another one has followed."""
+    """An attempt that has been superseded by a later attempt."""
 
     KIND = "attempt"
 
@@ -180,7 +180,7 @@ class PastAttempt(Record):
 
 
 class Traceback(Record):
-    """Where an attempt has failed. It is apart from the attempt, which every list loads."""
+    """A failed attempt's traceback, stored separately because list queries load the attempt."""
 
     KIND = "traceback"
     LARGE = True
@@ -195,7 +195,7 @@ class Traceback(Record):
 
 
 class Execution(Record, rename=SHORT_NAMES):
-    """One unit of work. Everything the contracts call its state is derived from this record."""
+    """One unit of work. All of an execution's public state is derived from this record."""
 
     KIND = "execution"
 
@@ -225,9 +225,9 @@ class Execution(Record, rename=SHORT_NAMES):
     reclaim_count: int = 0
     replay_count: int = 0
     lost_leases: int = 0
-    """How many workers in a row have fallen silent while they ran it, without getting any further."""
+    """The number of consecutive workers lost while running this execution without making progress."""
     lost_alone: int = 0
-    """How many of these ran nothing else, so that nothing else can have ended them."""
+    """How many of ``lost_leases`` ran only this execution, which is therefore the likely cause."""
     signal_count: int = 0
 
     grant: Grant | None = None
@@ -235,112 +235,116 @@ class Execution(Record, rename=SHORT_NAMES):
     retry_reason: str = ""
     policy: ExecutionPolicy | None = None
     required_capabilities: tuple[str, ...] = ()
-    """What a worker must have, in order: a handler for the kind (see ``handler_for``), and capabilities.
+    """The requirements for a worker: a handler for the kind (see ``handler_for``), then capabilities.
 
-    Programs that know nothing of kinds take the first for a capability that no worker offers. Work that they
-    have created does not name its kind here before a worker without a handler for it has looked at it."""
+    Releases that predate routing by kind treat the first entry as a capability that no worker offers.
+    Executions that they created lack that entry until a worker without a matching handler tries to claim
+    them.
+    """
     requirement: str = ""
-    """Stands for the required capabilities in the index of claimable work if they are too long for it."""
+    """A digest that replaces the required capabilities in the ``eligible`` index if they are too long."""
     tags: dict[str, str] = {}
     flow_id: str | None = None
     flow_position: int = -1
-    """The place among the members of the flow."""
+    """The execution's position among the members of its flow."""
     parent: ParentLink | None = None
     child_count: int = 0
-    """How many children its journal has, without detached ones."""
+    """The number of attached children in the execution's journal."""
     next_child: int = 0
-    """The number of its next child. Numbers are never used again."""
+    """The number that the execution's next child gets. Child numbers are never reused."""
     awaited_signals: tuple[str, ...] = ()
-    """The names that wake it although its suspension has no room for their waits."""
+    """Signal names that wake the execution even though their waits did not fit in its suspension."""
     awaited_groups: tuple[int, ...] = ()
-    """The groups of children of which any wakes it."""
+    """The child groups that the execution waits for. It wakes when any of them is decided."""
     awaited_headroom: tuple[HeadroomWait, ...] = ()
-    """The amounts of which any wakes it when it fits."""
+    """The reservations that the execution waits for. It wakes when any of them fits its budget."""
     awaited_executions: tuple[str, ...] = ()
-    """The executions of which any wakes it when it ends."""
+    """The other executions that this execution waits for. It wakes when any of them ends."""
     retained_executions: tuple[str, ...] = ()
-    """The executions that it has waited for last. They are kept after the wake-up, for it to read them."""
+    """The executions most recently awaited. Retention keeps them so that their results can still be read."""
     is_awaited: bool = False
-    """Whether another execution has ever waited for its end."""
+    """Whether another execution has ever waited for this execution to end."""
     waiters_due_at: int | None = None
-    """When it has ended, until its waiters are woken."""
+    """The execution's end time, set until the executions that await it have been woken."""
     shared_budget_ids: tuple[str, ...] = ()
-    """Its budgets outside its namespace, which an unrestricted caller has attached."""
+    """Budgets from another namespace that an unrestricted caller attached to the execution."""
     adopts_budgets: bool = False
-    """Whether its budgets are all its parent's, so that those of its handler are still to be added."""
+    """Whether the execution has only its parent's budgets, so that its handler's must still be added."""
     fork_ids: tuple[str, ...] = ()
-    """Forks that read the results of its children or its upstream members, or share its compensations."""
+    """Forks that read this execution's child or upstream results, or that share its compensations."""
     first_original_id: str | None = None
-    """Set once it shares compensations: the execution that all of the sharers descend from by forks."""
+    """The root of the execution's fork tree. Set once the execution shares compensations."""
     completed_journals: tuple[str, ...] = ()
-    """In a first original: the sharers that have completed, so that their effects stay."""
+    """In the root of a fork tree: the sharing journals that completed, whose effects must not be undone."""
     is_undone_elsewhere: bool = False
-    """Whether a fork or its original has run a compensation of its journal, after it had ended."""
+    """Whether a fork or the original ran one of this execution's compensations after it had ended."""
     deadline_at: int | None = None
     submitted_deadline_at: int | None = None
-    """The deadline that its submission gave as an instant. Replays and forks derive theirs from it."""
+    """The absolute deadline given at submission. Replays and forks derive their deadlines from it."""
     started_at: int | None = None
     completed_at: int | None = None
     suspension_id: str | None = None
     waitpoint_id: str | None = None
     open_waitpoint_ids: tuple[str, ...] = ()
-    """The waitpoints that are pending or active."""
+    """The ids of the execution's pending and active waitpoints."""
     published_waitpoint_ids: tuple[str, ...] = ()
-    """The waitpoints that the journal has handed out, and whose wait has no outcome yet."""
+    """The waitpoints that were published through the journal and whose waits have no outcome yet."""
     resumed_suspension_id: str | None = None
-    """The suspension whose end the next, or the running, resumed claim continues."""
+    """The suspension from which the current or next claim resumes."""
     resumption_journalled: bool = False
-    """Whether the journal has the end of that suspension; earlier programs leave it to the claim."""
+    """Whether the resumed suspension's outcome is journalled. Earlier releases leave that to the claim."""
     failure_reason: str = ""
     failure_category: str = ""
     reason_id: str = ""
-    """What similar failures have in common. Stored, so that its row outlives a change of the grouping."""
+    """The id of the failure group. It is stored so that index rows survive changes to the grouping rules."""
     indexed: bool = False
-    """Whether it has rows in the indexes of tags and failures. Earlier releases wrote none."""
+    """Whether the execution has rows in the tag and failure indexes. Earlier releases wrote none."""
     inputs_of: str | None = None
-    """In the fork of a member of a flow: that member, whose upstreams hand their results down to it."""
+    """For a fork of a flow member: the id of that member, whose upstream results the fork reads."""
     restarted_at: int | None = None
-    """Its first claim since the latest replay."""
+    """When the execution was first claimed after its latest replay."""
     cancellation_reason: str = ""
     cancelled_by: str = ""
     cancelled_from: LifecyclePhase | None = None
     """The phase in which a cancelled execution was cancelled."""
     unresolved_dependencies: int = 0
-    """Required dependencies whose upstream has not ended yet."""
+    """The number of required dependencies whose upstream has not ended yet."""
     progress_pct: int | None = None
     progress_message: str | None = None
     progress_updated_at: int | None = None
     notes_version: int = 0
-    """How often its notes were written since its journal began; with 0 it has none."""
+    """The number of writes to the notes since the current journal began. 0 means there are no notes."""
     has_result: bool = False
     journal_generation: int = 0
     quota_key: str = ""
     compensations: int = 0
-    """How many the journal has. With any, only success ends the execution at once."""
+    """The number of compensations in the journal. If there are any, only success skips the rollback."""
     rollback: Rollback | None = None
     admitted_round: int | None = None
-    """The lease epoch that the quota policy has admitted, while that admission is held."""
+    """The lease epoch that the quota policy admitted, set while the execution holds that admission."""
     stopping_round: int | None = None
-    """The latest admission that was left to code which had not stopped. No later claim takes it over."""
+    """The latest admission still held by a handler that had not stopped. Later claims cannot reuse it."""
     held_back: bool = False
-    """Whether there was no headroom for it when its turn came; until its next claim."""
+    """Whether the execution found no headroom at the head of its queue. Cleared by the next claim."""
     held_back_count: int = 0
-    """How often in a row no worker's code could go on with it; each time the next try comes later."""
+    """How many consecutive times workers' code could not continue the execution. The delay grows with it."""
     held_back_by: str = ""
-    """The release that could not go on with it last."""
+    """The release that most recently could not continue the execution."""
     pause_reason: str | None = None
-    """Set while an operator wants the execution held as soon as it is runnable again."""
+    """Set while an operator's pause is pending. The pause applies once the execution is runnable again."""
     keyed_until: int | None = None
-    """The end of the window of its idempotency key, which has to find it until then. It begins anew when
-    the execution ends, and before that the key finds it in any case."""
+    """The end of the idempotency window, until which the execution's key must still resolve to it.
+
+    The window restarts when the execution ends. Before that, the key always resolves.
+    """
     retention_from: int | None = None
-    """From when on its retention counts: its end, or later if it was looked at too early."""
+    """The start of the retention period: the end time, or later if a retention check postponed it."""
     removing_since: int | None = None
-    """Set once its removal has begun. From then on it does not exist for anybody."""
+    """Set once deletion has begun. From then on, the execution is treated as nonexistent."""
     resumed_entry: str = ""
-    """Ordinal and name of the journal entry that has ended its latest wait. Only a hint for reading ahead."""
+    """The ordinal and name of the journal entry that ended the latest wait. Only a prefetch hint."""
     journal_format: int = 2
-    """The store format whose rules name the branches in its journal. The journal's first claim sets it."""
+    """The store format version that determines branch names in the journal. Set by its first claim."""
 
     def __post_init__(self) -> None:
         if self.tags:
@@ -352,22 +356,25 @@ class Execution(Record, rename=SHORT_NAMES):
 
     @property
     def limits(self) -> dict[str, int]:
-        """How much it and its descendants may spend."""
+        """The spending limits for the execution and its descendants together."""
         return {} if self.policy is None else self.policy.limits or {}
 
     @property
     def parent_id(self) -> str | None:
-        """Whose child it is. A detached one is nobody's."""
+        """The parent's id, or None if the execution has no parent or is detached."""
         return self.parent.execution_id if self.parent is not None and self.parent.depth else None
 
     @property
     def journal_id(self) -> str:
-        """Names its current journal. A replay without the journal begins another one."""
+        """The id of the current journal. A replay that discards the journal starts a new journal."""
         return f"{self.execution_id}/{self.journal_generation}"
 
     @property
     def is_undoing(self) -> bool:
-        """Whether it is rolled back, or works for the rollback of an ancestor. No budget holds it back."""
+        """Whether the execution is rolling back or serves an ancestor's rollback.
+
+        Budgets then never block it.
+        """
         return self.rollback is not None or (self.parent is not None and self.parent.compensation_depth > 0)
 
     @property
@@ -378,7 +385,7 @@ class Execution(Record, rename=SHORT_NAMES):
 
     @property
     def version(self) -> int:
-        """The version of the handler that began the current journal; 0 until one has."""
+        """The handler version that started the current journal, or 0 if no handler has run yet."""
         required = self.required_capabilities
         if required and VERSION_MARK in required[0]:
             return int(required[0].partition(VERSION_MARK)[2])
@@ -386,31 +393,32 @@ class Execution(Record, rename=SHORT_NAMES):
 
     @property
     def schedule(self) -> str | None:
-        """The name of the schedule that submitted it."""
+        """The name of the schedule that submitted the execution, if any."""
         return self.tags.get(SCHEDULE_TAG)
 
     @property
     def quota_id(self) -> str | None:
-        """The id of the quota record that admits it: that of its key, if it has one."""
+        """The id of the quota record that admits the execution: its quota key's record, if it has a key."""
         policy_id = None if self.policy is None else self.policy.quota_policy_id
         return None if policy_id is None else quota_key_id_of(policy_id, self.quota_key)
 
     @property
     def counts_in_window(self) -> bool:
-        """Whether its next claim takes a place in the quota's window. With a key only beginnings do."""
+        """Whether the next claim counts in the quota's rate window. With a quota key, resuming does not."""
         return not self.quota_key or self.continuation is not Continuation.RESUME
 
     def begin_journal(self, version: int) -> None:
-        """The first claim of a journal sets its format, and the version of its handler."""
+        """Set the journal format and the handler version, on a journal's first claim."""
         self.journal_format = JOURNAL_FORMAT
         if self.version != version:
             self.set_version(version)
 
     def set_version(self, version: int) -> None:
-        """Require a handler of this version or a later one; with 0 the next claim sets the version.
+        """Require a handler of this version or later. With 0, the next claim sets the version.
 
-        The version is part of the required handler, so it decides the scope in which workers find the work.
-        It is left out where the attempt implies it: handlers without versions keep one scope.
+        The version is part of the handler requirement, so it determines the index scope in which workers find
+        the execution. It is omitted where the attempt implies it, so that unversioned handlers use a single
+        scope.
         """
         handler, capabilities = handler_for(self.execution_kind), self.capabilities
         self.required_capabilities = (handler, *capabilities)
@@ -419,27 +427,27 @@ class Execution(Record, rename=SHORT_NAMES):
 
 
 HANDLER: Final = " "
-"""Begins the requirement of a handler, and sorts before all capabilities: none of them has a space."""
+"""The prefix of a handler requirement. It sorts before all capabilities, which cannot contain spaces."""
 
 VERSION_MARK: Final = "\x1e"
-"""Stands between a required handler and its version. Control characters are refused in every name."""
+"""The separator between a required handler and its version. Names cannot contain control characters."""
 
 KIND_BYTES_MAX: Final = 64
-"""Longer kinds are required by their digest, since requirements stand in an index."""
+"""Kind names longer than this are replaced by a digest in requirements, which must fit in an index."""
 
 
 def handler_for(kind: str) -> str:
-    """What a worker offers that has a handler for this kind.
+    """Return the requirement string that a worker with a handler for this kind satisfies.
 
     >>> handler_for("invoice")
     ' invoice'
     """
-    named = kind.encode()
-    return HANDLER + (kind if len(named) <= KIND_BYTES_MAX else hashlib.sha256(named).hexdigest())
+    encoded = kind.encode()
+    return HANDLER + (kind if len(encoded) <= KIND_BYTES_MAX else hashlib.sha256(encoded).hexdigest())
 
 
 def kept_until(execution: Execution) -> int:
-    """Until when an ended execution is kept at least, whatever the deployment's retention is."""
+    """Return the earliest time a finished execution may be deleted, regardless of the retention setting."""
     streams = None if execution.policy is None else execution.policy.stream_policy
     ttl_ms = 0 if streams is None else streams.retention_ttl_ms or 0
     return max((execution.completed_at or 0) + ttl_ms, execution.keyed_until or 0)
@@ -460,7 +468,7 @@ class Payload(Record):
 
 
 class ExecutionResult(Record):
-    """What the handler of a completed execution returned, per replay generation."""
+    """The value that an execution's handler returned, stored per replay generation."""
 
     KIND = "result"
     LARGE = True
@@ -489,11 +497,11 @@ class Reservation(Record):
     expires_at: int
     confirmed: bool = False
     closing_at: int | None = None
-    """Since when it is about to be freed: nothing may be created under it unless it is bound again."""
+    """When the key was marked for release. No execution may be created under it until it is bound again."""
     outlived: bool = False
-    """Whether its work has outlived the first window. Then ``expires_at`` is when to look at it again."""
+    """Whether the execution outlasted the key's first window. ``expires_at`` is then the next check time."""
     declared_digest: bytes = b""
-    """The digest of a submission by name once its declaration was applied, if that is another one."""
+    """The digest of a submission by name after applying its declaration, if it differs from ``digest``."""
 
     @property
     def identity(self) -> str:
@@ -501,21 +509,21 @@ class Reservation(Record):
 
 
 def reservation_identity(partition_tag: str, namespace: str, idempotency_key: str) -> str:
-    """The identity of one reservation. Both names may hold any mark that separates others."""
+    """Return a key reservation's identity. The length prefix is needed because names may contain ``/``."""
     return f"{partition_tag}/{len(namespace)}/{namespace}/{idempotency_key}"
 
 
 class Dedup(Record):
-    """One remembered answer, where many callers may send the same thing."""
+    """A stored reply, used to deduplicate requests that several callers may send."""
 
     KIND = "dedup"
 
     scope: str
-    """Begins with the execution id."""
+    """The scope of the deduplication key. It starts with the execution id."""
     dedup_key: str
     digest: bytes
     value: bytes
-    """May hold a waitpoint token, so it is never shown."""
+    """The encoded reply. It may contain a waitpoint token, so ``repr`` omits it."""
     expires_at: int
 
     @property

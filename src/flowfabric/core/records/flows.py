@@ -1,4 +1,4 @@
-"""Flows with their members, edges and joins."""
+"""Records of flows and their members, edges and joins."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from flowfabric.core.records.base import Record, in_order
 
 
 class InlineEdge(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An edge between the members at two positions."""
+    """An edge of an inline graph, which refers to its two members by position."""
 
     edge_id: str
     upstream: int
@@ -21,7 +21,7 @@ class InlineEdge(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class InlineGraph(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The whole graph of a small flow; see ``inline_graphs``. It never changes."""
+    """The complete, immutable graph of a small flow. See ``core.inline_graphs``."""
 
     members: tuple[str, ...]
     names: tuple[str, ...]
@@ -29,10 +29,10 @@ class InlineGraph(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Flow(Record):
-    """What is asked of a flow: its graph, whether it is sealed, whether it was cancelled.
+    """A flow's definition: its graph, and whether it is sealed or cancelled.
 
-    How its members have ended is kept apart, so that a claim, which looks at this record, does not
-    collide with the end of another member.
+    Member outcomes are stored separately in ``FlowProgress``, because claims read this record and must not
+    conflict with other members ending.
     """
 
     KIND = "flow"
@@ -46,19 +46,19 @@ class Flow(Record):
     node_count: int = 0
     edge_count: int = 0
     short_joins: int = 0
-    """How many joins ask for more successes than they have upstreams so far."""
+    """The number of joins that require more successes than they currently have upstreams."""
     submission_sha256: bytes = b""
-    """A digest of the command that made it as a whole; empty if it was built step by step."""
+    """A digest of the command that submitted the whole flow. Empty if the flow was built step by step."""
     sealed_at: int | None = None
-    """From then on the graph takes no members and no edges."""
+    """When the flow was sealed. A sealed flow accepts no more members or edges."""
     tags: dict[str, str] = {}
     cancelled_at: int | None = None
     cancel_reason: str | None = None
     cancellation_policy: str | None = None
     indexed: bool = False
-    """Whether it has a row in the index by submission. Earlier releases wrote none."""
+    """Whether the flow has a row in the creation-time index. Earlier releases wrote none."""
     removing_since: int | None = None
-    """Set once its removal has begun. From then on it does not exist for anybody."""
+    """Set once deletion has begun. From then on, the flow is treated as nonexistent."""
     graph: InlineGraph | None = None
 
     def __post_init__(self) -> None:
@@ -70,40 +70,40 @@ class Flow(Record):
 
     @property
     def is_closed(self) -> bool:
-        """Whether it is sealed or cancelled, and so takes no more members and edges."""
+        """Whether the flow is sealed or cancelled, and so accepts no more members or edges."""
         return self.sealed_at is not None or self.cancelled_at is not None
 
     @property
     def ends_when_idle(self) -> bool:
-        """Whether ``create_flow`` made it and it is not closed. The contracts' clients cannot seal a flow."""
+        """Whether this is an open flow made by ``create_flow``, whose low-level clients may never seal it."""
         return not self.submission_sha256 and not self.is_closed
 
 
 @lru_cache(maxsize=4_096)
 def flow_identity(flow_id: str) -> str:
-    """The identity of a flow. Like that of its members it begins with the partition."""
+    """Return a flow's identity. Like its members' ids, it starts with the partition tag."""
     return f"{{fp:{flow_partition(flow_id)}}}:{flow_id}"
 
 
 class FlowProgress(Record):
-    """How the members of a flow have ended."""
+    """The outcome counts of a flow's members."""
 
     KIND = "flow_progress"
 
     flow_id: str
     namespace: str
     outcomes: dict[str, int] = {}
-    """How many members have ended in which way."""
+    """The number of finished members, by outcome."""
     counted_at: int | None = None
-    """When a member was counted last."""
+    """When a member's outcome was last counted."""
     retention_from: int | None = None
-    """When its retention begins to count at the earliest; moved on when it was looked at too early."""
+    """The earliest start of the flow's retention period. A retention check that is too early postpones it."""
     lost_sinks: int = 0
-    """How many members that no other depends on have ended without success."""
+    """The number of sinks (members without dependents) that ended without success."""
     is_inline: bool = False
-    """Whether ``Flow.graph`` and ``succeeded`` stand for the records of members, edges and joins."""
+    """Whether the member, edge and join records are derived from ``Flow.graph`` and ``succeeded``."""
     succeeded: tuple[int, ...] = ()
-    """The positions of the members that are counted, while the graph is inline."""
+    """The positions of the members counted as successful. Used only while the graph is inline."""
 
     @property
     def identity(self) -> str:
@@ -111,7 +111,7 @@ class FlowProgress(Record):
 
 
 class FlowMember(Record):
-    """One place in a flow, numbered from 0 without gaps."""
+    """One member of a flow. Positions are numbered from 0 without gaps."""
 
     KIND = "flow_member"
 
@@ -120,11 +120,11 @@ class FlowMember(Record):
     execution_id: str
     name: str = ""
     counted: str = ""
-    """As what the member is counted in the flow's progress; empty until it has ended."""
+    """The outcome under which ``FlowProgress`` counts the member. Empty until the member has ended."""
     lost_sink: bool = False
-    """Whether the member is counted as one of the lost sinks."""
+    """Whether the member is counted in ``FlowProgress.lost_sinks``."""
     cancel_requested_at: int | None = None
-    """Set while the cancelled flow has still to cancel this member."""
+    """Set while the flow is cancelled and this member's cancellation is still pending."""
 
     @property
     def identity(self) -> str:
@@ -132,14 +132,14 @@ class FlowMember(Record):
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One end of an edge: its id, and the execution at the other end."""
+    """A node's reference to an edge: the edge id and the execution at the other end."""
 
     edge_id: str
     execution_id: str
 
 
 class FlowNode(Record):
-    """The edges at both sides of a member, in the order in which they were staged."""
+    """A member's incoming and outgoing edges, in the order in which they were staged."""
 
     KIND = "flow_node"
 
@@ -165,13 +165,16 @@ class Edge(Record):
     downstream_execution_id: str
     created_at: int
     staged_revision: int
-    """The graph's revision with this edge in it."""
+    """The graph revision that added this edge."""
     data_passing_ref: str | None = None
     dependency_kind: str = SUCCESS_ONLY
-    """The caller's label, which does not change what the edge waits for."""
+    """A label chosen by the caller. It does not affect how the edge is resolved."""
     applied_at: int | None = None
     state: str = "pending"
-    """``pending``, ``satisfied`` or ``impossible``. Only a pending edge moves its group's counts."""
+    """The edge's state: ``pending``, ``satisfied`` or ``impossible``.
+
+    The join's counts change only when a pending edge is resolved.
+    """
     upstream_outcome: str = ""
     upstream_generation: int = 0
     """The replay generation of the upstream that resolved the edge."""
@@ -182,7 +185,7 @@ class Edge(Record):
 
 
 class EdgeGroup(Record):
-    """The join before one member. The counts are those of its edges."""
+    """The join of one member's incoming edges, with the number of edges in each state."""
 
     KIND = "edge_group"
 

@@ -1,4 +1,4 @@
-"""What a handler records: journal entries and notes."""
+"""Records written by handlers: journal entries and notes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class JournalRecord(Record):
     wake_at: int | None = None
     timed_out: bool = False
     position: int = 0
-    """In a fork: its place among the entries that were copied."""
+    """In a fork: the entry's position among the entries copied from the original."""
     is_checked: bool = False
     failed_try: FailedTry | None = None
     compensation: CompensationState | None = None
@@ -36,12 +36,11 @@ class JournalRecord(Record):
 
 
 def journal_identity(execution_id: str, generation: int, name: str, ordinal: int) -> str:
-    """The identity of one journal entry."""
     return f"{execution_id}/{generation}/{ordinal}/{name}"
 
 
 class Notes(Record):
-    """What an execution says about itself, as a JSON object."""
+    """The notes that a handler has written about its execution, as a JSON object."""
 
     KIND = "notes"
     LARGE = True

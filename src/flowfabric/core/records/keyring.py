@@ -22,14 +22,14 @@ class SigningKey(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
 
 
 class RetiredKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A key that was removed. Its id stays bound to its secret, of which only a digest is left."""
+    """A removed signing key. A digest of its secret is kept so that the id cannot get a different secret."""
 
     kid: str
     secret_digest: bytes
 
 
 class Keyring(Record):
-    """All waitpoint signing keys of a store. One record."""
+    """The single record that holds all of a store's waitpoint signing keys."""
 
     KIND = "keyring"
 

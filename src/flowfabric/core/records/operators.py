@@ -1,4 +1,4 @@
-"""What operators set and watch: lanes, bulk actions and tallies."""
+"""Records for operator features: lane states, bulk actions and tallies."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from flowfabric.core.records.base import Record, spread_identity
 
 
 class Lane(Record):
-    """What an operator has said about a lane. A lane without a record is active."""
+    """The state that an operator has set for a lane. A lane without this record is active."""
 
     KIND = "lane"
 
@@ -36,21 +36,21 @@ class Lane(Record):
 
 @lru_cache(1_024)
 def lane_identity(namespace: str, lane_id: str) -> str:
-    """The identity of one lane's record. Both names may hold any mark that separates others."""
+    """Return a lane record's identity. The length prefix is needed because names may contain ``/``."""
     name = f"{len(namespace)}/{namespace}/{lane_id}"
     return f"{Partition(index=partition_index(name.encode())).key}:{name}"
 
 
 class BulkProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """How far a bulk action has come."""
+    """The progress of a bulk action."""
 
     cursor: str | None = None
     passes: int = 0
-    """How often the cursor has reached the end."""
+    """The number of times that the cursor has reached the end of the matching executions."""
     batch: dict[str, int] = {}
-    """The executions of the round that has begun, with the generation at which each was chosen."""
+    """The executions in the current batch, each with its replay generation when it was selected."""
     in_flight: tuple[str, ...] = ()
-    """The replays that count against ``at_once``."""
+    """The replayed executions that count against the ``at_once`` limit."""
     done: int = 0
     refused: int = 0
     refusals: tuple[BulkRefusal, ...] = ()
@@ -58,7 +58,7 @@ class BulkProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class Bulk(Record):
-    """An act on every execution that fits a filter."""
+    """A bulk action: one operation applied to every execution that matches a filter."""
 
     KIND = "bulk"
 
@@ -67,7 +67,7 @@ class Bulk(Record):
     started_by: str
     started_at: int
     due_at: int
-    """When the duty does its next round, or removes it."""
+    """When the background duty processes the next batch or deletes this record."""
     state: BulkState = BulkState.RUNNING
     ended_at: int | None = None
     progress: BulkProgress = msgspec.field(default_factory=BulkProgress)
@@ -79,7 +79,7 @@ class Bulk(Record):
 
     @property
     def is_over(self) -> bool:
-        """Whether it has ended, and so has its last round."""
+        """Whether the bulk action has ended and its last batch is finished."""
         return self.state is not BulkState.RUNNING and not self.progress.batch
 
 
@@ -93,7 +93,7 @@ class TallyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Tally(Record):
-    """The ends that one process has committed in one namespace and hour."""
+    """The completions and failures that one process committed in one namespace and hour."""
 
     KIND = "tally"
 

@@ -1,4 +1,4 @@
-"""Outbox messages."""
+"""Records of the outbox, which defers a commit's effects on other records."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from flowfabric.core.records.base import Record
 
 
 class ChildCancellation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The order to cancel children, from the number in ``Message.position`` to before ``behind``."""
+    """A request to cancel the children numbered from ``Message.position`` up to ``behind`` (exclusive)."""
 
     behind: int
     reason: str
@@ -18,22 +18,27 @@ class ChildCancellation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Message(Record):
-    """An outbox message: a commit's effect on other records of its partition. Delivery removes it."""
+    """An outbox message: a commit's deferred effect on records in its partition. Delivery deletes it."""
 
     KIND = "message"
 
     execution_id: str
-    """The member it is about; the identity of the flow if it is about a whole flow."""
+    """The execution that the message concerns, or the flow's identity if it concerns a whole flow."""
     about: str
-    """``changed``: it ended, or runs again. ``unneeded``: a join does not wait for it any more.
-    ``cancelled``: the members of the flow are to be cancelled. ``children``: see ``cancellation``.
-    ``headroom``: what the execution has begun to wait for may fit already.
-    ``executions``: an execution that it has begun to wait for may have ended already."""
+    """The message type.
+
+    - ``changed``: the execution ended or is running again.
+    - ``unneeded``: a join no longer needs the execution.
+    - ``cancelled``: the flow's members must be cancelled.
+    - ``children``: the children described by ``cancellation`` must be cancelled.
+    - ``headroom``: a reservation that the execution started waiting for may already fit.
+    - ``executions``: an execution that it started waiting for may already have ended.
+    """
     cause: str
-    """Makes the identity unique."""
+    """Identifies the change that caused the message, which makes the message's identity unique."""
     due_at: int
     position: int = 0
-    """How many of the outgoing edges, or of the flow's members, were seen to before."""
+    """The number of outgoing edges or flow members that earlier deliveries have already processed."""
     cancellation: ChildCancellation | None = None
 
     @property

@@ -13,7 +13,7 @@ from flowfabric.core.records.overrides import Settings
 
 
 class QuotaPolicy(Record):
-    """How many claims there may be in a window and at once, and how many there are."""
+    """A quota policy's rate and concurrency limits, and its current usage."""
 
     KIND = "quota"
 
@@ -22,47 +22,50 @@ class QuotaPolicy(Record):
     created_at: int
     window_ms: int
     requests_max: int
-    """0 for no limit."""
+    """The maximum number of admissions per window, or 0 for no limit."""
     concurrent_max: int
-    """0 for no limit."""
+    """The maximum number of concurrent admissions, or 0 for no limit."""
     name: str = ""
     quota_key: str = ""
-    """Set in the copy of a policy that counts for one key. It exists only while the key is in use."""
+    """Set in a per-key copy of the policy. Such a copy exists only while its key is in use."""
     copy_of: str = ""
     forget_at: int | None = None
-    """From when on the copy may be removed, once nothing runs and nothing waits."""
+    """The earliest time to delete a per-key copy, provided that no execution is running or waiting."""
     admitted: int = 0
-    """How many were ever admitted."""
+    """The total number of admissions ever granted."""
     window_offset: int = 0
-    """How many of them are from before the window was resized, and have no place in it."""
+    """The number of admissions granted before the window was resized, which have no slot in its ring."""
     active: int = 0
-    """How many admissions there are on record."""
+    """The number of stored admissions, each of which holds a quota slot."""
     excess: int = 0
-    """How many of them are above ``concurrent_max``, because it was lowered while they ran."""
+    """The number of admissions above ``concurrent_max``, because the limit was lowered while they ran."""
     revision: int = 0
-    """Counts the changes of ``active``."""
+    """A counter incremented on every change to ``active``."""
     waiting: bool = False
-    """Whether executions may be waiting. Set before the first one is held back."""
+    """Whether executions may be waiting for this quota. Set before the first execution is blocked."""
     waking_at: int | None = None
     """When to unblock waiting executions."""
     turn: int = 0
-    """Counts how often there was something to do for those that wait."""
+    """A counter incremented whenever the quota's waiting executions need to be processed again."""
     settings: Settings | None = None
-    """None in a key's copy, and in a record of format 1 or 2 until it is declared or changed."""
+    """The declared values and overrides.
+
+    None in a per-key copy, and in a format 1 or 2 record until it is declared or changed.
+    """
     limits_revision: int = 0
-    """Counts the changes of the limits. A key's copy with a lower one is out of date."""
+    """A counter incremented when the limits change. A per-key copy with a lower value is out of date."""
     keys_due_at: int | None = None
-    """When the copies of the keys are to get the limits."""
+    """When to propagate changed limits to the per-key copies."""
     is_first_key_pass: bool = False
 
     @property
     def window_position(self) -> int:
-        """The place, modulo the limit, that the next admission takes in the window."""
+        """The next admission's position in the window's ring buffer, before taking it modulo the limit."""
         return self.admitted - self.window_offset
 
     @property
     def overrides(self) -> tuple[Override, ...]:
-        """The operators' overrides."""
+        """The operator overrides of the quota policy's limits."""
         return () if self.settings is None else self.settings.overrides
 
     @property
@@ -71,15 +74,15 @@ class QuotaPolicy(Record):
 
 
 def quota_identity(quota_policy_id: str) -> str:
-    """The identity of a quota policy, which that of everything about it begins with."""
+    """Return a quota policy's identity, which is also the prefix of its related records' identities."""
     return f"{{q:{flow_partition(quota_policy_id, QUOTA_PARTITIONS)}}}:{quota_policy_id}"
 
 
 class QuotaWindow(Record):
-    """A piece of the ring in which a policy keeps the instants of its latest admissions.
+    """One segment of the ring buffer that holds the times of a quota policy's latest admissions.
 
-    The ring has as many places as the window may have admissions, so the place that the next one
-    takes holds the instant that decides. An admission therefore costs the same with any limit.
+    The ring has one entry per admission allowed in the window, so the entry about to be overwritten holds the
+    only time that has to be checked. An admission therefore has the same cost for any limit.
     """
 
     KIND = "quota_window"
@@ -95,21 +98,21 @@ class QuotaWindow(Record):
 
 
 class Admission(Record):
-    """The right of one execution to one claim, and its place among those that are active."""
+    """An execution's permission for one claim under a quota policy. It occupies one quota slot."""
 
     KIND = "admission"
 
     quota_policy_id: str
     namespace: str
     admitted_id: str
-    """The execution."""
+    """The id of the admitted execution."""
     round: int
-    """The lease epoch that the claim will have."""
+    """The lease epoch of the claim that this admission permits."""
     admitted_at: int
     settle_at: int | None = None
-    """When to see whether it was used; None once it is known to be."""
+    """When to check whether a claim used the admission. None once that is confirmed."""
     is_superseded: bool = False
-    """Whether the execution was admitted again while the code of this round was still stopping."""
+    """Whether the execution was admitted again while this admission's handler was still stopping."""
 
     @property
     def identity(self) -> str:
@@ -118,12 +121,12 @@ class Admission(Record):
 
 
 def admission_identity(quota_policy_id: str, execution_id: str) -> str:
-    """The identity of an execution's admission."""
+    """Return the identity of an execution's admission under a quota policy."""
     return f"{quota_identity(quota_policy_id)}/{execution_id}"
 
 
 class PendingRelease(Record):
-    """An admission that its execution does not need any more, until the quota policy knows."""
+    """An outbox entry that releases an execution's quota slot, kept until the quota policy has applied it."""
 
     KIND = "given_back"
 
@@ -132,14 +135,17 @@ class PendingRelease(Record):
     round: int
     due_at: int
     lease_epoch: int | None = None
-    """Of a lease that was taken from its holder, who knows no round: after a reclaim they differ."""
+    """The epoch of a lease taken from its holder. After a reclaim, it differs from ``round``.
+
+    The holder's stop report identifies the release by this epoch, because the holder never sees ``round``.
+    """
     held_for: Lease | None = None
-    """That lease, while its code may still be running. It keeps the place until ``due_at``."""
+    """The lost lease, while its handler may still be running. It holds the quota slot until ``due_at``."""
 
     @property
     def identity(self) -> str:
         return f"{self.execution_id}/{self.lease_epoch or self.round}"
 
     def is_held(self, now: int) -> bool:
-        """Whether it must not be applied yet."""
+        """Return whether the release must wait because the handler may still be running."""
         return self.held_for is not None and self.due_at > now

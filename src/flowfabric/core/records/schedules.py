@@ -1,4 +1,4 @@
-"""Schedules."""
+"""Records of schedules and their submission templates."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from flowfabric.core.records.overrides import Settings
 
 
 class RunQueue(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """Times of a schedule that wait, and the executions that have to end before the first of them begins."""
+    """A schedule's queued times, and the executions that must end before the first of those times runs."""
 
     times: tuple[int, ...] = ()
     running: tuple[str, ...] = ()
 
 
 class Schedule(Record):
-    """When executions are submitted, and how far that has come. They are in its partition."""
+    """A schedule's timing and progress. The executions that it submits are in the same partition."""
 
     KIND = "schedule"
 
@@ -35,29 +35,32 @@ class Schedule(Record):
     execution_kind: str = ""
     lane_id: str = ""
     version: int = 0
-    """Of the handler that declares it; 0 if it was created by a command."""
+    """The version of the handler that declares the schedule, or 0 if a command created the schedule."""
     ended: bool = False
-    """Whether that version has no schedule. The record stays for its version, pause and overrides."""
+    """Whether the handler no longer declares the schedule.
+
+    The record keeps its version, pause and overrides.
+    """
     ended_at: int | None = None
     pause_reason: str | None = None
     next_at: int | None = None
-    """The first time that has been neither queued, missed nor skipped."""
+    """The first scheduled time that has not been queued, missed or skipped."""
     due_at: int | None = None
-    """When there is something to do next."""
+    """When the schedule next needs to be processed."""
     queue: RunQueue = RunQueue()
     backfill: RunQueue = RunQueue()
     served: tuple[tuple[int, int], ...] = ()
-    """The times that have run; see ``timetable.Spans``."""
+    """The ranges of scheduled times that have run. See ``core.cron.Spans``."""
     missed: int = 0
     skipped: int = 0
     runs: tuple[ScheduledRun, ...] = ()
     omissions: tuple[ScheduleOmission, ...] = ()
     settings: Settings | None = None
-    """None in a record of format 1 or 2, until it is declared or changed."""
+    """The declared values and overrides. None in format 1 or 2 records until declared or changed."""
 
     @property
     def overrides(self) -> tuple[Override, ...]:
-        """The operators' overrides."""
+        """The operator overrides of the schedule's timing."""
         return () if self.settings is None else self.settings.overrides
 
     @property
@@ -66,7 +69,7 @@ class Schedule(Record):
 
 
 class ScheduleTemplate(Record):
-    """What a schedule submits. It holds the input, so it is kept apart from what each tick writes."""
+    """The submission that a schedule repeats, stored separately so that ticks do not rewrite its input."""
 
     KIND = "schedule_template"
     LARGE = True
@@ -82,6 +85,6 @@ class ScheduleTemplate(Record):
 
 
 def schedule_identity(namespace: str, name: str) -> str:
-    """The identity of a schedule and of its template."""
+    """Return the identity shared by a schedule and its template."""
     digest = hashlib.sha256(f"schedule/{len(namespace)}/{namespace}/{name}".encode()).digest()[:16]
     return f"{{fp:{partition_index(digest)}}}:{hyphenate(digest.hex())}"

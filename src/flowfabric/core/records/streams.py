@@ -1,4 +1,4 @@
-"""The state of frame streams."""
+"""Records of frame streams and their summary documents."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ class StreamMeta(Record):
     last_ms: int = 0
     last_seq: int = -1
     frame_count: int = 0
-    """Frames ever appended; trimming does not lower it."""
+    """The total number of frames ever appended. Trimming does not reduce it."""
     durable_retained: int = 0
-    """Frames of each part that are still kept."""
+    """The number of durable frames still stored. Summary and live frames have their own counters."""
     summary_retained: int = 0
     live_retained: int = 0
     total_bytes: int = 0
     last_frame_at: int | None = None
     trimmed_at: int | None = None
-    """When frames of any part were last trimmed."""
+    """When frames of any mode were last trimmed."""
     removed: int = 0
-    """Durable frames that the execution's limit has removed. Readers are told of them."""
+    """The number of durable frames removed by the stream's length limit, which is reported to readers."""
     live_rate_hz: float | None = None
     live_last_at: int | None = None
     live_expires_at: int | None = None

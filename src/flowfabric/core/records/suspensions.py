@@ -10,7 +10,7 @@ from flowfabric.core.records.executions import Execution
 
 
 class Suspension(Record):
-    """One episode of waiting: the condition, what has satisfied it so far, and how it ended."""
+    """One suspension of an execution: its resume condition, the progress towards it, and how it ended."""
 
     KIND = "suspension"
 
@@ -20,22 +20,22 @@ class Suspension(Record):
     lane_id: str
     attempt_index: int
     waitpoint_ids: tuple[str, ...]
-    """In binding order; the first is the primary one."""
+    """The suspension's waitpoints in binding order. The first is the primary waitpoint."""
     waitpoint_keys: tuple[str, ...]
     reason_code: str
     requested_by: str
     condition: bytes
-    """The resume condition, msgpack."""
+    """The resume condition, encoded as msgpack."""
     policy: bytes
-    """The resume policy, msgpack."""
+    """The resume policy, encoded as msgpack."""
     created_at: int
     timeout_at: int | None = None
     timeout_behavior: str = "fail"
     continuation_metadata_pointer: str | None = None
     satisfiers: dict[str, tuple[str, ...]] = {}
-    """Node path in the condition -> what has satisfied it."""
+    """Maps each condition node's path to the signals, waitpoints or sources counted for that node."""
     satisfier_signals: tuple[int, ...] = ()
-    """Sequence numbers of the signals that contributed."""
+    """The sequence numbers of the signals that counted towards the resume condition."""
     last_signal_at: int | None = None
     satisfied_at: int | None = None
     closed_at: int | None = None
@@ -53,7 +53,7 @@ class Suspension(Record):
 
 
 class BufferedSignal(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a condition looks at in a signal that waits for a suspension."""
+    """The fields of a buffered signal that are needed to evaluate a resume condition."""
 
     sequence: int
     signal_id: str
@@ -61,9 +61,9 @@ class BufferedSignal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     source_type: str
     source_identity: str
     waitpoint_key: str = ""
-    """Of the waitpoint that had it before, if the work ended while it waited there."""
+    """The key of the waitpoint that held the signal, if the execution ended while it was buffered there."""
     only_for: str = ""
-    """The waitpoint whose question it answers, if no other may take it."""
+    """The waitpoint whose question the signal answers, if no other waitpoint may consume it."""
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -75,24 +75,24 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Question(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """What a waitpoint asks of people. With terms it is an approval."""
+    """A question that a waitpoint asks people. If it has ``terms``, it is an approval."""
 
     namespace: str
     name: str
     asked_at: int
     text: str = ""
     choices: tuple[tuple[str, str], ...] = ()
-    """Labels, each with the JSON that it sends."""
+    """Pairs of a choice's label and the JSON payload that selecting it sends."""
     deadline: int | None = None
     terms: ApprovalTerms | None = None
     place: tuple[str, int] = ("", 0)
-    """Where the decision goes in the journal."""
+    """The journal key (name and ordinal) under which the approval's decision is recorded."""
     votes: tuple[Vote, ...] = ()
     revoked: tuple[str, ...] = ()
 
 
 class Waitpoint(Record):
-    """A place where signals for an execution arrive."""
+    """An endpoint that receives signals for an execution."""
 
     KIND = "waitpoint"
 
@@ -101,16 +101,16 @@ class Waitpoint(Record):
     waitpoint_key: str
     attempt_index: int
     state: str
-    """``pending``, ``active`` or ``closed``."""
+    """The waitpoint's state: ``pending``, ``active`` or ``closed``."""
     token_kid: str
     token_digest: str
-    """A digest of the token's signature; the token itself is computed again from the key."""
+    """A digest of the token's signature. The token is not stored, but recomputed from the signing key."""
     created_at: int
     token_fingerprint: str = ""
     suspension_id: str | None = None
     required_signal_names: tuple[str, ...] = ()
     payload_schema: str = ""
-    """The JSON Schema of what is asked for; empty if anything will do."""
+    """The JSON Schema for signal payloads. Empty if any payload is accepted."""
     question: Question | None = None
     activated_at: int | None = None
     satisfied_at: int | None = None
@@ -121,9 +121,9 @@ class Waitpoint(Record):
     matched_signal_count: int = 0
     last_signal_at: int | None = None
     buffered: tuple[BufferedSignal, ...] = ()
-    """Signals that came while the waitpoint was pending, and those kept for its next suspension."""
+    """Signals that arrived while the waitpoint was pending, or that are kept for its next suspension."""
     groups: tuple[str, ...] = ()
-    """The handler's groups of branches that it is closed with."""
+    """The handler's branch groups that contain this waitpoint. It closes when any of them ends."""
 
     @property
     def identity(self) -> str:
@@ -154,7 +154,7 @@ class Signal(Record):
     idempotency_key: str | None = None
     created_at: int | None = None
     only_for: str = ""
-    """See ``BufferedSignal``."""
+    """The waitpoint whose question the signal answers, if no other waitpoint may consume it."""
 
     @property
     def identity(self) -> str:
@@ -162,9 +162,10 @@ class Signal(Record):
 
 
 def wait_keys(execution: Execution) -> list[Key]:
-    """The records of what an execution waits for."""
+    """Return the keys of an execution's open suspension and open waitpoints."""
     waitpoints = [
-        key_for(Waitpoint, f"{execution.execution_id}/{found}") for found in execution.open_waitpoint_ids
+        key_for(Waitpoint, f"{execution.execution_id}/{waitpoint_id}")
+        for waitpoint_id in execution.open_waitpoint_ids
     ]
     if execution.suspension_id is None:
         return waitpoints

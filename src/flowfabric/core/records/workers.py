@@ -1,4 +1,4 @@
-"""The registry of workers."""
+"""Records of the worker registry."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from flowfabric.core.records.base import Record
 
 
 class WorkerRegistration(Record):
-    """A worker that has said that it is there, and what it offers."""
+    """A registered worker, with its lanes, capabilities and latest heartbeat."""
 
     KIND = "worker"
 
@@ -18,7 +18,7 @@ class WorkerRegistration(Record):
     worker_instance_id: str
     lanes: tuple[str, ...]
     capabilities: tuple[str, ...]
-    """Sorted."""
+    """The worker's capabilities, sorted."""
     ttl_ms: int
     registered_at: int
     last_heartbeat_at: int
@@ -28,9 +28,9 @@ class WorkerRegistration(Record):
     pid: int | None = None
     draining: bool = False
     kinds: tuple[str, ...] = ()
-    """What it has handlers for, sorted; empty for a worker that takes everything."""
+    """The execution kinds that the worker has handlers for, sorted. Empty if it accepts every kind."""
     versions: dict[str, int] = {}
-    """The versions of its handlers, where they are not 1."""
+    """The worker's handler versions by kind. Version 1 is omitted."""
 
     @property
     def identity(self) -> str:
@@ -38,7 +38,7 @@ class WorkerRegistration(Record):
 
 
 class WorkerDeath(Record):
-    """A worker whose leases are to be revoked. It is removed when that is done."""
+    """A dead worker whose leases must be revoked. The record is deleted once they are."""
 
     KIND = "worker_death"
 
@@ -47,9 +47,9 @@ class WorkerDeath(Record):
     died_at: int
     reason: str
     silent_ms: int | None = None
-    """Set when the worker was only silent: a lease that was renewed within this time shows that it lives."""
+    """Set if the worker only missed heartbeats. A lease renewed within this period proves it is alive."""
     last_heartbeat_at: int | None = None
-    """Part of the identity, which must not follow from the clock; None in records of format 2 and earlier."""
+    """Used in the identity, which must not depend on the clock. None in records of format 2 and earlier."""
 
     @property
     def identity(self) -> str:
@@ -58,6 +58,6 @@ class WorkerDeath(Record):
 
 
 def worker_identity(namespace: str, worker_instance_id: str) -> str:
-    """The identity of one worker. Both names may hold any mark that separates others."""
+    """Return a worker record's identity. The length prefix is needed because names may contain ``/``."""
     name = f"{len(namespace)}/{namespace}/{worker_instance_id}"
     return f"{{fp:{partition_index(name.encode())}}}:{name}"
