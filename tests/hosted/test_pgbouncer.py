@@ -127,7 +127,7 @@ async def test_a_session_pooler_passes_notifications_on(pooler):
     await other.open()
     await other.commit(creation(counter()))
     async with asyncio.timeout(20):
-        await waiting._changes.notices.heard.wait()
+        await waiting._changes.notices.received.wait()
     await waiting.close()
     await other.close()
 

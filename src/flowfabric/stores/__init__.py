@@ -1,1 +1,1 @@
-"""Where records live. No rule lives here."""
+"""Storage backends. They persist records and contain no business rules."""

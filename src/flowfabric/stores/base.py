@@ -1,15 +1,15 @@
-"""The protocol behind which every store stands.
+"""The protocol that every store implements.
 
-A store loads records, commits changes if nothing they rest on has changed, reads index ranges,
-frames and events, tells the time, and wakes those who wait. No rule lives in a store.
+A store loads records, commits changes with optimistic concurrency control, reads index ranges, stream frames
+and events, provides the clock, and reports commits by other processes. It contains no business rules.
 
-The promises each store keeps, which the conformance suite checks:
+The conformance suite checks these guarantees:
 
-- ``commit`` applies everything or nothing, and is durable to the store's level when it returns.
-- A version is compared for every key in ``Commit.versions``; if one differs, nothing is applied
-  and ``Conflict`` names the keys that differ.
-- Reading never removes anything.
-- A fault raises ``errors.StoreError``; it never looks like «not found» or «empty».
+- ``commit`` is atomic. When it returns, the change is durable at the store's durability level.
+- ``commit`` checks the version of every key in ``Commit.changes`` and ``Commit.relied_on``. If any version
+  differs, nothing is written and ``Conflict`` lists the keys that differ.
+- Reads never delete data.
+- A failure raises ``errors.StoreError``. It is never reported as a missing record or an empty result.
 """
 
 from __future__ import annotations
@@ -32,62 +32,62 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Frame, Trim
 
 SMALL_BYTES_MAX: Final = 8_192
-"""Larger payloads are neither read ahead nor cached."""
+"""The size limit for payloads that are prefetched or cached."""
 RESERVED_MS: Final = 250
 BEFORE_ALL_ROWS: Final = (-(2**63), "")
 
 
 class Loaded(msgspec.Struct, gc=False):
-    """Records as they are now. Version 0 stands for «no such record».
+    """The result of ``RecordStore.load``: the current records, their versions and the store's time.
 
-    What other versions mean is the store's own business. They only ever grow, and a record that is
-    removed and created again does not get a version it has had before. Within one partition, what a later
-    commit has written has a higher version.
+    Version 0 means that the record does not exist. Each store chooses its other version numbers, under three
+    rules: they only increase, a record that is deleted and recreated never reuses a version, and within a
+    partition a later commit writes a higher version.
     """
 
     now: int
-    """The store's clock in milliseconds, read after the records were reached.
+    """The store's clock in milliseconds, read after the records.
 
-    Where no records are asked for, it may be what a server told a moment ago, carried on since.
+    If no records were requested, it may be extrapolated from the server's most recent reply.
     """
     rows: list[tuple[Key, int, Record | None]]
 
 
 class Change(msgspec.Struct, gc=False):
-    """A record to write or, if ``record`` is None, to remove."""
+    """A record to write, or to delete if ``record`` is None."""
 
     key: Key
     version: int
-    """The version the change rests on; 0 if the record must not exist yet."""
+    """The version that the stored record must have; 0 if the record must not exist yet."""
     record: Record | None
     rows: Collection[IndexRow] = ()
-    """All index rows that the record has now, if they are at hand."""
+    """All index rows of the new record, or empty if they have not been computed."""
 
 
 class Commit(msgspec.Struct, gc=False):
-    """One atomic change."""
+    """A set of writes that the store applies atomically."""
 
     now: int
     changes: list[Change]
     relied_on: list[tuple[Key, int]]
-    """Records that were read and not changed, with the versions that were seen."""
+    """The keys and expected versions of records that were read but not changed."""
     rows_removed: list[IndexRow]
-    """Rows that are there."""
+    """Index rows to delete. All of them exist in the store."""
     rows_added: list[IndexRow]
-    """Rows that are not there once the others were removed: a row belongs to one record."""
+    """Index rows to insert. None exists once ``rows_removed`` is applied: each row belongs to one record."""
     events: list[Event]
     appends: list[Frame]
     trims: list[Trim]
     takes: list[Take] = []
-    """Queues whose heads are wanted next. A store may read them in the same round trip, or leave that."""
+    """Queue reads that the store may perform in the same round trip as the commit. It may also skip them."""
     taken: list[Taken] = []
-    """Where the store puts what it has read for ``takes``."""
+    """The results of ``takes``, filled in by the store."""
 
 
 class Conflict(Exception):
-    """Nothing was committed: these records had changed since they were loaded.
+    """A commit was rejected because the records in ``keys`` changed after they were loaded.
 
-    An answer that the engine acts on, not an error.
+    Nothing was written. This is a normal outcome that the engine handles, not a failure of the store.
     """
 
     def __init__(self, keys: frozenset[Key]) -> None:
@@ -96,131 +96,143 @@ class Conflict(Exception):
 
 
 class Durability(msgspec.Struct, frozen=True, kw_only=True):
-    """What an acknowledged commit survives, read back from the store's own settings."""
+    """The failures that an acknowledged commit survives, derived from the store's actual settings."""
 
     level: str
-    """``D0`` memory only, ``D1`` a killed process, ``D2`` power loss, ``D3`` loss of the host."""
+    """The durability level.
+
+    ``D0`` is memory only. ``D1`` survives a killed process, ``D2`` power loss, and ``D3`` loss of the host.
+    """
     store: str
     settings: dict[str, str]
 
 
 class Take(NamedTuple):
-    """A read of the head of one queue of claimable work.
+    """A request to read the head of one queue of claimable executions.
 
-    A reservation only keeps processes from trying the same rows. It grants nothing, lasts ``RESERVED_MS``,
-    replaces the taker's one before, and may be lost or disregarded at any time.
+    A take can also reserve the rows, so that other processes do not try to claim the same executions. A
+    reservation is only a hint: it grants nothing, lasts ``RESERVED_MS``, replaces the taker's previous
+    reservation, and may be lost or ignored at any time.
     """
 
     scope: str
     after: tuple[int, str] | None
     limit: int
     records: int
-    """For how many of the first rows the execution and its input are wanted."""
+    """The number of leading rows for which to also return the execution and its input."""
     taker: str
-    """Rows that others than this one have reserved are left out; none if it is empty."""
+    """The name of the reader. Rows reserved by other readers are skipped, unless the name is empty."""
     reserves: bool
-    """Whether to reserve the rows, which is done only if there are as many as the limit."""
+    """Whether to reserve the returned rows. They are reserved only if there are ``limit`` of them."""
 
 
 class Taken(NamedTuple):
-    """The answer to a ``Take``."""
+    """The result of a ``Take``: the queue's first rows and any prefetched records."""
 
     rows: list[tuple[int, str]]
     records: list[tuple[Key, int, Record | None]]
-    """Those that the store could send cheaply; the others are loaded."""
+    """The records that the store could return cheaply. The engine loads the rest separately."""
     contended: int
-    """How many others have reservations in this queue; of shards, in the one with the most."""
+    """The number of other readers with a reservation in this queue; if sharded, the maximum per shard."""
 
 
 class RecordStore(Protocol):
-    """What deciding needs of a store: the time, the records, and a commit."""
+    """The part of a store that is needed to run rules: the clock, ``load`` and ``commit``."""
 
     async def now(self) -> int:
-        """The store's clock, in milliseconds."""
+        """Return the store's current time in milliseconds."""
 
     async def load(self, keys: Iterable[Key]) -> Loaded:
-        """Read records by key, all from one snapshot."""
+        """Read records by key from a single snapshot."""
 
     async def commit(self, commit: Commit) -> int | None:
-        """Apply a change atomically.
+        """Apply a commit atomically.
 
-        What it relies on in other places is compared right before, so it may just have changed.
+        In a sharded store, the versions of ``relied_on`` records in other shards are checked just before the
+        commit and not atomically with it.
 
         Returns:
-            The version that all records it wrote have now, or None if the store does not tell.
+            The new version of all written records, or None if the store does not report it.
 
         Raises:
-            Conflict: a record that the change rests on has another version now.
-            StoreError: the store failed. ``StoreUnreachable`` means the outcome is unknown.
+            Conflict: a record no longer has the expected version.
+            StoreError: the store failed. After ``StoreUnreachable`` the outcome is unknown.
         """
 
 
 class Borrowed(RecordStore, Protocol):
-    """A store inside a transaction that somebody else began and will end.
+    """A store that works inside a database transaction owned by the application.
 
-    What is committed here becomes true when that transaction commits. Between ``begin`` and
-    ``keep`` or ``undo`` no other commit happens in the store, so no commit conflicts. A store over
-    a connection that blocks never suspends the caller.
+    Its commits take effect when the application commits that transaction. The store's write lock is held from
+    ``begin`` until ``keep`` or ``undo``, so commits never conflict. On a blocking connection, the coroutines
+    never suspend.
     """
 
     is_awaited: bool
-    """True if the connection's statements are awaited, False if they block."""
+    """True for an async connection, False for a blocking connection."""
 
     async def begin(self) -> None:
-        """Set a savepoint and take the store's write lock.
+        """Set a savepoint and acquire the store's write lock.
 
         Raises:
-            TransactionRequired: the connection has no open transaction, or a failed one.
-            TransactionOutdated: the transaction can no longer write; it must be run again.
-            StoreError: the connection does not reach the store, or must not be used for it.
+            TransactionRequired: the connection has no open transaction, or its transaction has failed.
+            TransactionOutdated: the transaction can no longer write and must be retried.
+            StoreError: the connection does not lead to this store, or cannot be used with it.
         """
 
     async def keep(self) -> None:
-        """Make what happened since ``begin`` a part of the transaction."""
+        """Release the savepoint, keeping all writes since ``begin`` in the transaction."""
 
     async def undo(self) -> None:
-        """Leave the transaction as it was at ``begin``. Harmless if it is over already."""
+        """Roll back to the savepoint set by ``begin``. Harmless if the transaction has already ended."""
 
 
 class Store(RecordStore, Protocol):
-    """Where records, indexes, events and frames live.
+    """Storage for records, indexes, events and stream frames.
 
-    A store that processes share should also have ``async take(takes: list[Take]) -> list[Taken]``,
-    and one on a server ``async list_owned_many(identities, *, limit) -> list[list[Key]]``.
-    One that sends concurrent reads in one round trip may say so with a true ``pipelines_reads``;
-    if that would slow single reads down, ``for_scan() -> Store`` returns a view that does.
-    One whose counters leap after a failover has ``async skipped_events() -> int``: how many places of the log
-    behind the trimmed ones hold no event.
-    One whose notices name work has ``pop_new_work() -> NewWork``, which is asked after ``wait_for_change``.
+    The engine also uses these optional members if a store has them:
+
+    - ``async take(takes: list[Take]) -> list[Taken]`` reads queue heads. Recommended for a store that
+      several processes share.
+    - ``async list_owned_many(identities, *, limit) -> list[list[Key]]`` is ``list_owned`` in bulk.
+      Recommended
+      for a store on a server.
+    - ``pipelines_reads`` is true if concurrent reads share a round trip.
+    - ``for_scan() -> Store`` returns a view that pipelines reads, for a store in which pipelining would slow
+      down single reads.
+    - ``async skipped_events() -> int`` returns how many sequence numbers after the trimmed part of the log
+      have no event, for a store whose counters jump ahead after a failover.
+    - ``pop_new_work() -> NewWork`` returns the claimable executions named in notifications from other
+      processes. It is called after ``wait_for_change``.
     """
 
     async def open(self) -> Durability:
-        """Connect, migrate the schema if needed, and attest the durability level.
+        """Connect, migrate the schema if needed, and return the verified durability level.
 
         Raises:
-            StoreError: the store cannot be reached, is corrupt, or is newer than this program.
+            StoreError: the store is unreachable or corrupt, or was written by a newer FlowFabric version.
         """
 
     async def attest(self) -> Durability:
-        """Read back again what an acknowledged commit survives; a server's owner may have changed it.
+        """Return the current durability level, which changes if the server is reconfigured.
 
-        Unlike opening, this does not refuse less than was required.
+        Unlike ``open``, this does not raise if the level is lower than required.
 
         Raises:
-            StoreError: the store is not open, or cannot be reached.
+            StoreError: the store is not open, or is unreachable.
         """
 
     async def close(self) -> None:
-        """Let go of the store. Closing twice is harmless."""
+        """Close the store and release its resources. Closing twice is harmless."""
 
     def place_of(self, key: Key) -> int:
-        """The shard of a record; 0 unless the store is sharded. A commit writes in one shard."""
+        """Return a record's shard number, or 0 if the store is not sharded. A commit writes to one shard."""
 
     @property
     def batches_at_once(self) -> int:
-        """How many batches an engine should have under way here at the same time.
+        """The number of batches that an engine should keep in flight on this store.
 
-        More than one where deciding would else wait for the answer of a server.
+        A value above 1 lets the engine run rules while it waits for a server's reply.
         """
 
     async def read_index(
@@ -233,24 +245,24 @@ class Store(RecordStore, Protocol):
         limit: int = 100,
         descending: bool = False,
     ) -> list[tuple[int, str]]:
-        """Rows ``(sort, member)`` of one scope in order, strictly behind ``after``.
+        """Return the ``(sort, member)`` rows of one index scope in order, starting after ``after``.
 
-        ``upto`` is the last sort value that counts, in either direction.
+        ``upto`` is the last sort value to include, whether ascending or descending.
         """
 
     async def count_index(self, index: str, scope: str, *, limit: int | None = None) -> int:
-        """How many rows one scope has; with a limit, at most so many are counted."""
+        """Return the number of rows in one index scope, counting at most ``limit`` rows."""
 
     async def index_scopes(
         self, index: str, prefix: str, *, after: str | None = None, limit: int = 1_000
     ) -> list[str]:
-        """The scopes of an index that begin with ``prefix`` and have rows, in order, after ``after``."""
+        """Return an index's non-empty scopes that start with ``prefix``, in order, after ``after``."""
 
     async def list_keys(self, prefix: Key, *, after: Key | None = None, limit: int = 100) -> list[Key]:
-        """Keys of records that begin with ``prefix``, in ``key_order``, strictly after ``after``."""
+        """Return the record keys that start with ``prefix``, in ``key_order``, starting after ``after``."""
 
     async def list_owned(self, identity: str, *, limit: int = 100) -> list[Key]:
-        """Keys of records of every kind with this identity, or one that begins with it and a slash."""
+        """Return the keys of all records whose identity is ``identity`` or starts with ``identity/``."""
 
     async def read_frames(
         self,
@@ -260,7 +272,7 @@ class Store(RecordStore, Protocol):
         last: tuple[int, int] | None = None,
         limit: int = 100,
     ) -> list[Frame]:
-        """Frames of a stream in order, both bounds inclusive."""
+        """Return a stream's frames from ``first`` to ``last`` inclusive, in order."""
 
     async def read_events(
         self,
@@ -271,48 +283,52 @@ class Store(RecordStore, Protocol):
         execution_id: str | None = None,
         limit: int = 100,
     ) -> list[StoredEvent]:
-        """Events after a place in the log, in commit order.
+        """Return the events whose sequence number is greater than ``after``, in commit order.
 
-        Reading one namespace costs nothing for the events of others. Events that were trimmed are
-        left out without a word; ``trimmed_events`` tells whether there were any.
+        The cost of reading one namespace does not depend on the events of other namespaces. Trimmed events
+        are
+        skipped silently; use ``trimmed_events`` to detect that.
         """
 
     async def last_event(self) -> int:
-        """The place of the newest event there ever was, 0 if there was none."""
+        """Return the sequence number of the newest event, even if it was trimmed; 0 if there is none."""
 
     async def trimmed_events(self) -> int:
-        """The place up to which the log was trimmed, 0 if it never was."""
+        """Return the sequence number up to which the event log was trimmed; 0 if it never was."""
 
     async def trim_events(self, upto: int, *, sparing: frozenset[Family] = frozenset()) -> None:
-        """Remove the events up to and including a place. Their numbers are never used again.
+        """Delete the events up to and including sequence number ``upto``. Numbers are never reused.
 
-        Events of spared families stay and can still be read, although the log counts as trimmed;
-        only ``forget_events`` removes them.
+        Events of the families in ``sparing`` stay readable, although the log counts as trimmed. Only
+        ``forget_events`` deletes them.
         """
 
     async def forget_events(self, family: Family, upto: int) -> None:
-        """Remove the events of a family up to a place, which trimming has spared."""
+        """Delete a family's events that ``trim_events`` spared, up to sequence number ``upto``."""
 
     async def set_clock_offset(self, offset_ms: int) -> None:
-        """Shift the store's clock and forget its mark. Only ``flowfabric.testing`` does that."""
+        """Shift the store's clock and reset its high-water mark. Used only by ``flowfabric.testing``."""
 
     async def wait_for_change(self, timeout_ms: int) -> bool:
-        """Return as soon as *another* process may have committed, or when the time is over.
+        """Wait until *another* process may have committed, or until the timeout expires.
 
         Returns:
-            True if there may be something new.
+            True if the store may have changed, False on timeout.
         """
 
 
 async def take_by_reading(store: Store, takes: list[Take]) -> list[Taken]:
-    """What stands in for ``take`` where a store has none: the rows alone, and no reservations."""
+    """Emulate ``take`` with index reads. Return only rows, without records or reservations."""
     reads = [store.read_index(ELIGIBLE, take.scope, after=take.after, limit=take.limit) for take in takes]
-    found = [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads)
-    return [Taken(rows, [], contended=0) for rows in found]
+    pages = [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads)
+    return [Taken(rows, [], contended=0) for rows in pages]
 
 
 async def take_beside(commit: Commit, writing: Awaitable[int], taking: Awaitable[list[Taken]]) -> int:
-    """Write a commit while its takes are read. If only they fail, the next claim reads, and reports."""
+    """Run a commit and its queue reads concurrently, and return the commit's version.
+
+    A failure of the reads alone is ignored: the next claim reads the queues again and reports the error.
+    """
     version, taken = await asyncio.gather(writing, taking, return_exceptions=True)
     if isinstance(version, BaseException):
         raise version
@@ -321,7 +337,7 @@ async def take_beside(commit: Commit, writing: Awaitable[int], taking: Awaitable
 
 
 def loaded_row(key: Key, version: int = 0, data: bytes | None = None) -> tuple[Key, int, Record | None]:
-    """A row of ``Loaded``.
+    """Decode a stored record into a row of ``Loaded``.
 
     Raises:
         StoreCorrupt: the bytes are not a record of the key's kind.
@@ -333,7 +349,10 @@ def loaded_row(key: Key, version: int = 0, data: bytes | None = None) -> tuple[K
 
 
 def readable_rows(stored: Iterable[tuple[Key, int, bytes | None]]) -> list[tuple[Key, int, Record | None]]:
-    """The records for ``Taken``. A damaged one is left out: its claim will say so, and fail no other."""
+    """Decode prefetched records for ``Taken``, skipping missing and corrupt records.
+
+    A corrupt record is reported when its execution is claimed, so it does not fail other claims.
+    """
     rows: list[tuple[Key, int, Record | None]] = []
     for key, version, data in stored:
         try:
@@ -345,11 +364,10 @@ def readable_rows(stored: Iterable[tuple[Key, int, bytes | None]]) -> list[tuple
 
 
 def key_order(key: Key) -> tuple[str, str, str]:
-    """What keys are ordered by: identity, partition tag, kind.
+    """Return the sort key of a record key: identity, partition tag, kind.
 
-    Execution ids begin with the time once the tag is taken away, so new keys come last and the
-    records of one execution are neighbours. Within one partition and kind it is the order of the
-    keys themselves.
+    Without their tag, execution ids start with a timestamp, so new keys sort last and the records of one
+    execution are adjacent. Within one partition and kind, this equals the order of the keys themselves.
 
     >>> key_order("signal/{fp:7}:0190-aa/3")
     ('0190-aa/3', '{fp:7}:', 'signal')
@@ -360,17 +378,17 @@ def key_order(key: Key) -> tuple[str, str, str]:
 
 
 def is_owned(key: Key, identity: str) -> bool:
-    """Whether a record has this identity, or one below it.
+    """Return whether a key's identity is ``identity`` or starts with ``identity/``.
 
     >>> is_owned("signal/{fp:7}:aa/3", "{fp:7}:aa"), is_owned("signal/{fp:7}:aab", "{fp:7}:aa")
     (True, False)
     """
-    own = key.partition("/")[2]
-    return own == identity or own.startswith(identity + "/")
+    key_identity = key.partition("/")[2]
+    return key_identity == identity or key_identity.startswith(identity + "/")
 
 
 def split_tag(identity: str) -> tuple[str, str]:
-    """An identity without the partition tag at its beginning, and the tag."""
+    """Split the leading partition tag off an identity, and return ``(rest, tag)``."""
     if identity[:1] == "{":
         tag, colon, rest = identity.partition("}:")
         if colon:

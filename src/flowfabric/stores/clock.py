@@ -1,9 +1,9 @@
-"""The store's clock: the only clock that judges expiry, delay, deadline and windows.
+"""The store's clock, which is the only clock used for expiry, delays, deadlines and time windows.
 
-A store keeps a *mark*, the latest instant that a commit has seen. The clock never reads less than
-the mark, so an event cannot precede its cause when the host's clock is set back a little. It is
-not held for ever: a mark that is more than ``STEP_BACK_MS_MAX`` ahead was left by a forward spike
-and would freeze every expiry, so the host's clock is believed again and the step is reported.
+A store keeps a high-water *mark*: the latest time that any commit has seen. The clock never reads earlier
+than the mark, so an event cannot precede its cause when the host's clock is set back slightly. A mark more
+than ``STEP_BACK_MS_MAX`` ahead of the host's clock is assumed to come from a forward spike. Holding it would
+freeze every expiry, so the host's clock is used again and the step is reported.
 """
 
 from __future__ import annotations
@@ -20,31 +20,31 @@ if TYPE_CHECKING:
 
 STEP_BACK_MS_MAX: Final = 60_000
 SERVER_TIME_MS_MAX: Final = 100
-"""How long the time that a server told is carried on by this host's clock, instead of asking again."""
+"""How long the server's time is extrapolated with the local clock before the server is queried again."""
 
 _logger = logging.getLogger("flowfabric.stores")
 
 
 class ClockStep(msgspec.Struct, frozen=True, kw_only=True):
-    """The clock went back by more than is papered over."""
+    """A backward jump of the clock by more than ``STEP_BACK_MS_MAX``."""
 
     mark_ms: int
-    """The latest instant the store had seen."""
+    """The latest time that the store had seen before the jump."""
     clock_ms: int
-    """What the clock reads now, and is believed to be."""
+    """The clock's reading after the jump, which becomes the store's time."""
 
 
 def host_clock_ms() -> int:
-    """The wall clock of this host."""
+    """Return this host's wall-clock time in milliseconds."""
     return time.time_ns() // 1_000_000
 
 
 class ServerTime:
-    """What a store's server said about the time, good for a moment.
+    """A short-lived cache of the database server's time.
 
-    Every answer of the server tells the time, so asking for nothing but the time is seldom needed. It is
-    carried on from when the answer came in, so it never runs ahead of the server's clock, and lags behind
-    it by no more than the way back of that answer.
+    The server's replies include its time, so a separate query is rarely needed. The time is extrapolated from
+    the arrival of the reply: it is never ahead of the server's clock, and lags by at most that reply's
+    network latency.
     """
 
     def __init__(self) -> None:
@@ -54,16 +54,16 @@ class ServerTime:
         self._updated_at = -math.inf
 
     def update(self, mark_ms: int, offset_ms: int, server_ms: int) -> None:
-        """Take note of the mark, of the offset that a test has set, and of the server's clock."""
+        """Cache the high-water mark, the test clock offset and the server's time from a reply."""
         self._mark_ms, self._offset_ms, self._server_ms = mark_ms, offset_ms, server_ms
         self._updated_at = time.monotonic()
 
     def forget(self) -> None:
-        """Ask the server the next time."""
+        """Invalidate the cached time, so that the next read queries the server."""
         self._updated_at = -math.inf
 
     def now(self, clock: StoreClock) -> int | None:
-        """The store's time; None if the server has to be asked."""
+        """Return the store's time, or None if the cached server time has expired."""
         elapsed_ms = (time.monotonic() - self._updated_at) * 1_000
         if elapsed_ms > SERVER_TIME_MS_MAX:
             return None
@@ -71,12 +71,12 @@ class ServerTime:
 
 
 class StoreClock:
-    """Reads a clock, plus an offset that only tests set, under the rule of the mark.
+    """A clock that applies the store's high-water mark and an offset that only tests set.
 
     Args:
-        host_clock: the clock to read, in milliseconds. Without one it is the clock of the store's
-            server, or this host's for a store without a server.
-        on_step: called once for each step back that was too large to wait for.
+        host_clock: a function that returns the time in milliseconds. Defaults to the database server's
+            clock, or to this host's clock for a store without a server.
+        on_step: called once for each backward jump larger than ``STEP_BACK_MS_MAX``.
     """
 
     def __init__(
@@ -88,10 +88,10 @@ class StoreClock:
         self._on_step = on_step
         self._reported_mark_ms = 0
         self.steps = 0
-        """How many steps back were reported since the store was opened."""
+        """The number of backward clock jumps reported since the store was opened."""
 
     def read(self, mark_ms: int, offset_ms: int = 0, *, server_ms: int | None = None) -> int:
-        """The time now, given the stored mark and, for a store on a server, what its clock has just read."""
+        """Return the current time, given the stored mark and the database server's time, if any."""
         clock_ms = self._read_clock(server_ms) + offset_ms
         if clock_ms >= mark_ms:
             return clock_ms
@@ -100,14 +100,14 @@ class StoreClock:
         self._report(ClockStep(mark_ms=mark_ms, clock_ms=clock_ms))
         return clock_ms
 
-    def given_ms(self) -> int | None:
-        """What the given clock reads; None if there is none, so that a server's own clock counts."""
+    def injected_ms(self) -> int | None:
+        """Return the time of the injected ``host_clock``, or None if the default clock is used."""
         return None if self._host_clock is None else self._host_clock()
 
     def _read_clock(self, server_ms: int | None) -> int:
-        given_ms = self.given_ms()
-        if given_ms is not None:
-            return given_ms
+        injected_ms = self.injected_ms()
+        if injected_ms is not None:
+            return injected_ms
         return host_clock_ms() if server_ms is None else server_ms
 
     def _report(self, step: ClockStep) -> None:
@@ -116,7 +116,7 @@ class StoreClock:
         self._reported_mark_ms = step.mark_ms
         self.steps += 1
         _logger.warning(
-            "the clock went back by %d ms, from %d to %d; it is believed again. Check the time service.",
+            "the clock went back by %d ms, from %d to %d; using the new time. Check the time service.",
             step.mark_ms - step.clock_ms,
             step.mark_ms,
             step.clock_ms,

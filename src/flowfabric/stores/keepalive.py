@@ -1,4 +1,4 @@
-"""TCP keepalive, by which an idle or listening connection notices that the network has dropped it."""
+"""TCP keepalive, which lets an idle or listening connection detect that the network has dropped it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from typing import NamedTuple
 
 
 class Keepalive(NamedTuple):
-    """With the defaults, a dropped connection is noticed within 25 seconds. 0 keeps the system's value."""
+    """TCP keepalive settings. A value of 0 keeps the system default.
+
+    With the defaults, a dropped connection is detected within 25 seconds.
+    """
 
     enabled: bool = True
     idle_s: int = 10
@@ -18,7 +21,7 @@ class Keepalive(NamedTuple):
     """How long sent data may stay unacknowledged."""
 
     def apply(self, raw: socket.socket) -> None:
-        """Set the options of a TCP socket. A system that lacks one of them uses its own value."""
+        """Apply the settings to a TCP socket, skipping options that the system does not support."""
         options = {
             "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE": self.idle_s,
             "TCP_KEEPINTVL": self.interval_s,

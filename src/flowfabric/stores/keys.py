@@ -1,9 +1,9 @@
-"""How SQL stores spell keys in their tables: in the order of ``key_order``.
+"""Encoding of record keys for SQL tables, so that they sort in ``key_order``.
 
-A key is ``<kind>/<identity>``, and most identities begin with an execution id, ``{fp:7}:<uuid>``.
-Stored as they are, the keys of new records would be scattered over the whole index: by kind, then
-by partition. Stored as ``<uuid>…``, tag and kind last, they follow the time in the uuid, so the
-rows of one commit land beside each other and few pages change.
+A key is ``<kind>/<identity>``, and most identities start with an execution id, ``{fp:7}:<uuid>``. Stored
+unchanged, new keys would be scattered over the whole index, by kind and then by partition. Stored with the
+UUID first and the tag and kind last, they sort by the UUID's timestamp, so the rows of one commit are
+adjacent and few pages change.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import Final
 from flowfabric.stores.base import split_tag
 
 SEPARATOR: Final = "\x1f"
-"""Refused in every name, and sorts before everything that a name may hold."""
+"""The separator in stored keys. Names cannot contain it, and it sorts before every allowed character."""
 
 _NAMES_CACHED: Final = 8_192
-"""A key is spelled several times in one batch and again in the next."""
+"""The size of the ``stored_name`` cache. A key is encoded several times per batch and again in the next."""
 
 _SURROGATES: Final = range(0xD800, 0xE000)
 _LAST_CHARACTER: Final = 0x10FFFF
@@ -25,35 +25,35 @@ _LAST_CHARACTER: Final = 0x10FFFF
 
 @lru_cache(_NAMES_CACHED)
 def stored_name(name: str) -> str:
-    """An execution id, or what begins with one, with its partition tag at the end."""
+    """Move the partition tag to the end of an execution id, or of a name that starts with such an id."""
     return SEPARATOR.join(split_tag(name))
 
 
 def stored_key(key: str) -> str:
-    """A record's key, with partition tag and kind at the end."""
+    """Encode a record key for storage, with its partition tag and kind at the end."""
     kind, _, identity = key.partition("/")
     return f"{stored_name(identity)}{SEPARATOR}{kind}"
 
 
 def restored_key(stored: str) -> str:
-    """The inverse of ``stored_key``."""
+    """Decode a key that was encoded by ``stored_key``."""
     rest, tag, kind = stored.rsplit(SEPARATOR, 2)
     return f"{kind}/{tag}{rest}"
 
 
 def prefix_bounds(prefix: str) -> tuple[str, str | None]:
-    """The half-open range of all texts that begin with ``prefix``; without an end if that is None."""
-    for place in range(len(prefix) - 1, -1, -1):
-        following = ord(prefix[place]) + 1
+    """Return the half-open range of the strings that start with ``prefix``. An end of None is unbounded."""
+    for position in range(len(prefix) - 1, -1, -1):
+        following = ord(prefix[position]) + 1
         if following in _SURROGATES:
             following = _SURROGATES.stop
         if following <= _LAST_CHARACTER:
-            return prefix, prefix[:place] + chr(following)
+            return prefix, prefix[:position] + chr(following)
     return prefix, None
 
 
 def owned_bounds(identity: str) -> tuple[str, str]:
-    """A range of stored keys that holds all that ``is_owned`` by an identity, and hardly any others."""
+    """Return a range of stored keys that covers all keys owned by ``identity``, and very few others."""
     rest, _ = split_tag(identity)
     low, high = prefix_bounds(rest)
     assert high is not None, "an identity that ends with the last character there is"
@@ -61,17 +61,17 @@ def owned_bounds(identity: str) -> tuple[str, str]:
 
 
 def stored_prefix_bounds(prefix: str) -> tuple[str, str | None]:
-    """A range of stored keys that holds all keys that begin with ``prefix``, and perhaps others."""
+    """Return a range of stored keys that covers all keys starting with ``prefix``, and possibly others."""
     _, _, identity = prefix.partition("/")
     rest, tag = split_tag(identity)
     if not tag and identity[:1] == "{":
-        # The tag is not complete: any identity may follow it.
+        # The partition tag is incomplete, so any identity could match.
         return prefix_bounds("")
     return prefix_bounds(rest)
 
 
 def stored_suffix(prefix: str) -> str:
-    """What all stored keys end with whose keys begin with ``prefix``; as much as is certain."""
+    """Return the suffix shared by the stored forms of all keys starting with ``prefix``. It may be empty."""
     kind, slash, identity = prefix.partition("/")
     if not slash:
         return ""

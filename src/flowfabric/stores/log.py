@@ -1,8 +1,8 @@
-"""The stored form of the event log: the events of a commit are packed into one entry.
+"""The storage format of the event log, in which the events of a commit are packed into one entry.
 
-Events keep numbers of their own, and an entry is stored under the number of its last one. So a cursor is
-still the number of an event, and an event of format 1 is an entry of one. An index says which entries concern
-a *topic*: an execution, a family, or a family in one namespace.
+Each event has its own sequence number, and an entry is stored under the number of its last event. A cursor
+is therefore always an event's number, and an event stored in format 1 is a valid entry with one event. An
+index lists the entries of each *topic*: an execution, an event family, or a family within one namespace.
 """
 
 from __future__ import annotations
@@ -24,21 +24,22 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.retention")
 
 ENTRY_EVENTS_MAX: Final = 256
-"""Larger commits get several entries: whoever wants one event has to unpack its neighbours."""
+"""The maximum number of events per log entry. Reading any event requires unpacking its whole entry."""
 COMPRESSED_FROM_BYTES: Final = 1_024
 FIRST_ENTRIES: Final = 8
+"""The number of log entries in the first page of a read, before the share of matching events is known."""
 ENTRIES_MAX: Final = 128
-"""How many entries are read first, and how many at once when it is known how much of them is wanted."""
+"""The maximum number of log entries read in one page."""
 TRIMMED_AT_ONCE: Final = 1_000
 
 _ZLIB: Final = b"\x78"
-"""Begins what is compressed, and neither a list nor a map of msgpack."""
+"""The first byte of zlib data. No msgpack array or map starts with this byte."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Event | list[Event | None]).decode
 
 
 class Entry(NamedTuple):
-    """An entry that has no number yet."""
+    """An encoded log entry that has not been assigned a sequence number yet."""
 
     events: int
     data: bytes
@@ -46,7 +47,7 @@ class Entry(NamedTuple):
 
 
 class Rewrite(NamedTuple):
-    """An entry that loses events: what is left of it, if anything, and the topics that it no longer has."""
+    """The change to a trimmed log entry: its remaining data (None to delete it) and the topics to remove."""
 
     sequence: int
     data: bytes | None
@@ -54,13 +55,13 @@ class Rewrite(NamedTuple):
 
 
 def entries_of(events: Sequence[Event]) -> list[Entry]:
-    """The events of a commit as they are stored."""
+    """Pack the events of a commit into log entries."""
     parts = [events[first : first + ENTRY_EVENTS_MAX] for first in range(0, len(events), ENTRY_EVENTS_MAX)]
     return [Entry(len(part), _pack(part), topics_of(part)) for part in parts]
 
 
 def topics_of(events: Sequence[Event | None]) -> set[str]:
-    """Under which topics an entry with these events is found."""
+    """Return the topics under which an entry with these events is indexed."""
     topics = set(map(stored_name, {event.execution_id for event in events if event}))
     for family, namespace in {(event.family, event.namespace) for event in events if event}:
         topics |= {family.value, f"{family.value}:{namespace}"}
@@ -68,7 +69,7 @@ def topics_of(events: Sequence[Event | None]) -> set[str]:
 
 
 def unpack(data: bytes) -> list[Event | None]:
-    """The events of an entry, with None for each that was trimmed."""
+    """Decode a log entry into its events, with None for each trimmed event."""
     try:
         events = _decode(zlib.decompress(data) if data.startswith(_ZLIB) else data)
     except (zlib.error, msgspec.DecodeError) as error:
@@ -82,15 +83,21 @@ def _pack(events: Sequence[Event | None]) -> bytes:
 
 
 class PackedLog(ABC):
-    """The part of ``Store`` that reads and trims events, for a store that keeps entries."""
+    """Base class that implements a store's event reading and trimming on top of packed log entries."""
 
     @abstractmethod
     async def read_entries(self, topics: list[str] | None, after: int, limit: int) -> list[tuple[int, bytes]]:
-        """The first entries behind a number, of any of these topics or of all, from one snapshot."""
+        """Return the first log entries after sequence number ``after``, from a single snapshot.
+
+        Only entries with at least one of ``topics`` are returned, unless ``topics`` is None.
+        """
 
     @abstractmethod
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
-        """Atomically change entries and count the log as trimmed ``upto``, if it is still ``trimmed``."""
+        """Atomically apply the rewrites and advance the log's trim position from ``trimmed`` to ``upto``.
+
+        Do nothing if the trim position is no longer ``trimmed``.
+        """
 
     @abstractmethod
     async def last_event(self) -> int: ...
@@ -115,16 +122,16 @@ class PackedLog(ABC):
             topics = [f"{family.value}:{namespace}" for family in wanted]
         elif families is not None:
             topics = [family.value for family in wanted]
-        found: list[StoredEvent] = []
+        matches: list[StoredEvent] = []
         read, size = 0, min(limit, FIRST_ENTRIES)
         while wanted:
             entries = await self.read_entries(topics, after, size)
             for last, data in entries:
                 try:
                     events = unpack(data)
-                except errors.StoreCorrupt as error:  # with its number, so that trimming can read past it
+                except errors.StoreCorrupt as error:  # add the sequence number, so that trimming can skip it
                     raise errors.StoreCorrupt(**error.details, sequence=last) from error
-                found += [
+                matches += [
                     StoredEvent(sequence=sequence, event=event)
                     for sequence, event in enumerate(events, last - len(events) + 1)
                     if event is not None
@@ -133,44 +140,49 @@ class PackedLog(ABC):
                     and event.family in wanted
                     and namespace in (None, event.namespace)
                 ]
-                if len(found) >= limit:
-                    return found[:limit]
+                if len(matches) >= limit:
+                    return matches[:limit]
             if not entries or len(entries) < size:
                 break
             after, read = entries[-1][0], read + size
-            size = min((limit - len(found)) * read // max(len(found), 1) + 1, ENTRIES_MAX)
-        return found
+            size = min((limit - len(matches)) * read // max(len(matches), 1) + 1, ENTRIES_MAX)
+        return matches
 
     async def trim_events(self, upto: int, *, sparing: frozenset[Family] = frozenset()) -> None:
         upto = min(upto, await self.last_event())
         while (trimmed := await self.trimmed_events()) < upto:
             entries = await self.read_entries(None, trimmed, ENTRIES_MAX)
             end = min(upto, entries[-1][0], entries[0][0] + TRIMMED_AT_ONCE) if entries else upto
-            await self.rewrite_entries(await self._without(entries, sparing, trimmed, end), trimmed, end)
+            await self.rewrite_entries(
+                await self._trim_rewrites(entries, sparing, trimmed, end), trimmed, end
+            )
 
     async def forget_events(self, family: Family, upto: int) -> None:
         while True:
             trimmed = await self.trimmed_events()
             entries = await self.read_entries([family.value], 0, ENTRIES_MAX)
-            if not (rewrites := await self._without(entries, set(Family) - {family}, 0, min(upto, trimmed))):
+            if not (
+                rewrites := await self._trim_rewrites(entries, set(Family) - {family}, 0, min(upto, trimmed))
+            ):
                 return
             await self.rewrite_entries(rewrites, trimmed, trimmed)
 
-    async def _without(
+    async def _trim_rewrites(
         self, entries: list[tuple[int, bytes]], sparing: Collection[Family], after: int, upto: int
     ) -> list[Rewrite]:
-        """What takes the events between two numbers out of these entries, except those of some families."""
+        """Return the rewrites that delete the events in ``(after, upto]``, except for spared families."""
         rewrites = []
         for last, data in entries:
             try:
                 events = unpack(data)
             except errors.StoreCorrupt as error:
-                log.warning("trimming goes on past entry %d of the event log: %s", last, error)
-                # Readers of a spared family must meet the damage, and not a gap.
+                log.warning("trimming skips damaged entry %d of the event log: %s", last, error)
+                # Readers of a spared family must get the corruption error, not a silent gap.
                 topics = [family.value for family in sparing if family in SPARED]
                 spared = await self.read_entries(topics, last - 1, 1) if topics else []
                 if last <= upto and not (spared and spared[0][0] == last):
-                    # Emptied, since the index still names it under topics that nobody can tell any more.
+                    # Empty the entry instead of deleting it: the index still lists it under topics that
+                    # can no longer be determined.
                     rewrites.append(Rewrite(last, _pack([]), {family.value for family in Family}))
             else:
                 kept = [

@@ -1,6 +1,6 @@
-"""The store in dictionaries: for tests, and the model that other stores are compared with.
+"""The in-memory store, used in tests and as the reference that other stores are compared with.
 
-Records are kept encoded, so nothing outside can change what was committed.
+Records are kept encoded, so callers cannot mutate committed data.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class MemoryStore:
     """A ``Store`` without durability (level D0).
 
     Args:
-        clock: the clock it lives by.
+        clock: the store's clock. Defaults to this host's clock.
     """
 
     def __init__(self, clock: StoreClock | None = None) -> None:
@@ -38,7 +38,7 @@ class MemoryStore:
         self._indexes: dict[tuple[str, str], list[tuple[int, str]]] = {}
         self._events: list[Event] = []
         self._sequences: dict[str | None, list[int]] = {}
-        """The numbers of each execution's events that were not trimmed."""
+        """The sequence numbers of each execution's untrimmed events."""
         self._trimmed_events = 0
         self._spared_events: list[StoredEvent] = []
         self._frames: dict[str, list[Frame]] = {}
@@ -59,7 +59,7 @@ class MemoryStore:
         return self.clock.read(self._mark_ms, self.clock_offset_ms)
 
     async def set_clock_offset(self, offset_ms: int) -> None:
-        """Shift the store's clock. Only tests do that; see ``flowfabric.testing``."""
+        """Shift the store's clock. Used only by ``flowfabric.testing``."""
         self.clock_offset_ms = offset_ms
         self._mark_ms = 0
 
@@ -77,8 +77,8 @@ class MemoryStore:
 
     async def commit(self, commit: Commit) -> int:
         self._compare_versions(commit)
-        # A version is the number of the commit that wrote it, so that it never comes back when a
-        # record is removed and created again.
+        # A record's version is the number of the commit that wrote it, so a version is never reused when a
+        # record is deleted and recreated.
         self._last_commit += 1
         self._mark_ms = self.clock.read(self._mark_ms, self.clock_offset_ms)
         for change in commit.changes:
@@ -99,8 +99,8 @@ class MemoryStore:
         return self._last_commit
 
     def _compare_versions(self, commit: Commit) -> None:
-        relied = [(change.key, change.version) for change in commit.changes] + commit.relied_on
-        changed = [key for key, version in relied if self._records.get(key, (0, b""))[0] != version]
+        expected = [(change.key, change.version) for change in commit.changes] + commit.relied_on
+        changed = [key for key, version in expected if self._records.get(key, (0, b""))[0] != version]
         if changed:
             raise Conflict(frozenset(changed))
 
@@ -121,16 +121,16 @@ class MemoryStore:
     def _add_row(self, row: IndexRow) -> None:
         index, scope, sort, member = row
         rows = self._indexes.setdefault((index, scope), [])
-        place = bisect_left(rows, (sort, member))
-        assert rows[place : place + 1] != [(sort, member)], f"index row {row} is there already"
-        rows.insert(place, (sort, member))
+        position = bisect_left(rows, (sort, member))
+        assert rows[position : position + 1] != [(sort, member)], f"index row {row} is there already"
+        rows.insert(position, (sort, member))
 
     def _remove_row(self, row: IndexRow) -> None:
         index, scope, sort, member = row
         rows = self._indexes[index, scope]
-        place = bisect_left(rows, (sort, member))
-        assert rows[place : place + 1] == [(sort, member)], f"index row {row} is not there"
-        del rows[place]
+        position = bisect_left(rows, (sort, member))
+        assert rows[position : position + 1] == [(sort, member)], f"index row {row} is not there"
+        del rows[position]
         if not rows:
             del self._indexes[index, scope]
 
@@ -147,11 +147,11 @@ class MemoryStore:
         rows = self._indexes.get((index, scope), [])
         if descending:
             end = len(rows) if after is None else bisect_left(rows, after)
-            found = rows[max(0, end - limit) : end][::-1]
-            return found if upto is None else [row for row in found if row[0] >= upto]
+            page = rows[max(0, end - limit) : end][::-1]
+            return page if upto is None else [row for row in page if row[0] >= upto]
         start = 0 if after is None else bisect_right(rows, after)
-        found = rows[start : start + limit]
-        return found if upto is None else [row for row in found if row[0] <= upto]
+        page = rows[start : start + limit]
+        return page if upto is None else [row for row in page if row[0] <= upto]
 
     async def count_index(self, index: str, scope: str, *, limit: int | None = None) -> int:
         count = len(self._indexes.get((index, scope), ()))
@@ -174,7 +174,7 @@ class MemoryStore:
     def _keys_between(self, low: str, high: str | None, after: Key | None = None) -> Iterator[Key]:
         start = 0 if after is None else bisect_right(self._keys, (key_order(after), after))
         end = len(self._keys) if high is None else bisect_left(self._keys, ((high,),))
-        return (self._keys[place][1] for place in range(bisect_left(self._keys, ((low,),), start), end))
+        return (self._keys[position][1] for position in range(bisect_left(self._keys, ((low,),), start), end))
 
     async def read_frames(
         self,
@@ -198,7 +198,7 @@ class MemoryStore:
         execution_id: str | None = None,
         limit: int = 100,
     ) -> list[StoredEvent]:
-        found = (
+        matches = (
             stored
             for stored in chain(self._spared_events, self._kept_events(after, execution_id))
             if stored.sequence > after
@@ -206,10 +206,10 @@ class MemoryStore:
             and namespace in (None, stored.event.namespace)
             and execution_id in (None, stored.event.execution_id)
         )
-        return list(islice(found, limit))
+        return list(islice(matches, limit))
 
     def _kept_events(self, after: int, execution_id: str | None = None) -> Iterator[StoredEvent]:
-        """The events behind a place that were not trimmed."""
+        """Yield the untrimmed events after sequence number ``after``."""
         first = self._trimmed_events + 1
         kept = range(first, first + len(self._events))
         sequences = kept if execution_id is None else self._sequences.get(execution_id, [])
@@ -223,15 +223,15 @@ class MemoryStore:
         return self._trimmed_events
 
     async def trim_events(self, upto: int, *, sparing: frozenset[Family] = frozenset()) -> None:
-        gone = min(max(0, upto - self._trimmed_events), len(self._events))
-        trimmed = islice(self._kept_events(self._trimmed_events), gone)
+        count = min(max(0, upto - self._trimmed_events), len(self._events))
+        trimmed = islice(self._kept_events(self._trimmed_events), count)
         self._spared_events += [stored for stored in trimmed if stored.event.family in sparing]
-        for execution_id in {event.execution_id for event in self._events[:gone]}:
+        for execution_id in {event.execution_id for event in self._events[:count]}:
             sequences = self._sequences.pop(execution_id)
-            if left := sequences[bisect_right(sequences, upto) :]:
-                self._sequences[execution_id] = left
-        del self._events[:gone]
-        self._trimmed_events += gone
+            if remaining := sequences[bisect_right(sequences, upto) :]:
+                self._sequences[execution_id] = remaining
+        del self._events[:count]
+        self._trimmed_events += count
 
     async def forget_events(self, family: Family, upto: int) -> None:
         self._spared_events = [

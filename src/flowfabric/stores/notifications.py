@@ -1,8 +1,8 @@
-"""What a commit tells other processes: which executions it has made claimable.
+"""Notices that announce to other processes which executions a commit has made claimable.
 
-A notice is ``origin:`` and a list of ``id=queue``, or the origin alone, which means that any queue may have
-changed. Whoever can connect to a server may be able to read and send notices, so they carry no names and no
-records, and nothing is believed that the store does not confirm.
+A notice is ``origin:`` followed by a list of ``id=queue`` pairs. The origin alone means that any queue may
+have changed. Any client of the database server may be able to read and send notices, so they contain no
+names or records, and are treated as hints that the store must confirm.
 """
 
 from __future__ import annotations
@@ -22,65 +22,65 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Commit
 
 NAMED_MAX: Final = 16
-"""For more executions than these, reading the queues is as quick."""
+"""The maximum number of executions listed in a notice. Above it, reading the queues is just as fast."""
 
 NewWork = dict[str, str] | None
-"""The ``queue_digest`` of each execution that has become claimable; None if that is not known."""
+"""A map from each newly claimable execution's id to its ``queue_digest``; None if they are unknown."""
 
 _NAMED: Final = re.compile(r"(\{fp:[0-9]{1,5}\}:[0-9a-f-]{36})=([0-9a-f]{16})")
 
 
 class Notices:
-    """The notices that one open store has heard.
+    """The notices that an open store has received from other processes.
 
     Attributes:
-        origin: what its own notices begin with.
-        heard: is set by those of others.
+        origin: the random prefix that identifies this store's own notices.
+        received: set when a notice from another origin arrives.
     """
 
     def __init__(self) -> None:
         self.origin = secrets.token_hex(8)
-        self.heard = asyncio.Event()
+        self.received = asyncio.Event()
         self._work: NewWork = {}
 
     def format(self, work: NewWork) -> str:
-        """The notice to send."""
+        """Return the text of the notice that announces ``work``."""
         return self.origin if work is None else f"{self.origin}:{' '.join(map('='.join, work.items()))}"
 
-    def hear(self, notice: str) -> None:
-        """Take in what was published."""
-        origin, is_whole, named = notice.partition(":")
+    def receive(self, notice: str) -> None:
+        """Record a published notice, unless this store sent it."""
+        origin, has_list, pairs = notice.partition(":")
         if origin != self.origin:
-            self._work = joined(self._work, dict(_NAMED.findall(named)) if is_whole else None)
-            self.heard.set()
+            self._work = merge_work(self._work, dict(_NAMED.findall(pairs)) if has_list else None)
+            self.received.set()
 
-    def miss(self) -> None:
-        """Notices may have been lost."""
-        self.hear("")
+    def mark_lost(self) -> None:
+        """Record that notices may have been lost, so any queue may have changed."""
+        self.receive("")
 
     def pop(self) -> NewWork:
-        """All that was heard since the last call."""
+        """Return and clear the work announced since the last call."""
         work, self._work = self._work, {}
         return work
 
 
 def new_work(commit: Commit) -> NewWork:
-    """What to say of a commit."""
+    """Return the executions that a commit makes claimable, or None if a notice should not list them."""
     rows = [row for row in commit.rows_added if row[0] in (ELIGIBLE, LANES)]
     if len(rows) > NAMED_MAX or any(row[0] == LANES for row in rows):
         return None
     records = [change.record for change in commit.changes] if rows else []
     if any(type(record) is Payload and len(record.data) > SMALL_BYTES_MAX for record in records):
-        return None  # every idle process would load it, and none would cache it
+        return None  # every idle process would load the large payload, and none would cache it
     return {member: queue_digest(scope) for _, scope, _, member in rows}
 
 
-def joined(first: NewWork, second: NewWork) -> NewWork:
-    """What two notices say together."""
+def merge_work(first: NewWork, second: NewWork) -> NewWork:
+    """Merge the work of two notices. Return None if either is None or the result is too large to list."""
     return None if first is None or second is None or len(first) + len(second) > NAMED_MAX else first | second
 
 
 @lru_cache(maxsize=4_096)
 def queue_digest(scope: str) -> str:
-    """What stands for a queue in a notice."""
+    """Return the hash that identifies a queue in a notice without revealing its name."""
     return hashlib.blake2b(scope.encode(), digest_size=8).hexdigest()

@@ -1,4 +1,4 @@
-"""Scans of a whole store, in pages of bounded size and in few round trips."""
+"""Paginated scans of a whole store that use few round trips."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ PAGE: Final = 200
 
 
 def scan_view(store: Store) -> Store:
-    """The store, or its view that sends concurrent reads together."""
+    """Return the store's view that pipelines concurrent reads, or the store itself if it has none."""
     view: Store = store.for_scan() if hasattr(store, "for_scan") else store
     return view
 
 
 async def read_all(store: Store, reads: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """The results of independent reads: concurrently if the store has ``pipelines_reads``, else in turn.
+    """Run independent reads and return their results, concurrently only if the store pipelines reads.
 
     Without pipelining, each concurrent read would cost a task or a connection and save nothing.
     """
@@ -37,7 +37,7 @@ async def read_all(store: Store, reads: Iterable[Coroutine[Any, Any, T]]) -> lis
 
 
 async def key_pages(store: Store, prefix: Key = "") -> AsyncIterator[list[Key]]:
-    """The keys that begin with a prefix."""
+    """Yield pages of the record keys that start with ``prefix``."""
     after = None
     while keys := await store.list_keys(prefix, after=after, limit=PAGE):
         yield keys
@@ -47,7 +47,7 @@ async def key_pages(store: Store, prefix: Key = "") -> AsyncIterator[list[Key]]:
 
 
 async def all_rows(store: Store) -> AsyncIterator[IndexRow]:
-    """The rows of every index, in no particular order."""
+    """Yield the rows of every index, in no particular order."""
     cursors: dict[str, str | None] = dict.fromkeys(sorted(NAMES))
     while cursors:
         reads = (store.index_scopes(index, "", after=after, limit=PAGE) for index, after in cursors.items())
@@ -60,7 +60,7 @@ async def all_rows(store: Store) -> AsyncIterator[IndexRow]:
 
 
 async def rows_of(store: Store, scopes: list[tuple[str, str]]) -> AsyncIterator[IndexRow]:
-    """The rows of some scopes, each given as ``(index, scope)``."""
+    """Yield the index rows of the given ``(index, scope)`` pairs."""
     cursors: dict[tuple[str, str], tuple[int, str] | None] = dict.fromkeys(scopes)
     while cursors:
         reads = (store.read_index(*scope, after=after, limit=PAGE) for scope, after in cursors.items())
@@ -72,7 +72,7 @@ async def rows_of(store: Store, scopes: list[tuple[str, str]]) -> AsyncIterator[
 
 
 async def all_events(store: Store, execution_id: str | None = None) -> AsyncIterator[StoredEvent]:
-    """The log, or one execution's part of it."""
+    """Yield all events in the log, or only the events of one execution."""
     after = 0
     while page := await store.read_events(after, execution_id=execution_id, limit=PAGE):
         for stored in page:
@@ -83,7 +83,7 @@ async def all_events(store: Store, execution_id: str | None = None) -> AsyncIter
 
 
 async def all_frames(store: Store, stream: str) -> AsyncIterator[Frame]:
-    """The frames of a stream."""
+    """Yield all frames of a stream."""
     first = (0, 0)
     while page := await store.read_frames(stream, first=first, limit=PAGE):
         for frame in page:

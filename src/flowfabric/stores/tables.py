@@ -1,7 +1,7 @@
-"""The tables that SQLite and PostgreSQL have in common, and a commit as the sets of rows that it writes.
+"""The table layout shared by SQLite and PostgreSQL, and the mapping of a commit to table rows.
 
-An execution is one row: bytes that only Python reads, and columns for the indexes through which it moves, so
-a transition is one update. Its input and result are rows of their own, which an update would otherwise copy.
+An execution is one row: an encoded record that only Python reads, plus columns for its indexes, so a state
+transition is a single update. Its input and result have separate rows, so that updates do not copy them.
 All other index rows are in ``index_row``.
 """
 
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
 
 EXECUTIONS: Final = "ff_execution"
 TABLES: Final = ("record", "large_record", EXECUTIONS)
-TABLE_OF: Final = {kind: TABLES[found.LARGE] for kind, found in RECORD_TYPES.items()} | {
+TABLE_OF: Final = {kind: TABLES[record_type.LARGE] for kind, record_type in RECORD_TYPES.items()} | {
     Execution.KIND: EXECUTIONS
 }
 COLUMNS: Final = (
     *("id", "state", "scope", "sort", "lane", "worker", "lease_expires_at"),
     *("due_at", "retention", "retention_from"),
 )
-"""Those of an execution behind key, version and data."""
+"""The columns of the execution table that follow key, version and data."""
 
 _STATES: Final = frozenset({indexes.ELIGIBLE, indexes.DELAYED, indexes.BLOCKED, indexes.TERMINAL})
 _IN_COLUMNS: Final = {
@@ -40,7 +40,7 @@ _IN_COLUMNS: Final = {
     indexes.DUE_EXECUTION: ("''", "due_at", "due_at IS NOT NULL"),
     indexes.RETENTION: ("retention", "retention_from", "retention IS NOT NULL"),
 }
-"""The scope and the sort value of each index that has columns, and which executions are in it."""
+"""For each index stored in the execution table: its scope column, sort column and row filter."""
 
 MOVE_EXECUTIONS: Final = """
 UPDATE {schema}.index_row SET name = 'flow_retention' WHERE name = 'retention' AND scope = 'flow';
@@ -71,17 +71,21 @@ DELETE FROM {schema}.index_row WHERE name IN ({moved});
     "'eligible', 'delayed', 'blocked', 'terminal', 'active', 'worker_leases', 'retention', "
     "'due_delay', 'due_lease', 'due_reclaim', 'due_attempt', 'due_deadline'",
 )
-"""The part of a migration that makes one row of each execution of format 1 and its index rows.
+"""The migration SQL that merges each format 1 execution and its index rows into one table row.
 
-Stores remember its checksum, so it never changes."""
+Stores record its checksum, so it must never change.
+"""
 
 
 class Writes(NamedTuple):
-    """A commit, encoded before anything is locked. Keys are stored keys; the first three are by table."""
+    """A commit encoded as table rows, which is done before any lock is taken.
+
+    Keys are in stored form. ``versions``, ``written`` and ``removed`` are grouped by table name.
+    """
 
     versions: dict[str, dict[str, int]]
     written: dict[str, list[tuple[Any, ...]]]
-    """Key and data, and of an execution its ``COLUMNS``."""
+    """The rows to upsert in each table: key and data, followed by ``COLUMNS`` for an execution."""
     removed: dict[str, list[str]]
     rows_removed: list[IndexRow]
     rows_added: list[IndexRow]
@@ -89,7 +93,7 @@ class Writes(NamedTuple):
 
 
 def writes_of(commit: Commit) -> Writes:
-    """Sort a commit into the tables."""
+    """Encode a commit as rows, grouped by table."""
     versions: dict[str, dict[str, int]] = {table: {} for table in TABLES}
     written: dict[str, list[tuple[Any, ...]]] = {table: [] for table in TABLES}
     removed: dict[str, list[str]] = {table: [] for table in TABLES}
@@ -146,20 +150,20 @@ def _row(name: str, execution: Execution, rows: Iterable[IndexRow]) -> tuple[Any
 
 
 def table_of(key: Key) -> str:
-    """The table of a record."""
+    """Return the name of the table that holds a record."""
     return TABLE_OF.get(key.partition("/")[0], TABLES[0])
 
 
 def by_table(keys: Iterable[Key]) -> list[list[str]]:
-    """The stored keys of some records, for each of ``TABLES``."""
-    found: dict[str, list[str]] = {table: [] for table in TABLES}
+    """Return the stored forms of the keys, as one list for each table in ``TABLES``."""
+    grouped: dict[str, list[str]] = {table: [] for table in TABLES}
     for key in keys:
-        found[table_of(key)].append(stored_key(key))
-    return list(found.values())
+        grouped[table_of(key)].append(stored_key(key))
+    return list(grouped.values())
 
 
 def index_source(index: str, schema: str) -> str:
-    """What to select the columns name, scope, sort and member of an index from."""
+    """Return a ``FROM`` item that provides an index's name, scope, sort and member columns."""
     if index not in _IN_COLUMNS:
         return f"{schema}.index_row"
     scope_column, sort_column, where = _IN_COLUMNS[index]

@@ -183,7 +183,7 @@ class TestListening:
         changes: Any = waiting._changes
         await changes._listener.close()
         await asyncio.sleep(0)  # the end of the old one is told of in the next turn
-        changes.notices.heard.clear()
+        changes.notices.received.clear()
         deaf = changes._listener = DeafListener()
         await other.commit(creation(counter()))
         assert await waiting.wait_for_change(20)

@@ -129,7 +129,7 @@ async def test_a_hosted_url_connects_over_tls(query, gateway, files, monkeypatch
         ("127.0.0.1", "sslmode=verify-full", "TLS certificate that is not trusted"),
         ("127.0.0.1", "sslmode=prefer&sslrootcert={files}/other.pem", "TLS certificate that is not trusted"),
         ("other.example", "sslmode=verify-ca&sslrootcert={files}/ca.pem&channel_binding=require", "mismatch"),
-        ("127.0.0.1", "sslmode=verify-ca", "no authority to verify its TLS certificate"),
+        ("127.0.0.1", "sslmode=verify-ca", "needs a root certificate to verify its TLS certificate"),
         (
             "127.0.0.1",
             "sslmode=require&sslrootcert={files}/none.pem",

@@ -206,7 +206,7 @@ class TestRefusals:
         await store.open()
         await store.set_clock_offset(5_000)
         await store.close()
-        await refused(store, errors.StoreUnusable, "5000 ms off by a test")
+        await refused(store, errors.StoreUnusable, "shifted by 5000 ms in a test")
         allowed = server().store(tmp_path, allow_clock_offset=True)
         await allowed.open()
         await allowed.close()

@@ -58,8 +58,8 @@ def test_where_changes_are_heard(options: str, listens_at: str | None) -> None:
     ("option", "rule"),
     [
         ("shema=a", "unknown option 'shema'; known: connections, direct_url"),
-        ("schema=pg_work", "no pg_ name"),
-        ("schema=Work", "small letters"),
+        ("schema=pg_work", "not start with pg_"),
+        ("schema=Work", "lowercase letters"),
         ("schema=", "1 to 48"),
         ("connections=0", "above 0"),
         ("timeout_ms=soon", "whole number"),
@@ -142,4 +142,4 @@ class TestLinksInClear:
     async def test_it_is_said_when_the_store_is_opened(self, caplog: pytest.LogCaptureFixture) -> None:
         with pytest.raises(StoreUnreachable):
             await store_for("postgresql://0.0.0.0:1/work").open()
-        assert "what is sent to PostgreSQL at 0.0.0.0" in caplog.text
+        assert "traffic to PostgreSQL at 0.0.0.0" in caplog.text

@@ -64,7 +64,7 @@ class TestDurability:
             assert writer.rows(f"PRAGMA {pragma}") == [(1,)]
 
     @pytest.mark.parametrize(
-        ("file_system", "words"), [("tmpfs", "power loss takes all"), ("nfs4", "processes on two machines")]
+        ("file_system", "words"), [("tmpfs", "power loss erases it"), ("nfs4", "processes on two machines")]
     )
     async def test_a_file_system_that_gives_less_is_told_unless_more_was_asked_for(
         self,
@@ -199,7 +199,7 @@ class TestRefusals:
         store = await open_store()
         await store.set_clock_offset(5_000)
         await store.close()
-        await refused(path, errors.StoreUnusable, "set 5000 ms off by a test")
+        await refused(path, errors.StoreUnusable, "shifted by 5000 ms in a test")
         await open_store(allow_clock_offset=True)
 
 

@@ -193,16 +193,16 @@ class TestLog:
     ) -> None:
         one, *others = [await open_store(shards=SHARDS) for _ in range(3)]
         assert [await store.last_event() for store in (one, *others)] == [0, 0, 0]
-        assert one._outboxes is not None
+        assert one._relay is not None
         with monkeypatch.context() as patch:
-            patch.setattr(one._outboxes, "note", lambda *noted: None)
+            patch.setattr(one._relay, "note", lambda *noted: None)
             for number in range(8):
                 record = counter(number, tag=tagged(number))
                 await one.commit(commit(changes=[Change(record.key, 0, record)], events=[event(number)]))
         assert await one.last_event() == 0
         for store in others:
-            assert store._outboxes is not None
-            store._outboxes.mark_unverified(store._shards.all)
+            assert store._relay is not None
+            store._relay.mark_unverified(store._shards.all)
         assert await asyncio.gather(*(store.last_event() for store in others)) == [8, 8]
         for shard in one._shards.all:
             [left] = await one._client.read(shard.slot, ("XLEN", shard.outbox))
@@ -212,7 +212,7 @@ class TestLog:
         self, open_store: OpenStore
     ) -> None:
         store = await open_store(shards=SHARDS)
-        carrier = store._outboxes
+        carrier = store._relay
         assert carrier is not None
         await store.last_event()
         records = [counter(number, tag=tagged(number)) for number in (1, 2)]
@@ -227,18 +227,18 @@ class TestLog:
         await store.commit(commit(changes=[Change(records[1].key, 0, records[1])], events=[event(2)]))
         assert await store.last_event() == 2
 
-    @pytest.mark.parametrize("at_once", [2, event_relay.CARRIED_AT_ONCE])
+    @pytest.mark.parametrize("at_once", [2, event_relay.RELAYED_AT_ONCE])
     async def test_what_a_process_commits_is_told_in_that_order(
         self, open_store: OpenStore, monkeypatch: pytest.MonkeyPatch, at_once: int
     ) -> None:
         """Whichever shards it is in, and also if much waits to be carried."""
         store = await open_store(shards=SHARDS)
-        monkeypatch.setattr(event_relay, "CARRIED_AT_ONCE", at_once)
+        monkeypatch.setattr(event_relay, "RELAYED_AT_ONCE", at_once)
         await store.last_event()
-        assert store._outboxes is not None
+        assert store._relay is not None
         told = [event(number) for number in range(12)]
         with monkeypatch.context() as patch:
-            patch.setattr(store._outboxes, "_start", lambda: None)
+            patch.setattr(store._relay, "_start", lambda: None)
             for number, one in enumerate(told):
                 record = counter(number, tag=tagged((0, 1, 0, 2, 2, 1)[number % 6]))
                 await store.commit(commit(changes=[Change(record.key, 0, record)], events=[one]))
@@ -249,7 +249,7 @@ class TestLog:
     ) -> None:
         store = await open_store(shards=SHARDS)
         await store.last_event()
-        carrier = store._outboxes
+        carrier = store._relay
         assert carrier is not None
         read = carrier._read
         made = 0
@@ -296,8 +296,8 @@ class TestLog:
         self, open_store: OpenStore, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         one, two = await open_store(shards=SHARDS), await open_store()
-        assert one._outboxes is not None
-        monkeypatch.setattr(one._outboxes, "note", lambda *noted: None)
+        assert one._relay is not None
+        monkeypatch.setattr(one._relay, "note", lambda *noted: None)
         record = counter(3, tag=tagged(3))
         await one.commit(commit(changes=[Change(record.key, 0, record)], events=[event(3)]))
         async with asyncio.timeout(60):
@@ -314,9 +314,9 @@ class TestLog:
             raise errors.StoreUnreachable
 
         record = counter(1, tag=tagged(1))
-        assert store._outboxes is not None
+        assert store._relay is not None
         with monkeypatch.context() as patch:
-            patch.setattr(store._outboxes, "_log", broken)
+            patch.setattr(store._relay, "_log", broken)
             await store.commit(commit(changes=[Change(record.key, 0, record)], events=[event(1)]))
             with pytest.raises(errors.StoreUnreachable):
                 await store.read_events(0)

@@ -16,7 +16,7 @@ from flowfabric.core.records import ExecutionResult, PastAttempt, PendingRelease
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import Change
 from flowfabric.stores.valkey import ValkeyStore
-from flowfabric.stores.valkey.notifications import DEAF_AFTER
+from flowfabric.stores.valkey.notifications import MISSED_NOTICES_MAX
 from flowfabric.stores.valkey.records import frees_memory
 from flowfabric.testing import dump
 from tests.stores.builders import (
@@ -220,7 +220,7 @@ class TestHearing:
         one, two = await open_store(), await open_store()
         await two.commit(creation(counter()))
         assert one._changes is not None
-        one._changes.notices.heard.clear()  # as if the message were lost
+        one._changes.notices.received.clear()  # as if the message were lost
         assert await one.wait_for_change(1)
 
     async def test_a_listener_that_was_cut_off_listens_again(self, open_store: OpenStore) -> None:
@@ -240,7 +240,7 @@ class TestHearing:
         deaf = one._changes._listener
         assert deaf is not None
         await deaf.send([("UNSUBSCRIBE", one.settings.channel)])
-        for number in range(DEAF_AFTER):
+        for number in range(MISSED_NOTICES_MAX):
             assert not deaf.closed
             await two.commit(creation(counter(number)))
             assert await one.wait_for_change(1)

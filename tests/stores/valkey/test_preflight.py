@@ -202,11 +202,13 @@ class TestRefusals:
 
     async def test_a_layout_of_a_newer_program(self, store: ValkeyStore, tmp_path: Path) -> None:
         await store._client.write(0, ("HSET", store._shards.home.state, "layout", 99))
-        await refused(server().store(tmp_path), errors.StoreUnusable, "has layout 99, but this program knows")
+        await refused(
+            server().store(tmp_path), errors.StoreUnusable, "has layout 99, but this version supports"
+        )
 
     async def test_a_clock_that_a_test_has_moved(self, store: ValkeyStore, tmp_path: Path) -> None:
         await store.set_clock_offset(5_000)
-        await refused(server().store(tmp_path), errors.StoreUnusable, "5000 ms off by a test")
+        await refused(server().store(tmp_path), errors.StoreUnusable, "shifted by 5000 ms in a test")
         allowed = ValkeyStore(store.settings, allow_clock_offset=True)
         await allowed.open()
         await allowed.close()
@@ -216,8 +218,8 @@ class TestWarnings:
     @pytest.mark.parametrize(
         ("settings", "version", "words"),
         [
-            (Settings(host="db.example"), "9.1.2", "can be read on the way"),
-            (Settings(host="192.0.2.1"), "9.1.2", "can be read on the way"),
+            (Settings(host="db.example"), "9.1.2", "can be intercepted"),
+            (Settings(host="192.0.2.1"), "9.1.2", "can be intercepted"),
             (Settings(), "8.0.7", "known security holes.*Upgrade to 8.0.8"),
             (Settings(), "8.1.6", "known security holes.*Upgrade to 8.1.7"),
             (Settings(), "9.0.3", "known security holes.*Upgrade to 9.0.4"),

@@ -66,8 +66,8 @@ def test_a_url_chooses_server_database_and_options(url: str, settings: Settings)
     ("url", "rule"),
     [
         ("valkey://host?prefx=a", "unknown option 'prefx'; known: ca_file, cert_file"),
-        ("valkey://host?prefix={a}", "prefix must be 1 to 48 small letters"),
-        ("valkey://host?prefix=", "prefix must be 1 to 48 small letters"),
+        ("valkey://host?prefix={a}", "prefix must be 1 to 48 lowercase letters"),
+        ("valkey://host?prefix=", "prefix must be 1 to 48 lowercase letters"),
         ("valkey://host?durability=D3", "durability must be one of D0, D1, D2"),
         ("valkey://host?replicas=some", "replicas must be a whole number"),
         ("valkey://host?timeout_ms=0", "timeout_ms must be a whole number above 0"),

@@ -1,4 +1,4 @@
-"""The store on a PostgreSQL server."""
+"""The PostgreSQL store."""
 
 from flowfabric.stores.postgres.schema import migrate, pending
 from flowfabric.stores.postgres.store import PostgresStore, Statistics

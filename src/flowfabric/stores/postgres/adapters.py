@@ -1,6 +1,7 @@
-"""Connections of somebody else's, through asyncpg or psycopg, as the borrowed store uses them.
+"""Adapters that give the application's asyncpg and psycopg connections a common interface.
 
-psycopg is not a dependency: whoever hands over one of its connections has imported it.
+psycopg is not a dependency. It is taken from ``sys.modules``, since a caller with a psycopg connection has
+already imported it.
 """
 
 from __future__ import annotations
@@ -11,45 +12,45 @@ from typing import Any, Final, Protocol
 import asyncpg
 
 from flowfabric import errors
-from flowfabric.stores.postgres.errors import FAULTS
+from flowfabric.stores.postgres.errors import DRIVER_ERRORS
 
 TEXT_ONLY: Final = (
-    "the connection does not give text as str. Take back the codec or loader that was set for the type text."
+    "the connection does not return text as str. Remove the custom codec or loader for the type text."
 )
 
 
 class Client(Protocol):
-    """What the borrowed store needs of a connection."""
+    """The connection interface that ``BorrowedDatabase`` needs."""
 
-    faults: tuple[type[BaseException], ...]
-    """What its driver raises."""
+    error_types: tuple[type[BaseException], ...]
+    """The exception types that the connection's driver raises."""
     is_awaited: bool
-    """True if its statements are awaited, False if they block."""
+    """True for an async connection, False for a blocking connection."""
 
-    def can_go_on(self) -> bool:
-        """True if the next statement takes part in a transaction that is ended explicitly."""
+    def is_transactional(self) -> bool:
+        """Return whether the next statement would run inside a transaction rather than autocommit."""
 
     def will_be_prepared(self) -> bool:
-        """True if the transaction is known to end in two phases."""
+        """Return whether the transaction is known to use two-phase commit."""
 
     async def run(self, *statements: str) -> None:
-        """Execute statements that have no values and no rows."""
+        """Execute statements that take no parameters and return no rows."""
 
     async def text(self, sql: str, value: str) -> str:
-        """Execute a statement with one place ``%s`` whose answer is one text."""
+        """Execute a query that has one ``%s`` placeholder and returns a single text value."""
 
 
 class AsyncpgClient:
-    """A connection of asyncpg, or one that its pool has lent out."""
+    """The adapter for an asyncpg connection, including a connection acquired from an asyncpg pool."""
 
-    faults: tuple[type[BaseException], ...] = FAULTS
+    error_types: tuple[type[BaseException], ...] = DRIVER_ERRORS
     is_awaited = True
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
 
-    def can_go_on(self) -> bool:
-        # What is closed says so by itself at the next statement.
+    def is_transactional(self) -> bool:
+        # A closed connection raises its own error at the next statement.
         return bool(self._connection.is_closed() or self._connection.is_in_transaction())
 
     def will_be_prepared(self) -> bool:
@@ -63,16 +64,16 @@ class AsyncpgClient:
 
 
 class PsycopgClient:
-    """A connection of psycopg that blocks. Nothing of it waits for an event loop."""
+    """The adapter for a blocking psycopg connection. Its coroutines never suspend."""
 
     is_awaited = False
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
-        self.faults: tuple[type[BaseException], ...] = (sys.modules["psycopg"].Error, OSError)
+        self.error_types: tuple[type[BaseException], ...] = (sys.modules["psycopg"].Error, OSError)
 
-    def can_go_on(self) -> bool:
-        return _psycopg_can_go_on(self._connection)
+    def is_transactional(self) -> bool:
+        return _psycopg_is_transactional(self._connection)
 
     def will_be_prepared(self) -> bool:
         return _is_two_phase(self._connection)
@@ -82,7 +83,7 @@ class PsycopgClient:
             if not self._connection.pgconn.pipeline_status:
                 cursor.execute("; ".join(statements), prepare=False)
                 return
-            with self._connection.pipeline():  # whose end waits for the answers
+            with self._connection.pipeline():  # leaving the block waits for the results
                 for statement in statements:
                     cursor.execute(statement, prepare=False)
 
@@ -96,16 +97,16 @@ class PsycopgClient:
 
 
 class AsyncPsycopgClient:
-    """An asynchronous connection of psycopg."""
+    """The adapter for an async psycopg connection."""
 
     is_awaited = True
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
-        self.faults: tuple[type[BaseException], ...] = (sys.modules["psycopg"].Error, OSError)
+        self.error_types: tuple[type[BaseException], ...] = (sys.modules["psycopg"].Error, OSError)
 
-    def can_go_on(self) -> bool:
-        return _psycopg_can_go_on(self._connection)
+    def is_transactional(self) -> bool:
+        return _psycopg_is_transactional(self._connection)
 
     def will_be_prepared(self) -> bool:
         return _is_two_phase(self._connection)
@@ -129,7 +130,7 @@ class AsyncPsycopgClient:
 
 
 def client_of(connection: object) -> Client | None:
-    """How to talk through this connection; None if it is not one that can be borrowed."""
+    """Return the adapter for a connection, or None if its type is not supported."""
     if isinstance(connection, (asyncpg.Connection, asyncpg.pool.PoolConnectionProxy)):
         return AsyncpgClient(connection)
     psycopg = sys.modules.get("psycopg")
@@ -140,19 +141,19 @@ def client_of(connection: object) -> Client | None:
     return AsyncPsycopgClient(connection) if isinstance(connection, psycopg.AsyncConnection) else None
 
 
-def _psycopg_can_go_on(connection: Any) -> bool:
-    # Without autocommit the driver itself begins with the next statement.
+def _psycopg_is_transactional(connection: Any) -> bool:
+    # Without autocommit, psycopg begins a transaction implicitly at the next statement.
     status = sys.modules["psycopg"].pq.TransactionStatus
     return not connection.autocommit or connection.info.transaction_status != status.IDLE
 
 
 def _is_two_phase(connection: Any) -> bool:
-    """Whether the transaction was begun with ``tpc_begin``, which the driver notes nowhere else."""
+    """Return whether ``tpc_begin`` started the transaction. psycopg has no public attribute for this."""
     return getattr(connection, "_tpc", None) is not None
 
 
 def _plain_cursor(cursor_type: Any, connection: Any) -> Any:
-    """A cursor without the connection's factories, dumpers and loaders for text."""
+    """Return a cursor that bypasses the connection's custom factories and text adapters."""
     psycopg = sys.modules["psycopg"]
     cursor = cursor_type(connection, row_factory=psycopg.rows.tuple_row)
     cursor.adapters.register_dumper(str, psycopg.types.string.StrDumper)
@@ -160,7 +161,7 @@ def _plain_cursor(cursor_type: Any, connection: Any) -> Any:
     return cursor
 
 
-def _require_text(found: object) -> str:
-    if not isinstance(found, str):
+def _require_text(value: object) -> str:
+    if not isinstance(value, str):
         raise errors.UnusableConnection(TEXT_ONLY)
-    return found
+    return value

@@ -1,8 +1,8 @@
-"""The connections, and the place where faults of the driver become our errors.
+"""The PostgreSQL connection pool, which also translates driver exceptions to FlowFabric errors.
 
-No state is kept in a session except for LISTEN, which has a connection of its own. So a pooler may
-hand every transaction to another server connection: with ``pooler`` no statement is prepared by
-name and no setting is sent at connecting.
+Only LISTEN uses session state, on a dedicated connection. An external pooler can therefore run each
+transaction on a different server connection. With ``pooler`` set, no named prepared statements are used and
+no planner settings are sent on connect.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.postgres.dialer import PoolerFound, connect
-from flowfabric.stores.postgres.errors import FAULTS, store_error
+from flowfabric.stores.postgres.errors import DRIVER_ERRORS, store_error
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -28,53 +28,59 @@ if TYPE_CHECKING:
 
 CLOSE_TIMEOUT_S: Final = 5
 IDLE_S_MAX: Final = 300
-"""A connection that was idle for longer is not trusted: something between may have forgotten it."""
+"""The idle time after which a connection is discarded, since the network may have silently dropped it."""
 LOGIN_PAUSE_FACTOR: Final = 10
 LOGIN_PAUSE_S_MAX: Final = 2.0
-"""TLS and SCRAM block the event loop, so the pause after a failed login is a multiple of its duration."""
+"""The longest pause after a failed login.
+
+TLS and SCRAM block the event loop, so the pause is ``LOGIN_PAUSE_FACTOR`` times the login's duration.
+"""
 
 _logger = logging.getLogger("flowfabric.stores")
 
 
 class Connections:
-    """A small pool: connections are made when needed, kept while idle, dropped after a fault.
+    """A small connection pool. Connections are opened on demand, reused, and discarded after a failure.
 
-    The driver's own pool resets sessions and guards them behind proxies, which costs more than a
-    short statement does; without session state neither is needed.
+    asyncpg's own pool resets sessions and wraps connections in proxies, which costs more than a short
+    statement. Neither is needed without session state.
 
-    Use it as an async context manager, or open and close it.
+    Use it as an async context manager, or call ``open`` and ``close``.
 
     Args:
-        settings: how to connect.
+        settings: the connection settings.
     """
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        """After the first connection, they say whether there is a pooler."""
+        """The connection settings. ``pooler`` is filled in by the first connection if it was unset."""
         self._idle: list[tuple[float, Any]] = []
-        self._made = 0
-        """How many connections there are, with those that are being made."""
+        self._size = 0
+        """The number of connections in the pool, including connections still being opened."""
         self._returned = asyncio.Event()
-        self._room: asyncio.Semaphore | None = None
+        self._slots: asyncio.Semaphore | None = None
         self._dropping: set[asyncio.Task[None]] = set()
-        self._refusal: BaseException | None = None
-        """Why the latest login failed. Until ``_refused_until`` it is raised without another try."""
-        self._refused_until = 0.0
+        self._login_error: BaseException | None = None
+        """The error of the last failed login.
+
+        It is re-raised without reconnecting until ``_login_retry_at``.
+        """
+        self._login_retry_at = 0.0
 
     async def open(self) -> None:
-        """Connect once, to learn that it works.
+        """Open the pool and verify that a connection can be established.
 
         Raises:
-            StoreError: the server cannot be reached or refuses us.
+            StoreError: the server is unreachable or rejects the connection.
         """
-        self._room = asyncio.Semaphore(self.settings.connections_max)
-        self._returned, self._refusal = asyncio.Event(), None
+        self._slots = asyncio.Semaphore(self.settings.connections_max)
+        self._returned, self._login_error = asyncio.Event(), None
         async with self.use():
             pass
 
     async def close(self) -> None:
-        """Close what is idle now, and what is in use as soon as it comes back."""
-        self._room = None
+        """Close idle connections now, and connections in use when they are returned."""
+        self._slots = None
         self._drop_idle()
         await asyncio.gather(*self._dropping)
 
@@ -87,84 +93,84 @@ class Connections:
 
     @asynccontextmanager
     async def use(self) -> AsyncIterator[Any]:
-        """Borrow a connection. What fails while it is used becomes one of our errors."""
-        room = self._room
-        if room is None:
+        """Lend a connection for the block, translating driver exceptions to ``StoreError``."""
+        slots = self._slots
+        if slots is None:
             raise errors.StoreUnreachable(
-                f"the store {self.settings.place} is not open. Open it before using it."
+                f"the store {self.settings.label} is not open. Open it before using it."
             )
         try:
-            await self._wait_for(room)
+            await self._wait_for(slots)
             try:
-                async with self._taken(room) as connection:
+                async with self._acquired(slots) as connection:
                     yield connection
             finally:
-                room.release()
-        except FAULTS as fault:
-            raise store_error(fault, self.settings.place) from fault
+                slots.release()
+        except DRIVER_ERRORS as error:
+            raise store_error(error, self.settings.label) from error
 
     @asynccontextmanager
-    async def _taken(self, room: asyncio.Semaphore) -> AsyncIterator[Any]:
-        connection = await self._take()
-        sound = False
+    async def _acquired(self, slots: asyncio.Semaphore) -> AsyncIterator[Any]:
+        connection = await self._acquire()
+        reusable = False
         try:
             yield connection
-            sound = True
+            reusable = True
         except asyncpg.ReadOnlySQLTransactionError:
-            # The address may lead to the new primary by now, but not over connections that are open.
+            # After a failover the address may lead to the new primary, but open connections do not.
             self._drop_idle()
             raise
         except asyncpg.PostgresError:
-            sound = True
+            reusable = True
             raise
         finally:
-            self._give_back(connection, keep=sound and room is self._room)
+            self._release(connection, keep=reusable and slots is self._slots)
             self._returned.set()
 
     async def fetch(self, sql: str, *values: Any) -> list[Any]:
-        """Run one statement in a transaction of its own and return its rows."""
+        """Run one statement in its own transaction and return its rows."""
         async with self.use() as connection:
             rows: list[Any] = await connection.fetch(sql, *values)
         return rows
 
-    async def _wait_for(self, room: asyncio.Semaphore) -> None:
-        if not room.locked():
-            await room.acquire()
+    async def _wait_for(self, slots: asyncio.Semaphore) -> None:
+        if not slots.locked():
+            await slots.acquire()
             return
         async with asyncio.timeout(self.settings.timeout_ms / 1_000):
-            await room.acquire()
+            await slots.acquire()
 
-    async def _take(self) -> Any:
-        """The connection that was used last, or a new one, or the next that comes back."""
-        connection = self._take_idle()
+    async def _acquire(self) -> Any:
+        """Return the most recently used idle connection, a new connection, or the next to be released."""
+        connection = self._pop_idle()
         if connection is not None:
             return connection
         async with asyncio.timeout(self.settings.timeout_ms / 1_000):
             while True:
                 self._returned.clear()
-                connection = self._take_idle() or await self._connect_if_allowed()
+                connection = self._pop_idle() or await self._connect_if_allowed()
                 if connection is not None:
                     return connection
                 await self._returned.wait()
 
     async def _connect_if_allowed(self) -> Any:
-        """A new connection; None if the server gives none now, but others here have theirs."""
+        """Open a new connection. Return None if the server refuses but the pool has others to wait for."""
         began = time.monotonic()
-        if self._refusal is not None and began < self._refused_until:
-            if self._made:
+        if self._login_error is not None and began < self._login_retry_at:
+            if self._size:
                 return None
-            raise copy.copy(self._refusal)
-        self._made += 1
+            raise copy.copy(self._login_error)
+        self._size += 1
         try:
             return await self._connect()
-        except BaseException as fault:
-            self._made -= 1
-            if isinstance(fault, (errors.StoreError, asyncpg.InvalidAuthorizationSpecificationError)):
+        except BaseException as error:
+            self._size -= 1
+            if isinstance(error, (errors.StoreError, asyncpg.InvalidAuthorizationSpecificationError)):
                 now = time.monotonic()
-                self._refused_until = now + min(LOGIN_PAUSE_FACTOR * (now - began), LOGIN_PAUSE_S_MAX)
-                is_ours = isinstance(fault, errors.StoreError)
-                self._refusal = fault if is_ours else store_error(fault, self.settings.place)
-            if self._made and isinstance(fault, asyncpg.TooManyConnectionsError):
+                self._login_retry_at = now + min(LOGIN_PAUSE_FACTOR * (now - began), LOGIN_PAUSE_S_MAX)
+                is_translated = isinstance(error, errors.StoreError)
+                self._login_error = error if is_translated else store_error(error, self.settings.label)
+            if self._size and isinstance(error, asyncpg.TooManyConnectionsError):
                 return None
             self._returned.set()
             raise
@@ -173,14 +179,14 @@ class Connections:
         try:
             connection = await connect(self.settings, self.settings.url)
         except PoolerFound:
-            _logger.info("%s is reached through a pooler or proxy: using pooler=on", self.settings.place)
+            _logger.info("%s is reached through a pooler or proxy: using pooler=on", self.settings.label)
             self.settings = msgspec.structs.replace(self.settings, pooler=True)
             return await connect(self.settings, self.settings.url)
         if self.settings.pooler is None:
             self.settings = msgspec.structs.replace(self.settings, pooler=False)
         return connection
 
-    def _take_idle(self) -> Any:
+    def _pop_idle(self) -> Any:
         while self._idle:
             since, connection = self._idle.pop()
             if time.monotonic() - since < IDLE_S_MAX and not connection.is_closed():
@@ -188,9 +194,9 @@ class Connections:
             self._drop(connection)
         return None
 
-    def _give_back(self, connection: Any, *, keep: bool) -> None:
-        # After a timeout or a cancellation the server may still be at work; what it answers then
-        # must not meet the next statement.
+    def _release(self, connection: Any, *, keep: bool) -> None:
+        # After a timeout or cancellation the server may still be running the statement, and its reply must
+        # not be mistaken for the next statement's.
         if keep and not connection.is_closed() and not connection.is_in_transaction():
             self._idle.append((time.monotonic(), connection))
         else:
@@ -202,7 +208,7 @@ class Connections:
             self._drop(connection)
 
     def _drop(self, connection: Any) -> None:
-        self._made -= 1
+        self._size -= 1
         task = asyncio.create_task(_close(connection), name="flowfabric close connection")
         self._dropping.add(task)
         task.add_done_callback(self._dropping.discard)
@@ -211,30 +217,30 @@ class Connections:
 async def _close(connection: Any) -> None:
     try:
         await connection.close(timeout=CLOSE_TIMEOUT_S)
-    except FAULTS:
+    except DRIVER_ERRORS:
         connection.terminate()
 
 
 async def connect_listener(
-    settings: Settings, url: str, channel: str, hear: Callable[[Any, int, str, str], None]
+    settings: Settings, url: str, channel: str, on_notification: Callable[[Any, int, str, str], None]
 ) -> Any:
-    """A connection outside the pool that hears what is told on the channel.
+    """Open a dedicated connection, outside the pool, that listens on a notification channel.
 
     Raises:
-        StoreError: the server cannot be reached or refuses us.
+        StoreError: the server is unreachable or rejects the connection.
     """
     try:
         connection = await connect(settings, url)
         try:
-            await connection.add_listener(channel, hear)
+            await connection.add_listener(channel, on_notification)
         except BaseException:
             connection.terminate()
             raise
         return connection
-    except FAULTS as fault:
-        raise store_error(fault, settings.place) from fault
+    except DRIVER_ERRORS as error:
+        raise store_error(error, settings.label) from error
 
 
 def quoted(identifier: str) -> str:
-    """An identifier as SQL wants it."""
+    """Quote an SQL identifier."""
     return '"' + identifier.replace('"', '""') + '"'

@@ -1,4 +1,4 @@
-"""Making one connection: the addresses in turn, TLS, and the checks for a standby and a pooler."""
+"""Opening a single PostgreSQL connection: address fallback, TLS, and standby and pooler detection."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 import asyncpg
 
 from flowfabric import errors
-from flowfabric.stores.postgres.errors import FAULTS, decisive_fault, login_error
+from flowfabric.stores.postgres.errors import DRIVER_ERRORS, login_error, root_cause
 from flowfabric.stores.postgres.parameters import SYSTEM, TLS_FILES
 
 if TYPE_CHECKING:
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from flowfabric.stores.postgres.settings import Settings
 
 STATEMENTS_MAX: Final = 100
-"""How many statements a connection keeps prepared."""
+"""The size of each connection's prepared statement cache."""
 
 _PLANNER: Final = {
-    # Statements stay prepared while the tables grow from empty to millions of rows; a plan that
-    # was right for the small table must not survive. Everything here is reached by key.
+    # Statements stay prepared while tables grow from empty to millions of rows, so a plan must not be tuned
+    # to a small table. Every query accesses rows by key.
     "enable_seqscan": "off",
     "enable_bitmapscan": "off",
     "plan_cache_mode": "force_generic_plan",
@@ -32,16 +32,16 @@ _TRY_NEXT_ADDRESS: Final = (OSError, asyncpg.TargetServerAttributeNotMatched, as
 
 
 class PoolerFound(Exception):
-    """The settings do not say whether there is a pooler, and there is one."""
+    """A connection pooler was detected while the ``pooler`` setting was unset."""
 
 
 async def connect(settings: Settings, url: str) -> Any:
     """Connect to the first address of the URL that accepts writes.
 
     Raises:
-        PoolerFound: connect again with ``pooler`` set.
+        PoolerFound: a pooler was detected. Reconnect with ``pooler`` set.
         StoreError: TLS or the login failed.
-        Exception: one of ``FAULTS``, that of the last address.
+        Exception: the driver's error for the last address, one of ``DRIVER_ERRORS``.
     """
     link = settings.link(url)
     arguments = _driver_arguments(settings, link)
@@ -53,16 +53,16 @@ async def connect(settings: Settings, url: str) -> Any:
             except _TRY_NEXT_ADDRESS:
                 continue
         return await _connect_to(settings, link, host=last[0], port=last[1], **arguments)
-    except FAULTS as last_fault:
-        fault = decisive_fault(last_fault)
-        if "startup parameter" in str(fault) and settings.pooler is None:
-            raise PoolerFound from fault
-        error = login_error(fault, settings, link)
+    except DRIVER_ERRORS as last_error:
+        cause = root_cause(last_error)
+        if "startup parameter" in str(cause) and settings.pooler is None:
+            raise PoolerFound from cause
+        error = login_error(cause, settings, link)
         if error is not None:
-            raise error from fault
-        if fault is last_fault:
+            raise error from cause
+        if cause is last_error:
             raise
-        raise fault from None
+        raise cause from None
 
 
 async def _connect_to(settings: Settings, link: Link, **arguments: Any) -> Any:
@@ -72,80 +72,86 @@ async def _connect_to(settings: Settings, link: Link, **arguments: Any) -> Any:
         if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
             link.keepalive.apply(raw)
         if settings.pooler is not False:
-            await _examine(connection, finds_pooler=settings.pooler is None)
+            await _check_server(connection, detect_pooler=settings.pooler is None)
     except BaseException:
         connection.terminate()
         raise
     return connection
 
 
-async def _examine(connection: Any, *, finds_pooler: bool) -> None:
+async def _check_server(connection: Any, *, detect_pooler: bool) -> None:
     """Detect a pooler or a standby by query. The statements have no parameters, so none is prepared.
 
-    After a failover an address may still lead to the old primary, now a standby that would answer reads from
-    the past. A server says in its greeting what it is, but a pooler repeats the greeting of the first server
-    that it ever met, with a process id of its own.
+    After a failover, an address may still lead to the old primary, now a standby that would return stale
+    data.
+    A server reports its role in its startup message, but a pooler replays the startup message of the first
+    server it connected to, with its own process id.
     """
     is_own_process = f"SELECT WHERE pg_catalog.pg_backend_pid() = {connection.get_server_pid():d}"
-    if finds_pooler and await connection.execute(is_own_process) != "SELECT 1":
+    if detect_pooler and await connection.execute(is_own_process) != "SELECT 1":
         raise PoolerFound
     if await connection.execute("SELECT WHERE pg_catalog.pg_is_in_recovery()") == "SELECT 1":
         raise asyncpg.TargetServerAttributeNotMatched
 
 
 def _driver_arguments(settings: Settings, link: Link) -> dict[str, Any]:
-    """The arguments of ``asyncpg.connect`` except host and port. A pooler takes no session state."""
+    """Return the arguments for ``asyncpg.connect``, except host and port.
+
+    Planner settings and prepared statements are disabled through a pooler, which keeps no session state.
+    """
     timeout_s = settings.timeout_ms / 1_000
     session = {"application_name": link.application_name} | ({} if settings.pooler else _PLANNER)
     if link.options is not None:
         session["options"] = link.options
-    wanted = "read-write" if link.needs_read_write else "primary" if settings.pooler is False else "any"
+    target = "read-write" if link.needs_read_write else "primary" if settings.pooler is False else "any"
     return {
         "dsn": f"postgresql://?{urlencode(link.driver_parameters)}",
-        "ssl": _tls_context(link, settings.place),
+        "ssl": _tls_context(link, settings.label),
         "timeout": min(link.connect_timeout_s or timeout_s, timeout_s),
         "command_timeout": timeout_s,
         "statement_cache_size": 0 if settings.pooler else STATEMENTS_MAX,
         "server_settings": session,
-        "target_session_attrs": "any" if settings.pooler else wanted,
+        "target_session_attrs": "any" if settings.pooler else target,
     }
 
 
-def _tls_context(link: Link, place: str) -> ssl.SSLContext | None:
-    """A context that trusts this host's authorities, which the driver cannot make; else None.
+def _tls_context(link: Link, label: str) -> ssl.SSLContext | None:
+    """Return a TLS context for ``sslrootcert=system``, which the driver lacks; otherwise None.
 
-    The files are loaded in either case, because the driver's errors do not say which one is at fault. They
-    are read anew for each connection, so that certificates may be replaced.
+    The certificate files are loaded in either case, because the driver's errors do not identify the bad file.
+    They are reloaded for each connection, so that certificates can be rotated.
 
     Raises:
-        StoreUnusable: a file cannot be used.
+        StoreUnusable: a certificate or key file cannot be used.
     """
-    given = link.driver_parameters
-    if link.sslmode == "disable" or not given.keys() & TLS_FILES:
+    parameters = link.driver_parameters
+    if link.sslmode == "disable" or not parameters.keys() & TLS_FILES:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     verifies = link.sslmode not in ("allow", "prefer")
     for name in ("sslrootcert", "sslcrl", "sslcert") if verifies else ("sslcert",):
         try:
-            if name == "sslrootcert" and given.get(name) == SYSTEM:
+            if name == "sslrootcert" and parameters.get(name) == SYSTEM:
                 context.load_default_certs()
-            elif name == "sslcert" and name in given:
-                context.load_cert_chain(given[name], given.get("sslkey"), given.get("sslpassword", ""))
-            elif name in given:
-                context.load_verify_locations(given[name])
-        except OSError as fault:
+            elif name == "sslcert" and name in parameters:
+                context.load_cert_chain(
+                    parameters[name], parameters.get("sslkey"), parameters.get("sslpassword", "")
+                )
+            elif name in parameters:
+                context.load_verify_locations(parameters[name])
+        except OSError as error:
             names = "sslcert, sslkey or sslpassword" if name == "sslcert" else name
             raise errors.StoreUnusable(
-                f"{place}: the TLS setting {names} cannot be used ({type(fault).__name__}). "
-                "Name files in PEM form that this process may read."
-            ) from fault
-    if given.get("sslrootcert") != SYSTEM:
+                f"{label}: the TLS setting {names} cannot be used ({type(error).__name__}). "
+                "Use PEM files that this process can read."
+            ) from error
+    if parameters.get("sslrootcert") != SYSTEM:
         return None
-    if "sslcrl" in given:
+    if "sslcrl" in parameters:
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
-    context.minimum_version = _tls_version(given.get("ssl_min_protocol_version", "TLSv1.2"))
-    if "ssl_max_protocol_version" in given:
-        context.maximum_version = _tls_version(given["ssl_max_protocol_version"])
+    context.minimum_version = _tls_version(parameters.get("ssl_min_protocol_version", "TLSv1.2"))
+    if "ssl_max_protocol_version" in parameters:
+        context.maximum_version = _tls_version(parameters["ssl_max_protocol_version"])
     context.set_alpn_protocols(["postgresql"])
     return context
 

@@ -1,7 +1,7 @@
-"""What a fault of the driver or the server means, as one of our own errors.
+"""Translation of PostgreSQL and asyncpg errors to FlowFabric errors.
 
-The server's own words may quote values, and the driver's may quote the address with its password,
-so neither is repeated: an error names the condition and its SQLSTATE, the server's log has the rest.
+The server's messages can quote values, and the driver's can quote the URL with its password, so neither is
+repeated. An error gives only the condition name and SQLSTATE; the details are in the server's log.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     from flowfabric.stores.postgres.parameters import Link
     from flowfabric.stores.postgres.settings import Settings
 
-UNFINISHED: Final = ("40001", "40P01")
-"""Serialization failure and deadlock: the server undid the statement, which may be sent again."""
+RETRYABLE_STATES: Final = ("40001", "40P01")
+"""The SQLSTATEs of a serialisation failure and a deadlock. The statement was rolled back; retry it."""
 
-FAULTS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
-"""What talking to the server may raise. ``TimeoutError`` is an ``OSError``."""
+DRIVER_ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
+"""The exceptions that asyncpg calls can raise. ``OSError`` includes ``TimeoutError``."""
 
-_MEANINGS: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], str], ...]] = (
+_SQLSTATE_ERRORS: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], str], ...]] = (
     (
         ("25006",),
         errors.StoreReadOnly,
@@ -32,7 +32,7 @@ _MEANINGS: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], str], ...
     (
         ("53000", "53200", "53300", "53400"),
         errors.StoreOverloaded,
-        "It has no connection, memory or lock left. Raise its limits, or lower `connections` in URLs.",
+        "It has no connections, memory or locks left. Raise its limits, or lower `connections` in URLs.",
     ),
     (("28P01",), errors.StoreUnusable, "Check user and password."),
     (("53100",), errors.StoreFull, "Free space on the server, then try again."),
@@ -44,20 +44,20 @@ _MEANINGS: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], str], ...
     (
         ("22", "54"),
         errors.StoreRejected,
-        "It cannot hold a value that is so long, or of such a form. Nothing was written.",
+        "A value is too long or has an unsupported form. Nothing was written.",
     ),
     (
         ("58030",),
         errors.StoreUnreachable,
-        "The server cannot read or write its disk. See to the disk, and have a backup at hand.",
+        "The server cannot read or write its disk. Check the disk, and have a backup ready.",
     ),
     (
         ("55P03",),
         errors.StoreTimeout,
-        "Others held the lock, so repeat with the same request id. pg_stat_activity tells who idles with it.",
+        "Waiting for a lock timed out. Retry with the same request id; pg_stat_activity shows the holder.",
     ),
     (
-        ("57014", "25P03", "25P04", *UNFINISHED),
+        ("57014", "25P03", "25P04", *RETRYABLE_STATES),
         errors.StoreTimeout,
         "It may have acted: repeat with the same request id.",
     ),
@@ -65,10 +65,10 @@ _MEANINGS: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], str], ...
     (
         ("XX001", "XX002", "23", "58P01"),
         errors.StoreCorrupt,
-        "The tables do not hold what they must. Restore a backup.",
+        "The tables are corrupt or inconsistent. Restore a backup.",
     ),
 )
-"""What to tell for each SQLSTATE, or for those that begin so; the first that fits counts."""
+"""The error type and advice for each SQLSTATE or SQLSTATE prefix. The first match wins."""
 
 _TLS_REQUIRED: Final = ("SSL required", "SSL connection is required", "connection is insecure")
 _NO_RULE_WITHOUT_TLS: Final = ("no encryption", "SSL off")
@@ -77,17 +77,17 @@ _LOGIN_PHRASES: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], str]
     (
         ("rejected SSL upgrade", "during SSL exchange"),
         errors.StoreUnusable,
-        "offers no TLS, which sslmode, sslrootcert or channel_binding demands. Turn it on at the server.",
+        "offers no TLS, which sslmode, sslrootcert or channel_binding requires. Enable TLS on the server.",
     ),
     (
         ("root certificate file",),
         errors.StoreUnusable,
-        "has no authority to verify its TLS certificate with. Name one with ?sslrootcert=.",
+        "needs a root certificate to verify its TLS certificate. Provide one with ?sslrootcert=.",
     ),
     (
         ("client certificate", "certificate authentication"),
         errors.StoreUnusable,
-        "wants a valid TLS client certificate for this user. Name it with ?sslcert= and ?sslkey=.",
+        "requires a valid TLS client certificate for this user. Provide it with ?sslcert= and ?sslkey=.",
     ),
     (
         _TLS_REQUIRED,
@@ -97,9 +97,9 @@ _LOGIN_PHRASES: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], str]
     (
         _NO_RULE_WITHOUT_TLS,
         errors.StoreUnusable,
-        f"admits this host, user and database not at all, or not without TLS (pg_hba.conf). {_USE_TLS}",
+        f"has no pg_hba.conf entry that allows this host, user and database without TLS. {_USE_TLS}",
     ),
-    # A pooler gives all of the following the SQLSTATE of a protocol violation.
+    # A pooler reports all of the following errors with the SQLSTATE of a protocol violation.
     (
         ("authentication failed", "no such user"),
         errors.StoreUnusable,
@@ -112,107 +112,107 @@ _LOGIN_PHRASES: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], str]
         "has a pooler with no connection left. Raise its limits, or lower `connections` in URLs.",
     ),
 )
-"""Errors by phrase, for failed logins whose SQLSTATE does not name the cause."""
+"""The error type and advice by message phrase, for login failures whose SQLSTATE hides the cause."""
 
 
-def is_unfinished(fault: BaseException) -> bool:
-    """True if the server undid the statement because of others, so that it may be sent again."""
-    return getattr(fault, "sqlstate", None) in UNFINISHED
+def is_retryable(error: BaseException) -> bool:
+    """Return whether the error is a serialisation failure or a deadlock, which is safe to retry."""
+    return getattr(error, "sqlstate", None) in RETRYABLE_STATES
 
 
-def store_error(fault: BaseException, place: str) -> errors.StoreError:
-    """The error that callers see in place of the fault.
+def store_error(error: BaseException, label: str) -> errors.StoreError:
+    """Translate a driver exception to a ``StoreError``.
 
     Args:
-        fault: one of ``FAULTS``.
-        place: the database, as errors may name it.
+        error: an instance of one of ``DRIVER_ERRORS``.
+        label: the name of the database to show in the message.
     """
-    if isinstance(fault, TimeoutError):
+    if isinstance(error, TimeoutError):
         return errors.StoreTimeout(
-            f"{place} did not answer in time. It may have acted: repeat with the same request id."
+            f"{label} did not answer in time. It may have acted: repeat with the same request id."
         )
-    if isinstance(fault, asyncpg.TargetServerAttributeNotMatched):
+    if isinstance(error, asyncpg.TargetServerAttributeNotMatched):
         return errors.StoreReadOnly(
-            f"{place} accepts no writes: it is a standby. Connect to the primary; if this is a pooler, which "
-            "may remember a standby of old, add ?pooler=on to the URL."
+            f"{label} accepts no writes: it is a standby. Connect to the primary. If this is a pooler, it "
+            "may be reporting an outdated standby status: add ?pooler=on to the URL."
         )
-    if type(fault) is asyncpg.DataError:
-        # The driver's own; what the server says about a value has a class of its own.
-        return errors.StoreRejected(f"{place}: a value cannot be written as it is ({type(fault).__name__}).")
-    if isinstance(fault, asyncpg.PostgresError):
-        return server_error(fault, place)
-    # The driver's own errors come from connections that broke, at one point or another.
+    if type(error) is asyncpg.DataError:
+        # The driver raised this while encoding a value. The server's data errors are subclasses.
+        return errors.StoreRejected(f"{label}: a value cannot be written as it is ({type(error).__name__}).")
+    if isinstance(error, asyncpg.PostgresError):
+        return server_error(error, label)
+    # All other driver errors come from broken connections.
     return errors.StoreUnreachable(
-        f"{place} cannot be reached ({type(fault).__name__}). Check the address and that the server runs."
+        f"{label} cannot be reached ({type(error).__name__}). Check the address and that the server runs."
     )
 
 
-def decisive_fault(fault: BaseException) -> BaseException:
-    """The fault that names the cause.
+def root_cause(error: BaseException) -> BaseException:
+    """Return the exception that shows the real cause of a failed connection attempt.
 
-    With ``sslmode=prefer`` the driver tries again without TLS after any refusal. A server that demands TLS
-    refuses that too, which hides the first refusal.
+    With ``sslmode=prefer``, the driver retries without TLS after any rejection. A server that requires TLS
+    rejects the retry too, and that error hides the first.
     """
-    first = fault.__cause__
-    demands_tls = any(phrase in str(fault) for phrase in _TLS_REQUIRED + _NO_RULE_WITHOUT_TLS)
-    return first if demands_tls and isinstance(first, asyncpg.PostgresError | ssl.SSLError) else fault
+    first = error.__cause__
+    demands_tls = any(phrase in str(error) for phrase in _TLS_REQUIRED + _NO_RULE_WITHOUT_TLS)
+    return first if demands_tls and isinstance(first, asyncpg.PostgresError | ssl.SSLError) else error
 
 
-def login_error(fault: BaseException, settings: Settings, link: Link) -> errors.StoreError | None:
-    """The error for a fault of TLS, the login or a pooler while connecting; None for other faults."""
-    place = settings.place
-    if isinstance(fault, ssl.SSLCertVerificationError):
+def login_error(error: BaseException, settings: Settings, link: Link) -> errors.StoreError | None:
+    """Translate a TLS, login or pooler error raised while connecting. Return None for other errors."""
+    label = settings.label
+    if isinstance(error, ssl.SSLCertVerificationError):
         return errors.StoreUnusable(
-            f"{place} has a TLS certificate that is not trusted, or for another name "
-            f"({fault.verify_message}). Name the authority that has signed it with ?sslrootcert=, and the "
-            "host as the certificate does. sslmode=verify-full and channel_binding=require verify both."
+            f"{label} has a TLS certificate that is not trusted, or was issued for another host name "
+            f"({error.verify_message}). Provide its root certificate with ?sslrootcert=, and use the host "
+            "name in the certificate. sslmode=verify-full and channel_binding=require verify both."
         )
-    if isinstance(fault, ssl.SSLEOFError | ssl.SSLZeroReturnError | ssl.SSLSyscallError):
+    if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ssl.SSLSyscallError):
         return errors.StoreUnreachable(
-            f"{place} closed the connection during the TLS handshake. Check the port, then try again."
+            f"{label} closed the connection during the TLS handshake. Check the port, then try again."
         )
-    if isinstance(fault, ssl.SSLError):
+    if isinstance(error, ssl.SSLError):
         return errors.StoreUnusable(
-            f"{place} does not agree on TLS ({fault.reason}). Check sslnegotiation, the protocol versions, "
+            f"{label} failed the TLS handshake ({error.reason}). Check sslnegotiation, the TLS versions, "
             "and whether the server asks for a client certificate: ?sslcert= and ?sslkey=."
         )
-    # With TLS 1.3, a server that refuses the client's certificate may just hang up after the handshake.
-    has_hung_up = isinstance(fault, asyncpg.ConnectionDoesNotExistError | ConnectionResetError)
+    # With TLS 1.3, a server that rejects the client certificate may just disconnect after the handshake.
+    has_hung_up = isinstance(error, asyncpg.ConnectionDoesNotExistError | ConnectionResetError)
     if has_hung_up and link.sslmode in ("require", "verify-ca", "verify-full"):
         return errors.StoreUnreachable(
-            f"{place} closed the connection before the login was complete. Check that the server runs, that "
+            f"{label} closed the connection before the login was complete. Check that the server runs, that "
             "a pooler can log in to it, that this port speaks TLS, and whether it asks for a client "
             "certificate: ?sslcert= and ?sslkey=."
         )
-    words = str(fault)
-    if "startup parameter" in words:
+    message = str(error)
+    if "startup parameter" in message:
         advice = (
             "Remove `options` from the URL, and set them with ALTER ROLE."
             if settings.pooler
-            else "Add ?pooler=on to the URL, and &direct_url=… to hear of changes past the pooler."
+            else "Add ?pooler=on to the URL, and &direct_url=… to receive notifications without the pooler."
         )
         return errors.StoreUnusable(
-            f"{place} is reached through a pooler, which takes no settings for a session. {advice}"
+            f"{label} is reached through a pooler, which does not accept session settings. {advice}"
         )
-    if not isinstance(fault, asyncpg.InvalidPasswordError):
-        for phrases, error, text in _LOGIN_PHRASES:
-            if any(phrase in words for phrase in phrases):
-                return error(f"{place} {text}")
-    if isinstance(fault, asyncpg.ClientConfigurationError):
+    if not isinstance(error, asyncpg.InvalidPasswordError):
+        for phrases, error_type, text in _LOGIN_PHRASES:
+            if any(phrase in message for phrase in phrases):
+                return error_type(f"{label} {text}")
+    if isinstance(error, asyncpg.ClientConfigurationError):
         return errors.StoreUnusable(
-            f"{place}: the driver refuses the connection's settings. Check the TLS options of the URL and "
+            f"{label}: the driver refuses the connection's settings. Check the TLS options of the URL and "
             "the environment variables that begin with PG."
         )
     return None
 
 
-def server_error(fault: BaseException, place: str) -> errors.StoreError:
-    """The error for what the server has answered, through whichever driver."""
-    state = getattr(fault, "sqlstate", None) or ""
-    condition = f"{type(fault).__name__}, SQLSTATE {state or 'unknown'}"
-    for states, error, advice in _MEANINGS:
+def server_error(error: BaseException, label: str) -> errors.StoreError:
+    """Translate an error reported by the server, through asyncpg or psycopg, by its SQLSTATE."""
+    state = getattr(error, "sqlstate", None) or ""
+    condition = f"{type(error).__name__}, SQLSTATE {state or 'unknown'}"
+    for states, error_type, advice in _SQLSTATE_ERRORS:
         if state.startswith(states):
-            return error(f"{place}: {condition}. {advice}")
-    if isinstance(fault, asyncpg.PostgresConnectionError):
-        return errors.StoreUnreachable(f"{place}: {condition}. Check that the server runs, then try again.")
-    return errors.StoreError(f"{place}: {condition}. Look at the server's log.")
+            return error_type(f"{label}: {condition}. {advice}")
+    if isinstance(error, asyncpg.PostgresConnectionError):
+        return errors.StoreUnreachable(f"{label}: {condition}. Check that the server runs, then try again.")
+    return errors.StoreError(f"{label}: {condition}. Look at the server's log.")

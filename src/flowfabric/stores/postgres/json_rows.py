@@ -1,8 +1,8 @@
-"""Statements whose values and rows travel as one text of JSON each.
+"""Wrapping of statements so that their parameters and rows are each transferred as one JSON string.
 
-A connection of somebody else's may have codecs, loaders and row factories of its own for any type.
-So nothing but text goes through them: a statement takes all its values as one JSON array, and the
-server makes one JSON array of its rows. Bytes are Base64 in there.
+The application's connection may have custom codecs, loaders and row factories for any type, so only text is
+sent through it. A statement takes all its parameters as one JSON array, and returns its rows as another.
+Bytes are encoded as Base64.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_PLACE: Final = re.compile(r"\$(\d+)")
+_PLACEHOLDER: Final = re.compile(r"\$(\d+)")
 
 TEXTS: Final = "text[]"
 TEXT: Final = "text"
@@ -27,24 +27,24 @@ _READERS: Final = {
     TEXT: "({0} #>> '{{}}')",
     DATA: "decode({0} #>> '{{}}', 'base64')",
 }
-"""What makes a value of each type out of its place in the JSON array."""
+"""For each SQL type, the expression that converts an element of the JSON parameter array to that type."""
 
 _WRITERS: Final = {"data": "encode(data, 'base64')", "conflicts": "to_jsonb(conflicts)"}
-"""Columns that are written otherwise than as they are."""
+"""The SQL expressions for the result columns that need converting to JSON."""
 
 _encode: Final = msgspec.json.Encoder().encode
 _decode: Final = msgspec.json.Decoder(list[list[Any]]).decode
 
 
-def textual(sql: str, types: Sequence[str], columns: Sequence[str]) -> str:
-    """The statement with one place, ``%s``, for all values, which gives all rows as one text.
+def as_json_statement(sql: str, types: Sequence[str], columns: Sequence[str]) -> str:
+    """Wrap a statement to take all parameters in one ``%s`` placeholder and return all rows as JSON text.
 
     Args:
-        sql: a statement with places ``$1``, ``$2`` and so on.
-        types: the type of each place.
-        columns: what its columns are to be called; ``data`` is bytes.
+        sql: a statement with the placeholders ``$1``, ``$2`` and so on.
+        types: the SQL type of each placeholder.
+        columns: names for the result columns. A column named ``data`` holds bytes.
     """
-    with_values = _PLACE.sub(lambda found: _read(int(found[1]) - 1, types), sql)
+    with_values = _PLACEHOLDER.sub(lambda match: _read(int(match[1]) - 1, types), sql)
     names = ", ".join(columns)
     row = ", ".join(_WRITERS.get(column, column) for column in columns)
     return (
@@ -53,17 +53,17 @@ def textual(sql: str, types: Sequence[str], columns: Sequence[str]) -> str:
     )
 
 
-def _read(place: int, types: Sequence[str]) -> str:
-    return _READERS[types[place]].format(f"(SELECT a->{place} FROM given)")
+def _read(index: int, types: Sequence[str]) -> str:
+    return _READERS[types[index]].format(f"(SELECT a->{index} FROM given)")
 
 
 def values_as_text(values: object) -> str:
-    """The values of a statement, as its one text."""
+    """Encode a statement's parameters as one JSON string."""
     return _encode(values).decode()
 
 
 def rows_of_text(text: str, data_column: int | None = None) -> list[list[Any]]:
-    """The rows of a statement, with the bytes of one column decoded."""
+    """Decode rows from JSON text, and the column at index ``data_column`` from Base64."""
     rows = _decode(text)
     if data_column is not None:
         for row in rows:

@@ -1,10 +1,10 @@
-"""The libpq parameters of a PostgreSQL URL. Each one is applied or refused.
+"""Parsing of the libpq parameters in a PostgreSQL URL. Each parameter is either applied or rejected.
 
-The driver understands only some of them: it sends the others to the server as settings, or ignores them.
-So the URL is parsed here, and the driver gets only what it honours.
+asyncpg supports only some of them, and ignores the others or sends them to the server as settings. The URL is
+therefore parsed here, and asyncpg gets only the parameters that it honours.
 
-The driver has no channel binding, which protects a login from interception. A verified certificate and
-host name protect the whole connection, so ``channel_binding=require`` is applied as ``sslmode=verify-full``.
+asyncpg has no channel binding, which protects a login from interception. A verified certificate and host
+name protect the whole connection, so ``channel_binding=require`` is applied as ``sslmode=verify-full``.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SSLMODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify
 TLS_VERSIONS: Final = ("TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3")
 TLS_FILES: Final = ("sslrootcert", "sslcrl", "sslcert", "sslkey")
 SYSTEM: Final = "system"
-"""As ``sslrootcert``: the authorities that this host trusts."""
+"""The ``sslrootcert`` value that selects the system's trusted certificate authorities."""
 
 _FOR_DRIVER: Final = (
     "dbname", "gsslib", "krbsrvname", "passfile", "password", "ssl_max_protocol_version",
@@ -46,7 +46,7 @@ _CHOICES: Final = {
     "sslsni": ("1",),
     "target_session_attrs": ("any", "primary", "read-write", "prefer-standby"),
 }
-"""The supported values. libpq's other values need features that the driver or the store lacks."""
+"""The supported values of each parameter. libpq's other values need features missing from asyncpg or here."""
 _NUMBERS_MAX: Final = {
     "connect_timeout": 2**31 - 1,
     "keepalives_count": 127,
@@ -62,13 +62,13 @@ _VARIABLES: Final = {
     "ssl_min_protocol_version": "PGSSLMINPROTOCOLVERSION",
     **{name: f"PG{name.upper()}" for name in ("sslmode", *TLS_FILES)},
 }
-"""Defaults from the environment. The driver reads those of the port and the login itself."""
+"""The environment variable with each parameter's default. asyncpg reads the port and login variables."""
 _SSLMODE_ALIASES: Final = {
     "true": "require", "1": "require", "no-verify": "require", "false": "disable", "0": "disable",
 }  # fmt: skip
-"""How JDBC and Node.js spell it."""
+"""The JDBC and Node.js aliases for ``sslmode`` values."""
 _LABELS: Final = ("supa", "workaround")
-"""Vercel's Supabase integration marks its URLs with these. They ask for nothing."""
+"""Marker parameters that Vercel's Supabase integration adds to its URLs. They are ignored."""
 
 PARAMETERS: Final = frozenset({
     *_FOR_DRIVER, *_CHOICES, *_NUMBERS_MAX, *_LABELS,
@@ -77,23 +77,23 @@ PARAMETERS: Final = frozenset({
 
 
 class Link(msgspec.Struct, frozen=True, kw_only=True):
-    """How a server is reached."""
+    """The parsed connection parameters of a PostgreSQL URL."""
 
     addresses: tuple[tuple[str, int | None], ...]
-    """Host or socket folder, and port, in the order in which they are tried; none for the local server."""
+    """The (host or socket directory, port) pairs to try, in order. Empty for the default local server."""
     driver_parameters: dict[str, str]
     application_name: str
     options: str | None
     """Command-line options for the server's session, or for the proxy in front of it."""
     connect_timeout_s: int
-    """For each address; 0 if the URL sets no limit."""
+    """The connection timeout per address, or 0 if the URL sets none."""
     keepalive: Keepalive
     needs_read_write: bool
-    """Pass over a primary whose transactions are read-only by default."""
+    """Whether to skip a primary whose transactions are read-only by default."""
 
     @property
     def sslmode(self) -> str:
-        """The mode in effect, which may be stricter than the URL's."""
+        """The effective ``sslmode``, which may be stricter than the URL's."""
         return self.driver_parameters.get("sslmode", "prefer")
 
     def __repr__(self) -> str:
@@ -101,7 +101,9 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def link_of(url: str, environment: Mapping[str, str]) -> Link:
-    """Parse a URL. As in libpq, a parameter overrides the part before the ``?``, and both the environment.
+    """Parse a PostgreSQL URL into connection parameters.
+
+    As in libpq, query parameters override the part before the ``?``, and both override the environment.
 
     >>> link_of("postgresql://me@db.example:6000,[::1]/work?sslmode=require", {})
     Link((('db.example', 6000), ('::1', None)))
@@ -109,68 +111,72 @@ def link_of(url: str, environment: Mapping[str, str]) -> Link:
     'verify-full'
 
     Raises:
-        ValueError: a parameter cannot be applied. The message has the rule, and no value.
+        ValueError: a parameter is invalid or unsupported. The message never includes its value.
     """
     parts = urlsplit(url)
     if parts.scheme not in ("postgresql", "postgres"):
         raise ValueError("the scheme must be postgresql")
     login, _, hosts = parts.netloc.rpartition("@")
     user, _, password = login.partition(":")
-    named = {"host": hosts, "user": user, "password": password, "dbname": parts.path.removeprefix("/")}
+    url_fields = {"host": hosts, "user": user, "password": password, "dbname": parts.path.removeprefix("/")}
     query = _parameters_of(parts.query)
-    given = {
+    parameters = {
         name: environment[variable] for name, variable in _VARIABLES.items() if environment.get(variable)
     }
-    given |= {name: unquote(value) for name, value in named.items() if value} | query
-    _require_valid(given)
-    addresses = _addresses(given.get("host", ""), query.get("port", ""))
+    parameters |= {name: unquote(value) for name, value in url_fields.items() if value} | query
+    _require_valid(parameters)
+    addresses = _addresses(parameters.get("host", ""), query.get("port", ""))
     if "host" in query and "port" not in query and hosts:  # only the host is overridden
         first_port = _addresses(unquote(hosts), "")[0][1]
         addresses = tuple((host, port or first_port) for host, port in addresses)
     if not addresses and "port" in query:
-        given["port"] = str(_port_of(query["port"]))
+        parameters["port"] = str(_port_of(query["port"]))
     is_socket = not addresses or any(host.startswith("/") for host, _ in addresses)
-    if given.get("channel_binding") == "require" and (is_socket or given.get("sslmode") == "disable"):
-        raise ValueError("channel_binding=require needs TLS, so a host name and no sslmode=disable")
-    given |= _tls_of(given, names_authority="sslrootcert" in query)
-    usual = Keepalive()
+    if parameters.get("channel_binding") == "require" and (
+        is_socket or parameters.get("sslmode") == "disable"
+    ):
+        raise ValueError("channel_binding=require needs TLS: use a host name, and not sslmode=disable")
+    parameters |= _tls_of(parameters, names_authority="sslrootcert" in query)
+    defaults = Keepalive()
     return Link(
         addresses=addresses,
         driver_parameters={
             name: value
-            for name, value in given.items()
+            for name, value in parameters.items()
             if name in _FOR_DRIVER or (name == "port" and not addresses)
         },
-        application_name=given.get("application_name", given.get("fallback_application_name", "flowfabric")),
-        options=given.get("options"),
-        connect_timeout_s=int(given.get("connect_timeout", 0)),
-        keepalive=Keepalive(
-            enabled=given.get("keepalives") != "0",
-            idle_s=int(given.get("keepalives_idle", usual.idle_s)),
-            interval_s=int(given.get("keepalives_interval", usual.interval_s)),
-            count_max=int(given.get("keepalives_count", usual.count_max)),
-            user_timeout_ms=int(given.get("tcp_user_timeout", usual.user_timeout_ms)),
+        application_name=parameters.get(
+            "application_name", parameters.get("fallback_application_name", "flowfabric")
         ),
-        needs_read_write=given.get("target_session_attrs") == "read-write",
+        options=parameters.get("options"),
+        connect_timeout_s=int(parameters.get("connect_timeout", 0)),
+        keepalive=Keepalive(
+            enabled=parameters.get("keepalives") != "0",
+            idle_s=int(parameters.get("keepalives_idle", defaults.idle_s)),
+            interval_s=int(parameters.get("keepalives_interval", defaults.interval_s)),
+            count_max=int(parameters.get("keepalives_count", defaults.count_max)),
+            user_timeout_ms=int(parameters.get("tcp_user_timeout", defaults.user_timeout_ms)),
+        ),
+        needs_read_write=parameters.get("target_session_attrs") == "read-write",
     )
 
 
 def _parameters_of(query: str) -> dict[str, str]:
-    """The parameters that have a value, under libpq's names."""
-    found: dict[str, str] = {}
+    """Return the non-empty query parameters, with aliases replaced by libpq's names and values."""
+    parameters: dict[str, str] = {}
     for name, value in parse_qsl(query):
         if name not in PARAMETERS:
             raise ValueError(f"unknown option {name!r}")
         _require_valid({name: value})
-        usual = {"database": "dbname", "ssl": "sslmode"}.get(name, name)
-        meant = _SSLMODE_ALIASES.get(value, value) if usual == "sslmode" else value
-        if found.setdefault(usual, meant) != meant:
-            raise ValueError(f"{usual} is given twice, with different values")
-    return found
+        libpq_name = {"database": "dbname", "ssl": "sslmode"}.get(name, name)
+        libpq_value = _SSLMODE_ALIASES.get(value, value) if libpq_name == "sslmode" else value
+        if parameters.setdefault(libpq_name, libpq_value) != libpq_value:
+            raise ValueError(f"{libpq_name} is given twice, with different values")
+    return parameters
 
 
-def _require_valid(given: Mapping[str, str]) -> None:
-    for name, value in given.items():
+def _require_valid(parameters: Mapping[str, str]) -> None:
+    for name, value in parameters.items():
         if name in _CHOICES and value not in _CHOICES[name]:
             raise ValueError(f"{name} must be one of {', '.join(_CHOICES[name])}")
         if name in _NUMBERS_MAX and not _is_number(value, _NUMBERS_MAX[name]):
@@ -179,52 +185,52 @@ def _require_valid(given: Mapping[str, str]) -> None:
             raise ValueError(f"{name} must not contain a null character")
 
 
-def _tls_of(given: Mapping[str, str], *, names_authority: bool) -> dict[str, str]:
-    """The ``sslmode`` and the files that meet every demand of the parameters."""
-    mode, authority = given.get("sslmode", "prefer"), given.get("sslrootcert")
+def _tls_of(parameters: Mapping[str, str], *, names_authority: bool) -> dict[str, str]:
+    """Return the ``sslmode`` and certificate files that satisfy all TLS-related parameters."""
+    mode, authority = parameters.get("sslmode", "prefer"), parameters.get("sslrootcert")
     if authority == SYSTEM and mode == "disable" and names_authority:
-        raise ValueError("sslrootcert=system needs TLS, so no sslmode=disable")
-    # Anybody can get a certificate from a public authority, so with those the name must be verified too.
-    if given.get("channel_binding") == "require" or (authority == SYSTEM and mode != "disable"):
+        raise ValueError("sslrootcert=system needs TLS: remove sslmode=disable")
+    # Public authorities issue certificates to anyone, so the host name must be verified too.
+    if parameters.get("channel_binding") == "require" or (authority == SYSTEM and mode != "disable"):
         mode = "verify-full"
     elif names_authority and mode in ("allow", "prefer"):
-        mode = "require"  # in the weaker modes the driver ignores the authority
-    if given.get("sslnegotiation") == "direct" and mode in ("disable", "allow", "prefer"):
-        raise ValueError("sslnegotiation=direct needs TLS, so sslmode=require or stricter")
-    found: dict[str, str | None] = {"sslmode": given.get("sslmode") if mode == "prefer" else mode}
+        mode = "require"  # in the weaker modes the driver ignores sslrootcert
+    if parameters.get("sslnegotiation") == "direct" and mode in ("disable", "allow", "prefer"):
+        raise ValueError("sslnegotiation=direct needs TLS: use sslmode=require or stricter")
+    resolved: dict[str, str | None] = {"sslmode": parameters.get("sslmode") if mode == "prefer" else mode}
     if mode == "verify-full":
-        found["sslrootcert"] = authority or _default_file("root.crt") or SYSTEM
+        resolved["sslrootcert"] = authority or _default_file("root.crt") or SYSTEM
     for name, file in (("sslcrl", "root.crl"), ("sslcert", "postgresql.crt"), ("sslkey", "postgresql.key")):
-        found[name] = given.get(name) or _default_file(file)
-    return {name: value for name, value in found.items() if value is not None}
+        resolved[name] = parameters.get(name) or _default_file(file)
+    return {name: value for name, value in resolved.items() if value is not None}
 
 
 def _default_file(name: str) -> str | None:
-    """A file in libpq's folder of the user, if it exists."""
+    """Return the path of a file in ``~/.postgresql``, or None if it does not exist."""
     try:
         path = Path.home() / ".postgresql" / name
         return str(path) if path.exists() else None
-    except (RuntimeError, OSError):  # no home folder, or one that this user cannot enter
+    except (RuntimeError, OSError):  # the home directory is missing or inaccessible
         return None
 
 
 def _addresses(hosts: str, ports: str) -> tuple[tuple[str, int | None], ...]:
-    """Hosts with their ports; ``ports`` has one for all of them, one for each, or none."""
-    found = []
-    for place in filter(None, hosts.split(",")):
-        host, port = place, ""
-        if place.startswith("["):
-            host, _, rest = place[1:].partition("]")
+    """Pair hosts with ports. ``ports`` is empty, has one port for all hosts, or has one port per host."""
+    addresses = []
+    for address in filter(None, hosts.split(",")):
+        host, port = address, ""
+        if address.startswith("["):
+            host, _, rest = address[1:].partition("]")
             port = rest.removeprefix(":")
-        elif place.count(":") == 1 and (not place.startswith("/") or place.partition(":")[2].isdigit()):
-            host, _, port = place.partition(":")
-        found.append((host or "localhost", _port_of(port) if port else None))
-    if not ports or not found:
-        return tuple(found)
+        elif address.count(":") == 1 and (not address.startswith("/") or address.partition(":")[2].isdigit()):
+            host, _, port = address.partition(":")
+        addresses.append((host or "localhost", _port_of(port) if port else None))
+    if not ports or not addresses:
+        return tuple(addresses)
     numbers = [_port_of(port) for port in ports.split(",")]
-    if len(numbers) not in (1, len(found)):
+    if len(numbers) not in (1, len(addresses)):
         raise ValueError("port must be one number, or one for each host")
-    return tuple((host, numbers[place % len(numbers)]) for place, (host, _) in enumerate(found))
+    return tuple((host, numbers[index % len(numbers)]) for index, (host, _) in enumerate(addresses))
 
 
 def _port_of(text: str) -> int:

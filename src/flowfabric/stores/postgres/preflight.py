@@ -1,4 +1,4 @@
-"""What an acknowledged commit survives on this server, and whether the server fits at all."""
+"""Checks of a PostgreSQL server's version, configuration and durability level."""
 
 from __future__ import annotations
 
@@ -14,19 +14,21 @@ if TYPE_CHECKING:
     from flowfabric.stores.postgres.settings import Settings
 
 LEVELS: Final = ("D0", "D1", "D2", "D3")
-LEVEL_AS_IT_COMES: Final = "D2"
+DEFAULT_LEVEL: Final = "D2"
 VERSION_MIN: Final = 15
 VERIFIED: Final = frozenset({"verify-ca", "verify-full"})
-"""The values of ``sslmode`` with which a certificate is looked at. With any other, whoever is between can
-answer in the server's place, or say that there is no TLS."""
+"""The ``sslmode`` values that verify the server's certificate.
+
+With any other value, an attacker on the network can impersonate the server or downgrade to plain text.
+"""
 
 _logger = logging.getLogger("flowfabric.stores")
 
-_DECISIVE: Final = ("fsync", "synchronous_commit", "full_page_writes", "wal_sync_method")
-"""The settings that decide what a commit survives."""
+_DURABILITY_SETTINGS: Final = ("fsync", "synchronous_commit", "full_page_writes", "wal_sync_method")
+"""The server settings that determine the durability level."""
 _SETTINGS: Final = (
     "server_version",
-    *_DECISIVE,
+    *_DURABILITY_SETTINGS,
     "synchronous_standby_names",
     "server_encoding",
     "transaction_isolation",
@@ -35,82 +37,84 @@ _SETTINGS: Final = (
 
 
 async def attest(connections: Connections, required_level: str | None) -> Durability:
-    """Read back the server's settings and name the durability level that they give.
+    """Read the server's settings and return the durability level that they provide.
 
     Args:
-        connections: to the server.
-        required_level: refuse less than this. None stands for what servers give as they come, which is
-            D2, and on macOS D1.
+        connections: the connection pool.
+        required_level: the minimum level. None means the level of PostgreSQL's default configuration: D2,
+            or D1 on macOS.
 
     Raises:
-        StoreUnusable: the server is too old, has other settings than the store rests on, or gives
+        StoreUnusable: the server is too old, has an unsupported encoding or isolation level, or provides
             less than the required level.
         StoreReadOnly: the database accepts no writes.
     """
-    place = connections.settings.place
-    # A service may hide some of them.
+    label = connections.settings.label
+    # A hosted service may hide some of these settings.
     columns = ", ".join(
         f"coalesce(current_setting('{name}', true), 'unknown') AS {name}" for name in _SETTINGS
     )
     (row,) = await connections.fetch(
         f"SELECT {columns}, current_setting('server_version_num')::integer AS number, version() AS build"
     )
-    _require_fit(row, place)
+    _require_supported(row, label)
     level = _level_of(row)
     if level == "D2" and "apple-darwin" in row["build"] and row["wal_sync_method"] != "fsync_writethrough":
         level = "D1"
         if required_level is None:
             _logger.warning(
-                "%s runs on macOS, where power loss may take what is still in the cache of the drive. Set "
-                "wal_sync_method to fsync_writethrough on the server to be safe from that.",
-                place,
+                "%s runs on macOS, where commits still in the drive's cache can be lost on power failure. "
+                "Set wal_sync_method to fsync_writethrough on the server to prevent that.",
+                label,
             )
             required_level = level
-    required_level = required_level or LEVEL_AS_IT_COMES
+    required_level = required_level or DEFAULT_LEVEL
     if LEVELS.index(level) < LEVELS.index(required_level):
-        shown = ", ".join(f"{name}={row[name]}" for name in _DECISIVE)
+        summary = ", ".join(f"{name}={row[name]}" for name in _DURABILITY_SETTINGS)
         raise errors.StoreUnusable(
-            f"{place} gives durability level {level}, but {required_level} is required ({shown}). Change "
-            "these settings; or, if the server keeps what is committed safe by other means, as some services "
+            f"{label} gives durability level {level}, but {required_level} is required ({summary}). Change "
+            "these settings; or, if the server makes commits durable by other means, as some services "
             f"and ZFS do, add ?durability={level} to the URL."
         )
     return Durability(level=level, store="postgres", settings={name: row[name] for name in _SETTINGS})
 
 
 def warn_of_risks(settings: Settings) -> None:
-    """Report a way to another machine on which others can read, or answer in the server's place."""
+    """Log a warning if a connection to a remote host is open to eavesdropping or impersonation."""
     for link in settings.links():
-        strangers = [host for host, _ in link.addresses if not host.startswith("/") and not is_loopback(host)]
-        if strangers and link.sslmode not in VERIFIED:
+        remote_hosts = [
+            host for host, _ in link.addresses if not host.startswith("/") and not is_loopback(host)
+        ]
+        if remote_hosts and link.sslmode not in VERIFIED:
             _logger.warning(
-                "what is sent to PostgreSQL at %s, passwords included, can be read on the way "
+                "traffic to PostgreSQL at %s, passwords included, can be intercepted "
                 "(sslmode is %s). Use ?sslmode=verify-full.",
-                ", ".join(strangers),
+                ", ".join(remote_hosts),
                 link.sslmode,
             )
 
 
-def _require_fit(row: Any, place: str) -> None:
+def _require_supported(row: Any, label: str) -> None:
     if row["number"] < VERSION_MIN * 10_000:
         raise errors.StoreUnusable(
-            f"{place} runs PostgreSQL {row['server_version']}; {VERSION_MIN} or newer is needed. "
+            f"{label} runs PostgreSQL {row['server_version']}; {VERSION_MIN} or newer is needed. "
             "Upgrade the server."
         )
     if row["transaction_read_only"] == "on":
         raise errors.StoreReadOnly(
-            f"{place} accepts no writes: its transactions are read only by default. Change that default; "
-            "where a service has set it, free space first."
+            f"{label} accepts no writes: its transactions are read only by default. Change that default; "
+            "if a hosted service has set it, free disk space first."
         )
     for name, needed in (("server_encoding", "UTF8"), ("transaction_isolation", "read committed")):
         if row[name] != needed:
             raise errors.StoreUnusable(
-                f"{place} has {name} {row[name]!r}, but {needed!r} is needed. "
+                f"{label} has {name} {row[name]!r}, but {needed!r} is needed. "
                 "Choose another database, or change the default of this one."
             )
 
 
 def _level_of(row: Any) -> str:
-    """What a commit survives. A synchronous standby is shown, but promises nothing more here."""
+    """Return the durability level of the server's settings. A synchronous standby does not raise it."""
     if row["synchronous_commit"] in ("off", "unknown"):
         return "D0"
     if row["fsync"] != "on" or row["full_page_writes"] != "on":

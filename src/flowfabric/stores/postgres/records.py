@@ -1,4 +1,4 @@
-"""Statements over the tables and what their rows mean: no connection, no waiting."""
+"""The PostgreSQL store's SQL statements, their parameters and the decoding of their rows. No I/O."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ if TYPE_CHECKING:
     from flowfabric.stores.clock import StoreClock
 
 _IS_CURRENT: Final = "((server_started_at, table_oid) = (pg_postmaster_start_time(), state.tableoid))"
-"""False after a failover, a restart or a restore, until ``skip_lost_numbers`` has run."""
+"""An SQL condition that is false after a failover, restart or restore, until ``skip_lost_numbers`` runs."""
 _CLOCK_MS: Final = "floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
 
 
 class State(msgspec.Struct, frozen=True):
-    """The latest tick and the offset of the clock, and the server's clock when they were read."""
+    """The latest ``tick`` row and the clock offset, with the server's time when they were read."""
 
     last_commit: int
     last_event: int
@@ -58,15 +58,15 @@ class State(msgspec.Struct, frozen=True):
     is_current: bool
 
     def now(self, clock: StoreClock) -> int:
-        """The store's time."""
+        """Return the store's time when this state was read."""
         return clock.read(self.mark_ms, self.clock_offset_ms, server_ms=self.clock_ms)
 
 
 class Values(list[Any]):
-    """The values of a statement that is being put together."""
+    """The parameter values of a statement under construction."""
 
     def bind(self, value: Any) -> str:
-        """The place that stands for the value in the statement."""
+        """Append a value and return its placeholder, such as ``$3``."""
         self.append(value)
         return f"${len(self)}"
 
@@ -75,17 +75,17 @@ class Statements:
     """The statements that read and write the tables of one PostgreSQL schema.
 
     Args:
-        schema: its name, quoted.
+        schema: the quoted name of the schema.
     """
 
     def __init__(self, schema: str) -> None:
         self.schema = schema
         self.trimmed_events: Final = f"SELECT trimmed_event FROM {schema}.state"
-        # The newest row of all: there may be dead ones below it, but none above.
+        # Read the newest row from the top of the index: dead rows can lie below it, but not above.
         tick = f"(SELECT number, last_event, mark_ms FROM {schema}.tick ORDER BY number DESC LIMIT 1)"
         now = f"FROM {tick} AS tick, {schema}.state"
         times = f"mark_ms, clock_shift_ms, {_CLOCK_MS}"
-        # The last column of the last row of `read_state` and `load` says whether the counters are current.
+        # In `read_state` and `load`, the last column of the last row is whether the counters are current.
         self.read_state: Final = f"SELECT number, last_event, {times}, {_IS_CURRENT} {now}"
         self.set_clock_offset: Final = (
             f"WITH moved AS (UPDATE {schema}.state SET clock_shift_ms = $1) "
@@ -97,13 +97,13 @@ class Statements:
             "unnest(skipped_events * int8multirange(int8range(trimmed_event, NULL, '()'))) AS gap"
         )
         self.write_commit: Final = f"SELECT * FROM {schema}.commit_changes($1::text::jsonb, $2)"
-        # The clock's row comes last, so that the clock is read after the records were reached;
-        # one statement, so that all come from one snapshot.
+        # One statement, so that all rows come from one snapshot. The clock row is last, so that the clock is
+        # read after the records.
         clock = f"SELECT NULL, NULL, NULL, {times}, {_IS_CURRENT} {now}"
         parts = [
             f"SELECT key, version, data, NULL::bigint, NULL::bigint, NULL::bigint, NULL::boolean "
-            f"FROM {schema}.{table} WHERE key = ANY(${place})"
-            for place, table in enumerate(TABLES, 1)
+            f"FROM {schema}.{table} WHERE key = ANY(${number})"
+            for number, table in enumerate(TABLES, 1)
         ]
         self.load: Final = " UNION ALL ".join([*parts, clock])
         parts = [
@@ -132,29 +132,29 @@ class Statements:
         limit: int,
         descending: bool,
     ) -> tuple[str, Values]:
-        """Rows of one scope in order."""
-        behind, within, order = ("<", ">=", "DESC") if descending else (">", "<=", "ASC")
+        """Build the query for the rows of one index scope in order."""
+        after_op, upto_op, order = ("<", ">=", "DESC") if descending else (">", "<=", "ASC")
         values = Values([index, scope])
         source, where = index_source(index, self.schema), "name = $1 AND scope = $2"
         if after is not None:
-            where += f" AND (sort, member) {behind} ({values.bind(after[0])}, {values.bind(after[1])})"
+            where += f" AND (sort, member) {after_op} ({values.bind(after[0])}, {values.bind(after[1])})"
         if upto is not None:
-            where += f" AND sort {within} {values.bind(upto)}"
+            where += f" AND sort {upto_op} {values.bind(upto)}"
         order_by = f"sort {order}, member {order} LIMIT {values.bind(limit)}"
         return f"SELECT sort, member FROM {source} WHERE {where} ORDER BY {order_by}", values
 
     def count_index(self, index: str, scope: str, limit: int | None) -> tuple[str, Values]:
-        """How many rows one scope has. Walks over all of them, or over as many as the limit says."""
+        """Build the query that counts the rows of one index scope by scanning at most ``limit`` rows."""
         source = index_source(index, self.schema)
         rows = f"SELECT 1 FROM {source} WHERE name = $1 AND scope = $2 LIMIT $3::bigint"
         return f"SELECT count(*) FROM ({rows}) AS counted", Values([index, scope, limit])
 
     def index_scopes(self, index: str, prefix: str, after: str | None, limit: int) -> tuple[str, Values]:
-        """Scopes that begin with ``prefix``: one seek for each, however many rows they have."""
+        """Build the query for the index scopes that start with ``prefix``, using one seek per scope."""
         values = Values([index])
         low, high = prefix_bounds(prefix)
-        is_behind = after is not None and after >= low
-        begin = f"scope > {values.bind(after)}" if is_behind else f"scope >= {values.bind(low)}"
+        has_cursor = after is not None and after >= low
+        begin = f"scope > {values.bind(after)}" if has_cursor else f"scope >= {values.bind(low)}"
         end = "" if high is None else f" AND scope < {values.bind(high)}"
         table = index_source(index, self.schema)
         source = f"FROM {table} WHERE name = $1"
@@ -167,12 +167,12 @@ class Statements:
         )
         return sql, values
 
-    def list_keys(self, prefix: Key, place: str, limit: int) -> tuple[str, Values]:
-        """Stored keys after ``place``; all that begin with ``prefix``, and perhaps others."""
+    def list_keys(self, prefix: Key, cursor: str, limit: int) -> tuple[str, Values]:
+        """Build the query for stored keys after ``cursor``. Some results may not match ``prefix``."""
         tables = (table_of(prefix),) if "/" in prefix else TABLES
         _, end = stored_prefix_bounds(prefix)
         suffix = stored_suffix(prefix)
-        values = Values([place])
+        values = Values([cursor])
         where = "key > $1"
         if end is not None:
             where += f" AND key < {values.bind(end)}"
@@ -188,7 +188,7 @@ class Statements:
     def read_frames(
         self, stream: str, first: tuple[int, int], last: tuple[int, int] | None, limit: int
     ) -> tuple[str, Values]:
-        """Frames of a stream in order, both bounds inclusive."""
+        """Build the query for a stream's frames from ``first`` to ``last`` inclusive."""
         values = Values([stored_name(stream), *first])
         where = "stream = $1 AND (ms, seq) >= ($2, $3)"
         if last is not None:
@@ -197,7 +197,7 @@ class Statements:
         return f"SELECT ms, seq, data FROM {self.schema}.frame WHERE {where} ORDER BY {order_by}", values
 
     def read_entries(self, topics: list[str] | None, after: int, limit: int) -> tuple[str, Values]:
-        """See ``PackedLog``. One ordered read for each topic: the index has no order over several."""
+        """Build the query for ``PackedLog.read_entries``. Each topic needs its own ordered index scan."""
         first = "sequence > $1 ORDER BY sequence LIMIT $2"
         if topics is None:
             return f"SELECT sequence, data FROM {self.schema}.log WHERE {first}", Values([after, limit])
@@ -209,12 +209,12 @@ class Statements:
         ), Values([after, limit, topics])
 
     def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> tuple[str, Values]:
-        """See ``PackedLog``."""
-        kept = [one for one in rewrites if one.data is not None]
-        values = Values([trimmed, upto, [one.sequence for one in rewrites if one.data is None]])
-        values += [[one.sequence for one in kept], [one.data for one in kept]]
-        values.append([one.sequence for one in rewrites for _ in one.topics])
-        values.append([topic for one in rewrites for topic in one.topics])
+        """Build the statement for ``PackedLog.rewrite_entries``."""
+        kept = [rewrite for rewrite in rewrites if rewrite.data is not None]
+        values = Values([trimmed, upto, [rewrite.sequence for rewrite in rewrites if rewrite.data is None]])
+        values += [[rewrite.sequence for rewrite in kept], [rewrite.data for rewrite in kept]]
+        values.append([rewrite.sequence for rewrite in rewrites for _ in rewrite.topics])
+        values.append([topic for rewrite in rewrites for topic in rewrite.topics])
         return (
             f"WITH moved AS (UPDATE {self.schema}.state SET trimmed_event = $2 WHERE trimmed_event = $1 "
             f"RETURNING id), removed AS (DELETE FROM {self.schema}.log USING moved "
@@ -229,19 +229,19 @@ class Statements:
 
 
 def _merged(parts: list[str], order: str) -> str:
-    """Several ordered reads as one."""
+    """Combine several ordered queries with ``UNION ALL`` and sort the result by ``order``."""
     if len(parts) == 1:
         return parts[0]
     return f"{' UNION ALL '.join(f'({part})' for part in parts)} {order}"
 
 
-# What rows mean
+# Decoding result rows
 
 
 def loaded(keys: Iterable[Key], rows: Sequence[Any], clock: StoreClock) -> Loaded:
-    """The answer to ``Statements.load``."""
-    *found, (_, _, _, mark_ms, offset_ms, clock_ms, _) = rows
-    stored = {row[0]: row[1:3] for row in found}
+    """Decode the rows of ``Statements.load``."""
+    *record_rows, (_, _, _, mark_ms, offset_ms, clock_ms, _) = rows
+    stored = {row[0]: row[1:3] for row in record_rows}
     return Loaded(
         now=clock.read(mark_ms, offset_ms, server_ms=clock_ms),
         rows=[loaded_row(key, *stored.get(stored_key(key), ())) for key in keys],
@@ -249,42 +249,42 @@ def loaded(keys: Iterable[Key], rows: Sequence[Any], clock: StoreClock) -> Loade
 
 
 def taken(rows: Sequence[Any]) -> list[Taken]:
-    """The answer to ``Statements.take``."""
-    found = []
-    for _, (head, *own) in groupby(rows, itemgetter(0)):
-        stored = [(f"{Execution.KIND}/{row[2]}", row[3], row[4]) for row in own]
-        stored += [(f"{Payload.KIND}/{row[2]}", row[5], row[6]) for row in own]
-        found.append(Taken(sorted(row[1:3] for row in own), readable_rows(stored), head[1]))
-    return found
+    """Decode the rows of ``Statements.take``."""
+    results = []
+    for _, (head, *queue_rows) in groupby(rows, itemgetter(0)):
+        stored = [(f"{Execution.KIND}/{row[2]}", row[3], row[4]) for row in queue_rows]
+        stored += [(f"{Payload.KIND}/{row[2]}", row[5], row[6]) for row in queue_rows]
+        results.append(Taken(sorted(row[1:3] for row in queue_rows), readable_rows(stored), head[1]))
+    return results
 
 
 def listed_keys(prefix: Key, rows: Sequence[Any]) -> list[Key]:
-    """Of the answer to ``Statements.list_keys``, the keys that begin with the prefix."""
+    """Decode the rows of ``Statements.list_keys``, keeping the keys that start with ``prefix``."""
     keys = (restored_key(name) for (name,) in rows)
     return [key for key in keys if key.startswith(prefix)]
 
 
-# The arguments of the functions
+# Encoding the arguments of the SQL functions
 
 
 def take_values(takes: list[Take]) -> list[Any]:
-    """The values of ``Statements.take``."""
-    asked = [
+    """Return the parameter values for ``Statements.take``."""
+    requests = [
         (scope, *(after or BEFORE_ALL_ROWS), limit, records, taker, reserves * RESERVED_MS)
         for scope, after, limit, records, taker, reserves in takes
     ]
-    return [values_as_text(asked), SMALL_BYTES_MAX]
+    return [values_as_text(requests), SMALL_BYTES_MAX]
 
 
 def commit_values(
     commit: Commit, clock: StoreClock, lock_timeout_ms: int, notify: tuple[str, str] | None
 ) -> list[Any]:
-    """The values of ``Statements.write_commit``; ``notify`` is a channel and what to say there."""
+    """Return the parameter values for ``Statements.write_commit``. ``notify`` is ``(channel, payload)``."""
     writes = writes_of(commit)
     with_data: dict[str, Sequence[tuple[Any, ...]]] = {
         **writes.written,
         "entries": writes.entries,
-        "frames": [(stored_name(one.stream), one.data, one.ms, one.seq) for one in commit.appends],
+        "frames": [(stored_name(frame.stream), frame.data, frame.ms, frame.seq) for frame in commit.appends],
     }
     parts: dict[str, Any] = {
         "versions": writes.versions,
@@ -302,6 +302,6 @@ def commit_values(
             data += row[1]
     change = {name: part for name, part in parts.items() if part}
     change.update(
-        clock_ms=clock.given_ms(), step_back_ms_max=STEP_BACK_MS_MAX, lock_timeout_ms=lock_timeout_ms
+        clock_ms=clock.injected_ms(), step_back_ms_max=STEP_BACK_MS_MAX, lock_timeout_ms=lock_timeout_ms
     )
     return [values_as_text(change), data]

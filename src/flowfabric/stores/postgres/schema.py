@@ -1,29 +1,28 @@
-"""The tables in the database, as migrations that only go forward.
+"""The PostgreSQL tables, defined as forward-only migrations.
 
-They live in a PostgreSQL schema of their own, which remembers which migrations were applied to it,
-with a checksum of each. A schema that was made by another program, by a newer version, or by a
-migration that has since been altered is refused before anything is written to it. All pending
-migrations are applied in one transaction under an advisory lock, so many processes may open a new
-database at the same time.
+The tables live in a dedicated schema, which records the checksum of each applied migration. The schema is
+rejected before any write if it was created by another program or a newer version, or if an applied migration
+has since been altered. All pending migrations run in one transaction under an advisory lock, so many
+processes can open a new database at the same time.
 
-What is in it:
+Tables and functions:
 
-- ``ff_execution`` has a row for each execution (see ``stores/tables.py``).
-- ``record`` and ``large_record`` hold all other records. Payloads have a table of their own, so
-  that the pages of records that change often stay dense and have room for the next version.
-- ``index_row`` is its own primary key: four columns and nothing else.
+- ``ff_execution`` has one row per execution (see ``stores/tables.py``).
+- ``record`` and ``large_record`` hold all other records. Payloads have a separate table, so that the pages
+  of frequently updated records stay dense and have room for the next row version.
+- ``index_row`` holds index rows. Its four columns are its primary key.
 - ``log`` and ``log_topic`` are the event log (see ``stores/log.py``).
-- ``reservation`` has the rows of queues that processes are about to claim, and ``take`` reads behind them.
-- ``frame`` numbers the frames of each stream, so that trimming counts nothing.
-- ``state`` is one row that is never written by a commit: whoever commits holds its lock. It says up to
-  where the log was trimmed, which server the counters belong to, and which event numbers were skipped.
-- ``tick`` is the latest commit, the latest event and the store's clock. A commit adds a row and
-  removes the one before, instead of changing it: while a transaction elsewhere, such as a dump, keeps
-  old rows alive, the newest is still the first that is found from the upper end of the index.
-- ``commit_changes`` is a whole commit in one statement; see ``functions.sql``.
+- ``reservation`` holds the queue rows that processes are about to claim. The function ``take`` skips them.
+- ``frame`` holds stream frames, numbered per stream so that trimming needs no count.
+- ``state`` has a single row, which commits lock but never write. It holds the log's trim position, the
+  server that the counters belong to, and the skipped event numbers.
+- ``tick`` holds the latest commit number, the latest event number and the clock's high-water mark. A commit
+  inserts a new row and deletes the previous row instead of updating it. The newest row is then always at the
+  top of the index, even while a long transaction such as a dump keeps old rows alive.
+- The function ``commit_changes`` applies a whole commit in one statement; see ``functions.sql``.
 
-Every text is compared by its bytes (``COLLATE "C"``), as in every other store. Keys are stored with
-the partition tag at their end (see ``stores/keys.py``).
+Text is compared bytewise (``COLLATE "C"``), as in the other stores. Keys are stored with the partition tag at
+the end (see ``stores/keys.py``).
 """
 
 from __future__ import annotations
@@ -42,31 +41,30 @@ if TYPE_CHECKING:
     from flowfabric.stores.postgres.settings import Settings
 
 MIGRATION_S: Final = 3_600
-"""How long a step may take, and the wait for another process that migrates: it may read the whole log."""
+"""The timeout for a migration and for the migration lock. A migration may read the whole event log."""
 
 _LOCK_SPACE: Final = 0x466C6F46
-"""The first half of our advisory locks: «FloF»."""
+"""The first key of FlowFabric's advisory locks: "FloF" in ASCII."""
 
 
 class Migration(msgspec.Struct, frozen=True):
-    """One step of the schema. Never altered once it was released."""
+    """A schema migration. It must never change once released."""
 
     number: int
     name: str
     script: str
-    """Statements; ``{schema}`` stands for the quoted name of the PostgreSQL schema."""
+    """The SQL statements, with ``{schema}`` as the placeholder for the quoted schema name."""
     replaced: str = ""
-    """The checksum of the script as it was applied first, with functions that later steps replace."""
+    """The original checksum of a script that once included functions, which later migrations replace."""
 
     @property
     def checksum(self) -> str:
-        """What the database remembers of the script."""
+        """The checksum that is recorded in the database when the migration is applied."""
         return self.replaced or hashlib.sha256(self.script.encode()).hexdigest()
 
 
-# Rows come and go all the time in these tables, so they are cleaned up after a fixed number of dead
-# rows instead of a share of a table that may be large: a read at the front of an index walks over
-# the dead entries that are still there.
+# These tables have high churn, and a read at the start of an index has to skip its dead entries. They are
+# therefore vacuumed after a fixed number of dead rows, not after a fraction of a possibly large table.
 _FIRST_TABLES: Final = """
 CREATE TABLE {schema}.record (
     key text COLLATE "C" PRIMARY KEY,
@@ -119,7 +117,7 @@ CREATE TABLE {schema}.tick (
 INSERT INTO {schema}.tick VALUES (0, 0, 0);
 """
 
-# The whole table is locked: a commit that waited for its row would deadlock with the next step.
+# Lock the whole state table: a commit waiting for its row would deadlock with the next migration.
 _LOG_ENTRIES: Final = """
 LOCK TABLE {schema}.state;
 DROP FUNCTION IF EXISTS {schema}.apply_commit;
@@ -139,8 +137,9 @@ CREATE UNLOGGED TABLE {schema}.reservation (
 ) WITH (toast_tuple_target = 8160, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 500);
 """
 
-# Every load and commit of an older program reads the column that is renamed, and fails there. Otherwise it
-# would find no execution, and a commit that has waited for this step would write where nobody reads any more.
+# Renaming the column makes every load and commit of an older version fail. Otherwise that version would find
+# no executions, and a commit that had waited for this migration would write to a table that is no longer
+# read.
 _EXECUTIONS: Final = """
 ALTER TABLE {schema}.state RENAME clock_offset_ms TO clock_shift_ms;
 SET LOCAL enable_seqscan = on;
@@ -161,8 +160,8 @@ CREATE INDEX ON {schema}.ff_execution (retention, retention_from, id) WHERE rete
 
 _FUNCTIONS: Final = files(__package__).joinpath("functions.sql").read_text(encoding="utf-8")
 
-# An older program that still runs finds no function to commit with. On a server that was promoted once, an
-# earlier form of this schema may have given out numbers that were lost, so the counters leap at first use.
+# Dropping the functions stops a still-running older version from committing. If the server was ever promoted,
+# an earlier schema version may have issued numbers that were lost, so the counters skip ahead on first use.
 _COUNTER_OWNER: Final = """
 ALTER TABLE {schema}.state
     ADD server_started_at timestamptz NOT NULL DEFAULT 'epoch', ADD table_oid oid NOT NULL DEFAULT 0,
@@ -218,23 +217,23 @@ CREATE TABLE IF NOT EXISTS {schema}.migration (
 
 
 async def migrate(settings: Settings, migrations: tuple[Migration, ...] = MIGRATIONS) -> list[Migration]:
-    """Bring the database up to date, making the schema if needed.
+    """Apply the pending migrations, creating the schema if needed.
 
     Returns:
-        The migrations that were applied now, oldest first.
+        The migrations that this call applied, oldest first.
 
     Raises:
-        StoreError: as ``PostgresStore.open`` does.
+        StoreError: for the same reasons as ``PostgresStore.open``.
     """
     async with Connections(settings) as connections:
         return await migrate_schema(connections, migrations)
 
 
 async def pending(settings: Settings) -> list[Migration]:
-    """The migrations that the database still lacks. Nothing is changed.
+    """Return the migrations that the database still needs, without applying them.
 
     Raises:
-        StoreError: the database cannot be read, belongs to another program, or is newer than this one.
+        StoreError: the schema is unreadable, or belongs to another program or a newer FlowFabric version.
     """
     async with Connections(settings) as connections, connections.use() as connection:
         return await _pending(connection, settings, MIGRATIONS)
@@ -243,41 +242,41 @@ async def pending(settings: Settings) -> list[Migration]:
 async def migrate_schema(
     connections: Connections, migrations: tuple[Migration, ...] = MIGRATIONS
 ) -> list[Migration]:
-    """Bring the schema up to date over open connections. Returns what was applied now."""
+    """Apply the pending migrations over an open connection pool, and return them."""
     settings = connections.settings
     async with connections.use() as connection:
         if not await _pending(connection, settings, migrations):
             return []
         async with connection.transaction(isolation="read_committed"):
             await connection.execute("SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0")
-            # The lock ends with the transaction, also behind a pooler. Another process may have
-            # migrated before this one got it, so it looks again.
+            # A transaction-level lock also works through a pooler. Check again after acquiring it, because
+            # another process may have migrated the schema meanwhile.
             await connection.execute(
                 "SELECT pg_advisory_xact_lock($1, hashtext($2))",
                 _LOCK_SPACE,
                 settings.schema,
                 timeout=MIGRATION_S,
             )
-            found = await _pending(connection, settings, migrations)
-            if found:
-                await _apply(connection, settings.schema, found)
-            return found
+            missing = await _pending(connection, settings, migrations)
+            if missing:
+                await _apply(connection, settings.schema, missing)
+            return missing
 
 
 async def _pending(connection: Any, settings: Settings, migrations: tuple[Migration, ...]) -> list[Migration]:
-    """The migrations that the schema still lacks, after comparing those it has."""
+    """Verify the checksums of the applied migrations, and return the migrations not yet applied."""
     known = {migration.number: migration for migration in migrations}
     applied = await _applied_checksums(connection, settings)
     for number, checksum in applied.items():
         if number not in known:
             raise errors.StoreUnusable(
-                f"{settings.place} was written by a newer version of FlowFabric (its schema is "
+                f"{settings.label} was written by a newer version of FlowFabric (its schema is "
                 f"{max(applied)}, this version knows {max(known)}). Upgrade FlowFabric, or choose another "
                 "schema."
             )
         if known[number].checksum != checksum:
             raise errors.StoreUnusable(
-                f"{settings.place}: schema step {number} differs from the one this version would apply. "
+                f"{settings.label}: schema step {number} differs from the one this version would apply. "
                 "Open it with the version that made it, or restore a backup."
             )
     return [migration for migration in migrations if migration.number not in applied]
@@ -297,17 +296,17 @@ async def _applied_checksums(connection: Any, settings: Settings) -> dict[int, s
         if not tables:
             return {}
         raise errors.StoreUnusable(
-            f"{settings.place} has tables of another program ({min(tables)}). Choose another schema."
+            f"{settings.label} has tables of another program ({min(tables)}). Choose another schema."
         )
-    found = await connection.fetch(
+    rows = await connection.fetch(
         f"SELECT number, checksum FROM {quoted(settings.schema)}.migration ORDER BY number"
     )
-    return {row["number"]: row["checksum"] for row in found}
+    return {row["number"]: row["checksum"] for row in rows}
 
 
 async def _apply(connection: Any, schema: str, migrations: list[Migration]) -> None:
     name = quoted(schema)
-    # A role without the right to make schemas may still use one that was made for it.
+    # Check first: a role that cannot create schemas may still use a schema that was created for it.
     if not await connection.fetchval("SELECT true FROM pg_catalog.pg_namespace WHERE nspname = $1", schema):
         await connection.execute(f"CREATE SCHEMA {name}")
     await connection.execute(_MIGRATION_TABLE.replace("{schema}", name))

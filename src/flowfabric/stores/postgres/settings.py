@@ -16,51 +16,51 @@ TIMEOUT_MS: Final = 30_000
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """How the database is reached."""
+    """The connection settings of a PostgreSQL store."""
 
     url: str
     direct_url: str | None = None
-    """Reaches the server itself where ``url`` reaches a pooler; for LISTEN."""
+    """A URL that bypasses the pooler, used for LISTEN when ``url`` points to a pooler."""
     schema: str = "flowfabric"
     connections_max: int = CONNECTIONS_MAX
     timeout_ms: int = TIMEOUT_MS
     pooler: bool | None = None
-    """Whether ``url`` reaches a pooler; None to find out with the first connection."""
+    """Whether ``url`` points to a pooler; None to detect this on the first connection."""
     listen: bool = True
 
     @property
-    def place(self) -> str:
-        """The database and schema as errors name them: without user, password and options."""
+    def label(self) -> str:
+        """The database and schema as shown in error messages, without user, password or options."""
         parts = urlsplit(self.url)
         return f"postgresql://{parts.netloc.rpartition('@')[2]}{parts.path} (schema {self.schema})"
 
     @property
     def lock_timeout_ms(self) -> int:
-        """How long a commit waits for others; the rest of the time is left for the disk."""
+        """How long a commit waits for the write lock: half the timeout, leaving the rest for the disk."""
         return max(1, self.timeout_ms // 2)
 
     @property
     def listen_url(self) -> str | None:
-        """Where to listen for changes; None to look for them instead."""
+        """The URL for the LISTEN connection, or None to poll for changes instead."""
         if not self.listen:
             return None
         return self.direct_url or (None if self.pooler else self.url)
 
     def link(self, url: str) -> Link:
-        """The parameters of ``url`` or ``direct_url``, completed from the environment.
+        """Parse the connection parameters of ``url`` or ``direct_url``, with defaults from the environment.
 
         Raises:
-            InvalidInput: one of them cannot be applied.
+            InvalidInput: a parameter is invalid or unsupported.
         """
         try:
             return link_of(url, os.environ)
-        except ValueError as refusal:
+        except ValueError as error:
             field = "url" if url == self.url else "direct_url"
-            raise errors.InvalidInput(field=field, value=self.place, rule=str(refusal)) from None
+            raise errors.InvalidInput(field=field, value=self.label, rule=str(error)) from None
 
     def links(self) -> list[Link]:
-        """The link of ``url``, and that of ``direct_url`` if it is another."""
+        """Return the connection parameters of ``url``, and of ``direct_url`` if it differs."""
         return [self.link(url) for url in dict.fromkeys([self.url, self.direct_url or self.url])]
 
     def __repr__(self) -> str:
-        return f"Settings({self.place})"
+        return f"Settings({self.label})"

@@ -1,15 +1,15 @@
-"""The store on a PostgreSQL server, which many processes on many hosts may share.
+"""The store implementation for PostgreSQL, which many processes on many hosts can share.
 
-The rules this module keeps:
+Invariants:
 
-- A commit is one statement, the function ``commit_changes``. It takes the lock of the one row in
-  ``state`` first, so commits happen one after another: versions are compared without a race, also
-  those of records that were only read or are absent, nothing can deadlock, and events are numbered
-  in the order in which they become visible.
-- Since a commit is one statement, no process holds that lock while it thinks, waits or is stopped.
-- A load is one statement too: the records and the clock from one snapshot.
-- The database itself notices a failover and lets its counters leap, whichever process comes first.
-- No state is kept in a session, except by the listener.
+- A commit is one statement, a call of the function ``commit_changes``. It first locks the single row of
+  ``state``, which serialises commits. Version checks are therefore free of races, even for records that
+  were only read or do not exist. Commits cannot deadlock, and events are numbered in the order in which they
+  become visible.
+- Because a commit is one statement, a slow, waiting or stopped client never holds that lock.
+- A load is also one statement, so the records and the clock come from one snapshot.
+- The database itself detects a failover and advances its counters, on the first access by any process.
+- Only the LISTEN connection has session state.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from flowfabric.stores.notifications import NewWork, new_work
 from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.adapters import client_of
 from flowfabric.stores.postgres.connections import Connections, quoted
-from flowfabric.stores.postgres.errors import is_unfinished
+from flowfabric.stores.postgres.errors import is_retryable
 from flowfabric.stores.postgres.merged_reads import MergedReads
-from flowfabric.stores.postgres.notifications import Changes
+from flowfabric.stores.postgres.notifications import ChangeListener
 from flowfabric.stores.postgres.preflight import LEVELS, attest, warn_of_risks
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import migrate_schema
@@ -47,10 +47,10 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Commit, Durability
 
 COMMITS_AT_ONCE: Final = 2
-"""One commit waits for the disk while the next is on its way; more would only queue on the server."""
+"""The number of concurrent commits: one waiting for the disk and one in transit. More would only queue."""
 
 SENDS_MAX: Final = 4
-"""How often a statement is sent that the server undoes because of others."""
+"""The maximum number of tries for a commit that hits a serialisation failure or a deadlock."""
 
 
 class Statistics(msgspec.Struct):
@@ -59,25 +59,25 @@ class Statistics(msgspec.Struct):
     commits: int = 0
     conflicts: int = 0
     resends: int = 0
-    """How often the server undid a commit because of others, and it was sent again."""
+    """The number of commits retried after a serialisation failure or a deadlock."""
 
 
 class PostgresStore(PackedLog):
     """A ``Store`` in one schema of a PostgreSQL database.
 
     Args:
-        url: the database, as in ``postgresql://user:password@host/database``.
-        direct_url: reaches the server itself where ``url`` reaches a pooler; for LISTEN.
-        schema: the PostgreSQL schema; it is made if it does not exist.
-        required_level: refuse to open below this durability level. What servers give as they come,
-            unless set.
-        connections_max: how many connections to hold at most, beside the one that listens.
-        timeout_ms: how long to wait for a connection or an answer.
-        pooler: ``url`` reaches a pooler that may change the session between transactions. Unless
-            this is set, the first connection finds out.
-        listen: hear of other processes' commits at once instead of looking for them.
-        allow_clock_offset: accept a schema whose clock a test has moved.
-        clock: the clock to live by instead of the server's.
+        url: the database URL, such as ``postgresql://user:password@host/database``.
+        direct_url: a URL that bypasses the pooler, used for LISTEN when ``url`` points to a pooler.
+        schema: the PostgreSQL schema, created if it does not exist.
+        required_level: the minimum durability level; ``open`` fails below it. Defaults to the level of
+            PostgreSQL's default configuration.
+        connections_max: the size of the connection pool, not counting the LISTEN connection.
+        timeout_ms: how long to wait for a connection or a reply.
+        pooler: whether ``url`` points to a pooler that may switch sessions between transactions. Detected on
+            the first connection by default.
+        listen: whether to detect other processes' commits with LISTEN instead of polling.
+        allow_clock_offset: accept a schema whose clock was shifted by a test.
+        clock: a clock to use instead of the server's.
     """
 
     def __init__(
@@ -111,8 +111,8 @@ class PostgresStore(PackedLog):
         self._statements = Statements(quoted(schema))
         self._connections = Connections(self.settings)
         self._merged_reads: MergedReads | None = None
-        self._changes: Changes | None = None
-        self._room = asyncio.Semaphore(COMMITS_AT_ONCE)
+        self._changes: ChangeListener | None = None
+        self._commit_slots = asyncio.Semaphore(COMMITS_AT_ONCE)
         self._opening = False
 
     # Opening and closing
@@ -120,7 +120,7 @@ class PostgresStore(PackedLog):
     async def open(self) -> Durability:
         if self._opening or self._changes is not None:
             raise errors.StoreUnusable(
-                f"{self.settings.place} is open already. Close this store before reopening it."
+                f"{self.settings.label} is open already. Close this store before reopening it."
             )
         self._opening = True
         try:
@@ -137,11 +137,11 @@ class PostgresStore(PackedLog):
         durability = await attest(self._connections, self._required_level)
         await migrate_schema(self._connections)
         await self._require_no_clock_offset()
-        changes = Changes(self._connections, self._last_commit)
+        changes = ChangeListener(self._connections, self._last_commit)
         await changes.open()
         self.statistics = Statistics()
-        # A semaphore belongs to the event loop it was last waited for in; this may be another one.
-        self._room = asyncio.Semaphore(COMMITS_AT_ONCE)
+        # An asyncio semaphore is bound to one event loop, and the store may be reopened on another.
+        self._commit_slots = asyncio.Semaphore(COMMITS_AT_ONCE)
         self._changes = changes
         self._server_time.forget()
         return durability
@@ -150,8 +150,8 @@ class PostgresStore(PackedLog):
         offset_ms = (await self._state()).clock_offset_ms
         if offset_ms and not self._allow_clock_offset:
             raise errors.StoreUnusable(
-                f"the clock of {self.settings.place} was set {offset_ms} ms off by a test. "
-                "Use a schema that no test has touched."
+                f"the clock of {self.settings.label} was shifted by {offset_ms} ms in a test. "
+                "Use a schema that no test has used."
             )
 
     async def attest(self) -> Durability:
@@ -171,9 +171,9 @@ class PostgresStore(PackedLog):
 
     async def load(self, keys: Iterable[Key]) -> Loaded:
         wanted = dict.fromkeys(keys)
-        told = None if wanted else self._server_time.now(self.clock)
-        if told is not None:
-            return Loaded(now=told, rows=[])
+        cached_now = None if wanted else self._server_time.now(self.clock)
+        if cached_now is not None:
+            return Loaded(now=cached_now, rows=[])
         rows = await self._fetch_current(self._statements.load, by_table(wanted))
         self._server_time.update(*rows[-1][3:6])
         return records.loaded(wanted, rows, self.clock)
@@ -200,38 +200,38 @@ class PostgresStore(PackedLog):
     async def index_scopes(
         self, index: str, prefix: str, *, after: str | None = None, limit: int = 1_000
     ) -> list[str]:
-        found = await self._fetch(*self._statements.index_scopes(index, prefix, after, limit))
-        return [scope for (scope,) in found]
+        rows = await self._fetch(*self._statements.index_scopes(index, prefix, after, limit))
+        return [scope for (scope,) in rows]
 
     async def list_keys(self, prefix: Key, *, after: Key | None = None, limit: int = 100) -> list[Key]:
-        place, _ = stored_prefix_bounds(prefix)
+        cursor, _ = stored_prefix_bounds(prefix)
         if after is not None:
-            place = max(place, stored_key(after))
-        found: list[Key] = []
-        while len(found) < limit:
-            rows = await self._fetch(*self._statements.list_keys(prefix, place, limit))
-            found += records.listed_keys(prefix, rows)
+            cursor = max(cursor, stored_key(after))
+        keys: list[Key] = []
+        while len(keys) < limit:
+            rows = await self._fetch(*self._statements.list_keys(prefix, cursor, limit))
+            keys += records.listed_keys(prefix, rows)
             if len(rows) < limit:
                 break
-            place = rows[-1][0]
-        return found[:limit]
+            cursor = rows[-1][0]
+        return keys[:limit]
 
     async def list_owned(self, identity: str, *, limit: int = 100) -> list[Key]:
         return (await self.list_owned_many([identity], limit=limit))[0]
 
     async def list_owned_many(self, identities: Sequence[str], *, limit: int) -> list[list[Key]]:
-        found: dict[str, list[Key]] = {identity: [] for identity in identities}
+        owned: dict[str, list[Key]] = {identity: [] for identity in identities}
         ranges = {identity: owned_bounds(identity) for identity in identities}
         while ranges:
             rows = await self._fetch(
                 self._statements.list_ranges, [*zip(*ranges.values(), strict=True), limit]
             )
             for identity, (names,) in zip(list(ranges), rows, strict=True):
-                found[identity] += [key for key in map(restored_key, names) if is_owned(key, identity)]
+                owned[identity] += [key for key in map(restored_key, names) if is_owned(key, identity)]
                 _, high = ranges.pop(identity)
-                if len(found[identity]) < limit == len(names):
+                if len(owned[identity]) < limit == len(names):
                     ranges[identity] = names[-1] + "\x01", high
-        return [found[identity][:limit] for identity in identities]
+        return [owned[identity][:limit] for identity in identities]
 
     async def read_frames(
         self,
@@ -241,8 +241,8 @@ class PostgresStore(PackedLog):
         last: tuple[int, int] | None = None,
         limit: int = 100,
     ) -> list[Frame]:
-        found = await self._fetch(*self._statements.read_frames(stream, first, last, limit))
-        return [Frame(stream, ms, seq, data) for ms, seq, data in found]
+        rows = await self._fetch(*self._statements.read_frames(stream, first, last, limit))
+        return [Frame(stream, ms, seq, data) for ms, seq, data in rows]
 
     async def take(self, takes: list[Take]) -> list[Taken]:
         return records.taken(await self._fetch(self._statements.take, records.take_values(takes)))
@@ -271,10 +271,10 @@ class PostgresStore(PackedLog):
         return state
 
     async def _fetch_current(self, sql: str, values: list[Any]) -> list[Any]:
-        """Read with a statement that ends with ``is_current``, after letting the counters leap if need be.
+        """Run a query whose last column is ``is_current``. If that is false, advance the counters and retry.
 
-        So a cursor of the former primary is never ahead of the log. A standby to which a pooler has begun
-        to lead refuses the leap, instead of answering from the past.
+        This ensures that a cursor issued by the former primary is never ahead of the log. If a pooler has
+        switched to a standby, the standby rejects the update instead of returning stale data.
         """
         rows = await self._fetch(sql, values)
         if rows[-1][-1]:
@@ -290,9 +290,9 @@ class PostgresStore(PackedLog):
         return self._merged_reads is not None
 
     def for_scan(self) -> PostgresStore:
-        """A view of this open store, only for reading, that merges concurrent reads into one statement."""
+        """Return a read-only view of this open store that merges concurrent reads into one statement."""
         view = copy.copy(self)
-        view._merged_reads = MergedReads(self._connections)  # noqa: SLF001 - of this class
+        view._merged_reads = MergedReads(self._connections)  # noqa: SLF001 - same class
         return view
 
     async def wait_for_change(self, timeout_ms: int) -> bool:
@@ -313,7 +313,8 @@ class PostgresStore(PackedLog):
     async def commit(self, commit: Commit) -> int:
         if not commit.takes:
             return await self._write(commit)
-        # Not in the commit: sending a long answer to a client that is stopped would hold the lock.
+        # Read the queues in a separate statement. Inside the commit, sending a large reply to a stopped
+        # client would hold the lock.
         return await take_beside(commit, self._write(commit), self.take(commit.takes))
 
     async def _write(self, commit: Commit) -> int:
@@ -321,26 +322,26 @@ class PostgresStore(PackedLog):
         work = new_work(commit)
         notify = changes.notification(work)
         values = records.commit_values(commit, self.clock, self.settings.lock_timeout_ms, notify)
-        async with self._room:
-            ((conflicts, mark_ms, offset_ms, clock_ms, number),) = await self._insistently(values)
+        async with self._commit_slots:
+            ((conflicts, mark_ms, offset_ms, clock_ms, number),) = await self._commit_with_retry(values)
         if conflicts:
             self.statistics.conflicts += 1
             if notify is not None:
                 changes.withdraw_notification()
             raise Conflict(frozenset(restored_key(name) for name in conflicts))
         self.statistics.commits += 1
-        mark_ms = self.clock.read(mark_ms, offset_ms, server_ms=clock_ms)  # reports a step back, if any
+        mark_ms = self.clock.read(mark_ms, offset_ms, server_ms=clock_ms)  # reports a backward clock jump
         self._server_time.update(mark_ms, offset_ms, clock_ms)
         changes.committed(work, has_notified=notify is not None)
         return int(number)
 
-    async def _insistently(self, values: list[Any]) -> list[Any]:
-        """Send a commit, and again if the server undid it because of others."""
+    async def _commit_with_retry(self, values: list[Any]) -> list[Any]:
+        """Send a commit, retrying after a serialisation failure or a deadlock."""
         for _ in range(SENDS_MAX - 1):
             try:
                 return await self._fetch(self._statements.write_commit, values)
             except errors.StoreError as error:
-                if error.__cause__ is None or not is_unfinished(error.__cause__):
+                if error.__cause__ is None or not is_retryable(error.__cause__):
                     raise
             self.statistics.resends += 1
         return await self._fetch(self._statements.write_commit, values)
@@ -349,18 +350,18 @@ class PostgresStore(PackedLog):
         await self._fetch(*self._statements.rewrite_entries(rewrites, trimmed, upto))
 
     def borrow(self, connection: object) -> BorrowedDatabase | None:
-        """This store inside a transaction of the connection; None if its kind cannot be borrowed."""
+        """Return a store that uses the connection's transaction, or None for an unsupported connection."""
         client = client_of(connection)
         return None if client is None else BorrowedDatabase(client, self._connections.settings, self.clock)
 
     async def set_clock_offset(self, offset_ms: int) -> None:
-        """Shift the store's clock, in the database itself. Only tests do that."""
+        """Shift the store's clock, persistently. Used only by ``flowfabric.testing``."""
         await self._connections.fetch(self._statements.set_clock_offset, offset_ms)
         self._server_time.forget()
 
-    def _open_changes(self) -> Changes:
+    def _open_changes(self) -> ChangeListener:
         if self._changes is None:
             raise errors.StoreUnreachable(
-                f"the store {self.settings.place} is not open. Open it before using it."
+                f"the store {self.settings.label} is not open. Open it before using it."
             )
         return self._changes

@@ -1,21 +1,21 @@
-"""The store inside a transaction of somebody else's connection to the database.
+"""The PostgreSQL store inside a transaction on the application's own connection.
 
-The rules this module keeps:
+Invariants:
 
-- The lock of the one row in ``state`` is taken before anything is read, and belongs to the
-  transaction until it ends. So no commit conflicts, and events stay in the order of commits.
-- Everything happens behind a savepoint. Going back to it gives the lock back as well, so a refused
-  act costs others nothing.
-- The transaction's own settings are as before when the act is over, but for the limit below.
-- Others are told by NOTIFY inside the transaction, which the server sends at its commit. It adds
-  no wait: whoever commits holds the store's lock in any case. A transaction that has notified cannot be
-  prepared, so after ``tpc_begin`` others are left to look for themselves, which they do every second.
-- A transaction that nobody ends would hold up everybody for ever. So the server ends it once it has
-  idled for ``IDLE_MS_MAX`` with the lock, unless the session has a limit of its own.
+- The single row of ``state`` is locked before any read, and stays locked until the transaction ends. Commits
+  therefore never conflict, and events stay in commit order.
+- All statements run after a savepoint. Rolling back to it also releases the lock, so a rejected command does
+  not block other processes.
+- The transaction's settings are restored after the command, except for the idle timeout described below.
+- Other processes are notified with NOTIFY, which the server sends when the transaction commits. This adds no
+  waiting, because a committing transaction holds the store's lock anyway. A transaction that has used NOTIFY
+  cannot be prepared, so after ``tpc_begin`` other processes rely on polling, once per second.
+- An abandoned transaction would block all writers forever. The server therefore aborts it after it has been
+  idle with the lock for ``IDLE_MS_MAX``, unless the session has its own idle timeout.
 
-An isolation level above READ COMMITTED serves too. If the newest row in ``tick`` is still there, the
-transaction's snapshot has all commits; if a commit has replaced it since, the server refuses to
-lock it, and the transaction has to be run again.
+Isolation levels above READ COMMITTED also work. If the newest ``tick`` row in the transaction's snapshot
+still exists, the snapshot includes all commits. If a commit has replaced that row, the server refuses to lock
+it, and the transaction must be retried.
 """
 
 from __future__ import annotations
@@ -29,7 +29,14 @@ from flowfabric.stores.keys import restored_key
 from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.connections import quoted
 from flowfabric.stores.postgres.errors import server_error
-from flowfabric.stores.postgres.json_rows import DATA, TEXT, TEXTS, rows_of_text, textual, values_as_text
+from flowfabric.stores.postgres.json_rows import (
+    DATA,
+    TEXT,
+    TEXTS,
+    as_json_statement,
+    rows_of_text,
+    values_as_text,
+)
 from flowfabric.stores.postgres.notifications import channel_of
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import MIGRATIONS
@@ -53,18 +60,18 @@ _STATE: Final = ("last_commit", "last_event", "mark_ms", "offset_ms", "clock_ms"
 _COMMITTED: Final = ("conflicts", "mark_ms", "offset_ms", "clock_ms", "number")
 
 _FAILED: Final = ("25P01", "25P02")
-"""No transaction, and one in which a statement has failed."""
+"""The SQLSTATEs for "no active transaction" and "transaction has already failed"."""
 _OUTDATED: Final = ("40001", "40P01")
-"""A snapshot that is too old, and a deadlock that the server ended."""
+"""The SQLSTATEs for a serialisation failure and a deadlock."""
 _LOCKED: Final = "55P03"
 
 
 class BorrowedDatabase:
-    """``stores.base.Borrowed`` over a connection to the store's database.
+    """The implementation of ``stores.base.Borrowed`` for a connection to the store's PostgreSQL database.
 
     Args:
-        client: the connection.
-        settings: how the store reaches the database.
+        client: the adapter for the application's connection.
+        settings: the store's connection settings.
         clock: the store's clock.
     """
 
@@ -78,8 +85,8 @@ class BorrowedDatabase:
         self._idle_timeout_ms = 0
 
     async def begin(self) -> None:
-        with self._faults():
-            if not self._client.can_go_on():
+        with self._translate_errors():
+            if not self._client.is_transactional():
                 raise errors.TransactionRequired(
                     "the connection is in autocommit mode and has no open transaction. Begin one, as with "
                     "`connection.transaction()`, and call this inside it."
@@ -89,12 +96,12 @@ class BorrowedDatabase:
             await self._require_store()
             await self._lock()
         except BaseException:
-            with suppress(errors.FlowFabricError):  # what went wrong first says more
+            with suppress(errors.FlowFabricError):  # the original error is more informative
                 await self.undo()
             raise
 
     async def keep(self) -> None:
-        with self._faults():
+        with self._translate_errors():
             await self._client.run(
                 f"SET LOCAL lock_timeout = {self._lock_timeout_ms}",
                 f"SET LOCAL idle_in_transaction_session_timeout = {self._idle_timeout_ms or IDLE_MS_MAX}",
@@ -102,7 +109,7 @@ class BorrowedDatabase:
             )
 
     async def undo(self) -> None:
-        with self._faults():
+        with self._translate_errors():
             await self._client.run(f"ROLLBACK TO SAVEPOINT {SAVEPOINT}", f"RELEASE SAVEPOINT {SAVEPOINT}")
 
     async def now(self) -> int:
@@ -112,7 +119,7 @@ class BorrowedDatabase:
     async def load(self, keys: Iterable[Key]) -> Loaded:
         wanted = dict.fromkeys(keys)
         rows = await self._rows(self._statements.load, [TEXTS] * len(TABLES), _LOADED, by_table(wanted))
-        rows.sort(key=lambda row: row[0] is None)  # the clock's row has no key and comes last
+        rows.sort(key=lambda row: row[0] is None)  # the clock row has no key and must come last
         return records.loaded(wanted, rows, self._clock)
 
     async def commit(self, commit: Commit) -> None:
@@ -126,18 +133,18 @@ class BorrowedDatabase:
     async def _rows(
         self, sql: str, types: Iterable[str], columns: tuple[str, ...], values: list[Any]
     ) -> list[list[Any]]:
-        found = await self._ask(textual(sql, tuple(types), columns), values_as_text(values))
-        return rows_of_text(found, columns.index("data") if "data" in columns else None)
+        text = await self._fetch_text(as_json_statement(sql, tuple(types), columns), values_as_text(values))
+        return rows_of_text(text, columns.index("data") if "data" in columns else None)
 
-    async def _ask(self, sql: str, value: str) -> str:
-        with self._faults():
+    async def _fetch_text(self, sql: str, value: str) -> str:
+        with self._translate_errors():
             return await self._client.text(sql, value)
 
     async def _lock(self) -> None:
-        """Take the store's lock, and wait for it no longer than the store itself would."""
+        """Acquire the store's write lock, waiting no longer than the store's own lock timeout."""
         own_ms = self._lock_timeout_ms
         wait_ms = min(own_ms or self._settings.lock_timeout_ms, self._settings.lock_timeout_ms)
-        with self._faults():
+        with self._translate_errors():
             await self._client.run(
                 f"SET LOCAL lock_timeout = {wait_ms}",
                 f"SELECT FROM {self._statements.schema}.state WHERE id = 1 FOR UPDATE",
@@ -145,19 +152,19 @@ class BorrowedDatabase:
             )
 
     async def _require_store(self) -> None:
-        """Refuse a database that is not the store's, or not brought up to date."""
-        found = await self._ask(
+        """Reject a connection to another database, or to a schema that is not migrated to this version."""
+        text = await self._fetch_text(
             "SELECT jsonb_build_array(jsonb_build_array(current_database(), "
             "(SELECT setting::bigint FROM pg_catalog.pg_settings WHERE name = 'lock_timeout'), "
             "(SELECT setting::bigint FROM pg_catalog.pg_settings "
             "WHERE name = 'idle_in_transaction_session_timeout'), to_regclass(%s) IS NOT NULL))::text",
             f"{self._statements.schema}.migration",
         )
-        [[database, self._lock_timeout_ms, self._idle_timeout_ms, has_tables]] = rows_of_text(found)
-        own = _database_of(self._settings)
-        if own is not None and own != database:
+        [[database, self._lock_timeout_ms, self._idle_timeout_ms, has_tables]] = rows_of_text(text)
+        expected = _database_of(self._settings)
+        if expected is not None and expected != database:
             raise errors.UnusableConnection(
-                f"the connection's database is {database!r}, but the store is {self._settings.place}. "
+                f"the connection's database is {database!r}, but the store is {self._settings.label}. "
                 "Connect to the store's database."
             )
         if not has_tables or await self._applied() != [(step.number, step.checksum) for step in MIGRATIONS]:
@@ -172,24 +179,24 @@ class BorrowedDatabase:
         return sorted((number, checksum) for number, checksum in rows)
 
     @contextmanager
-    def _faults(self) -> Iterator[None]:
-        """Turn what the driver raises into our own errors."""
+    def _translate_errors(self) -> Iterator[None]:
+        """Translate the driver's exceptions to FlowFabric errors."""
         try:
             yield
-        except self._client.faults as fault:
-            raise _error_of(fault, self._settings) from fault
+        except self._client.error_types as error:
+            raise _transaction_error(error, self._settings) from error
 
 
 def _database_of(settings: Settings) -> str | None:
-    """The database that the URL names; None if it names none, or a pooler's name for one."""
+    """Return the database name in the URL, or None if it has none or may be a pooler's alias."""
     if settings.pooler:
         return None
     return settings.link(settings.url).driver_parameters.get("dbname")
 
 
-def _error_of(fault: BaseException, settings: Settings) -> errors.FlowFabricError:
-    """What a fault means for somebody else's transaction."""
-    state = getattr(fault, "sqlstate", None)
+def _transaction_error(error: BaseException, settings: Settings) -> errors.FlowFabricError:
+    """Translate a driver exception raised inside the application's transaction."""
+    state = getattr(error, "sqlstate", None)
     if state in _FAILED:
         return errors.TransactionRequired(
             f"the connection's transaction cannot go on (SQLSTATE {state}): a statement in it failed before. "
@@ -197,17 +204,17 @@ def _error_of(fault: BaseException, settings: Settings) -> errors.FlowFabricErro
         )
     if state in _OUTDATED:
         return errors.TransactionOutdated(
-            f"{settings.place}: others wrote while this transaction ran (SQLSTATE {state}). Roll it back and "
-            "run all of it again; READ COMMITTED, and submitting last, make this rare."
+            f"{settings.label}: this transaction conflicts with a concurrent write (SQLSTATE {state}). Roll "
+            "it back and run all of it again; READ COMMITTED, and submitting last, make this rare."
         )
     if state == _LOCKED:
         return errors.StoreTimeout(
-            f"{settings.place}: another transaction held the store's lock for too long. Nothing was "
+            f"{settings.label}: another transaction held the store's lock for too long. Nothing was "
             "submitted: roll back and try again."
         )
     if state is None:
         return errors.StoreUnreachable(
-            f"the connection to {settings.place} failed ({type(fault).__name__}). Whether its transaction "
-            "was committed is for its owner to find out."
+            f"the connection to {settings.label} failed ({type(error).__name__}). Check whether its "
+            "transaction was committed."
         )
-    return server_error(fault, settings.place)
+    return server_error(error, settings.label)

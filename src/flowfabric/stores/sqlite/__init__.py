@@ -1,4 +1,4 @@
-"""The store in one SQLite file."""
+"""The SQLite store."""
 
 from flowfabric.stores.sqlite.backup import back_up
 from flowfabric.stores.sqlite.preflight import migrate, pending

@@ -1,8 +1,8 @@
-"""Copying a file that is in use.
+"""Online backup of a SQLite store.
 
-What was committed last is in the log beside the file, so a copy of the file alone lacks it. Here all
-pages are read from one snapshot, while others go on writing. The copy gets its name only when it is
-complete, checked and on the disk.
+The latest commits are in the write-ahead log, so a copy of the database file alone would miss them. A backup
+reads all pages from one snapshot while other connections keep writing. It gets its final name only once it
+is complete, verified and synced to disk.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric import errors
 from flowfabric.stores.sqlite.driver import default_driver
 from flowfabric.stores.sqlite.lock import FileLock
-from flowfabric.stores.sqlite.schema import check_ownership, rows_patiently
+from flowfabric.stores.sqlite.schema import check_ownership, rows_with_retry
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -23,30 +23,35 @@ if TYPE_CHECKING:
     from flowfabric.stores.sqlite.driver import Driver
 
 LEAP: Final = 2**32
-"""How far the numbers of commits and events are ahead in a copy. What the original counts until the copy
-takes its place must not come to stand for something else: cursors of subscribers, above all."""
+"""The amount by which a backup's commit and event counters are advanced.
+
+The original keeps issuing numbers until the backup is restored. They must not be reused afterwards, above all
+because subscribers hold them as cursors.
+"""
 
 
-def back_up(path: str, target: str, told: Callable[[int, int], None], driver: Driver | None = None) -> None:
-    """Write a consistent copy of the file at ``path`` to ``target``, which must not exist.
+def back_up(
+    path: str, target: str, progress: Callable[[int, int], None], driver: Driver | None = None
+) -> None:
+    """Write a consistent backup of the database at ``path`` to ``target``.
 
     Args:
-        path: the store's file; it may be in use.
-        target: the copy.
-        told: is called now and then with how many pages are left, and how many there are.
-        driver: another one than the default.
+        path: the store's database file, which may be in use.
+        target: the path of the backup, which must not exist.
+        progress: called periodically with the remaining and the total number of pages.
+        driver: the SQLite driver. Defaults to apsw if it is installed.
 
     Raises:
-        Conflict: there is something called ``target`` already.
-        StoreError: the file cannot be read, or the copy not written.
+        Conflict: ``target`` already exists.
+        StoreError: the database cannot be read, or the backup cannot be written.
     """
     chosen = driver or default_driver()
     partial = f"{target}.partial-{secrets.token_hex(4)}"
     _require_absent(target)
     lock = FileLock(path, chosen)
     try:
-        _make_file(partial, mode=Path(path).stat().st_mode)
-        _copy(chosen, path, partial, told)
+        _create_file(partial, mode=Path(path).stat().st_mode)
+        _copy(chosen, path, partial, progress)
         _finish(chosen, partial)
         _publish(partial, target)
     finally:
@@ -60,43 +65,44 @@ def _require_absent(target: str) -> None:
         raise errors.Conflict(f"{target} exists already, and a backup overwrites nothing. Name another file.")
 
 
-def _make_file(path: str, mode: int) -> None:
-    """Make an empty file that is no more readable than the original: it has the same secrets."""
+def _create_file(path: str, mode: int) -> None:
+    """Create an empty backup file with the original's permissions, since it will hold the same secrets."""
     try:
         os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, mode & 0o777))
     except OSError as error:
         raise errors.StoreUnusable(
-            f"{path} cannot be made: {error.strerror}. Name a file in a folder that you may write to."
+            f"{path} cannot be created: {error.strerror}. Choose a file in a writable directory."
         ) from error
 
 
-def _copy(driver: Driver, path: str, target: str, told: Callable[[int, int], None]) -> None:
+def _copy(driver: Driver, path: str, target: str, progress: Callable[[int, int], None]) -> None:
     source = driver.connect(path, read_only=True)
     try:
-        # Within a transaction all is read from one snapshot. Else copying would begin anew whenever
-        # another process has written.
+        # A transaction pins one snapshot. Without it, the backup would restart whenever another process
+        # writes.
         source.run("BEGIN")
         check_ownership(source, path)
         if not source.rows("SELECT 1 FROM sqlite_master WHERE name = 'state'"):
             raise errors.StoreUnusable(f"{path} is empty. Check the path; there is nothing to copy.")
-        source.copy_to(target, told)
+        source.copy_to(target, progress)
         source.run("COMMIT")
     finally:
         source.close()
 
 
 def _finish(driver: Driver, path: str) -> None:
-    """Make the copy one file that can take the original's place, and check it."""
+    """Turn the copy into a standalone file that can replace the original, and check its integrity."""
     copy = driver.connect(path)
     try:
-        # By its number the copy can be told from the original (see ``identity``); nobody else has it open.
+        # A distant schema version distinguishes the backup from the original (see ``identity``). It is safe
+        # to set because no other connection has the backup open.
         version = (copy.schema_version() + 2**20 + secrets.randbits(29)) % 2**31
         for pragma in ("fullfsync = 1", "journal_mode = DELETE", f"schema_version = {version}"):
             copy.rows(f"PRAGMA {pragma}")
         copy.run("UPDATE state SET last_commit = last_commit + ?1, last_event = last_event + ?1", (LEAP,))
-        if rows_patiently(copy, "PRAGMA integrity_check(1)", path) != [("ok",)]:
+        if rows_with_retry(copy, "PRAGMA integrity_check(1)", path) != [("ok",)]:
             raise errors.StoreCorrupt(
-                "the store's file is damaged, and so would be the copy. Stop all processes and restore an "
+                "the store's file is damaged, so no backup was made. Stop all processes and restore an "
                 "earlier backup."
             )
     finally:
@@ -104,15 +110,15 @@ def _finish(driver: Driver, path: str) -> None:
 
 
 def _publish(partial: str, target: str) -> None:
-    """Give the copy its name, unless something else has it by now."""
+    """Move the finished backup to ``target``, failing if that path has been created meanwhile."""
     try:
         os.link(partial, target)
     except FileExistsError:
         _require_absent(target)
         raise
-    except OSError:  # there are file systems without links
+    except OSError:  # some file systems have no hard links
         _require_absent(target)
-        os.rename(partial, target)  # noqa: PTH104 - beside its sibling
+        os.rename(partial, target)  # noqa: PTH104 - matches os.link above
     folder = os.open(Path(target).absolute().parent, os.O_RDONLY)
     try:
         os.fsync(folder)

@@ -1,8 +1,8 @@
-"""One seam over two SQLite drivers: apsw, and the standard library's sqlite3.
+"""A common interface to two SQLite drivers: apsw and the standard library's sqlite3.
 
-Both are used in autocommit mode, so transactions begin and end where the SQL says so. What a
-driver raises becomes a ``StoreError`` here, except ``Busy``: another connection holds a lock, and
-only the caller knows how long it may wait.
+Both run in autocommit mode, so only explicit SQL begins and ends transactions. Driver exceptions are
+translated to ``StoreError``, except for lock contention. That raises ``Busy``, because the caller decides how
+long to wait.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ if TYPE_CHECKING:
 MEMORY: Final = ":memory:"
 
 SAFE_VERSION: Final = (3, 51, 3)
-"""Older versions can corrupt a file when two connections write or checkpoint at the same moment."""
+"""The first SQLite version that cannot corrupt a file during concurrent writes or checkpoints."""
 
 _SCHEMA_VERSION: Final = (40, 4)
-"""Where the header of a file has the number of its schema, and how long that is."""
+"""The offset and length of the schema version in the database file's header."""
 
 _STATEMENTS_CACHED: Final = 128
 _PAGES_AT_ONCE: Final = 1_024
-"""How much of a database is copied before the progress is told."""
+"""The number of pages that a backup copies between progress callbacks."""
 
 _BUSY: Final = 5
 _LOCKED: Final = 6
@@ -42,28 +42,28 @@ _CORRUPT: Final = 11
 _FULL: Final = 13
 _CANTOPEN: Final = 14
 _PROTOCOL: Final = 15
-"""A race for the locks of the log was lost, many times in a row. Nothing has happened."""
+"""SQLite's result code for repeatedly losing a race for the WAL locks. The statement had no effect."""
 _TOOBIG: Final = 18
 _CONSTRAINT: Final = 19
 _NOTADB: Final = 26
 
 _BUSY_SNAPSHOT: Final = _BUSY | 2 << 8
-"""The extended code of a transaction that reads what others have changed since, and wants to write."""
-_NO_ROOM_FOR_INDEX: Final = _IOERR | 19 << 8
-"""The file beside the log that all processes share could not grow."""
-_NO_LOCKS: Final = frozenset(_IOERR | reason << 8 for reason in (8, 9, 15, 20))
+"""SQLite's extended result code for a write attempted from an outdated read snapshot."""
+_IOERR_SHMSIZE: Final = _IOERR | 19 << 8
+"""SQLite's extended result code for a failure to grow the shared-memory (``-shm``) file."""
+_LOCK_ERRORS: Final = frozenset(_IOERR | reason << 8 for reason in (8, 9, 15, 20))
 
 
 class Busy(Exception):
-    """Another connection holds the lock. Nothing has happened; wait a little and try again."""
+    """Another connection holds the database lock. The statement had no effect and can be retried."""
 
 
 class Outdated(Busy):
-    """Others wrote since this transaction began to read, so it can never write."""
+    """The transaction can never write, because another connection committed after its first read."""
 
 
 class Connection(Protocol):
-    """What the store needs of a driver. Not to be used by two threads at the same time."""
+    """The connection interface that the store needs from a SQLite driver. Not thread-safe."""
 
     def run(self, sql: str, values: Sequence[Any] = ()) -> None:
         """Execute one statement."""
@@ -72,31 +72,31 @@ class Connection(Protocol):
         """Execute one statement and return all its rows."""
 
     def many(self, sql: str, sequence: Iterable[Sequence[Any]]) -> int:
-        """Execute one statement for each element; returns how many rows changed."""
+        """Execute a statement once per set of values, and return the number of changed rows."""
 
     def roll_back(self) -> None:
-        """End the open transaction without a trace. Harmless if there is none."""
+        """Roll back the open transaction, if any."""
 
     def pages_written(self) -> int | None:
-        """Pages this connection has written to disk, None if the driver cannot tell."""
+        """Return the number of pages this connection has written, or None if the driver has no count."""
 
     def schema_version(self) -> int:
-        """The number of the schema in the file itself; in the log where the driver sees only that."""
+        """Return the schema version in the main file. With sqlite3, it may come from the write-ahead log."""
 
-    def copy_to(self, path: str, told: Callable[[int, int], None]) -> None:
-        """Write the whole database, as it is now, into a new file.
+    def copy_to(self, path: str, on_progress: Callable[[int, int], None]) -> None:
+        """Copy a snapshot of the whole database to a new file.
 
         Args:
-            path: the file.
-            told: is called now and then with how many pages are left, and how many there are.
+            path: the destination file.
+            on_progress: called periodically with the remaining and the total number of pages.
         """
 
     def close(self, *, checkpoint: bool = True) -> None:
-        """Close the connection. Without a checkpoint, the log is left as it is where the driver can."""
+        """Close the connection. ``checkpoint=False`` skips the final checkpoint if the driver allows it."""
 
 
 class ApswConnection:
-    """A connection through apsw, which carries a SQLite of its own."""
+    """A connection through apsw, which bundles its own copy of SQLite."""
 
     def __init__(self, path: str, *, read_only: bool = False) -> None:
         flags = (
@@ -105,8 +105,8 @@ class ApswConnection:
         try:
             self._connection = apsw.Connection(path, flags=flags, statementcachesize=_STATEMENTS_CACHED)
         except apsw.Error as error:
-            raise _fault_of(error, apsw_code(error), path) from error
-        # Plans do not depend on bound values. Otherwise a read with a bound limit is compiled anew each time.
+            raise _translate_error(error, apsw_code(error), path) from error
+        # Keep query plans independent of bound values, or a query with a bound limit is recompiled each time.
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
         self._cursor = self._connection.cursor()
         self._path = path
@@ -118,14 +118,14 @@ class ApswConnection:
         try:
             return self._cursor.execute(sql, values).fetchall()
         except apsw.Error as error:
-            raise self._fault(error) from error
+            raise self._translate(error) from error
 
     def many(self, sql: str, sequence: Iterable[Sequence[Any]]) -> int:
         before = self._connection.total_changes()
         try:
             self._cursor.executemany(sql, sequence)
         except apsw.Error as error:
-            raise self._fault(error) from error
+            raise self._translate(error) from error
         return self._connection.total_changes() - before
 
     def roll_back(self) -> None:
@@ -138,29 +138,29 @@ class ApswConnection:
     def schema_version(self) -> int:
         return int.from_bytes(self._connection.read("main", 0, *_SCHEMA_VERSION)[1])
 
-    def copy_to(self, path: str, told: Callable[[int, int], None]) -> None:
+    def copy_to(self, path: str, on_progress: Callable[[int, int], None]) -> None:
         try:
             target = apsw.Connection(path, flags=apsw.SQLITE_OPEN_READWRITE)
             try:
                 with target.backup("main", self._connection, "main") as copying:
                     while not copying.done:
                         copying.step(_PAGES_AT_ONCE)
-                        told(copying.remaining, copying.page_count)
+                        on_progress(copying.remaining, copying.page_count)
             finally:
                 target.close()
         except apsw.Error as error:
-            raise _fault_of(error, apsw_code(error), path) from error
+            raise _translate_error(error, apsw_code(error), path) from error
 
     def close(self, *, checkpoint: bool = True) -> None:
         if not checkpoint:
             self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         self._connection.close()
 
-    def _fault(self, error: apsw.Error) -> Exception:
-        """The error to raise for one of the driver's."""
+    def _translate(self, error: apsw.Error) -> Exception:
+        """Translate an apsw error, using the system's errno where that is more specific."""
         code = apsw_code(error)
         reason = self._connection.system_errno if code in (_IOERR, _CANTOPEN) else 0
-        return _fault_of(error, _CODE_OF_ERRNO.get(reason, code), self._path)
+        return _translate_error(error, _CODE_OF_ERRNO.get(reason, code), self._path)
 
 
 class StandardConnection:
@@ -179,7 +179,7 @@ class StandardConnection:
                 cached_statements=_STATEMENTS_CACHED,
             )
         except sqlite3.Error as error:
-            raise _fault_of(error, standard_code(error), path) from error
+            raise _translate_error(error, standard_code(error), path) from error
 
     def run(self, sql: str, values: Sequence[Any] = ()) -> None:
         self.rows(sql, values)
@@ -188,14 +188,14 @@ class StandardConnection:
         try:
             return self._connection.execute(sql, values).fetchall()
         except sqlite3.Error as error:
-            raise _fault_of(error, standard_code(error), self._path) from error
+            raise _translate_error(error, standard_code(error), self._path) from error
 
     def many(self, sql: str, sequence: Iterable[Sequence[Any]]) -> int:
         before = self._connection.total_changes
         try:
             self._connection.executemany(sql, sequence)
         except sqlite3.Error as error:
-            raise _fault_of(error, standard_code(error), self._path) from error
+            raise _translate_error(error, standard_code(error), self._path) from error
         return self._connection.total_changes - before
 
     def roll_back(self) -> None:
@@ -209,24 +209,24 @@ class StandardConnection:
         ((version,),) = self.rows("PRAGMA schema_version")
         return int(version)
 
-    def copy_to(self, path: str, told: Callable[[int, int], None]) -> None:
+    def copy_to(self, path: str, on_progress: Callable[[int, int], None]) -> None:
         try:
             target = sqlite3.connect(_uri(path, read_only=False), uri=True)
             try:
                 self._connection.backup(
-                    target, pages=_PAGES_AT_ONCE, progress=lambda _, left, pages: told(left, pages)
+                    target, pages=_PAGES_AT_ONCE, progress=lambda _, left, pages: on_progress(left, pages)
                 )
             finally:
                 target.close()
         except sqlite3.Error as error:
-            raise _fault_of(error, standard_code(error), path) from error
+            raise _translate_error(error, standard_code(error), path) from error
 
     def close(self, *, checkpoint: bool = True) -> None:
         self._connection.close()
 
 
 class BorrowedApswConnection(ApswConnection):
-    """A connection of somebody else's through apsw, whose tracers do not touch our rows."""
+    """A wrapper for the application's apsw connection that bypasses its row and execution tracers."""
 
     def __init__(self, connection: apsw.Connection, path: str) -> None:
         self._connection = connection
@@ -237,7 +237,7 @@ class BorrowedApswConnection(ApswConnection):
 
 
 class BorrowedStandardConnection(StandardConnection):
-    """A connection of somebody else's through sqlite3, whose factories do not touch our rows."""
+    """A wrapper for the application's sqlite3 connection that bypasses its row and text factories."""
 
     def __init__(self, connection: sqlite3.Connection, path: str) -> None:
         self._connection = connection
@@ -251,23 +251,23 @@ class BorrowedStandardConnection(StandardConnection):
             cursor.row_factory = None
             return cursor.execute(sql, values).fetchall()
         except sqlite3.Error as error:
-            raise _fault_of(error, standard_code(error), self._path) from error
+            raise _translate_error(error, standard_code(error), self._path) from error
         finally:
             connection.text_factory = text_factory
 
 
 class Driver(Protocol):
-    """How to connect, and which SQLite one gets."""
+    """A SQLite driver: its name, the version of its SQLite library, and a connection factory."""
 
     name: str
     version: tuple[int, int, int]
 
     def connect(self, path: str, *, read_only: bool = False) -> Connection:
-        """Open a connection. Raises a ``StoreError`` if that is impossible."""
+        """Open a connection, or raise ``StoreError``."""
 
 
 class ApswDriver:
-    """The default driver."""
+    """The default SQLite driver, based on apsw."""
 
     name = "apsw"
 
@@ -279,7 +279,7 @@ class ApswDriver:
 
 
 class StandardDriver:
-    """The driver of last resort, for installations without apsw."""
+    """The fallback SQLite driver, for installations without apsw."""
 
     name = "sqlite3"
 
@@ -291,22 +291,22 @@ class StandardDriver:
 
 
 def default_driver() -> Driver:
-    """The one through apsw where that is installed, else the standard library's."""
+    """Return the apsw driver if apsw is installed, otherwise the standard library's driver."""
     return StandardDriver() if apsw is None else ApswDriver()
 
 
 def is_safe_to_share(version: tuple[int, int, int]) -> bool:
-    """True if several processes may have one file open with this SQLite."""
+    """Return whether several processes can safely share a file with this SQLite version."""
     return version >= SAFE_VERSION
 
 
 def apsw_code(error: Exception) -> int:
-    """The primary SQLite result code of an apsw error, 0 if it has none."""
+    """Return the primary SQLite result code of an apsw error, or 0 if it has none."""
     return getattr(error, "result", 0) & 0xFF
 
 
 def standard_code(error: Exception) -> int:
-    """The primary SQLite result code of a sqlite3 error, 0 if it has none."""
+    """Return the primary SQLite result code of a sqlite3 error, or 0 if it has none."""
     return getattr(error, "sqlite_errorcode", 0) & 0xFF
 
 
@@ -315,21 +315,21 @@ def _extended_code(error: Exception) -> int:
     return code
 
 
-def _fault_of(error: Exception, code: int, path: str) -> Exception:
-    """The error to raise for a driver's error. A fault never looks like «not found»."""
+def _translate_error(error: Exception, code: int, path: str) -> Exception:
+    """Translate a driver error to ``Busy``, ``Outdated`` or a ``StoreError``."""
     if _extended_code(error) == _BUSY_SNAPSHOT:
         return Outdated(str(error))
     if code in {_BUSY, _LOCKED, _PROTOCOL}:
         return Busy(str(error))
-    known = _EXTENDED_FAULTS.get(_extended_code(error)) or _FAULTS.get(code)
+    known = _EXTENDED_ERRORS.get(_extended_code(error)) or _ERRORS.get(code)
     if known is None:
         return errors.StoreError(f"{path}: SQLite refused a statement: {error}. Report it.")
-    fault, words = known
-    return fault(f"{path}: {words} ({error})")
+    error_type, message = known
+    return error_type(f"{path}: {message} ({error})")
 
 
-_FAULTS: Final[dict[int, tuple[type[errors.StoreError], str]]] = {
-    _NOMEM: (errors.StoreOverloaded, "there is no memory left, or no file may be opened any more."),
+_ERRORS: Final[dict[int, tuple[type[errors.StoreError], str]]] = {
+    _NOMEM: (errors.StoreOverloaded, "out of memory or file descriptors."),
     _READONLY: (
         errors.StoreReadOnly,
         "cannot be written. Check the permissions of file, directory and disk.",
@@ -346,14 +346,14 @@ _FAULTS: Final[dict[int, tuple[type[errors.StoreError], str]]] = {
     _NOTADB: (errors.StoreCorrupt, "this is not a SQLite database. Choose another path or restore a backup."),
 }
 
-_EXTENDED_FAULTS: Final[dict[int, tuple[type[errors.StoreError], str]]] = {
-    _NO_ROOM_FOR_INDEX: _FAULTS[_FULL],
+_EXTENDED_ERRORS: Final[dict[int, tuple[type[errors.StoreError], str]]] = {
+    _IOERR_SHMSIZE: _ERRORS[_FULL],
     **dict.fromkeys(
-        _NO_LOCKS,
-        (errors.StoreUnreachable, "the file system does not give the locks. Put the file on a local disk."),
+        _LOCK_ERRORS,
+        (errors.StoreUnreachable, "the file system does not support locking. Put the file on a local disk."),
     ),
 }
-"""What an extended code tells more exactly."""
+"""The error type and message for SQLite extended result codes, which override the primary codes."""
 
 _CODE_OF_ERRNO: Final = {
     errno.ENOSPC: _FULL,
@@ -362,7 +362,7 @@ _CODE_OF_ERRNO: Final = {
     errno.EMFILE: _NOMEM,
     errno.ENFILE: _NOMEM,
 }
-"""What the system says of a fault tells more than SQLite's own code."""
+"""The SQLite result code to use for each errno that is more specific than SQLite's own code."""
 
 
 def _version(text: str) -> tuple[int, int, int]:

@@ -1,4 +1,4 @@
-"""What lies under a file: a disk of this machine, its memory, or another machine."""
+"""Detection of the file system under a database file: a local disk, memory or a network mount."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 UNKNOWN: Final = "unknown"
 IN_MEMORY: Final = frozenset({"ramfs", "tmpfs"})
-"""File systems that power loss empties."""
+"""File systems that lose their contents on power loss."""
 REMOTE: Final = frozenset(
     {
         "9p", "afs", "ceph", "cifs", "fakeowner", "fuse.ceph", "fuse.gcsfuse", "fuse.glusterfs",
@@ -16,19 +16,19 @@ REMOTE: Final = frozenset(
         "smbfs", "vboxsf", "virtiofs", "vmhgfs",
     }
 )  # fmt: skip
-"""File systems that another machine may write to as well, a host beside its virtual machine included."""
+"""File systems that another machine can also write to, including folders shared with a virtual machine."""
 
 
 def file_system_of(path: str, mounts: str = "/proc/self/mountinfo") -> str:
-    """The type of the file system that a file is on, as Linux names it; ``UNKNOWN`` elsewhere."""
+    """Return the Linux name of a file's file system type, or ``UNKNOWN`` on other systems."""
     try:
         device = Path(path).stat().st_dev
         lines = Path(mounts).read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:
         return UNKNOWN
-    place = f"{os.major(device)}:{os.minor(device)}"
+    device_id = f"{os.major(device)}:{os.minor(device)}"
     for line in lines:
-        fields, _, described = line.partition(" - ")
-        if fields.split(" ")[2:3] == [place]:
-            return described.partition(" ")[0]
+        fields, _, details = line.partition(" - ")
+        if fields.split(" ")[2:3] == [device_id]:
+            return details.partition(" ")[0]
     return UNKNOWN

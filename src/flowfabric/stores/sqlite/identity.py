@@ -1,12 +1,12 @@
-"""Whether the open file is still the one of that name, and whether the log beside it is its own.
+"""Detection of a replaced database file, and of a write-ahead log that belongs to another file.
 
-SQLite goes on with the file that it has opened. If a backup is put in its place meanwhile, commits
-are acknowledged that nobody finds again, or end up in the backup and damage it. And a write-ahead log
-that the former file has left behind would be taken for that of the new one.
+SQLite keeps using the file that it opened. If a backup is restored meanwhile, acknowledged commits are either
+lost or corrupt the restored file. Likewise, a write-ahead log left by the old file would be applied to the
+new file.
 
-So a file has an identity: its place on the disk, and the number of its schema. That grows by one with
-each change of a table, and a backup gets one that is far away. The identity is compared after every commit
-and at every look for changes, and noted beside the file for the next one who opens it.
+A file is therefore identified by its inode and its schema version. The schema version increases by one with
+each schema change, and a backup gets a distant value. The identity is checked after every commit and on every
+poll for changes, and is saved in the lock file for the next process that opens the database.
 """
 
 from __future__ import annotations
@@ -18,57 +18,57 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
-from flowfabric.stores.sqlite.schema import rows_patiently
+from flowfabric.stores.sqlite.schema import rows_with_retry
 
 if TYPE_CHECKING:
     from flowfabric.stores.sqlite.driver import Connection, Driver
     from flowfabric.stores.sqlite.lock import FileLock
 
 SCHEMA_CHANGES_MAX: Final = 2**16
-"""Numbers of schemas that are nearer than this belong to the same file."""
+"""Two schema versions that differ by less than this are taken to belong to the same database."""
 
 _NOTE: Final = re.compile(r"\d+ \d+")
 _logger = logging.getLogger("flowfabric.stores")
 
 
 class FileIdentity:
-    """Which file a connection has opened.
+    """The identity of the database file that a connection has opened.
 
     Args:
-        path: the name that it was opened by.
-        connection: a connection to it, which nobody else uses during a call.
+        path: the path by which the file was opened.
+        connection: a connection to the file. It must not be used concurrently with this object's methods.
     """
 
     def __init__(self, path: str, connection: Connection) -> None:
-        self._path = os.path.abspath(path)  # noqa: PTH100 - the process may go to another folder later
+        self._path = os.path.abspath(path)  # noqa: PTH100 - the working directory may change later
         self._connection = connection
-        found = Path(path).stat()
-        self._place = found.st_dev, found.st_ino
-        self._written_ns = found.st_mtime_ns
+        status = Path(path).stat()
+        self._inode = status.st_dev, status.st_ino
+        self._written_ns = status.st_mtime_ns
         self._schema_version = connection.schema_version()
 
     def __str__(self) -> str:
-        # Without the device, whose number may be another one after a restart of the machine.
-        return f"{self._place[1]} {self._schema_version}"
+        # Omit the device number, which can change when the machine restarts.
+        return f"{self._inode[1]} {self._schema_version}"
 
-    def has_schema_of(self, noted: str) -> bool:
-        """Whether the content may be that of a file that was noted like this, wherever that was."""
-        return _are_near(int(noted.split()[1]), self._schema_version)
+    def has_schema_of(self, saved: str) -> bool:
+        """Return whether the schema version is close to that of a saved identity, ignoring the inode."""
+        return _are_near(int(saved.split()[1]), self._schema_version)
 
     def require_same(self) -> None:
-        """Refuse to go on if the file of that name is another one now.
+        """Check that the path still refers to the same database file.
 
         Raises:
-            StoreReplaced: it was replaced, overwritten with a backup, moved or removed.
+            StoreReplaced: the file was replaced, overwritten with a backup, moved or deleted.
         """
         try:
-            found = os.stat(self._path)  # noqa: PTH116 - it is called after each commit
+            status = os.stat(self._path)  # noqa: PTH116 - hot path, run after each commit
         except FileNotFoundError:
             raise self._replaced("was moved or removed") from None
-        if (found.st_dev, found.st_ino) != self._place:
+        if (status.st_dev, status.st_ino) != self._inode:
             raise self._replaced("was replaced")
-        if found.st_mtime_ns != self._written_ns:
-            self._written_ns = found.st_mtime_ns
+        if status.st_mtime_ns != self._written_ns:
+            self._written_ns = status.st_mtime_ns
             if not _are_near(self._connection.schema_version(), self._schema_version):
                 raise self._replaced("was overwritten with a backup")
 
@@ -81,42 +81,42 @@ class FileIdentity:
 
 
 def require_own_log(path: str, driver: Driver, lock: FileLock) -> None:
-    """Refuse a write-ahead log that does not belong to the file, before anybody moves it into the file.
+    """Reject a write-ahead log that belongs to another database, before it can be checkpointed.
 
-    The log of a file with a far schema is never its own. One that only has another place on the disk may
-    be: the folder was copied as a whole. So the two are checked together, which takes time, and is done
-    only once.
+    If the database's schema version is far from the saved version, the log is foreign. If only the inode
+    differs, the whole directory may have been copied, so a slow integrity check decides. That check runs
+    once.
 
     Raises:
-        StoreCorrupt: the two do not fit together.
+        StoreCorrupt: the write-ahead log does not belong to the database.
     """
-    noted = lock.note
-    if not (_NOTE.fullmatch(noted) and log_bytes(path) and Path(path).exists()):
+    saved = lock.note
+    if not (_NOTE.fullmatch(saved) and log_bytes(path) and Path(path).exists()):
         return
     connection = driver.connect(path, read_only=True)
     try:
-        found = FileIdentity(path, connection)
-        is_own = found.has_schema_of(noted)
-        if is_own and str(found).split()[0] != noted.split()[0]:
-            _logger.warning("%s is another file than the last time; checking whether its log fits.", path)
-            is_own = rows_patiently(connection, "PRAGMA integrity_check(1)", path) == [("ok",)]
+        identity = FileIdentity(path, connection)
+        is_own = identity.has_schema_of(saved)
+        if is_own and str(identity).split()[0] != saved.split()[0]:
+            _logger.warning("%s has a new inode; checking that its write-ahead log belongs to it.", path)
+            is_own = rows_with_retry(connection, "PRAGMA integrity_check(1)", path) == [("ok",)]
     except errors.StoreCorrupt:
         is_own = False
     finally:
         connection.close()
     if not is_own:
         raise errors.StoreCorrupt(
-            f"{path} and its log do not fit together: {path}-wal is that of the file that was there before. "
+            f"{path} and its log do not fit together: {path}-wal belongs to the previous database file. "
             f"Stop all processes that use it and move {path}-wal and {path}-shm away."
         )
 
 
-def _are_near(one: int, other: int) -> bool:
-    return abs(one - other) < SCHEMA_CHANGES_MAX
+def _are_near(first: int, second: int) -> bool:
+    return abs(first - second) < SCHEMA_CHANGES_MAX
 
 
 def log_bytes(path: str) -> int:
-    """How long the write-ahead log of a file is."""
+    """Return the size of a database's write-ahead log in bytes, or 0 if there is none."""
     try:
         return Path(f"{path}-wal").stat().st_size
     except FileNotFoundError:

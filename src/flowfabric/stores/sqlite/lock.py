@@ -1,14 +1,14 @@
-"""The lock that keeps apart what must not share a file, and the note beside it of which file that is.
+"""The lock file that prevents unsafe sharing of a SQLite database and records the database's identity.
 
-Beside the file lies ``<file>-lock``. Every process that opens the file locks it: shared where its
-SQLite is safe to share (``driver.SAFE_VERSION``), exclusively otherwise. It is a file of its own
-because closing any handle of the database itself would drop SQLite's locks.
+Every process that opens the database locks ``<file>-lock``: shared if its SQLite version is safe to share
+(``driver.SAFE_VERSION``), otherwise exclusive. A separate file is needed because closing any descriptor of
+the database itself would drop SQLite's locks.
 
-For the same reason all connections of a process to one file go through one copy of SQLite: the
-locks belong to the process, and a copy does not know of those that another one holds.
+For the same reason, all of a process's connections to one database must use the same copy of SQLite. The
+locks belong to the process, and each copy tracks only its own.
 
-A forked process inherits what SQLite remembers of locks, and not the locks. So a file that was open at
-the fork is not opened there: it would be damaged as soon as the process before closes it.
+A forked process inherits SQLite's record of its locks, but not the locks themselves. A database that was open
+during the fork therefore cannot be opened in the child: it would be corrupted when the parent closes it.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ _NOTE_BYTES_MAX: Final = 64
 
 
 class FileLock:
-    """The lock that a process holds while it has the file open.
+    """The lock that a process holds while it has a database file open.
 
     Raises:
-        StoreUnusable: the directory is missing; or the file is open elsewhere, and one of the two
-            has a SQLite that is not safe to share; or this process has it open through another
-            copy of SQLite, or was forked while it was open.
+        StoreUnusable: the directory does not exist; the file is open elsewhere and either side uses a
+            SQLite version that is unsafe to share; this process has it open through another copy of
+            SQLite; or this process was forked while the file was open.
     """
 
     def __init__(self, path: str, driver: Driver) -> None:
@@ -44,7 +44,7 @@ class FileLock:
         self._file = os.fstat(self._descriptor).st_ino, os.fstat(self._descriptor).st_dev
         try:
             self._lock(path, shared=is_safe_to_share(driver.version))
-            self._join(path)
+            self._register(path)
         except errors.StoreUnusable:
             self._close()
             raise
@@ -54,31 +54,30 @@ class FileLock:
             fcntl.flock(self._descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
         except OSError as error:
             raise errors.StoreUnusable(
-                f"{path} is open in another process or over another connection of this one, and one of the "
-                "two has a SQLite that is too old to share a file. Close the other one, or install apsw and "
+                f"{path} is open in another process or connection, and one of the two uses a SQLite version "
+                "that is too old to share a file. Close the other process or connection, or install apsw and "
                 "use it for both."
             ) from error
 
-    def _join(self, path: str) -> None:
+    def _register(self, path: str) -> None:
         with _users_lock:
             if self._file in _open_at_fork:
                 raise errors.StoreUnusable(
-                    f"{path} was open when this process was forked from another one, and SQLite would damage "
-                    "it if it was opened here as well. Start FlowFabric after the fork, or start processes "
-                    "with the method 'spawn'."
+                    f"{path} was open when this process was forked, so opening it here would corrupt it. "
+                    "Start FlowFabric after the fork, or use the 'spawn' start method."
                 )
             others = _users[self._file].keys() - {self._driver}
             if others:
                 raise errors.StoreUnusable(
                     f"{path} is open in this process through {min(others)}, so it cannot be used through "
-                    f"{self._driver} as well: each has a SQLite of its own, and the two drop each other's "
+                    f"{self._driver} as well: each has its own copy of SQLite, and they drop each other's "
                     f"locks. Use {min(others)} for both, or another process for one of them."
                 )
             _users[self._file][self._driver] += 1
 
     @property
     def note(self) -> str:
-        """What was noted last, by whichever process."""
+        """The text that any process last wrote to the lock file: the database file's identity."""
         return os.pread(self._descriptor, _NOTE_BYTES_MAX, 0).decode("ascii", "replace").strip()
 
     @note.setter
@@ -86,7 +85,7 @@ class FileLock:
         os.pwrite(self._descriptor, text.ljust(_NOTE_BYTES_MAX).encode("ascii"), 0)
 
     def release(self) -> None:
-        """Let go of the lock. Doing so twice is harmless."""
+        """Release the lock. Releasing twice is harmless."""
         with _users_lock:
             if self._descriptor < 0:
                 return
@@ -101,17 +100,17 @@ class FileLock:
 
 
 _users: defaultdict[tuple[int, int], Counter[str]] = defaultdict(Counter)
-"""For each lock file, how often this process has the database open through which driver."""
+"""For each lock file, the number of times this process has opened the database with each driver."""
 
 _users_lock = threading.RLock()
-"""Not a plain lock: a connection that is collected lets go of its file at any moment."""
+"""Guards ``_users``. Reentrant, because garbage collection can release a ``FileLock`` at any moment."""
 
 _open_at_fork: set[tuple[int, int]] = set()
-"""The lock files of what was open when this process was forked."""
+"""The lock files of the databases that were open when this process was forked."""
 
 
 def _after_fork() -> None:
-    global _users_lock  # noqa: PLW0603 - somebody who is not here may hold it
+    global _users_lock  # noqa: PLW0603 - a thread of the parent may have held it
     _users_lock = threading.RLock()
     _open_at_fork.update(_users)
 
@@ -120,7 +119,7 @@ os.register_at_fork(after_in_child=_after_fork)
 
 
 def _open_lock_file(path: str) -> int:
-    """Open the lock file; it is made if needed."""
+    """Open a database's lock file, creating it if needed."""
     directory = Path(path).absolute().parent
     if not directory.is_dir():
         raise errors.StoreUnusable(

@@ -1,4 +1,4 @@
-"""Opening the file: with which settings, and what an acknowledged commit then survives."""
+"""Opening a SQLite file: connection settings, migrations and the durability check."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from flowfabric.stores.sqlite.schema import (
     check_ownership,
     migrate_connection,
     pending_migrations,
-    rows_patiently,
+    rows_with_retry,
 )
 
 if TYPE_CHECKING:
@@ -28,28 +28,28 @@ if TYPE_CHECKING:
 
 LEVELS: Final = ("D0", "D1", "D2", "D3")
 LEVEL_OF_SYNCHRONOUS: Final = {0: "D0", 1: "D1", 2: "D2", 3: "D2"}
-"""What ``PRAGMA synchronous`` promises together with a write-ahead log."""
+"""The durability level of each ``PRAGMA synchronous`` value in WAL mode."""
 
 CACHE_KIB: Final = 64 * 1024
 READER_PAGES: Final = 64
-"""A reader's cache is worthless after every commit of the writer; a small one is soon forgotten."""
+"""A read connection's cache size. Every commit invalidates the cache, and a small cache clears faster."""
 WAL_BYTES_KEPT: Final = 64 * 1024 * 1024
-"""A write-ahead log that had to grow beyond this is cut back once it was checkpointed."""
+"""The size to which a larger write-ahead log is truncated after a checkpoint."""
 
 WAL_BYTES_MAX: Final = 512 * 1024 * 1024
-"""A write-ahead log that is longer cannot be moved into the file, because somebody still reads from it."""
+"""The write-ahead log size above which a long-running reader is assumed to block checkpoints."""
 
 _logger = logging.getLogger("flowfabric.stores")
 
 
 def migrate(path: str, driver: Driver | None = None) -> list[Migration]:
-    """Bring the file at ``path`` up to date, creating it if needed, and close it again.
+    """Apply the pending migrations to the file at ``path``, creating it if needed.
 
     Returns:
-        The migrations that were applied now, oldest first.
+        The migrations that this call applied, oldest first.
 
     Raises:
-        StoreError: as ``SqliteStore.open`` does.
+        StoreError: for the same reasons as ``SqliteStore.open``.
     """
     chosen = driver or default_driver()
     lock = FileLock(path, chosen)
@@ -64,23 +64,23 @@ def migrate(path: str, driver: Driver | None = None) -> list[Migration]:
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """How a file is to be opened."""
+    """The options for opening a SQLite file."""
 
     path: str
     driver: Driver
     synchronous: str
     required_level: str | None
-    """Refuse less than this. None for what ``synchronous`` gives, whatever the file system adds to that."""
+    """The minimum durability level. None accepts the level that ``synchronous`` and the file system give."""
     wal_pages_max: int
     busy_timeout_ms: int
     allow_clock_offset: bool
 
 
 def pending(path: str, driver: Driver | None = None) -> list[Migration]:
-    """The migrations that the file at ``path`` still lacks. Nothing is changed.
+    """Return the migrations that the file at ``path`` still needs, without applying them.
 
     Raises:
-        StoreError: the file cannot be read, belongs to another program, or is newer than this one.
+        StoreError: the file is unreadable, or belongs to another program or a newer FlowFabric version.
     """
     connection = (driver or default_driver()).connect(path, read_only=True)
     try:
@@ -91,17 +91,17 @@ def pending(path: str, driver: Driver | None = None) -> list[Migration]:
 
 
 class OpenFile:
-    """What a store holds while its file is open. Made and closed in a thread, as both may block.
+    """The connections and file lock of an open store. Opened and closed in a thread, as both can block.
 
     Attributes:
-        writer: the one connection that writes, and checkpoints.
-        reader: reads while the writer commits. None in memory, where only the writer exists.
-        walker: for reads that walk over many rows, in a thread of their own. None in memory.
-        replaced: why nothing can be done any more, once another file has this one's name.
+        writer: the only connection that writes and checkpoints.
+        reader: the connection for reads while the writer commits. None for an in-memory database.
+        scan_reader: the connection for long reads, which run in a thread. None for an in-memory database.
+        replaced: the error that all operations raise once the database file has been replaced.
     """
 
     reader: Connection | None = None
-    walker: Connection | None = None
+    scan_reader: Connection | None = None
 
     def __init__(self, settings: Settings) -> None:
         path, in_file = settings.path, settings.path != MEMORY
@@ -118,16 +118,16 @@ class OpenFile:
                 _require_no_clock_offset(self.writer, path)
             if in_file:
                 self.reader = _open_reader(settings, busy_timeout_ms=0)
-                self.walker = _open_reader(settings, busy_timeout_ms=settings.busy_timeout_ms)
+                self.scan_reader = _open_reader(settings, busy_timeout_ms=settings.busy_timeout_ms)
         except BaseException:
             self.close()
             raise
 
-    def require_in_place(self) -> None:
-        """Refuse to go on with a file that does not have its name any more. Uses the writer.
+    def require_same_file(self) -> None:
+        """Check that the open database is still the file at its path. Uses the write connection.
 
         Raises:
-            StoreReplaced: somebody has replaced, moved or removed it.
+            StoreReplaced: the file was replaced, moved or deleted.
         """
         if self._identity is None:
             return
@@ -135,27 +135,27 @@ class OpenFile:
             self._identity.require_same()
         except errors.StoreReplaced as replaced:
             self.replaced = replaced
-            _logger.error("%s", replaced)  # noqa: TRY400 - what it says is all that there is
+            _logger.error("%s", replaced)  # noqa: TRY400 - a traceback adds nothing
             raise
 
-    def warn_of_endless_log(self, path: str) -> None:
-        """Tell whoever watches that the log grows until the disk is full."""
+    def warn_of_large_log(self, path: str) -> None:
+        """Log a warning if the write-ahead log is so large that it may grow until the disk is full."""
         size = log_bytes(path)
         if size > WAL_BYTES_MAX:
             _logger.warning(
-                "%s-wal has grown to %d MiB, because a connection has been reading for long. Find the "
-                "one that has left a transaction open, or wait for the backup that is being made.",
+                "%s-wal has grown to %d MiB because of a long-running read. Find the connection that has "
+                "left a transaction open, or wait for a running backup to finish.",
                 path,
                 size // 1024**2,
             )
 
     def close(self) -> None:
-        """Close everything, the writer last: the last connection moves the log into the file.
+        """Close all connections, the writer last, because the last connection checkpoints the log.
 
-        Unless the file was replaced: what has its name now must be left alone.
+        If the file was replaced, the checkpoint is skipped so that the new file is not touched.
         """
         try:
-            for connection in (self.reader, self.walker):
+            for connection in (self.reader, self.scan_reader):
                 if connection is not None:
                     connection.close(checkpoint=self.replaced is None)
             if self.replaced is None:
@@ -171,7 +171,7 @@ class OpenFile:
 
 
 def _open_writer(settings: Settings, lock: FileLock | None) -> tuple[Connection, FileIdentity | None]:
-    """The connection that writes, and which file it has opened; None in memory."""
+    """Open the write connection. Also return the file's identity, or None for an in-memory database."""
     path = settings.path
     identity = None
     if lock is not None:
@@ -181,7 +181,7 @@ def _open_writer(settings: Settings, lock: FileLock | None) -> tuple[Connection,
         migrate_connection(connection, path)
         for pragma in (
             f"synchronous = {settings.synchronous}",
-            # On macOS only these reach the disk behind the cache of the drive; elsewhere they are no-ops.
+            # On macOS, only these two pragmas flush the drive's cache. Elsewhere they are no-ops.
             "fullfsync = 1",
             "checkpoint_fullfsync = 1",
             f"cache_size = -{CACHE_KIB}",
@@ -190,13 +190,13 @@ def _open_writer(settings: Settings, lock: FileLock | None) -> tuple[Connection,
             "temp_store = MEMORY",
             "mmap_size = 0",
         ):
-            rows_patiently(connection, f"PRAGMA {pragma}", path)
+            rows_with_retry(connection, f"PRAGMA {pragma}", path)
         if lock is not None:
             identity = FileIdentity(path, connection)
             lock.note = str(identity)
-    except errors.StoreReadOnly as fault:
+    except errors.StoreReadOnly as error:
         connection.close()
-        raise errors.StoreUnusable(fault.message) from fault
+        raise errors.StoreUnusable(error.message) from error
     except BaseException:
         connection.close()
         raise
@@ -204,7 +204,7 @@ def _open_writer(settings: Settings, lock: FileLock | None) -> tuple[Connection,
 
 
 def _open_reader(settings: Settings, *, busy_timeout_ms: int) -> Connection:
-    """A connection that only reads, and never checkpoints."""
+    """Open a read-only connection that never checkpoints."""
     connection = settings.driver.connect(settings.path, read_only=True)
     try:
         for pragma in (
@@ -215,7 +215,7 @@ def _open_reader(settings: Settings, *, busy_timeout_ms: int) -> Connection:
             "temp_store = MEMORY",
             "mmap_size = 0",
         ):
-            rows_patiently(connection, f"PRAGMA {pragma}", settings.path)
+            rows_with_retry(connection, f"PRAGMA {pragma}", settings.path)
     except BaseException:
         connection.close()
         raise
@@ -224,8 +224,8 @@ def _open_reader(settings: Settings, *, busy_timeout_ms: int) -> Connection:
 
 def _close_writer(writer: Connection) -> None:
     try:
-        # Empties the log even when other processes keep the file open; if they are using it, it
-        # stays, and this does not wait.
+        # Empty the write-ahead log even if other processes have the file open. If they are using the log,
+        # this fails without waiting.
         writer.run("PRAGMA wal_checkpoint(TRUNCATE)")
     except Busy:
         pass
@@ -234,34 +234,34 @@ def _close_writer(writer: Connection) -> None:
 
 
 def _attest(connection: Connection, settings: Settings) -> Durability:
-    """Read back the settings and say what an acknowledged commit survives.
+    """Determine the durability level from the connection's settings and the file system.
 
     Raises:
-        StoreUnusable: that is less than was required.
+        StoreUnusable: the level is lower than required.
     """
     path, driver = settings.path, settings.driver
-    ((journal_mode,),) = rows_patiently(connection, "PRAGMA journal_mode", path)
-    ((synchronous,),) = rows_patiently(connection, "PRAGMA synchronous", path)
-    usual_level = "D0" if path == MEMORY else LEVEL_OF_SYNCHRONOUS[synchronous]
-    level = usual_level if journal_mode == "wal" else "D0"
-    required_level = settings.required_level or usual_level
+    ((journal_mode,),) = rows_with_retry(connection, "PRAGMA journal_mode", path)
+    ((synchronous,),) = rows_with_retry(connection, "PRAGMA synchronous", path)
+    default_level = "D0" if path == MEMORY else LEVEL_OF_SYNCHRONOUS[synchronous]
+    level = default_level if journal_mode == "wal" else "D0"
+    required_level = settings.required_level or default_level
     file_system = filesystem.file_system_of(path)
     if level == "D2" and file_system in filesystem.IN_MEMORY | filesystem.REMOTE:
         level = "D1"
         if settings.required_level is None:
             required_level = level
-            _warn_of_medium(path, file_system)
+            _warn_of_file_system(path, file_system)
     if LEVELS.index(level) < LEVELS.index(required_level):
         raise errors.StoreUnusable(
             f"{path} gives durability level {level}, but {required_level} is required "
             f"(journal_mode={journal_mode}, synchronous={synchronous}, file system {file_system}). Use "
-            "synchronous FULL on a local disk, or require less."
+            "synchronous FULL on a local disk, or lower the required level."
         )
     safe = is_safe_to_share(driver.version)
     version = ".".join(str(part) for part in driver.version)
     if not safe and path != MEMORY:
         _logger.warning(
-            "SQLite %s has a defect that can damage a shared file, so %s is locked for this process alone. "
+            "SQLite %s has a bug that can corrupt a shared file, so %s is locked for this process only. "
             "Install apsw to share it.",
             version,
             path,
@@ -281,13 +281,13 @@ def _attest(connection: Connection, settings: Settings) -> Durability:
     )
 
 
-def _warn_of_medium(path: str, file_system: str) -> None:
+def _warn_of_file_system(path: str, file_system: str) -> None:
     if file_system in filesystem.IN_MEMORY:
-        _logger.warning("%s is on a %s, in memory: power loss takes all of it.", path, file_system)
+        _logger.warning("%s is on a %s, which is held in memory: power loss erases it.", path, file_system)
         return
     _logger.warning(
-        "%s is on a %s. What a commit survives is up to the other machine, and processes on two machines, a "
-        "host and its virtual machine included, damage the file. Use a local disk, or a PostgreSQL or Valkey "
+        "%s is on a %s. Durability depends on the remote machine, and processes on two machines (including "
+        "a host and its virtual machine) can corrupt the file. Use a local disk, or a PostgreSQL or Valkey "
         "server for several machines.",
         path,
         file_system,
@@ -298,5 +298,5 @@ def _require_no_clock_offset(connection: Connection, path: str) -> None:
     offset_ms = read_state(connection).clock_offset_ms
     if offset_ms != 0:
         raise errors.StoreUnusable(
-            f"the clock of {path} was set {offset_ms} ms off by a test. Use a file that no test has touched."
+            f"the clock of {path} was shifted by {offset_ms} ms in a test. Use a file that no test has used."
         )

@@ -1,4 +1,4 @@
-"""Reading the heads of queues; see ``stores.base.Take``."""
+"""Reading and reserving queue heads in SQLite; see ``stores.base.Take``."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ _RECORDS: Final = (
 
 
 def read_rows(connection: Connection, take: Take) -> Taken:
-    """The rows of one queue. A take that reserves needs a writing transaction."""
+    """Return the first rows of a queue. Reserving them requires an open write transaction."""
     now = host_clock_ms()
-    asker = take.scope, take.taker, now
-    rows = connection.rows(_ROWS, (*asker, *(take.after or BEFORE_ALL_ROWS), take.limit))
+    parameters = take.scope, take.taker, now
+    rows = connection.rows(_ROWS, (*parameters, *(take.after or BEFORE_ALL_ROWS), take.limit))
     if take.reserves and len(rows) == take.limit:
         connection.run(
             "DELETE FROM ff_reservation WHERE ends_at NOT BETWEEN ? AND ?", (now, now + RESERVED_MS)
@@ -40,15 +40,15 @@ def read_rows(connection: Connection, take: Take) -> Taken:
             "REPLACE INTO ff_reservation VALUES (?, ?, ?, ?, ?, ?, ?)",
             (take.scope, take.taker, now + RESERVED_MS, *rows[0], *rows[-1]),
         )
-    return Taken(rows, [], len(connection.rows(_OF_OTHERS, asker)))
+    return Taken(rows, [], len(connection.rows(_OF_OTHERS, parameters)))
 
 
 def add_records(connection: Connection, take: Take, taken: Taken) -> Taken:
-    """Add the executions and the small inputs of the first rows."""
+    """Add the executions and small inputs of the first ``take.records`` rows to ``taken``."""
     if members := [member for _, member in taken.rows[: take.records]]:
         names = msgspec.json.encode([stored_name(member) + SEPARATOR for member in members]).decode()
-        found = connection.rows(_RECORDS, (names, SMALL_BYTES_MAX))
-        stored = [(f"{Execution.KIND}/{row[0]}", row[1], row[2]) for row in found]
-        stored += [(f"{Payload.KIND}/{row[0]}", row[3], row[4]) for row in found]
+        rows = connection.rows(_RECORDS, (names, SMALL_BYTES_MAX))
+        stored = [(f"{Execution.KIND}/{row[0]}", row[1], row[2]) for row in rows]
+        stored += [(f"{Payload.KIND}/{row[0]}", row[3], row[4]) for row in rows]
         taken.records.extend(readable_rows(stored))
     return taken

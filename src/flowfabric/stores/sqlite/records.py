@@ -1,4 +1,4 @@
-"""Reading and writing the tables: plain functions over one connection, no waiting, no threads."""
+"""Synchronous functions that read and write the SQLite tables over one connection, without retries."""
 
 from __future__ import annotations
 
@@ -39,14 +39,13 @@ if TYPE_CHECKING:
     from flowfabric.stores.sqlite.driver import Connection
 
 END: Final = b""
-"""Sorts behind every text: SQLite orders blobs after texts."""
+"""An upper bound for all text values, because SQLite sorts blobs after text."""
 
 _ALL_KEYS: Final = "(" + " UNION ALL ".join(f"SELECT key FROM {table}" for table in TABLES) + ")"
 
-# The clock's row and all records in one statement, so that they come from one snapshot. A plus hides the
-# declared type of a column, so that converters that somebody has registered for such types with the standard
-# library's driver leave our rows alone. The cross join makes SQLite walk the wanted keys and seek each
-# record.
+# The clock row and all records are read in one statement, so that they come from one snapshot. The unary plus
+# hides a column's declared type, so that converters registered with sqlite3 do not alter the values. The
+# cross join makes SQLite iterate over the requested keys and look up each record.
 _LOAD: Final = "SELECT NULL, +clock_peak_ms, +clock_offset_ms FROM state" + "".join(
     f" UNION ALL SELECT +{table}.key, +version, +data "
     f"FROM json_each(?) AS wanted CROSS JOIN {table} ON {table}.key = wanted.value"
@@ -62,9 +61,9 @@ _CONFLICTS: Final = " UNION ALL ".join(
 def _upsert(table: str) -> str:
     columns = ("data", *(COLUMNS if table == EXECUTIONS else ()), "version")
     names, row = ", ".join(columns), ", ".join(f"excluded.{column}" for column in columns)
-    places = ", ?" * len(columns)
+    placeholders = ", ?" * len(columns)
     return (
-        f"INSERT INTO {table} (key, {names}) VALUES (?{places}) "
+        f"INSERT INTO {table} (key, {names}) VALUES (?{placeholders}) "
         f"ON CONFLICT (key) DO UPDATE SET ({names}) = ({row})"
     )
 
@@ -77,7 +76,7 @@ def _json(value: object) -> str:
 
 
 class State(msgspec.Struct, frozen=True):
-    """The one row of ``state``."""
+    """The single row of the ``state`` table."""
 
     last_commit: int
     last_event: int
@@ -86,7 +85,7 @@ class State(msgspec.Struct, frozen=True):
 
 
 def read_state(connection: Connection) -> State:
-    """The latest commit, the latest event, and the clock's mark and offset."""
+    """Read the latest commit number, the latest event number, and the clock's mark and offset."""
     ((last_commit, last_event, mark_ms, offset_ms),) = connection.rows(
         "SELECT +last_commit, +last_event, +clock_peak_ms, +clock_offset_ms FROM state"
     )
@@ -97,50 +96,50 @@ def read_state(connection: Connection) -> State:
 
 
 def load_records(connection: Connection, keys: Iterable[Key], clock: StoreClock) -> Loaded:
-    """Read records, and the time after they were read."""
+    """Read records and the store's time from one snapshot."""
     wanted = dict.fromkeys(keys)
-    (_, mark_ms, offset_ms), *found = connection.rows(_LOAD, list(map(_json, by_table(wanted))))
-    stored = {row[0]: row[1:] for row in found}
+    (_, mark_ms, offset_ms), *record_rows = connection.rows(_LOAD, list(map(_json, by_table(wanted))))
+    stored = {row[0]: row[1:] for row in record_rows}
     rows = [loaded_row(key, *stored.get(stored_key(key), ())) for key in wanted]
     return Loaded(now=clock.read(mark_ms, offset_ms), rows=rows)
 
 
 def list_keys(connection: Connection, prefix: Key, after: Key | None, limit: int) -> list[Key]:
-    """Keys that begin with ``prefix``, in ``key_order``. May walk over many others."""
+    """Return the keys that start with ``prefix``, in ``key_order``. May scan many other keys."""
     source = table_of(prefix) if "/" in prefix else _ALL_KEYS
     suffix = stored_suffix(prefix)
-    place, end = stored_prefix_bounds(prefix)
+    cursor, end = stored_prefix_bounds(prefix)
     if after is not None:
-        place = max(place, stored_key(after))
-    found: list[Key] = []
-    while len(found) < limit:
+        cursor = max(cursor, stored_key(after))
+    matches: list[Key] = []
+    while len(matches) < limit:
         names = connection.rows(
             f"SELECT key FROM {source} WHERE key > ?1 AND key < ?2 "
             "AND (?3 = '' OR substr(key, -length(?3)) = ?3) ORDER BY key LIMIT ?4",
-            (place, END if end is None else end, suffix, limit),
+            (cursor, END if end is None else end, suffix, limit),
         )
         keys = (restored_key(name) for (name,) in names)
-        found += [key for key in keys if key.startswith(prefix)]
+        matches += [key for key in keys if key.startswith(prefix)]
         if len(names) < limit:
             break
-        place = names[-1][0]
-    return found[:limit]
+        cursor = names[-1][0]
+    return matches[:limit]
 
 
 def list_owned(connection: Connection, identity: str, limit: int) -> list[Key]:
-    """Keys of records with this identity or one below it: one seek in each table."""
+    """Return the keys of the records owned by ``identity``, using one index seek per table."""
     low, high = owned_bounds(identity)
-    found: list[Key] = []
-    while len(found) < limit:
+    matches: list[Key] = []
+    while len(matches) < limit:
         names = connection.rows(
             f"SELECT key FROM {_ALL_KEYS} WHERE key >= ? AND key < ? ORDER BY key LIMIT ?", (low, high, limit)
         )
         keys = (restored_key(name) for (name,) in names)
-        found += [key for key in keys if is_owned(key, identity)]
+        matches += [key for key in keys if is_owned(key, identity)]
         if len(names) < limit:
             break
         low = names[-1][0] + "\x00"
-    return found[:limit]
+    return matches[:limit]
 
 
 # Writing
@@ -149,16 +148,16 @@ def list_owned(connection: Connection, identity: str, limit: int) -> list[Key]:
 def apply_commit(
     connection: Connection, commit: Commit, clock: StoreClock, writes: Writes | None = None
 ) -> int:
-    """Write a commit inside the open transaction. Returns the version of what it wrote.
+    """Write a commit inside the open transaction and return the new version of its records.
 
     Raises:
-        Conflict: a record has another version now. The caller rolls back.
+        Conflict: a record no longer has the expected version. The caller must roll back.
     """
     writes = writes or writes_of(commit)
     state = read_state(connection)
     if changed := connection.rows(_CONFLICTS, list(map(_json, writes.versions.values()))):
         raise Conflict(frozenset(restored_key(name) for (name,) in changed))
-    # The version of a record is the number of its commit, so it never comes back after a removal.
+    # A record's version is the number of its commit, so a version is never reused after a deletion.
     number, last_event = state.last_commit + 1, state.last_event
     for table in TABLES:
         if removed := writes.removed[table]:
@@ -176,7 +175,7 @@ def apply_commit(
     for entry in writes.entries:
         last_event += entry.events
         connection.run("INSERT INTO ff_log VALUES (?, ?)", (last_event, entry.data))
-        # OR FAIL spares SQLite a journal for the statement: after a fault all is rolled back anyway.
+        # OR FAIL avoids a statement journal. The whole transaction is rolled back on error anyway.
         connection.run(
             "INSERT OR FAIL INTO ff_log_topic SELECT value, ? FROM json_each(?) AS wanted",
             (last_event, _json(entry.topics)),
@@ -190,7 +189,7 @@ def apply_commit(
 
 
 def _many(connection: Connection, sql: str, rows: Sequence[Sequence[Any]]) -> None:
-    """Execute a statement that changes exactly one row for each element."""
+    """Execute a statement once per row. Raise ``StoreCorrupt`` unless each run changed exactly one row."""
     if not rows:
         return
     changed = connection.many(sql, rows)
@@ -214,7 +213,7 @@ def _write_frames(connection: Connection, commit: Commit) -> None:
 
 
 def _trim_frames(connection: Connection, trim: Trim) -> None:
-    """Remove the oldest frames. Walks over what it removes and nothing else."""
+    """Delete a stream's oldest frames, scanning only the frames that are deleted."""
     stream = stored_name(trim.stream)
     numbers = connection.rows(
         "SELECT * FROM (SELECT number FROM frame WHERE stream = ?1 ORDER BY ms, seq LIMIT 1) UNION ALL "
@@ -250,25 +249,25 @@ def read_index(
     limit: int,
     descending: bool,
 ) -> list[tuple[int, str]]:
-    """Rows of one scope in order."""
-    behind, within, order = ("<", ">=", "DESC") if descending else (">", "<=", "ASC")
+    """Return the rows of one index scope in order."""
+    after_op, upto_op, order = ("<", ">=", "DESC") if descending else (">", "<=", "ASC")
     source, where = index_source(index, "main"), "name = ? AND scope = ?"
     values: list[Any] = [index, scope]
     if after is not None:
-        where += f" AND (sort, member) {behind} (?, ?)"
+        where += f" AND (sort, member) {after_op} (?, ?)"
         values += after
     if upto is not None:
-        where += f" AND sort {within} ?"
+        where += f" AND sort {upto_op} ?"
         values.append(upto)
-    found: list[tuple[int, str]] = connection.rows(
+    rows: list[tuple[int, str]] = connection.rows(
         f"SELECT sort, member FROM {source} WHERE {where} ORDER BY sort {order}, member {order} LIMIT ?",
         (*values, limit),
     )
-    return found
+    return rows
 
 
 def count_index(connection: Connection, index: str, scope: str, limit: int | None) -> int:
-    """How many rows one scope has. Walks over all of them, or over as many as the limit says."""
+    """Count the rows of one index scope by scanning them, stopping at ``limit``."""
     source = index_source(index, "main")
     ((count,),) = connection.rows(
         f"SELECT count(*) FROM (SELECT 1 FROM {source} WHERE name = ? AND scope = ? LIMIT ?)",
@@ -278,20 +277,20 @@ def count_index(connection: Connection, index: str, scope: str, limit: int | Non
 
 
 def index_scopes(connection: Connection, index: str, prefix: str, after: str | None, limit: int) -> list[str]:
-    """Scopes that begin with ``prefix``: one seek for each, however many rows they have."""
+    """Return the index scopes that start with ``prefix``, using one seek per scope."""
     low, high = prefix_bounds(prefix)
     if after is not None:
         low = max(low, after + "\x00")
     source = index_source(index, "main")
     first = f"SELECT scope FROM {source} WHERE name = ?1 AND scope < ?3 AND scope"
-    found = connection.rows(
+    rows = connection.rows(
         f"WITH RECURSIVE scopes (scope) AS (SELECT ({first} >= ?2 ORDER BY scope LIMIT 1) UNION ALL "
         f"SELECT ({first} > scopes.scope ORDER BY scope LIMIT 1) "
         "FROM scopes WHERE scopes.scope IS NOT NULL LIMIT ?4) "
         "SELECT scope FROM scopes WHERE scope IS NOT NULL",
         (index, low, END if high is None else high, limit),
     )
-    return [scope for (scope,) in found]
+    return [scope for (scope,) in rows]
 
 
 # Frames and events
@@ -304,22 +303,22 @@ def read_frames(
     last: tuple[int, int] | None,
     limit: int,
 ) -> list[Frame]:
-    """Frames of a stream in order, both bounds inclusive."""
+    """Return a stream's frames from ``first`` to ``last`` inclusive, in order."""
     where = "stream = ? AND (ms, seq) >= (?, ?)"
     values: list[Any] = [stored_name(stream), *first]
     if last is not None:
         where += " AND (ms, seq) <= (?, ?)"
         values += last
-    found = connection.rows(
+    rows = connection.rows(
         f"SELECT ms, seq, data FROM frame WHERE {where} ORDER BY ms, seq LIMIT ?", (*values, limit)
     )
-    return [Frame(stream, ms, seq, data) for ms, seq, data in found]
+    return [Frame(stream, ms, seq, data) for ms, seq, data in rows]
 
 
 def read_entries(
     connection: Connection, topics: list[str] | None, after: int, limit: int
 ) -> list[tuple[int, bytes]]:
-    """See ``PackedLog``. One ordered read for each topic: the index has no order over several."""
+    """Implement ``PackedLog.read_entries``. Each topic needs its own ordered scan of the index."""
     where = "sequence > ?1"
     if topics is not None:
         reads = " UNION ALL ".join(
@@ -335,18 +334,18 @@ def read_entries(
 
 
 def last_event(connection: Connection) -> int:
-    """The place of the newest event."""
+    """Return the sequence number of the newest event."""
     return read_state(connection).last_event
 
 
 def trimmed_events(connection: Connection) -> int:
-    """The place up to which the log was trimmed."""
+    """Return the sequence number up to which the event log was trimmed."""
     ((trimmed,),) = connection.rows("SELECT trimmed_event FROM state")
     return int(trimmed)
 
 
 def rewrite_entries(connection: Connection, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
-    """See ``PackedLog``."""
+    """Implement ``PackedLog.rewrite_entries`` inside the open transaction."""
     if trimmed_events(connection) != trimmed:
         return
     for sequence, data, topics in rewrites:
@@ -363,5 +362,5 @@ def rewrite_entries(connection: Connection, rewrites: list[Rewrite], trimmed: in
 
 
 def set_clock_offset(connection: Connection, offset_ms: int) -> None:
-    """Shift the store's clock. The mark goes with it, so that a test may also turn it back."""
+    """Shift the store's clock and reset its high-water mark, so that a test can also set it back."""
     connection.run("UPDATE state SET clock_offset_ms = ?1, clock_peak_ms = 0", (offset_ms,))

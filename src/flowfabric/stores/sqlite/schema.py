@@ -1,24 +1,22 @@
-"""The file's schema, as migrations that only go forward.
+"""The SQLite schema, defined as forward-only migrations.
 
-A file records which migrations were applied to it, with a checksum of each. A file that was made
-by another program, by a newer version, or by a migration that has since been altered is refused
-before anything is written to it. All pending migrations are applied in one transaction under the
-write lock, so two processes may open a new file at the same time.
+A file records the checksum of each applied migration. It is rejected before any write if it was created by
+another program or a newer version, or if an applied migration has since been altered. All pending migrations
+run in one transaction under the write lock, so several processes can open a new file at the same time.
 
-What the tables are for:
+Tables:
 
-- ``ff_execution`` has a row for each execution (see ``stores/tables.py``).
-- ``record`` and ``large_record`` hold all other records. Payloads have a table of their own, so
-  that the pages of records that change often stay dense.
-- ``index_row`` is its own primary key: four columns and nothing else.
+- ``ff_execution`` has one row per execution (see ``stores/tables.py``).
+- ``record`` and ``large_record`` hold all other records. Payloads have a separate table, so that the pages
+  of frequently updated records stay dense.
+- ``index_row`` holds index rows. Its four columns are its primary key.
 - ``ff_log`` and ``ff_log_topic`` are the event log (see ``stores/log.py``), numbered under the write lock.
-- ``ff_reservation`` has the rows of queues that processes are about to claim.
-- ``frame`` numbers the frames of each stream, so that trimming counts nothing.
-- ``state`` is one row: the latest commit, the latest event and the latest one that was trimmed,
-  and the store's clock.
+- ``ff_reservation`` holds the ranges of queue rows that processes are about to claim.
+- ``frame`` holds stream frames, numbered per stream so that trimming needs no count.
+- ``state`` has a single row: the latest commit, the latest event, the log's trim position and the clock.
 
-Keys are stored with the partition tag at their end (see ``keys.py``): execution ids begin with
-the time, so new rows land beside each other and a commit changes few pages.
+Keys are stored with the partition tag at the end (see ``stores/keys.py``). Execution ids start with a
+timestamp, so new rows are adjacent and a commit changes few pages.
 """
 
 from __future__ import annotations
@@ -39,30 +37,30 @@ if TYPE_CHECKING:
     from flowfabric.stores.sqlite.driver import Connection
 
 APPLICATION_ID: Final = 0x466C6F46
-"""Marks the file as ours: «FloF»."""
+"""The SQLite application id of a FlowFabric database: "FloF" in ASCII."""
 
 LOCK_TIMEOUT_MS: Final = 10_000
-"""How long opening a file waits for another process that is doing the same."""
+"""How long to wait for another process that is opening the same file."""
 CONVERTED_PAGES_PER_MS: Final = 2
-"""The slowest pace to expect of a process that converts the file; others wait longer by it."""
+"""The slowest expected migration speed, used to extend the lock timeout in proportion to the file size."""
 
 
 class Migration(msgspec.Struct, frozen=True):
-    """One step of the schema. Never altered once it was released."""
+    """A schema migration. It must never change once released."""
 
     number: int
     name: str
     script: str
-    """Statements, each ended by a semicolon at the end of a line."""
+    """The SQL statements, each terminated by a semicolon at the end of a line."""
 
     @property
     def statements(self) -> list[str]:
-        """The script, statement by statement, as drivers want it inside a transaction."""
+        """The script's individual statements. Inside a transaction, drivers run one statement at a time."""
         return [statement for part in self.script.split(";\n") if (statement := part.strip())]
 
     @property
     def checksum(self) -> str:
-        """What the file remembers of the script."""
+        """The script's SHA-256 hash, which is recorded in the file when the migration is applied."""
         return hashlib.sha256(self.script.encode()).hexdigest()
 
 
@@ -118,8 +116,8 @@ CREATE INDEX event_by_namespace ON event (namespace, family);
 ALTER TABLE state ADD COLUMN trimmed_event INTEGER NOT NULL DEFAULT 0;
 """
 
-# Users keep tables of their own in the file, hence the prefix. The column of ``state`` gets another name so
-# that a program of format 1 that still runs fails before it writes.
+# The ``ff_`` prefix avoids clashes with users' own tables in the file. The ``state`` column is renamed so
+# that a format 1 process that is still running fails before it writes.
 _LOG_ENTRIES: Final = """
 ALTER TABLE state RENAME COLUMN mark_ms TO high_water_ms;
 CREATE TABLE ff_log (sequence INTEGER PRIMARY KEY, data BLOB NOT NULL);
@@ -161,7 +159,7 @@ CREATE INDEX ff_by_due ON ff_execution (due_at, id) WHERE due_at IS NOT NULL;
 CREATE INDEX ff_by_retention ON ff_execution (retention, retention_from, id) WHERE retention IS NOT NULL;
 """.replace("{move}", MOVE_EXECUTIONS.replace("{schema}", "main"))
 
-# No data changes. Every load and commit of an older program that still runs reads this column, and fails.
+# Changes no data. The rename makes every load and commit of a still-running older version fail.
 _FORMAT_3: Final = "ALTER TABLE state RENAME COLUMN clock_mark_ms TO clock_peak_ms;"
 
 MIGRATIONS: Final = (
@@ -182,21 +180,21 @@ _MIGRATION_TABLE: Final = (
 def migrate_connection(
     connection: Connection, path: str, migrations: tuple[Migration, ...] = MIGRATIONS
 ) -> list[Migration]:
-    """Bring the file up to date. Returns the migrations that were applied now.
+    """Apply the pending migrations over an open connection, and return them.
 
     Raises:
-        StoreUnusable: the file belongs to another program or to a newer version.
+        StoreUnusable: the file belongs to another program or to a newer FlowFabric version.
         StoreTimeout: another process kept the file locked.
     """
     check_ownership(connection, path)
     pending = pending_migrations(connection, path, migrations)
-    rows_patiently(connection, "PRAGMA journal_mode = WAL", path)
+    rows_with_retry(connection, "PRAGMA journal_mode = WAL", path)
     if not pending:
         return []
-    ((pages,),) = rows_patiently(connection, "PRAGMA page_count", path)
-    rows_patiently(connection, "BEGIN IMMEDIATE", path, pages // CONVERTED_PAGES_PER_MS)
+    ((pages,),) = rows_with_retry(connection, "PRAGMA page_count", path)
+    rows_with_retry(connection, "BEGIN IMMEDIATE", path, pages // CONVERTED_PAGES_PER_MS)
     try:
-        # Another process may have migrated the file before this one got the lock.
+        # Another process may have migrated the file while this process waited for the lock.
         pending = pending_migrations(connection, path, migrations)
         _apply(connection, pending)
         connection.run("COMMIT")
@@ -207,11 +205,11 @@ def migrate_connection(
 
 
 def check_ownership(connection: Connection, path: str) -> None:
-    """Refuse a database that another program made."""
-    # Tables first: another process may be migrating a new file at this moment. Whoever sees its
-    # tables then sees its mark as well, because both come in one transaction.
-    ((tables,),) = rows_patiently(connection, "SELECT count(*) FROM sqlite_master", path)
-    ((application_id,),) = rows_patiently(connection, "PRAGMA application_id", path)
+    """Raise ``StoreUnusable`` if the database was created by another program."""
+    # Count the tables first, because another process may be migrating a new file right now. Its tables and
+    # application id are written in one transaction, so if the tables are visible, the id is too.
+    ((tables,),) = rows_with_retry(connection, "SELECT count(*) FROM sqlite_master", path)
+    ((application_id,),) = rows_with_retry(connection, "PRAGMA application_id", path)
     if application_id == APPLICATION_ID or (application_id == 0 and tables == 0):
         return
     raise errors.StoreUnusable(f"{path} is the database of another program. Choose another path.")
@@ -220,7 +218,7 @@ def check_ownership(connection: Connection, path: str) -> None:
 def pending_migrations(
     connection: Connection, path: str, migrations: tuple[Migration, ...]
 ) -> list[Migration]:
-    """The migrations that the file still lacks, after comparing those it has."""
+    """Verify the checksums of the applied migrations, and return the migrations not yet applied."""
     known = {migration.number: migration for migration in migrations}
     applied = _applied_checksums(connection, path)
     for number, checksum in applied.items():
@@ -238,10 +236,10 @@ def pending_migrations(
 
 
 def _applied_checksums(connection: Connection, path: str) -> dict[int, str]:
-    if not rows_patiently(connection, "SELECT 1 FROM sqlite_master WHERE name = 'migration'", path):
+    if not rows_with_retry(connection, "SELECT 1 FROM sqlite_master WHERE name = 'migration'", path):
         return {}
-    found = rows_patiently(connection, "SELECT +number, +checksum FROM migration ORDER BY number", path)
-    return dict(found)
+    rows = rows_with_retry(connection, "SELECT +number, +checksum FROM migration ORDER BY number", path)
+    return dict(rows)
 
 
 def _apply(connection: Connection, pending: list[Migration]) -> None:
@@ -256,12 +254,12 @@ def _apply(connection: Connection, pending: list[Migration]) -> None:
         )
 
 
-def rows_patiently(connection: Connection, sql: str, path: str, longer_ms: int = 0) -> list[tuple[Any, ...]]:
-    """Execute a statement of the opening, waiting for other processes. Blocks its thread.
+def rows_with_retry(connection: Connection, sql: str, path: str, extra_ms: int = 0) -> list[tuple[Any, ...]]:
+    """Execute a statement while opening a file, blocking and retrying while the file is locked.
 
-    SQLite's own busy timeout does not cover the change of the journal mode, so this waits itself.
+    SQLite's own busy timeout does not cover changing the journal mode, hence the explicit retry loop.
     """
-    timeout_ms = LOCK_TIMEOUT_MS + longer_ms
+    timeout_ms = LOCK_TIMEOUT_MS + extra_ms
     deadline = time.monotonic() + timeout_ms / 1_000
     while True:
         try:
@@ -271,4 +269,4 @@ def rows_patiently(connection: Connection, sql: str, path: str, longer_ms: int =
                 raise errors.StoreTimeout(
                     f"{path} stayed locked for {timeout_ms} ms. Find the process that holds it."
                 ) from busy
-        time.sleep(random.uniform(0.001, 0.02))  # noqa: S311 - spreads the tries of several processes
+        time.sleep(random.uniform(0.001, 0.02))  # noqa: S311 - retry jitter

@@ -1,17 +1,17 @@
-"""The store in one SQLite file.
+"""The store implementation for a single SQLite file.
 
-Everything runs inline on the event loop's thread, because statements take microseconds and a
-second thread would only fight for the interpreter. The exception is ``COMMIT``: it writes the log
-and waits for the disk, so it runs in a thread of its own. While it does, the writing connection
-belongs to that thread, and others read through a second connection.
+Statements run directly on the event loop's thread: they take microseconds, and a second thread would only
+contend for the GIL. The exception is ``COMMIT``, which writes the write-ahead log and waits for the disk, so
+it runs in a dedicated thread. That thread owns the write connection meanwhile, and reads use a second
+connection.
 
-The rules this module keeps:
+Invariants:
 
-- One commit at a time: ``_lock`` is held from ``BEGIN IMMEDIATE`` until ``COMMIT`` has ended.
-- No transaction outlives its commit. A caller that is cancelled while the thread commits leaves;
-  the lock is released when the thread is done.
-- Another process that holds the file's write lock is waited for without blocking the loop, and
-  never longer than ``busy_timeout_ms``.
+- Commits are serialised: ``_lock`` is held from ``BEGIN IMMEDIATE`` until ``COMMIT`` has finished.
+- No transaction outlives its commit. A caller that is cancelled during ``COMMIT`` stops waiting, and the
+  lock is released when the thread finishes.
+- Waiting for another process's write lock does not block the event loop, and is limited to
+  ``busy_timeout_ms``.
 """
 
 from __future__ import annotations
@@ -46,16 +46,19 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 WAL_PAGES_MAX: Final = 4_000
-"""The log is checkpointed when it has grown beyond this: 16 MiB."""
+"""The size of the write-ahead log, in pages, above which it is checkpointed (16 MiB)."""
 
 BUSY_TIMEOUT_MS: Final = 5_000
 POLL_S: Final = 0.002
 IDLE_POLL_S: Final = 0.01
 IDLE_AFTER_S: Final = 5.0
-"""How often ``wait_for_change`` looks, and how often once nothing has changed for so long."""
+"""How long without a change before ``wait_for_change`` polls every ``IDLE_POLL_S`` instead of ``POLL_S``."""
 POLL_S_MAX: Final = 0.5
 LATENESS_FACTOR: Final = 10
-"""A process that wakes late pauses so many times as long: hundreds of them would do nothing but look."""
+"""The multiple of its wake-up delay for which an overloaded process pauses between polls.
+
+Without this backoff, hundreds of processes would spend all their time polling.
+"""
 
 
 class Statistics(msgspec.Struct):
@@ -64,24 +67,24 @@ class Statistics(msgspec.Struct):
     commits: int = 0
     conflicts: int = 0
     busy_waits: int = 0
-    """How often another process had to be waited for."""
+    """The number of waits for a lock held by another process."""
     pages_written: int | None = None
-    """Pages written to log and file; None if the driver cannot tell."""
+    """Pages written to the write-ahead log and the database; None if the driver does not report them."""
 
 
 class SqliteStore(PackedLog):
-    """A ``Store`` in one file, or in memory.
+    """A ``Store`` in a SQLite file or an in-memory SQLite database.
 
     Args:
-        path: the file; it is created if it does not exist. ``:memory:`` keeps nothing.
-        synchronous: ``FULL`` survives power loss; ``NORMAL`` only the end of the process.
-        required_level: refuse to open below this durability level. Unless set, it is what
-            ``synchronous`` gives on a disk, and a warning tells of a file system that gives less.
-        wal_pages_max: checkpoint when the write-ahead log has more pages.
-        busy_timeout_ms: how long to wait for another process that writes.
-        allow_clock_offset: accept a file whose clock a test has moved.
-        clock: the clock to live by; give one to be told when the host's clock is set back.
-        driver: another driver than the default one.
+        path: the database file, created if it does not exist. ``:memory:`` persists nothing.
+        synchronous: ``FULL`` survives power loss; ``NORMAL`` survives only a process crash.
+        required_level: the minimum durability level; ``open`` fails below it. Defaults to the level that
+            ``synchronous`` provides on a local disk, with only a warning if the file system provides less.
+        wal_pages_max: checkpoint when the write-ahead log exceeds this many pages.
+        busy_timeout_ms: how long to wait for another process's write lock.
+        allow_clock_offset: accept a file whose clock was shifted by a test.
+        clock: the store's clock. Pass your own to be notified when the host's clock is set back.
+        driver: the SQLite driver. Defaults to apsw if it is installed.
     """
 
     def __init__(
@@ -111,7 +114,7 @@ class SqliteStore(PackedLog):
         self._lock = asyncio.Lock()
         self._file: OpenFile | None = None
         self._commit_thread: ThreadPoolExecutor | None = None
-        self._walk_thread: ThreadPoolExecutor | None = None
+        self._scan_thread: ThreadPoolExecutor | None = None
         self._committing = False
         self._data_version = 0
         self._changed_at = self._late_s = 0.0
@@ -130,9 +133,9 @@ class SqliteStore(PackedLog):
             return self._file.durability
 
     async def attest(self) -> Durability:
-        # What counts are settings of our own connection, which nobody else can change.
+        # Durability depends on the settings of this store's own connection, which cannot change.
         file = self._open_file()
-        file.warn_of_endless_log(self.path)
+        file.warn_of_large_log(self.path)
         return file.durability
 
     async def _open_in_thread(self) -> OpenFile:
@@ -143,12 +146,12 @@ class SqliteStore(PackedLog):
         try:
             file = await asyncio.wrap_future(opening)
         except BaseException:
-            # If the caller was cancelled, the thread may have opened the file all the same.
+            # If the caller was cancelled, the thread may still open the file.
             opening.add_done_callback(_close_if_opened)
             thread.shutdown(wait=False)
             raise
         self._commit_thread = thread
-        self._walk_thread = ThreadPoolExecutor(1, thread_name_prefix="flowfabric-walk")
+        self._scan_thread = ThreadPoolExecutor(1, thread_name_prefix="flowfabric-walk")
         return file
 
     async def close(self) -> None:
@@ -156,14 +159,14 @@ class SqliteStore(PackedLog):
             file, self._file = self._file, None
             if file is None:
                 return
-            commit_thread, walk_thread = self._commit_thread, self._walk_thread
-            self._commit_thread = self._walk_thread = None
-            # A lock belongs to the event loop it was last waited for in; the next one may be another.
+            commit_thread, scan_thread = self._commit_thread, self._scan_thread
+            self._commit_thread = self._scan_thread = None
+            # An asyncio lock is bound to one event loop, and the store may be reopened on another.
             self._lock = asyncio.Lock()
-            if commit_thread is None or walk_thread is None:
+            if commit_thread is None or scan_thread is None:
                 file.close()
                 return
-            closing = _submit(commit_thread, lambda: _close(file, walk_thread))
+            closing = _submit(commit_thread, lambda: _close(file, scan_thread))
             commit_thread.shutdown(wait=False)
             await asyncio.shield(asyncio.wrap_future(closing))
 
@@ -206,7 +209,9 @@ class SqliteStore(PackedLog):
         )
 
     async def count_index(self, index: str, scope: str, *, limit: int | None = None) -> int:
-        return await self._walk(lambda connection: records.count_index(connection, index, scope, limit))
+        return await self._read_in_thread(
+            lambda connection: records.count_index(connection, index, scope, limit)
+        )
 
     async def index_scopes(
         self, index: str, prefix: str, *, after: str | None = None, limit: int = 1_000
@@ -216,7 +221,9 @@ class SqliteStore(PackedLog):
         )
 
     async def list_keys(self, prefix: Key, *, after: Key | None = None, limit: int = 100) -> list[Key]:
-        return await self._walk(lambda connection: records.list_keys(connection, prefix, after, limit))
+        return await self._read_in_thread(
+            lambda connection: records.list_keys(connection, prefix, after, limit)
+        )
 
     async def list_owned(self, identity: str, *, limit: int = 100) -> list[Key]:
         return await self._read(lambda connection: records.list_owned(connection, identity, limit))
@@ -234,15 +241,16 @@ class SqliteStore(PackedLog):
         )
 
     async def take(self, takes: list[Take]) -> list[Taken]:
-        looks = [take._replace(reserves=False) for take in takes]
-        found = await self._read(lambda connection: [queues.read_rows(connection, take) for take in looks])
+        peeks = [take._replace(reserves=False) for take in takes]
+        results = await self._read(lambda connection: [queues.read_rows(connection, take) for take in peeks])
         if any(
-            take.reserves and len(taken.rows) == take.limit for take, taken in zip(takes, found, strict=True)
+            take.reserves and len(taken.rows) == take.limit
+            for take, taken in zip(takes, results, strict=True)
         ):
-            found = await self._transact(
+            results = await self._transact(
                 lambda connection: [queues.read_rows(connection, take) for take in takes]
             )
-        pairs = list(zip(takes, found, strict=True))
+        pairs = list(zip(takes, results, strict=True))
         return await self._read(lambda connection: [queues.add_records(connection, *pair) for pair in pairs])
 
     async def read_entries(self, topics: list[str] | None, after: int, limit: int) -> list[tuple[int, bytes]]:
@@ -267,27 +275,27 @@ class SqliteStore(PackedLog):
         return False
 
     async def _changed_elsewhere(self) -> bool:
-        """True if another process has committed since the last time this was asked.
+        """Return whether another process has committed since the last call.
 
-        The writing connection is asked, because its own commits do not count as a change to it.
+        This queries the write connection, because its own commits do not change its ``data_version``.
         """
         async with self._lock:
-            version = await self._patiently(lambda: _data_version(self._open_file().writer))
-            self._open_file().require_in_place()
+            version = await self._retry_if_busy(lambda: _data_version(self._open_file().writer))
+            self._open_file().require_same_file()
         changed = version != self._data_version
         self._data_version = version
         return changed
 
     async def _read(self, read: Callable[[Connection], R]) -> R:
-        """Read inline, through the writing connection while it is free: its cache is warm."""
-        return await self._patiently(lambda: read(self._idle_connection()))
+        """Run a read on the event loop's thread, preferring the write connection for its warm cache."""
+        return await self._retry_if_busy(lambda: read(self._idle_connection()))
 
-    async def _walk(self, read: Callable[[Connection], R]) -> R:
-        """Read in a thread: what may walk over many rows must not hold up the event loop."""
-        walker = self._open_file().walker
-        if walker is None:
+    async def _read_in_thread(self, read: Callable[[Connection], R]) -> R:
+        """Run a potentially long read in a thread, so that it does not block the event loop."""
+        scan_reader = self._open_file().scan_reader
+        if scan_reader is None:
             return await self._read(read)
-        walking = asyncio.get_running_loop().run_in_executor(self._walk_thread, read, walker)
+        walking = asyncio.get_running_loop().run_in_executor(self._scan_thread, read, scan_reader)
         try:
             return await walking
         except Busy as busy:
@@ -327,7 +335,7 @@ class SqliteStore(PackedLog):
             self._statistics.conflicts += 1
             raise
         self._statistics.commits += 1
-        # Not under the lock. What cannot be read now is loaded later, and the commit stands in any case.
+        # Prefetch outside the lock. A failure does not affect the commit; the records are loaded later.
         for take, taken in zip(commit.takes, commit.taken, strict=True):
             with suppress(errors.StoreError, Busy):
                 queues.add_records(self._idle_connection(), take, taken)
@@ -337,15 +345,15 @@ class SqliteStore(PackedLog):
         await self._transact(lambda connection: records.rewrite_entries(connection, rewrites, trimmed, upto))
 
     def borrow(self, connection: object) -> BorrowedFile | None:
-        """This store inside a transaction of the connection; None if its kind cannot be borrowed."""
+        """Return a store that uses the connection's transaction, or None for an unsupported connection."""
         return borrowed_file(connection, self.path, self.clock)
 
     async def set_clock_offset(self, offset_ms: int) -> None:
-        """Shift the store's clock, in the file itself. Only tests do that; see ``flowfabric.testing``."""
+        """Shift the store's clock, persistently. Used only by ``flowfabric.testing``."""
         await self._transact(lambda connection: records.set_clock_offset(connection, offset_ms))
 
     async def _transact(self, write: Callable[[Connection], R]) -> R:
-        """Run one writing transaction. Returns what ``write`` does."""
+        """Run ``write`` in a write transaction and return its result."""
         file = await self._begin()
         try:
             written = write(file.writer)
@@ -359,19 +367,19 @@ class SqliteStore(PackedLog):
         return written
 
     async def _begin(self) -> OpenFile:
-        """Take the lock and the file's write lock. Being cancelled here leaves nothing behind."""
+        """Acquire the store's lock and begin a write transaction. Cancellation leaves no lock held."""
         lock = self._lock
         await lock.acquire()
         try:
             file = self._open_file()
-            await self._patiently(lambda: file.writer.run("BEGIN IMMEDIATE"))
+            await self._retry_if_busy(lambda: file.writer.run("BEGIN IMMEDIATE"))
         except BaseException:
-            lock.release()  # not self._lock: the store may have been closed meanwhile
+            lock.release()  # not self._lock, which close() may have replaced meanwhile
             raise
         return file
 
     async def _end(self, file: OpenFile) -> None:
-        """Make the transaction durable, and release the lock whether or not anyone still waits."""
+        """Commit the transaction and release the lock, even if the caller is cancelled."""
         if self._commit_thread is None:
             try:
                 _finish(file)
@@ -387,20 +395,20 @@ class SqliteStore(PackedLog):
         self._committing = False
         self._lock.release()
 
-    async def _patiently(self, act: Callable[[], R]) -> R:
-        """Do something inline; while another process holds the lock, wait and try again."""
+    async def _retry_if_busy(self, action: Callable[[], R]) -> R:
+        """Call ``action``, retrying with backoff while another process holds the database lock."""
         deadline, pause_s = 0.0, 0.002
         while True:
             try:
-                return act()
+                return action()
             except Busy as busy:
                 now = time.monotonic()
                 deadline = deadline or now + self._settings.busy_timeout_ms / 1_000
                 if now >= deadline:
                     raise self._locked_too_long() from busy
             self._statistics.busy_waits += 1
-            await asyncio.sleep(random.uniform(0.000_5, pause_s))  # noqa: S311 - spreads the tries
-            pause_s = min(pause_s * 1.25, 0.05)  # or many who wait would keep the holder from running
+            await asyncio.sleep(random.uniform(0.000_5, pause_s))  # noqa: S311 - retry jitter
+            pause_s = min(pause_s * 1.25, 0.05)  # back off, or many waiters would starve the lock holder
 
     def _locked_too_long(self) -> errors.StoreTimeout:
         return errors.StoreTimeout(
@@ -409,21 +417,21 @@ class SqliteStore(PackedLog):
         )
 
 
-def _submit(thread: ThreadPoolExecutor, act: Callable[[], R]) -> Future[R]:
-    """Do something in the thread, or here if Python has ended that, as it does before ``atexit``."""
+def _submit(thread: ThreadPoolExecutor, action: Callable[[], R]) -> Future[R]:
+    """Run ``action`` in the thread, or inline if Python has shut executors down, as before ``atexit``."""
     try:
-        return thread.submit(act)
+        return thread.submit(action)
     except RuntimeError:
         done: Future[R] = Future()
     try:
-        done.set_result(act())
-    except Exception as error:  # noqa: BLE001 - whoever waits gets it
+        done.set_result(action())
+    except Exception as error:  # noqa: BLE001 - passed on through the future
         done.set_exception(error)
     return done
 
 
 def _finish(file: OpenFile) -> None:
-    """``COMMIT``, or leave no transaction open. What went into a file that was replaced is no commit."""
+    """Commit, rolling back on failure. Raise ``StoreReplaced`` if the database file was replaced."""
     try:
         file.writer.run("COMMIT")
     except Busy as busy:
@@ -432,11 +440,11 @@ def _finish(file: OpenFile) -> None:
     except BaseException:
         file.writer.roll_back()
         raise
-    file.require_in_place()
+    file.require_same_file()
 
 
-def _close(file: OpenFile, walk_thread: ThreadPoolExecutor) -> None:
-    walk_thread.shutdown(wait=True)
+def _close(file: OpenFile, scan_thread: ThreadPoolExecutor) -> None:
+    scan_thread.shutdown(wait=True)
     file.close()
 
 

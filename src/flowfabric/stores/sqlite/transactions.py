@@ -1,11 +1,12 @@
-"""The store inside a transaction of somebody else's connection to the file.
+"""The SQLite store inside a transaction on the application's own connection.
 
-The rules this module keeps:
+Invariants:
 
-- The connection's file is the store's, and no other copy of SQLite has it open in this process.
-  The lock beside the file is held until the connection is closed, as for every other user of it.
-- The write lock is taken before anything is read, so what is read is still true when it is written.
-- Nothing is begun or ended but a savepoint, except where the driver itself would begin.
+- The connection is to the store's file, and no other copy of SQLite has that file open in this process.
+  As for any other user of the file, its lock file is held until the connection is closed.
+- The write lock is acquired before any read, so the records cannot change before they are written.
+- Only savepoints are created and released. A transaction is begun only where the driver itself would begin
+  it implicitly.
 """
 
 from __future__ import annotations
@@ -44,32 +45,32 @@ if TYPE_CHECKING:
 SAVEPOINT: Final = "flowfabric"
 
 HOLD: Final = "flowfabric_hold"
-"""The name of the SQL function that lives as long as the connection."""
+"""The name of the SQL function whose registration ties the file lock to the connection's lifetime."""
 
 _HAS_MOVED: Final = 20
-"""SQLite's number of this question."""
+"""SQLite's ``SQLITE_FCNTL_HAS_MOVED`` file control opcode."""
 
 _LEGACY: Final = -1
-"""``sqlite3.LEGACY_TRANSACTION_CONTROL``, which Python 3.11 does not name."""
+"""The value of ``sqlite3.LEGACY_TRANSACTION_CONTROL``, which Python 3.11 does not define."""
 
 
 def borrowed_file(connection: object, path: str, clock: StoreClock) -> BorrowedFile | None:
-    """The store inside a transaction of this connection; None if it is not one of sqlite3 or apsw."""
+    """Return a store that uses the connection's transaction, or None unless it is from sqlite3 or apsw."""
     if isinstance(connection, sqlite3.Connection):
         return BorrowedFile(connection, BorrowedStandardConnection(connection, path), path, clock)
-    apsw = sys.modules.get("apsw")  # whoever hands over one of its connections has imported it
+    apsw = sys.modules.get("apsw")  # a caller with an apsw connection has already imported it
     if apsw is not None and isinstance(connection, apsw.Connection):
         return BorrowedFile(connection, BorrowedApswConnection(connection, path), path, clock)
     return None
 
 
 class BorrowedFile:
-    """``stores.base.Borrowed`` over a connection to the store's file.
+    """The implementation of ``stores.base.Borrowed`` for a connection to the store's SQLite file.
 
     Args:
-        theirs: the connection, with settings of its own.
-        connection: the same one, as the store uses it.
-        path: the store's file.
+        app_connection: the application's connection, with its own settings.
+        connection: the store's wrapper around ``app_connection``.
+        path: the store's database file.
         clock: the store's clock.
     """
 
@@ -77,12 +78,12 @@ class BorrowedFile:
 
     def __init__(
         self,
-        theirs: sqlite3.Connection | apsw.Connection,
+        app_connection: sqlite3.Connection | apsw.Connection,
         connection: Connection,
         path: str,
         clock: StoreClock,
     ) -> None:
-        self._theirs = theirs
+        self._app_connection = app_connection
         self._connection = connection
         self._path = path
         self._clock = clock
@@ -103,12 +104,12 @@ class BorrowedFile:
                 raise
         except Outdated as outdated:
             raise errors.TransactionOutdated(
-                f"others wrote to {self._path} after this transaction began to read, so it cannot write any "
-                "more. Roll it back and run all of it again; BEGIN IMMEDIATE avoids this."
+                f"another connection wrote to {self._path} after this transaction's first read, so the "
+                "transaction cannot write. Roll it back and run all of it again; BEGIN IMMEDIATE avoids this."
             ) from outdated
         except Busy as busy:
             raise errors.StoreTimeout(
-                f"{self._path} stayed locked by others for the connection's busy timeout. Nothing was "
+                f"{self._path} stayed locked for longer than the connection's busy timeout. Nothing was "
                 "written: roll back and try again, with a longer timeout or BEGIN IMMEDIATE."
             ) from busy
 
@@ -116,7 +117,7 @@ class BorrowedFile:
         self._connection.run(f"RELEASE {SAVEPOINT}")
 
     async def undo(self) -> None:
-        if self._theirs.in_transaction:  # some faults, a full disk among them, have ended it already
+        if self._app_connection.in_transaction:  # some errors, such as a full disk, end the transaction
             self._connection.run(f"ROLLBACK TO {SAVEPOINT}")
             self._connection.run(f"RELEASE {SAVEPOINT}")
 
@@ -130,36 +131,36 @@ class BorrowedFile:
     async def commit(self, commit: Commit) -> int:
         return records.apply_commit(self._connection, commit, self._clock)
 
-    # What must be true of the connection
+    # Connection checks
 
     def _require_file(self) -> None:
-        """Refuse a connection to another file, or one that hides the store's tables."""
+        """Reject a connection to another file, or with temporary tables that shadow the store's tables."""
         files = {name: file for _, name, file in self._connection.rows("PRAGMA database_list")}
         main = files.get("main")
         if not main or self._path == MEMORY or not _is_same_file(main, self._path):
             raise errors.UnusableConnection(
                 f"the connection's main database is {main or MEMORY!r}, but the store is {self._path!r}. "
-                "Connect to the store's file; an attached one would not commit together with it."
+                "Connect to the store's file as the main database; attached databases commit separately."
             )
-        if _has_moved(self._theirs):
+        if _has_moved(self._app_connection):
             raise errors.UnusableConnection(
-                f"{self._path} was replaced after this connection had opened it, so nobody would find what "
-                "is committed here. Connect again."
+                f"{self._path} was replaced after this connection opened it, so its commits would be lost. "
+                "Connect again."
             )
         hidden = self._connection.rows(
             "SELECT t.name FROM temp.sqlite_master AS t JOIN main.sqlite_master AS m ON m.name = t.name"
         )
         if hidden:
             raise errors.UnusableConnection(
-                f"the connection's temporary table {hidden[0][0]!r} hides the one of {self._path}. Rename it."
+                f"the connection's temporary table {hidden[0][0]!r} hides a table of {self._path}. Rename it."
             )
 
     def _require_transaction(self) -> None:
-        """Refuse autocommit, where each statement would end by itself what others have to undo."""
-        if self._theirs.in_transaction:
+        """Require a transaction. In autocommit mode, the application could not roll the writes back."""
+        if self._app_connection.in_transaction:
             return
-        if isinstance(self._theirs, sqlite3.Connection) and _begins_by_itself(self._theirs):
-            # The driver does the same before an INSERT: PEP 249 wants no explicit beginning.
+        if isinstance(self._app_connection, sqlite3.Connection) and _begins_implicitly(self._app_connection):
+            # The driver does the same before an INSERT, because PEP 249 has no explicit BEGIN.
             self._connection.run("BEGIN IMMEDIATE")
             return
         raise errors.TransactionRequired(
@@ -168,30 +169,30 @@ class BorrowedFile:
         )
 
     def _hold_file(self) -> None:
-        """Hold the lock beside the file until the connection is closed."""
-        if id(self._theirs) in _holds:
+        """Hold the database's lock file until the connection is closed."""
+        if id(self._app_connection) in _holds:
             return
-        if isinstance(self._theirs, sqlite3.Connection):
+        if isinstance(self._app_connection, sqlite3.Connection):
             hold = _Hold(FileLock(self._path, StandardDriver()))
-            self._theirs.create_function(HOLD, 0, hold)
+            self._app_connection.create_function(HOLD, 0, hold)
         else:
             hold = _Hold(FileLock(self._path, ApswDriver()))
-            self._theirs.create_scalar_function(HOLD, hold, 0)
-        _holds[id(self._theirs)] = hold
+            self._app_connection.create_scalar_function(HOLD, hold, 0)
+        _holds[id(self._app_connection)] = hold
 
     def _require_current_schema(self) -> None:
         if pending_migrations(self._connection, self._path, MIGRATIONS):
             raise errors.StoreUnusable(
-                f"{self._path} has not been brought up to date for this version. Run `flowfabric migrate`, "
+                f"{self._path} has not been migrated to this version. Run `flowfabric migrate`, "
                 "or start FlowFabric once."
             )
 
 
 class _Hold:
-    """Holds the lock of a file for as long as this object lives.
+    """A callable that holds a file lock until it is garbage-collected.
 
-    It is registered with a connection as an SQL function. SQLite lets go of its functions when the
-    connection is closed, and nothing else tells when that happens.
+    It is registered on a connection as an SQL function. SQLite releases its functions when the connection is
+    closed, which is the only way to detect the close.
     """
 
     def __init__(self, lock: FileLock) -> None:
@@ -202,17 +203,17 @@ class _Hold:
 
 
 _holds: weakref.WeakValueDictionary[int, _Hold] = weakref.WeakValueDictionary()
-"""By the identity of the connection, which cannot be another one's while the hold lives."""
+"""The held file locks, by ``id()`` of the connection. An id cannot be reused while its hold is alive."""
 
 
-def _begins_by_itself(connection: sqlite3.Connection) -> bool:
-    """Whether the driver opens a transaction before the first change."""
+def _begins_implicitly(connection: sqlite3.Connection) -> bool:
+    """Return whether sqlite3 implicitly opens a transaction before the connection's first write."""
     legacy = getattr(connection, "autocommit", _LEGACY) == _LEGACY
     return legacy and connection.isolation_level is not None
 
 
 def _has_moved(connection: sqlite3.Connection | apsw.Connection) -> bool:
-    """Whether another file has the name of the one that is open, as far as the driver can tell."""
+    """Return whether the connection's file was moved or replaced. Only apsw can detect this."""
     if isinstance(connection, sqlite3.Connection):
         return False
     moved = ctypes.c_int()
@@ -220,8 +221,8 @@ def _has_moved(connection: sqlite3.Connection | apsw.Connection) -> bool:
     return bool(moved.value)
 
 
-def _is_same_file(one: str, other: str) -> bool:
+def _is_same_file(first: str, second: str) -> bool:
     try:
-        return Path(one).samefile(other)
+        return Path(first).samefile(second)
     except FileNotFoundError:
         return False

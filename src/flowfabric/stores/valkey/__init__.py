@@ -1,4 +1,4 @@
-"""The store on a Valkey server."""
+"""The Valkey store."""
 
 from flowfabric.stores.valkey.preflight import migrate, pending
 from flowfabric.stores.valkey.settings import Settings

@@ -1,8 +1,9 @@
-"""Commands on their way to the server that has their slot.
+"""The Valkey client, which routes each command to the server that owns its slot.
 
-A command whose answer was lost is never sent again. It is sent again only where the server has said
-that it did not act: because another one has the slot, because the slot is just moving or nobody has it,
-or because it does not know the function, in which case the library is loaded first.
+A command whose reply was lost is never resent. It is resent only if the server reports that it did not
+execute
+it: because another server owns the slot, the slot is migrating or unassigned, or the Lua function is missing.
+In the last case the library is loaded first.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.connection import Command, Connection
     from flowfabric.stores.valkey.settings import Settings
 
-PATIENCE_S: Final = 5.0
-"""How long a command looks for the server that has its slot, while a cluster changes."""
+REDIRECT_TIMEOUT_S: Final = 5.0
+"""How long a command keeps following redirects and retrying while a cluster is being reconfigured."""
 PAUSE_S: Final = 0.02
-"""How long it waits before it asks again."""
+"""The pause before a command is retried while a cluster is being reconfigured."""
 
 
 class Client:
@@ -44,73 +45,75 @@ class Client:
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.reloads = 0
-        """How often a server had lost the library and was given it again."""
+        """The number of times the Lua library was reloaded because a server had lost it."""
         self.redirects = 0
-        """How often a command was sent to a server that did not have its slot."""
+        """The number of times a command was sent to a server that did not own its slot."""
         self._open = False
         self._servers = Servers(settings)
 
     def open(self) -> None:
-        """Allow commands. They connect when there is no connection."""
+        """Allow commands to be sent. Connections are opened on demand."""
         self._open = True
 
     def close(self) -> None:
-        """Give the connections up."""
+        """Close all connections."""
         self._open = False
         self._servers.close()
 
     async def read(self, slot: int, *commands: Command) -> list[Any]:
-        """Send commands that change nothing, in their order, and return their answers.
+        """Send read-only commands in order, and return their replies.
 
         Raises:
-            StoreError: the server refused one of them, or cannot be reached.
+            StoreError: the server rejected a command or is unreachable.
         """
-        return checked(await self._ask_with_library(slot, commands, Use.READING), self.settings.place)
+        return checked(await self._send_with_library(slot, commands, Use.READING), self.settings.label)
 
-    async def read_each(self, asked: Sequence[tuple[int, Command]]) -> list[Any]:
-        """Read something in each of some slots, together where they are on one server.
+    async def read_each(self, reads: Sequence[tuple[int, Command]]) -> list[Any]:
+        """Send ``(slot, command)`` reads, pipelined per server, and return the replies in request order.
 
         Raises:
-            StoreError: as for ``read``.
+            StoreError: a server rejected a command or is unreachable.
         """
         self._require_open()
-        places: dict[int, list[int]] = {}
+        positions: dict[int, list[int]] = {}
         servers: dict[int, Server] = {}
-        for place, (slot, _) in enumerate(asked):
+        for position, (slot, _) in enumerate(reads):
             server = await self._servers.owner(slot)
             servers[id(server)] = server
-            places.setdefault(id(server), []).append(place)
-        answers = await asyncio.gather(
+            positions.setdefault(id(server), []).append(position)
+        replies = await asyncio.gather(
             *(
-                self._read_there(servers[key], [asked[place] for place in found])
-                for key, found in places.items()
+                self._read_from(servers[key], [reads[position] for position in group])
+                for key, group in positions.items()
             )
         )
-        found = dict(zip((place for part in places.values() for place in part), chain(*answers), strict=True))
-        return [found[place] for place in range(len(asked))]
+        by_position = dict(
+            zip((position for part in positions.values() for position in part), chain(*replies), strict=True)
+        )
+        return [by_position[position] for position in range(len(reads))]
 
-    async def _read_there(self, server: Server, asked: list[tuple[int, Command]]) -> list[Any]:
-        """What one server answers; what it has not is asked for again, one by one."""
+    async def _read_from(self, server: Server, reads: list[tuple[int, Command]]) -> list[Any]:
+        """Pipeline reads to one server, then individually retry any read that it could not execute."""
         try:
-            replies = await server.send([command for _, command in asked])
+            replies = await server.send([command for _, command in reads])
         except errors.StoreError:
             self._servers.outdated = self.settings.cluster
             raise
-        if any(map(_misses_function, replies)):
+        if any(map(_is_function_missing, replies)):
             self.reloads += 1
             await self.load_library()
-        for place, (slot, command) in enumerate(asked):
-            if _pointer_of([replies[place]]) is not None or _misses_function(replies[place]):
-                [replies[place]] = await self._ask(slot, [command], Use.READING)
-        return checked(replies, self.settings.place)
+        for position, (slot, command) in enumerate(reads):
+            if _find_redirect([replies[position]]) is not None or _is_function_missing(replies[position]):
+                [replies[position]] = await self._send(slot, [command], Use.READING)
+        return checked(replies, self.settings.label)
 
     async def write(self, slot: int, *commands: Command) -> list[Any]:
-        """Send commands that change something, in their order, and return their answers.
+        """Send write commands in order, and return their replies.
 
         Raises:
-            StoreError: the server refused one of them, or cannot be reached.
+            StoreError: the server rejected a command or is unreachable.
         """
-        return checked(await self._ask(slot, commands, Use.WRITING), self.settings.place)
+        return checked(await self._send(slot, commands, Use.WRITING), self.settings.label)
 
     async def invoke(
         self,
@@ -121,46 +124,46 @@ class Client:
         *then: Command,
         optional: Sequence[Command] = (),
     ) -> list[Any]:
-        """Call a function of the library, and send other commands behind it.
+        """Call a Lua library function, pipeline further commands after it, and return all replies.
 
         Args:
-            slot: the slot of the keys.
-            function: the name of the function.
-            keys: all that it may touch.
-            arguments: what else it is told.
-            then: commands that follow it.
-            optional: commands behind those. If the server refuses one, the answers of all are left out.
+            slot: the cluster slot of the keys.
+            function: the function's name, without prefix or digest.
+            keys: all keys that the function may access.
+            arguments: the function's other arguments.
+            then: commands to send after the call.
+            optional: commands to send last. If any of them fails, all their replies are omitted.
 
         Raises:
-            StoreError: as for ``write``.
+            StoreError: the server rejected a required command or is unreachable.
         """
         call = ("FCALL", library().function(function), len(keys), *keys, *arguments)
-        replies = await self._ask_with_library(slot, (call, *then, *optional), Use.WRITING)
+        replies = await self._send_with_library(slot, (call, *then, *optional), Use.WRITING)
         if any(isinstance(reply, ReplyError) for reply in replies):
-            return checked(replies[: 1 + len(then)], self.settings.place)
+            return checked(replies[: 1 + len(then)], self.settings.label)
         return replies
 
     async def read_everywhere(self, *commands: Command) -> list[tuple[str, list[Any]]]:
-        """Ask every primary the same. Returns how errors name each of them, and its answers.
+        """Send the same reads to every primary, and return each primary's display name and replies.
 
         Raises:
-            StoreError: one of them refused, or cannot be reached.
+            StoreError: a primary rejected a command or is unreachable.
         """
         self._require_open()
         servers = await self._servers.primaries()
         answers = await asyncio.gather(*(server.send(commands) for server in servers))
         return [
-            (server.settings.place, checked(replies, server.settings.place))
+            (server.settings.label, checked(replies, server.settings.label))
             for server, replies in zip(servers, answers, strict=True)
         ]
 
     async def load_library(self) -> None:
-        """Make sure that every primary has the library of this program.
+        """Ensure that every primary has this version's Lua library.
 
-        Where it cannot be loaded, because the user may not or the server is full, it may be there already.
+        A load that fails, for lack of permission or memory, is ignored if the library is already present.
 
         Raises:
-            StoreError: one of them refuses it, or lacks it and the user may not load it.
+            StoreError: a primary lacks the library and refuses to load it.
         """
         self._require_open()
         load: Command = ("FUNCTION", "LOAD", library().source)
@@ -171,104 +174,107 @@ class Client:
             if await self._has_library(server):
                 continue
             if not str(reply).startswith(NOT_ALLOWED):
-                raise server_error(reply, server.settings.place) from reply
+                raise server_error(reply, server.settings.label) from reply
             raise errors.StoreUnusable(
-                f"{server.settings.place} lacks the functions of this program, and its user may not load "
-                "them. Run `flowfabric migrate` as a user who may, then try again."
+                f"{server.settings.label} lacks the functions of this FlowFabric version, and its user may "
+                "not load them. Run `flowfabric migrate` as a user who may, then try again."
             )
 
     async def _has_library(self, server: Server) -> bool:
         replies = await server.send([("FUNCTION", "LIST", "LIBRARYNAME", library().name)])
-        return bool(checked(replies, server.settings.place)[0])
+        return bool(checked(replies, server.settings.label)[0])
 
     async def has_library(self) -> bool:
-        """Whether every primary has the library of this program.
+        """Return whether every primary has this version's Lua library.
 
         Raises:
-            StoreError: one of them refuses to say, or cannot be reached.
+            StoreError: a primary rejected the query or is unreachable.
         """
-        found = await self.read_everywhere(("FUNCTION", "LIST", "LIBRARYNAME", library().name))
-        return all(replies[0] for _, replies in found)
+        results = await self.read_everywhere(("FUNCTION", "LIST", "LIBRARYNAME", library().name))
+        return all(replies[0] for _, replies in results)
 
     async def listen(
-        self, slot: int, channel: str, hear: Callable[[bytes], None], on_lost: Callable[[], None]
+        self, slot: int, channel: str, on_message: Callable[[bytes], None], on_lost: Callable[[], None]
     ) -> Connection:
-        """A connection of its own that hears what is published; every server of a cluster passes it on.
+        """Open a dedicated connection that subscribes to a channel. Any cluster node gets all messages.
 
         Raises:
-            OSError: no server can be reached.
-            StoreError: the server refuses us.
+            OSError: the server is unreachable.
+            StoreError: the server rejects the connection.
         """
         server = await self._servers.owner(slot)
         try:
-            return await server.listen(channel, hear, on_lost)
+            return await server.listen(channel, on_message, on_lost)
         except OSError:
             self._servers.outdated = self.settings.cluster
             raise
 
-    async def _ask_with_library(self, slot: int, commands: Sequence[Command], use: Use) -> list[Any]:
-        """Send commands of which only the first may write, and send them again if a function was missing."""
-        replies = await self._ask(slot, commands, use)
-        if any(map(_misses_function, replies)):
+    async def _send_with_library(self, slot: int, commands: Sequence[Command], use: Use) -> list[Any]:
+        """Send commands, and resend them after loading the Lua library if a function is missing.
+
+        Only the first command may write.
+        """
+        replies = await self._send(slot, commands, use)
+        if any(map(_is_function_missing, replies)):
             self.reloads += 1
             await self.load_library()
-            replies = await self._ask(slot, commands, use)
+            replies = await self._send(slot, commands, use)
         return replies
 
-    async def _ask(self, slot: int, commands: Sequence[Command], use: Use) -> list[Any]:
-        """Send commands to the server that has the slot, and follow where it points."""
-        deadline = time.monotonic() + PATIENCE_S
+    async def _send(self, slot: int, commands: Sequence[Command], use: Use) -> list[Any]:
+        """Send commands to the server that owns the slot, following cluster redirects."""
+        deadline = time.monotonic() + REDIRECT_TIMEOUT_S
         while True:
             self._require_open()
             server = await self._servers.owner(slot)
             try:
                 replies = await server.send(commands, use)
-                pointer = _pointer_of(replies)
+                redirect = _find_redirect(replies)
                 if (
-                    pointer is not None
-                    and pointer[0] == "ASK"
-                    and (there := self._pointed_at(server, pointer))
+                    redirect is not None
+                    and redirect[0] == "ASK"
+                    and (target := self._redirect_target(server, redirect))
                 ):
-                    replies = await _ask_aside(there, commands)
-                    pointer = _pointer_of(replies)
+                    replies = await _send_asking(target, commands)
+                    redirect = _find_redirect(replies)
             except errors.StoreError:
                 self._servers.outdated = self.settings.cluster
                 raise
-            if pointer is None or time.monotonic() > deadline:
+            if redirect is None or time.monotonic() > deadline:
                 return replies
             self.redirects += 1
-            if pointer[0] == "MOVED" and (there := self._pointed_at(server, pointer)):
-                self._servers.note_moved(slot, there)
+            if redirect[0] == "MOVED" and (target := self._redirect_target(server, redirect)):
+                self._servers.note_moved(slot, target)
             else:
                 self._servers.outdated = True
-                if pointer[0] == "CLUSTERDOWN":
+                if redirect[0] == "CLUSTERDOWN":
                     self._servers.suspect(server)
                 await asyncio.sleep(PAUSE_S)
 
-    def _pointed_at(self, server: Server, pointer: list[str]) -> Server | None:
-        """The server that another one points at; None if it is to go by a name that it has not got.
+    def _redirect_target(self, server: Server, redirect: list[str]) -> Server | None:
+        """Return the target server of a redirect, or None if the redirect has no host name for it.
 
-        Where the slots are is asked then, because that is told with addresses, too.
+        On None the caller refreshes the slot map, which also has IP addresses.
         """
-        host, _, port = pointer[2].rpartition(":")
+        host, _, port = redirect[2].rpartition(":")
         return None if host == "?" else self._servers.at((host or server.settings.host, int(port)))
 
     def _require_open(self) -> None:
         if not self._open:
             raise errors.StoreUnreachable(
-                f"the store {self.settings.place} is not open. Open it before using it."
+                f"the store {self.settings.label} is not open. Open it before using it."
             )
 
 
-async def _ask_aside(server: Server, commands: Sequence[Command]) -> list[Any]:
-    """Send commands once to the server to which their slot is just moving."""
+async def _send_asking(server: Server, commands: Sequence[Command]) -> list[Any]:
+    """Send commands once, with ``ASKING``, to the server that is importing their slot."""
     asking: Command = ("ASKING",)
-    aside = [part for command in commands for part in (asking, command)]
-    return (await server.send(aside, Use.WRITING))[1::2]
+    prefixed = [part for command in commands for part in (asking, command)]
+    return (await server.send(prefixed, Use.WRITING))[1::2]
 
 
-def _pointer_of(replies: list[Any]) -> list[str] | None:
-    """The words with which a server says that it did not act because of how the cluster is, if it does."""
+def _find_redirect(replies: list[Any]) -> list[str] | None:
+    """Return the words of the first redirect or cluster-state error among the replies, or None."""
     for reply in replies:
         if isinstance(reply, ReplyError):
             words = str(reply).split(" ")
@@ -277,5 +283,5 @@ def _pointer_of(replies: list[Any]) -> list[str] | None:
     return None
 
 
-def _misses_function(reply: Any) -> bool:
+def _is_function_missing(reply: Any) -> bool:
     return isinstance(reply, ReplyError) and str(reply).startswith(FUNCTION_MISSING)

@@ -1,8 +1,7 @@
-"""The servers, and which of them has which slot.
+"""The known Valkey servers, and the mapping from slots to servers.
 
-A server that is no part of a cluster has them all; Sentinels may say which one that is. In a cluster the
-slots of keys decide, and any server can tell where they are; that may be out of date, which whoever asks the
-wrong server is told.
+A standalone server owns all slots, and may be discovered through Sentinel. In a cluster, any node can report
+the slot map. If the cached map is out of date, a node answers with a redirect.
 """
 
 from __future__ import annotations
@@ -23,18 +22,18 @@ if TYPE_CHECKING:
 
     from flowfabric.stores.valkey.settings import Settings
 
-OPINION_S: Final = 0.5
-"""How long another account of the slots is waited for where the only one is suspected."""
+FALLBACK_WAIT_S: Final = 0.5
+"""How long to wait for another node's slot map when only a suspected node has replied."""
 
-Account = tuple[list[list[Any]], str]
-"""Where the slots are by what a server says, and the host under which it was asked."""
+SlotMap = tuple[list[list[Any]], str]
+"""A node's reply to ``CLUSTER SLOTS``, and the host name that was used to reach the node."""
 
 
 class Servers:
-    """All servers that are known.
+    """The known Valkey servers and the cached slot map.
 
     Args:
-        settings: how the first one is reached.
+        settings: the connection settings of the initial server.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -46,24 +45,24 @@ class Servers:
         self._owners: dict[int, Server] = {}
         self._suspected: set[Address] = set()
         self._leaving: list[Server] = []
-        self._learning: asyncio.Task[None] | None = None
+        self._refreshing: asyncio.Task[None] | None = None
         for seed in settings.seeds if settings.cluster else ():
             self.at(seed)
         self.outdated = settings.cluster
-        """Where the slots are has to be asked before the next command."""
+        """Whether the slot map must be refreshed before the next command."""
 
     async def owner(self, slot: int) -> Server:
-        """The server that has a slot, as far as is known.
+        """Return the server that owns a slot, according to the cached slot map.
 
         Raises:
-            StoreUnreachable: no server tells, or no server has it.
+            StoreUnreachable: no server reports the slot map, or the slot is unassigned.
         """
         if self._sentinels is not None:
             return await self._sentinels.primary()
         if not self._settings.cluster:
             return self._first
         if self.outdated:
-            await self._learn_once()
+            await self._refresh_once()
         if slot in self._owners:
             return self._owners[slot]
         for first, last, server in self._ranges:
@@ -72,111 +71,111 @@ class Servers:
                 return server
         self.outdated = True
         raise errors.StoreUnreachable(
-            f"no server of {self._settings.place} has slot {slot}. Check the state of the cluster."
+            f"no server of {self._settings.label} has slot {slot}. Check the state of the cluster."
         )
 
     async def primaries(self) -> list[Server]:
-        """Every server that has slots."""
+        """Return every server that owns slots."""
         if not self._settings.cluster:
             return [await self.owner(0)]
-        await self._learn_once()
+        await self._refresh_once()
         return list({id(server): server for _, _, server in self._ranges}.values())
 
     def known(self) -> list[Server]:
-        """Every server that was ever heard of, the first one last: it may be long gone."""
+        """Return all known servers. The initial server is last, because it may no longer exist."""
         return [*self._known.values(), self._first]
 
     def at(self, address: Address) -> Server:
-        """The server with this address."""
+        """Return the ``Server`` for an address, adding it to the known servers if needed."""
         host, port = address
         if address not in self._known:
             self._known[address] = Server(msgspec.structs.replace(self._settings, host=host, port=port))
         return self._known[address]
 
     def note_moved(self, slot: int, server: Server) -> None:
-        """A server has said that another one has the slot. It knows best, so nobody else is asked."""
+        """Record a slot's new owner from a ``MOVED`` redirect, without refreshing the whole slot map."""
         self._owners[slot] = server
 
     def suspect(self, server: Server) -> None:
-        """A server has said that it knows too little of the cluster; it is believed last about the slots."""
+        """Mark a server that reported ``CLUSTERDOWN``, so that its slot map is used only as a last resort."""
         self._suspected.add(server.address)
 
-    async def _learn_once(self) -> None:
-        """Ask where the slots are; those who need to know at once share one question."""
-        if self._learning is None:
-            self._learning = asyncio.create_task(self._learn(), name="flowfabric learn slots")
-            self._learning.add_done_callback(self._learnt)
+    async def _refresh_once(self) -> None:
+        """Refresh the slot map. Concurrent callers share one refresh."""
+        if self._refreshing is None:
+            self._refreshing = asyncio.create_task(self._refresh(), name="flowfabric learn slots")
+            self._refreshing.add_done_callback(self._refresh_done)
         try:
-            await shared(self._learning)
-        except ConnectionAbortedError as fault:
-            raise connection_error(fault, self._settings.place) from fault
+            await shared(self._refreshing)
+        except ConnectionAbortedError as error:
+            raise connection_error(error, self._settings.label) from error
 
-    def _learnt(self, task: asyncio.Task[None]) -> None:
-        self._learning = None
+    def _refresh_done(self, task: asyncio.Task[None]) -> None:
+        self._refreshing = None
         if not task.cancelled():
-            task.exception()  # those who asked have got it
+            task.exception()  # mark it as retrieved; the waiters have received it
 
-    async def _learn(self) -> None:
-        """Ask all at once and believe the first to answer: one that is gone would take its time."""
-        asking = {asyncio.create_task(self._slots_by(server)): server for server in self.known()}
+    async def _refresh(self) -> None:
+        """Query all nodes concurrently and use the first slot map, so that a dead node causes no delay."""
+        queries = {asyncio.create_task(self._read_slot_map(server)): server for server in self.known()}
         try:
-            self._take(*await self._first_account(asking))
+            self._apply_slot_map(*await self._first_slot_map(queries))
         finally:
-            for one in asking:
-                one.cancel()
-            await asyncio.gather(*asking, return_exceptions=True)
+            for query in queries:
+                query.cancel()
+            await asyncio.gather(*queries, return_exceptions=True)
 
-    async def _first_account(self, asking: dict[asyncio.Task[Account], Server]) -> Account:
-        """What the first server says that is not suspected; if there is none, what any of them says."""
-        pending, fallback = set(asking), None
-        fault: BaseException | None = None
+    async def _first_slot_map(self, queries: dict[asyncio.Task[SlotMap], Server]) -> SlotMap:
+        """Return the first slot map from a node that is not suspected, or else a suspected node's map."""
+        pending, fallback = set(queries), None
+        error: BaseException | None = None
         while pending:
-            patience_s = None if fallback is None else OPINION_S
+            timeout_s = None if fallback is None else FALLBACK_WAIT_S
             done, pending = await asyncio.wait(
-                pending, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED
+                pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
             )
             if not done:
                 break
-            for one in done:
-                fault = one.exception() or fault
-                if one.exception() is None:
-                    if asking[one].address not in self._suspected:
-                        return one.result()
-                    fallback = one.result()
+            for query in done:
+                error = query.exception() or error
+                if query.exception() is None:
+                    if queries[query].address not in self._suspected:
+                        return query.result()
+                    fallback = query.result()
         if fallback is not None:
             return fallback
-        assert fault is not None
-        raise fault
+        assert error is not None
+        raise error
 
-    async def _slots_by(self, server: Server) -> Account:
-        """Where the slots are by one server's account, and its own host."""
+    async def _read_slot_map(self, server: Server) -> SlotMap:
+        """Return one server's slot map and its host name."""
         [reply] = await server.send([("CLUSTER", "SLOTS")])
         if isinstance(reply, ReplyError):
             raise _not_a_cluster(reply, self._settings)
         return reply, server.settings.host
 
-    def _take(self, slots: Iterable[list[Any]], asked_host: str) -> None:
-        self._ranges, found = [], set(self._settings.seeds)
+    def _apply_slot_map(self, slots: Iterable[list[Any]], queried_host: str) -> None:
+        self._ranges, current = [], set(self._settings.seeds)
         for first, last, *nodes in slots:
-            addresses = [_address_of(node, asked_host) for node in nodes]
+            addresses = [_address_of(node, queried_host) for node in nodes]
             self._ranges.append((first, last, self.at(addresses[0])))
-            # Replicas are asked where the slots are, too, when the primaries are gone.
-            found.update(addresses)
-        for address in found:
+            # Keep the replicas too: they can report the slot map when the primaries are down.
+            current.update(addresses)
+        for address in current:
             self.at(address)
-        self._leaving += [self._known.pop(address) for address in self._known.keys() - found]
-        # Whoever was about to ask one of them may still make a connection, so they are looked at again.
+        self._leaving += [self._known.pop(address) for address in self._known.keys() - current]
+        # A pending command may still connect to a removed server, so keep it until it has no connections.
         self._leaving = [server for server in self._leaving if not server.retire()]
         self._owners.clear()
         self._suspected.clear()
         self.outdated = False
 
     def close(self) -> None:
-        """Give all connections up."""
+        """Close all connections and stop background tasks."""
         if self._sentinels is not None:
             self._sentinels.close()
-        if self._learning is not None:
-            self._learning.cancel()
+        if self._refreshing is not None:
+            self._refreshing.cancel()
         for server in (*self.known(), *self._leaving):
             server.close()
 
@@ -184,15 +183,15 @@ class Servers:
 def _not_a_cluster(reply: ReplyError, settings: Settings) -> errors.StoreError:
     if "cluster support disabled" in str(reply):
         return errors.StoreUnusable(
-            f"{settings.place} is not part of a cluster. Use a URL that begins with valkey:// or valkeys://."
+            f"{settings.label} is not part of a cluster. Use a URL that begins with valkey:// or valkeys://."
         )
-    return server_error(reply, settings.place)
+    return server_error(reply, settings.label)
 
 
-def _address_of(node: list[Any], asked_host: str) -> Address:
-    """Where a node of a cluster is reached, as the cluster tells it."""
+def _address_of(node: list[Any], queried_host: str) -> Address:
+    """Return the address of a node in a ``CLUSTER SLOTS`` reply."""
     host, port, _, *more = node
-    if host == b"?":  # it is to be named by a name that it has not got
-        told = dict(zip(more[0][::2], more[0][1::2], strict=True)) if more else {}
-        host = told.get(b"ip")
-    return (host.decode() if host else asked_host), port
+    if host == b"?":  # the cluster prefers host names, but this node has none
+        metadata = dict(zip(more[0][::2], more[0][1::2], strict=True)) if more else {}
+        host = metadata.get(b"ip")
+    return (host.decode() if host else queried_host), port

@@ -1,4 +1,4 @@
-"""How a connection to a server is made: the way to it, TLS, and how it introduces itself."""
+"""Opening a connection to a Valkey server: transport, TLS and the login handshake."""
 
 from __future__ import annotations
 
@@ -25,25 +25,25 @@ CLIENT_NAME: Final = "flowfabric"
 
 async def connect(
     settings: Settings,
-    hear: Callable[[bytes], None] | None = None,
+    on_message: Callable[[bytes], None] | None = None,
     on_lost: Callable[[], None] | None = None,
 ) -> Connection:
-    """Make a connection that has introduced itself.
+    """Open a connection and complete the login handshake.
 
     Raises:
-        OSError: the server cannot be reached, or has no certificate that is trusted.
-        StoreError: the server refuses us.
+        OSError: the server is unreachable, or its certificate is not trusted.
+        StoreError: the server rejects the connection.
     """
     try:
         async with asyncio.timeout(settings.timeout_ms / 1_000):
-            connection = await _dial(settings, lambda: Connection(settings.timeout_ms, hear, on_lost))
-    except TimeoutError as fault:
+            connection = await _dial(settings, lambda: Connection(settings.timeout_ms, on_message, on_lost))
+    except TimeoutError as error:
         raise errors.StoreUnreachable(
-            f"{settings.place} accepted no connection in time. Check the address, and whether this port "
+            f"{settings.label} accepted no connection in time. Check the address, and whether this port "
             f"speaks TLS: the URL says it does{'' if settings.tls else ' not'}."
-        ) from fault
+        ) from error
     try:
-        await _introduce(connection, settings)
+        await _handshake(connection, settings)
     except BaseException:
         connection.close()
         raise
@@ -61,49 +61,51 @@ async def _dial(settings: Settings, protocol: Callable[[], Connection]) -> Conne
 
 
 def _tls(settings: Settings) -> ssl.SSLContext:
-    """Whom to trust, and who we are. The server's name is always verified.
+    """Build the TLS context, with any client certificate. The server's host name is always verified.
 
-    The files are read anew for each connection, so that certificates may be replaced.
+    The files are reloaded for each connection, so that certificates can be rotated.
 
     Raises:
-        StoreUnusable: a file cannot be used.
+        StoreUnusable: a certificate or key file cannot be used.
     """
     try:
         context = ssl.create_default_context(cafile=settings.ca_file)
         if settings.ca_file is not None:
-            # Python 3.13 and newer would refuse an authority that does not say what its key is for, as
-            # many of one's own do not.
+            # Python 3.13 and newer would reject a CA certificate without the key usage extension, which many
+            # private authorities omit.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if settings.cert_file is not None:
             context.load_cert_chain(settings.cert_file, settings.key_file)
-    except OSError as fault:
+    except OSError as error:
         raise errors.StoreUnusable(
-            f"{settings.place}: ca_file, cert_file or key_file cannot be used ({type(fault).__name__}). "
-            "Name files in PEM form that this process may read."
-        ) from fault
+            f"{settings.label}: ca_file, cert_file or key_file cannot be used ({type(error).__name__}). "
+            "Use PEM files that this process can read."
+        ) from error
     return context
 
 
-async def _introduce(connection: Connection, settings: Settings) -> None:
-    """Log in, and refuse a server of the wrong kind before its other errors hide the cause."""
+async def _handshake(connection: Connection, settings: Settings) -> None:
+    """Log in, and reject the wrong kind of server first, before its other errors hide the cause."""
     commands: list[Command] = []
     if settings.password is not None:
         user = () if settings.username is None else (settings.username,)
         commands.append(("AUTH", *user, settings.password))
     if settings.primary is None:
         commands.append(("CLIENT", "SETNAME", CLIENT_NAME))
-        # A server that is made a replica would answer reads from the past; so it says where the primary is.
+        # Make a server that is demoted to a replica redirect reads instead of returning stale data.
         commands.append(("CLIENT", "CAPA", "redirect"))
     if settings.database:
         commands.append(("SELECT", settings.database))
     *replies, info = await connection.send([*commands, ("INFO", "server")])
-    if isinstance(info, bytes) and b"_version:" in info:  # a user who only loads functions may not ask
-        require_kind(settings.place, info_fields([info]), settings)
+    if (
+        isinstance(info, bytes) and b"_version:" in info
+    ):  # a user that only loads functions may be denied INFO
+        require_kind(settings.label, info_fields([info]), settings)
     if settings.primary is not None and (
         str(info).startswith("NOAUTH") or any(isinstance(reply, ReplyError) for reply in replies)
     ):
         raise errors.StoreUnusable(
-            f"{settings.place} refuses the login. Give the Sentinels' own login, if they have one, as "
-            "?sentinel_password= and ?sentinel_username=; the one before the @ is for the data servers."
+            f"{settings.label} refuses the login. Pass the Sentinels' own login, if they have one, as "
+            "?sentinel_password= and ?sentinel_username=; the login before the @ is for the data servers."
         )
-    checked(replies, settings.place)
+    checked(replies, settings.label)

@@ -1,9 +1,9 @@
-"""One connection to the server: many commands in flight, answered in the order in which they were sent.
+"""A pipelined connection to one Valkey server. Replies arrive in the order in which commands were sent.
 
-What is sent during one turn of the event loop leaves in one write, unless it is large. Nothing is ever
-sent twice: when the connection breaks, everything in flight fails, since the server may have acted on any
-of it. The protocol is RESP2, which every server speaks from the beginning: version 3 has nothing that is
-needed here, since what is subscribed to has a connection of its own.
+Commands sent during one event loop iteration are combined into one write, unless they are large. Nothing is
+resent: when the connection breaks, all commands in flight fail, since the server may have executed any of
+them. The protocol is RESP2, which needs no negotiation. RESP3 is unnecessary, because subscriptions use a
+separate connection.
 """
 
 from __future__ import annotations
@@ -20,70 +20,72 @@ if TYPE_CHECKING:
 Command = tuple[str | bytes | int, ...]
 
 LARGE_BYTES: Final = 4_096
-"""What is as large as this leaves at once, so that the server begins while the next call is written."""
+"""The size from which commands are written at once, so the server starts while the next call is built."""
 
 
-class Waiting:
-    """Commands that were sent together, and their answers so far."""
+class PendingReplies:
+    """A group of commands that were sent together, with the replies received so far."""
 
     __slots__ = ("count", "deadline", "future", "replies")
 
     def __init__(self, count: int, deadline: float, future: asyncio.Future[list[Any]]) -> None:
         self.count = count
         self.deadline = deadline
-        """When they are late, on the event loop's clock."""
+        """The event loop time at which the replies are overdue."""
         self.future = future
         self.replies: list[Any] = []
 
 
 class Connection(asyncio.Protocol):
-    """Sends commands and matches the answers to them.
+    """Sends commands and matches replies to them.
 
     Args:
-        timeout_ms: how long nothing may come while an answer is due. An answer that is late blocks those
-            behind it, so the connection is then given up. One that is long takes its time.
-        hear: called with every message of the channels that are subscribed to.
-        on_lost: called once when the connection is gone.
+        timeout_ms: how long the server may send nothing while a reply is due. An overdue reply blocks all
+            later
+            replies, so the connection is then closed. A large reply may take longer while data keeps
+            arriving.
+        on_message: called with each message on a subscribed channel.
+        on_lost: called once when the connection is closed or lost.
     """
 
     def __init__(
         self,
         timeout_ms: int,
-        hear: Callable[[bytes], None] | None = None,
+        on_message: Callable[[bytes], None] | None = None,
         on_lost: Callable[[], None] | None = None,
     ) -> None:
         self._timeout_s = timeout_ms / 1_000
-        self._hear = hear
+        self._on_message = on_message
         self._on_lost = on_lost
         self._reader = hiredis.Reader()
-        self._waiting: deque[Waiting] = deque()
+        self._waiting: deque[PendingReplies] = deque()
         self._unsent: list[bytes] = []
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        self._watch: asyncio.TimerHandle | None = None
-        """Looks for answers that are late: one timer for all, since answers come in their order."""
-        self._heard_at = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+        """The timer that detects overdue replies. One timer is enough, because replies arrive in order."""
+        self._received_at = 0.0
         self._retired = False
         self.closed = False
 
     async def send(self, commands: Sequence[Command]) -> list[Any]:
-        """Send some commands together and return their answers; errors of the server among them.
+        """Pipeline commands and return their replies. Error replies are returned, not raised.
 
         Raises:
-            TimeoutError: no answer came in time.
-            OSError: the connection is gone. Whether the server acted is not known.
+            TimeoutError: the server did not reply in time.
+            OSError: the connection was lost. The commands may or may not have been executed.
         """
         if self.closed:
             raise ConnectionResetError
         if not commands:
-            return []  # nothing would ever arrive for them
-        # Before anything waits: what cannot be written must not wait for an answer.
+            return []  # no reply would ever arrive
+        # Encode first, so that a command that cannot be encoded is never left waiting for a reply.
         packed = [hiredis.pack_command(command) for command in commands]  # type: ignore[arg-type]
         deadline = self._loop.time() + self._timeout_s
-        waiting = Waiting(len(commands), deadline, self._loop.create_future())
+        waiting = PendingReplies(len(commands), deadline, self._loop.create_future())
         self._waiting.append(waiting)
-        if self._watch is None:
-            self._watch = self._loop.call_at(deadline, self._look_for_late)
+        if self._timer is None:
+            self._timer = self._loop.call_at(deadline, self._check_timeout)
         if not self._unsent:
             self._loop.call_soon(self._flush)
         self._unsent += packed
@@ -91,15 +93,15 @@ class Connection(asyncio.Protocol):
             self._flush()
         return await waiting.future
 
-    def _look_for_late(self) -> None:
-        """Give the connection up if an answer is late, or look again when the next one would be."""
-        self._watch = None
+    def _check_timeout(self) -> None:
+        """Close the connection if a reply is overdue, or reschedule the check for the next deadline."""
+        self._timer = None
         if not self._waiting:
             return
         earliest = self._waiting[0]
-        deadline = max(earliest.deadline, self._heard_at + self._timeout_s)
+        deadline = max(earliest.deadline, self._received_at + self._timeout_s)
         if deadline > self._loop.time():
-            self._watch = self._loop.call_at(deadline, self._look_for_late)
+            self._timer = self._loop.call_at(deadline, self._check_timeout)
             return
         if not earliest.future.done():
             earliest.future.set_exception(TimeoutError())
@@ -111,39 +113,39 @@ class Connection(asyncio.Protocol):
             self._transport.write(b"".join(unsent))
 
     def close(self) -> None:
-        """Give the connection up. What is in flight fails."""
+        """Close the connection immediately, failing all commands in flight."""
         if self._transport is not None:
             self._transport.abort()
-        self._lose()
+        self._handle_close()
 
     def close_when_idle(self) -> None:
-        """Give the connection up as soon as nothing is in flight."""
+        """Close the connection as soon as no commands are in flight."""
         self._retired = True
         if not self._waiting:
             self.close()
 
-    # What the transport calls
+    # Callbacks from the transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's has another base
+        self._transport = cast("asyncio.Transport", transport)  # uvloop uses a different base class
 
     def data_received(self, data: bytes) -> None:
-        self._heard_at = self._loop.time()
+        self._received_at = self._loop.time()
         try:
             self._reader.feed(data)
             while (reply := self._reader.gets()) is not False:
-                self._take(reply)
+                self._handle_reply(reply)
         except hiredis.ProtocolError:
             self.close()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._lose()
+        self._handle_close()
 
-    def _take(self, reply: Any) -> None:
-        if self._hear is not None and isinstance(reply, list) and reply[0] == b"message":
-            self._hear(reply[2])
+    def _handle_reply(self, reply: Any) -> None:
+        if self._on_message is not None and isinstance(reply, list) and reply[0] == b"message":
+            self._on_message(reply[2])
             return
-        if not self._waiting:  # the server says why it hangs up, without having been asked
+        if not self._waiting:  # an unsolicited error, sent before the server disconnects
             self.close()
             return
         waiting = self._waiting[0]
@@ -155,13 +157,13 @@ class Connection(asyncio.Protocol):
             if self._retired and not self._waiting:
                 self.close()
 
-    def _lose(self) -> None:
+    def _handle_close(self) -> None:
         if self.closed:
             return
         self.closed = True
-        if self._watch is not None:
-            self._watch.cancel()
-            self._watch = None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
         for waiting in self._waiting:
             if not waiting.future.done():
                 waiting.future.set_exception(ConnectionResetError())

@@ -1,6 +1,6 @@
-"""What a fault of the connection or the server means, as one of our own errors.
+"""Translation of Valkey error replies and connection failures to FlowFabric errors.
 
-An error names the server's error code and not its words, which may quote what was sent.
+An error gives the server's error code but not its message, which may quote the data that was sent.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ LIBRARY_EXISTS: Final = "already exists"
 NOT_ALLOWED: Final = "NOPERM"
 
 _TRY_AGAIN: Final = "Nothing was changed. Check that it runs and accepts writes, then try again."
-_MEANINGS: Final[dict[str, tuple[type[errors.StoreError], str]]] = {
-    "OOM": (errors.StoreFull, "Its memory is full. Raise maxmemory or remove what has ended."),
+_ERRORS_BY_CODE: Final[dict[str, tuple[type[errors.StoreError], str]]] = {
+    "OOM": (errors.StoreFull, "Its memory is full. Raise maxmemory or delete finished executions."),
     "MISCONF": (errors.StoreFull, "It cannot write to its disk. Free space there, then try again."),
     "READONLY": (errors.StoreUnreachable, _TRY_AGAIN),
     "LOADING": (errors.StoreUnreachable, _TRY_AGAIN),
@@ -31,25 +31,25 @@ _MEANINGS: Final[dict[str, tuple[type[errors.StoreError], str]]] = {
     "BUSY": (errors.StoreUnreachable, _TRY_AGAIN),
     "REDIRECT": (errors.StoreUnreachable, "It is a replica. Connect to the primary, then try again."),
     "UNBLOCKED": (errors.StoreUnreachable, "It is a replica now. Repeat with the same request id."),
-    "DENIED": (errors.StoreUnusable, "It takes no others than its own host: give it a password."),
+    "DENIED": (errors.StoreUnusable, "It accepts only local connections. Set a password on the server."),
     "NOAUTH": (errors.StoreUnusable, "Put user and password into the URL."),
     "WRONGPASS": (errors.StoreUnusable, "Check user and password."),
     "NOPERM": (errors.StoreUnusable, "Give the user the commands and keys that the store needs."),
     "NOPROTO": (errors.StoreUnusable, "Valkey 8 or newer is needed."),
-    "WRONGTYPE": (errors.StoreCorrupt, "Something else has written to its keys. Restore a backup."),
+    "WRONGTYPE": (errors.StoreCorrupt, "Another program has written to its keys. Restore a backup."),
     "FFORDER": (
         errors.StoreCorrupt,
-        "A stream holds frames that its record does not know. Restore a backup.",
+        "A stream has frames that are missing from its record. Restore a backup.",
     ),
 }
-_PHRASES: Final[tuple[tuple[str, type[errors.StoreError], str], ...]] = (
+_ERRORS_BY_PHRASE: Final[tuple[tuple[str, type[errors.StoreError], str], ...]] = (
     (
         "max number of clients",
         errors.StoreUnreachable,
-        "It takes no more connections: raise maxclients, or run fewer processes.",
+        "It accepts no more connections: raise maxclients, or run fewer processes.",
     ),
     ("called without any password", errors.StoreUnusable, "It has no password. Leave it out of the URL."),
-    ("DB index is out of range", errors.StoreUnusable, "It has fewer databases. Name one that it has."),
+    ("DB index is out of range", errors.StoreUnusable, "It has fewer databases. Use a lower number."),
     (
         "SELECT is not allowed in cluster",
         errors.StoreUnusable,
@@ -58,66 +58,66 @@ _PHRASES: Final[tuple[tuple[str, type[errors.StoreError], str], ...]] = (
     (
         "unknown command",
         errors.StoreUnusable,
-        "Something is switched off that is needed: FUNCTION, FCALL or INFO.",
+        "A required command is disabled: FUNCTION, FCALL or INFO.",
     ),
 )
-"""What the answers mean that all have the same code."""
+"""The error type and advice by message phrase, for replies that share the generic ``ERR`` code."""
 
 
-def server_error(fault: ReplyError, place: str) -> errors.StoreError:
-    """The error that callers see in place of what the server answered.
+def server_error(reply: ReplyError, label: str) -> errors.StoreError:
+    """Translate a server's error reply to a ``StoreError``.
 
     Args:
-        fault: the answer.
-        place: the server, as errors may name it.
+        reply: the error reply.
+        label: the name of the server to show in the message.
     """
-    code = str(fault).partition(" ")[0]
-    error, advice = _MEANINGS.get(code) or _meaning_of(str(fault))
-    return error(f"{place} answered {code}. {advice}")
+    code = str(reply).partition(" ")[0]
+    error_type, advice = _ERRORS_BY_CODE.get(code) or _match_phrase(str(reply))
+    return error_type(f"{label} answered {code}. {advice}")
 
 
-def _meaning_of(words: str) -> tuple[type[errors.StoreError], str]:
-    """What an answer means whose code says nothing."""
-    for phrase, error, advice in _PHRASES:
-        if phrase in words:
-            return error, advice
+def _match_phrase(message: str) -> tuple[type[errors.StoreError], str]:
+    """Return the error type and advice for an error reply whose code does not identify the cause."""
+    for phrase, error_type, advice in _ERRORS_BY_PHRASE:
+        if phrase in message:
+            return error_type, advice
     return errors.StoreError, "Look at the server's log."
 
 
-def connection_error(fault: BaseException, place: str) -> errors.StoreError:
-    """The error that callers see when the connection broke or the answer did not come."""
-    if isinstance(fault, TimeoutError):
+def connection_error(error: BaseException, label: str) -> errors.StoreError:
+    """Translate a connection failure, TLS failure or timeout to a ``StoreError``."""
+    if isinstance(error, TimeoutError):
         return errors.StoreTimeout(
-            f"{place} did not answer in time. It may have acted: repeat with the same request id."
+            f"{label} did not answer in time. It may have acted: repeat with the same request id."
         )
-    if isinstance(fault, ssl.SSLCertVerificationError):
+    if isinstance(error, ssl.SSLCertVerificationError):
         return errors.StoreUnusable(
-            f"{place} has a certificate that is not trusted, or for another name ({fault.verify_message}). "
-            "Name the authority that has signed it with ?ca_file=, and the host as the certificate does."
+            f"{label} has a certificate that is not trusted, or for another name ({error.verify_message}). "
+            "Provide its root certificate with ?ca_file=, and use the host name in the certificate."
         )
-    if isinstance(fault, ssl.SSLError):
+    if isinstance(error, ssl.SSLError):
         return errors.StoreUnusable(
-            f"{place} does not agree on TLS ({fault.reason}). Check that this port speaks TLS, and whether "
-            "the server asks for a certificate of ours: ?cert_file= and ?key_file=."
+            f"{label} failed the TLS handshake ({error.reason}). Check that this port speaks TLS, and "
+            "whether the server requires a client certificate: ?cert_file= and ?key_file=."
         )
     return errors.StoreUnreachable(
-        f"{place} cannot be reached ({type(fault).__name__}). Check the address, and that the server runs "
+        f"{label} cannot be reached ({type(error).__name__}). Check the address, and that the server runs "
         "and takes more connections. It may have acted: repeat with the same request id."
     )
 
 
 def denies_writes(reply: Any) -> bool:
-    """Whether a server says that it has become a replica."""
+    """Return whether a reply indicates that the server has become a replica."""
     return isinstance(reply, ReplyError) and str(reply).startswith(("READONLY ", "REDIRECT ", "UNBLOCKED "))
 
 
-def checked(replies: list[Any], place: str) -> list[Any]:
-    """The answers, if the server refused nothing.
+def checked(replies: list[Any], label: str) -> list[Any]:
+    """Return the replies unchanged, after checking that none is an error.
 
     Raises:
-        StoreError: it refused something.
+        StoreError: a reply is an error.
     """
     for reply in replies:
         if isinstance(reply, ReplyError):
-            raise server_error(reply, place) from reply
+            raise server_error(reply, label) from reply
     return replies

@@ -1,11 +1,11 @@
-"""The way of events into the log, where a store has several shards.
+"""Relaying of events from per-shard outboxes to the event log, in a store with several shards.
 
-A commit reaches one shard only, so it puts its events into the outbox there, together with everything
-else. From there they are carried into the one log, in the home shard, which numbers them without gaps.
-Whoever commits sees to it at once; what a crash left is found by the next look at that outbox.
+A commit can write to only one shard, so it appends its events to that shard's outbox atomically with its
+other changes. They are then relayed to the log in the home shard, which numbers them without gaps. The
+committing process relays them immediately. Events left by a crash are found when the outbox is next read.
 
-What a process has committed comes into the log in that order, whichever shards it is in: who does one
-thing after the other reads of them so. Only what a server that cannot be reached holds comes later.
+A process's events reach the log in its commit order, across all shards. The only exception is events on an
+unreachable server, which are relayed later.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from flowfabric import errors
 from flowfabric.stores.valkey.records import entry_number, log_call
-from flowfabric.stores.valkey.replication import require_confirmed, waiting
+from flowfabric.stores.valkey.replication import require_confirmed, wait_commands
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -26,170 +26,175 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.keys import Keys, Shards
     from flowfabric.stores.valkey.records import Entry
 
-CARRIED_AT_ONCE: Final = 100
-"""How many entries of an outbox are read, and how many one call puts into the log."""
+RELAYED_AT_ONCE: Final = 100
+"""The maximum number of entries per outbox read, and per call that appends to the log."""
 
 _logger = logging.getLogger("flowfabric.stores")
 
 
-class Noted(NamedTuple):
-    """A commit whose events are in an outbox."""
+class PendingCommit(NamedTuple):
+    """A commit whose events are waiting in an outbox."""
 
     keys: Keys
     last: int
-    """The number of the last of them there."""
+    """The number of the commit's last entry in the outbox."""
 
 
 class Outbox(NamedTuple):
-    """What was read of an outbox."""
+    """The entries read from the head of an outbox."""
 
     entries: deque[Entry]
-    is_whole: bool
-    """Whether this is all that it has."""
+    is_complete: bool
+    """Whether ``entries`` is the whole content of the outbox."""
 
 
-class Outboxes:
-    """Carries events from the outboxes into the log.
+class EventRelay:
+    """Relays events from the shards' outboxes to the event log.
 
     Args:
-        client: the way to the shards.
-        shards: the shards of the store.
-        notice: what tells others that the log has grown.
+        client: the Valkey client.
+        shards: the store's shards.
+        notice: the notice that announces new log entries to other processes.
     """
 
     def __init__(self, client: Client, shards: Shards, notice: str) -> None:
         self._client = client
         self._shards = shards
         self._notice = notice
-        self._noted: list[Noted] = []
+        self._pending: list[PendingCommit] = []
         self._unverified: dict[int, Keys] = {}
-        """The outboxes in which there may be more than this process knows of."""
-        self._carrying: asyncio.Task[None] | None = None
+        """The shards whose outboxes may hold entries written by other processes."""
+        self._task: asyncio.Task[None] | None = None
         self._rounds = 0
-        """How many rounds were begun."""
+        """The number of relay rounds started."""
         self._settling: list[tuple[int, asyncio.Future[None]]] = []
-        """Who waits until a round with this number or a later one has left nothing."""
+        """The waiters in ``settle``, each with the first round number whose completion releases it."""
         self._failing = False
-        """The last attempt has failed, and it was said."""
+        """Whether the last relay attempt failed, so that an ongoing failure is logged only once."""
 
     def note(self, keys: Keys, last: int) -> None:
-        """Carry what a commit has put into an outbox.
+        """Schedule the relay of the events that a commit has written to an outbox.
 
         Args:
-            keys: the shard.
-            last: the number of the last event there, after the commit.
+            keys: the shard that the commit wrote to.
+            last: the number of the outbox's last entry after the commit.
         """
         if len(self._shards.all) > 1:
-            self._noted.append(Noted(keys, last))
+            self._pending.append(PendingCommit(keys, last))
             self._start()
 
     def mark_unverified(self, keys: Iterable[Keys]) -> None:
-        """Look into these outboxes, in which anybody may have left something."""
+        """Schedule a check of these shards' outboxes for entries left by any process."""
         if len(self._shards.all) > 1:
-            self._unverified.update({one.shard: one for one in keys})
+            self._unverified.update({shard_keys.shard: shard_keys for shard_keys in keys})
             self._start()
 
     def _start(self) -> None:
-        # Between its end and the callback that tells of it, a task carries nothing any more.
-        if self._carrying is None or self._carrying.done():
-            self._carrying = asyncio.create_task(self._carry_all(), name="flowfabric outboxes")
-            self._carrying.add_done_callback(self._carried)
+        # A finished task relays nothing more, even if its done callback has not run yet.
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._relay_all(), name="flowfabric outboxes")
+            self._task.add_done_callback(self._task_done)
 
     async def settle(self) -> None:
-        """Wait until everything that was noted by now is in the log.
+        """Wait until all events scheduled so far are in the log.
 
         Raises:
-            StoreError: it could not be carried there. It stays where it is.
+            StoreError: the events could not be relayed. They remain in their outboxes.
         """
-        waits = bool(self._noted or self._unverified)
+        waits = bool(self._pending or self._unverified)
         if waits:
             self._start()
-        if self._carrying is None or self._carrying.done():
+        if self._task is None or self._task.done():
             return
         settled = asyncio.get_running_loop().create_future()
         self._settling.append((self._rounds + waits, settled))
         await settled
 
-    def _end_settling(self, number: int | None, fault: BaseException | None = None) -> None:
-        """Let go whoever waits for this round or one before; everybody if there is no further one."""
+    def _end_settling(self, number: int | None, error: BaseException | None = None) -> None:
+        """Release the waiters for rounds up to ``number``, or all waiters if ``number`` is None."""
         waiting, self._settling = self._settling, []
         for wanted, settled in waiting:
             if number is not None and number < wanted:
                 self._settling.append((wanted, settled))
             elif not settled.done():
-                _end(settled, fault)
+                _resolve(settled, error)
 
     async def close(self) -> None:
-        """Finish what is under way, as far as the store can be reached."""
+        """Relay the remaining events if the store is reachable, then stop."""
         try:
             await self.settle()
         except errors.StoreError:
-            pass  # the events are safe where they are, and the next process carries them
+            pass  # the events stay in their outboxes, and the next process relays them
         finally:
-            if self._carrying is not None:
-                self._carrying.cancel()
+            if self._task is not None:
+                self._task.cancel()
 
-    async def _carry_all(self) -> None:
-        while self._noted or self._unverified:
-            await self._carry_round()
+    async def _relay_all(self) -> None:
+        while self._pending or self._unverified:
+            await self._relay_round()
 
-    async def _carry_round(self) -> None:
-        """Carry what is noted by now, as far as one read of each outbox reaches.
+    async def _relay_round(self) -> None:
+        """Relay the events scheduled so far, reading at most one page from each outbox.
 
-        What a fault or the end of a page has left stays noted. An outbox that cannot be reached holds up
-        nobody else.
+        Commits left over after an error or at the end of a page stay scheduled. An unreachable outbox does
+        not delay the others.
         """
         self._rounds += 1
         number = self._rounds
-        noted, self._noted = self._noted, []
+        pending, self._pending = self._pending, []
         unverified, self._unverified = self._unverified, {}
         try:
-            outboxes, faults = await self._read({one.keys.shard: one.keys for one in noted} | unverified)
-            carried, left = in_order(noted, outboxes)
-            # What was committed meanwhile is carried by the next round, with all that is before it.
-            postponed = unverified.keys() & {one.keys.shard for one in self._noted}
-            looked_into = set[int]() if left else unverified.keys() & outboxes.keys() - postponed
-            carried += [(shard, entry) for shard in looked_into for entry in outboxes[shard].entries]
-            await self._log(carried)
+            outboxes, read_errors = await self._read(
+                {commit.keys.shard: commit.keys for commit in pending} | unverified
+            )
+            entries, remaining = in_order(pending, outboxes)
+            # Shards with newer commits wait for the next round, which relays their earlier entries too.
+            postponed = unverified.keys() & {commit.keys.shard for commit in self._pending}
+            checked = set[int]() if remaining else unverified.keys() & outboxes.keys() - postponed
+            entries += [(shard, entry) for shard in checked for entry in outboxes[shard].entries]
+            await self._log(entries)
         except BaseException:
-            self._noted[:0] = noted
+            self._pending[:0] = pending
             self._unverified |= unverified
             raise
-        done = postponed | {shard for shard in looked_into if outboxes[shard].is_whole}
+        done = postponed | {shard for shard in checked if outboxes[shard].is_complete}
         still_unverified = {shard: keys for shard, keys in unverified.items() if shard not in done}
-        has_more = bool(self._noted or self._unverified)
-        self._noted[:0] = left
+        has_more = bool(self._pending or self._unverified)
+        self._pending[:0] = remaining
         self._unverified |= still_unverified
-        if faults and not has_more:
-            raise faults[0]
-        if faults:
-            self._end_settling(number, faults[0])
-        elif not left and not still_unverified and not postponed:
+        if read_errors and not has_more:
+            raise read_errors[0]
+        if read_errors:
+            self._end_settling(number, read_errors[0])
+        elif not remaining and not still_unverified and not postponed:
             self._end_settling(number)
 
-    async def _read(self, wanted: dict[int, Keys]) -> tuple[dict[int, Outbox], list[BaseException]]:
-        """The beginnings of outboxes, without those that cannot be reached, and why they cannot."""
+    async def _read(self, shards: dict[int, Keys]) -> tuple[dict[int, Outbox], list[BaseException]]:
+        """Read the head of each shard's outbox. Also return the errors of unreachable shards."""
         reads = [
-            self._client.read(keys.slot, ("XRANGE", keys.outbox, "-", "+", "COUNT", CARRIED_AT_ONCE))
-            for keys in wanted.values()
+            self._client.read(keys.slot, ("XRANGE", keys.outbox, "-", "+", "COUNT", RELAYED_AT_ONCE))
+            for keys in shards.values()
         ]
         answers = await asyncio.gather(*reads, return_exceptions=True)
-        found = {
-            shard: Outbox(deque(answer[0]), len(answer[0]) < CARRIED_AT_ONCE)
-            for shard, answer in zip(wanted, answers, strict=True)
+        outboxes = {
+            shard: Outbox(deque(answer[0]), len(answer[0]) < RELAYED_AT_ONCE)
+            for shard, answer in zip(shards, answers, strict=True)
             if not isinstance(answer, BaseException)
         }
-        return found, [answer for answer in answers if isinstance(answer, BaseException)]
+        return outboxes, [answer for answer in answers if isinstance(answer, BaseException)]
 
-    async def _log(self, carried: list[tuple[int, Entry]]) -> None:
-        """Put events into the log, and remove from the outboxes what is there."""
+    async def _log(self, entries: list[tuple[int, Entry]]) -> None:
+        """Append entries to the log, then trim the relayed entries from their outboxes."""
         home, settings = self._shards.home, self._client.settings
         taken: dict[int, int] = {}
-        for start in range(0, len(carried), CARRIED_AT_ONCE):
-            part = carried[start : start + CARRIED_AT_ONCE]
+        for start in range(0, len(entries), RELAYED_AT_ONCE):
+            part = entries[start : start + RELAYED_AT_ONCE]
             call = log_call(home, part, settings, self._notice)
-            # What goes from an outbox must be as safe in the log as it was there.
-            [numbers, *confirmed] = await self._client.invoke(home.slot, "log", *call, *waiting(settings))
+            # Wait for replicas: an entry must be as durable in the log as it was in the outbox before it is
+            # trimmed.
+            [numbers, *confirmed] = await self._client.invoke(
+                home.slot, "log", *call, *wait_commands(settings)
+            )
             require_confirmed(confirmed, settings)
             taken.update(zip(dict(part), map(int, numbers), strict=True))
         await asyncio.gather(
@@ -200,51 +205,51 @@ class Outboxes:
             )
         )
 
-    def _carried(self, task: asyncio.Task[None]) -> None:
-        is_last = self._carrying is task
+    def _task_done(self, task: asyncio.Task[None]) -> None:
+        is_last = self._task is task
         if is_last:
-            self._carrying = None
+            self._task = None
         if task.cancelled():
             self._end_settling(None, errors.StoreUnreachable("the store was closed."))
             return
-        fault, failed_before = task.exception(), self._failing
+        error, failed_before = task.exception(), self._failing
         if is_last:
-            self._end_settling(None, fault)
-        self._failing = fault is not None
-        if fault is not None and not failed_before:
-            _logger.warning("events wait in their outboxes and are carried to the log later: %s", fault)
+            self._end_settling(None, error)
+        self._failing = error is not None
+        if error is not None and not failed_before:
+            _logger.warning("events remain in their outboxes and will be relayed to the log later: %s", error)
 
 
-def _end(settled: asyncio.Future[None], fault: BaseException | None) -> None:
-    if fault is None:
+def _resolve(settled: asyncio.Future[None], error: BaseException | None) -> None:
+    if error is None:
         settled.set_result(None)
     else:
-        settled.set_exception(fault)
+        settled.set_exception(error)
 
 
 def in_order(
-    noted: Sequence[Noted], outboxes: Mapping[int, Outbox]
-) -> tuple[list[tuple[int, Entry]], list[Noted]]:
-    """The events of some commits in the order of the commits, each with its shard.
+    pending: Sequence[PendingCommit], outboxes: Mapping[int, Outbox]
+) -> tuple[list[tuple[int, Entry]], list[PendingCommit]]:
+    """Collect the outbox entries of the given commits in commit order.
 
     Args:
-        noted: the commits, in their order.
-        outboxes: the beginnings of outboxes. What is returned is taken out.
+        pending: the commits, in commit order.
+        outboxes: the head of each shard's outbox. The returned entries are removed from it.
 
     Returns:
-        The events, and the commits some of whose events were not read, or that come behind one whose
-        outbox goes on.
+        The ``(shard number, entry)`` pairs, and the commits left for the next round. A commit is left if its
+        outbox was not read, or if it or an earlier commit reached the end of a partly read outbox.
     """
-    found: list[tuple[int, Entry]] = []
-    left: list[Noted] = []
-    for place, one in enumerate(noted):
-        shard = one.keys.shard
+    ordered: list[tuple[int, Entry]] = []
+    remaining: list[PendingCommit] = []
+    for position, commit in enumerate(pending):
+        shard = commit.keys.shard
         if shard not in outboxes:
-            left.append(one)
+            remaining.append(commit)
             continue
-        entries, is_whole = outboxes[shard]
-        while entries and entry_number(entries[0]) <= one.last:
-            found.append((shard, entries.popleft()))
-        if not entries and not is_whole:
-            return found, left + list(noted[place:])
-    return found, left
+        entries, is_complete = outboxes[shard]
+        while entries and entry_number(entries[0]) <= commit.last:
+            ordered.append((shard, entries.popleft()))
+        if not entries and not is_complete:
+            return ordered, remaining + list(pending[position:])
+    return ordered, remaining

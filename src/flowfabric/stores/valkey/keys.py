@@ -1,11 +1,10 @@
-"""How keys and the members of ordered sets are spelled on the server.
+"""The naming of Valkey keys and the encoding of sorted set members.
 
-An index is one key with all its scopes, each of which begins the rows that it has.
+Each index is one sorted set for all its scopes, and each row starts with its scope.
 
-Every key begins with a hash tag, so that on a cluster all keys of one tag share a slot and one function
-can reach them all. An ordered set gives every member the same score, so its order is that of the
-members' bytes. A score is a floating-point number and would round large sort values; eight bytes,
-the highest first, are exact and keep the order.
+Every key starts with a hash tag, so that in a cluster all keys of a shard share a slot and one function can
+access them. All members of a sorted set have the same score, so they sort bytewise. Scores are floating-point
+numbers and would round large sort values, whereas eight big-endian bytes are exact and preserve the order.
 """
 
 from __future__ import annotations
@@ -24,21 +23,24 @@ if TYPE_CHECKING:
 SLOTS: Final = 16_384
 _PARTITION: Final = re.compile(r"\{[a-z]+:(\d+)\}")
 SCOPE_END: Final = b"\x00"
-"""Ends the scope of a row. Control characters are refused in every name but for the separator, which is
-greater, so a scope sorts before those that it is the beginning of."""
-BEHIND_SCOPE: Final = b"\x01"
-"""What follows a scope in the first text that is behind all its rows."""
+"""The byte that terminates the scope in an index row.
+
+The only control character allowed in a scope is the separator, which is greater. A scope therefore sorts
+before any longer scope that starts with it.
+"""
+AFTER_SCOPE: Final = b"\x01"
+"""The byte that, appended to a scope, gives the first string that sorts after all rows of the scope."""
 SORT_BYTES: Final = 8
 _SORT: Final = struct.Struct(">Q")
 _SIGN: Final = 1 << 63
-"""Added to sort values, so that those below zero come first."""
+"""The offset added to sort values before encoding, so that negative values sort first."""
 
 
 class Keys:
-    """The keys of one shard: of the partitions that share a slot.
+    """The key names of one shard, which is a group of partitions that share a cluster slot.
 
     Args:
-        prefix: what sets this store apart from others in the same database.
+        prefix: the key prefix that separates this store from others in the same database.
         shard: the shard's number.
     """
 
@@ -46,87 +48,90 @@ class Keys:
         self.shard: Final = shard
         hashed = f"{prefix}:{shard}"
         self.slot: Final = binascii.crc_hqx(hashed.encode(), 0) % SLOTS
-        """The slot of all these keys."""
+        """The cluster slot of all keys in this shard."""
         tag = f"{{{hashed}}}"
         self.tag: Final = tag
         self.state: Final = f"{tag}shard_state"
-        """A hash: numbers of commits, events and trimmed events, the clock's mark and offset, the layout,
-        and which server's line of writes the numbers belong to."""
+        """The key of the hash with the shard's state.
+
+        It holds the commit, event and trim counters, the clock's mark and offset, the layout, and the
+        replication id that the counters belong to.
+        """
         self._record = f"{tag}record:"
         self._listing = f"{tag}keys:"
         self._index = f"{tag}index:"
         self.log: Final = f"{tag}log"
-        """A hash: the entries of the event log by their numbers."""
+        """The key of the hash that maps sequence numbers to event log entries."""
         self.topics: Final = f"{tag}topics"
-        """An ordered set: each topic with the numbers of its entries."""
+        """The key of the sorted set that lists the log entries of each topic."""
         self._frames = f"{tag}frames:"
         self.outbox: Final = f"{tag}outbox"
-        """A stream: the events of this shard that are not in the log yet, where there are several shards."""
+        """The key of the stream of events not yet relayed to the log. Used only with several shards."""
 
     def record(self, key: Key) -> str:
-        """A string: the record's version, a colon, the record."""
+        """Return the key of the string that holds a record as ``version:data``."""
         return self._record + key
 
     def listing(self, kind: str) -> str:
-        """An ordered set: the keys of all records of a kind."""
+        """Return the key of the sorted set that lists all record keys of a kind."""
         return self._listing + kind
 
     def index(self, index: str) -> str:
-        """An ordered set: the rows of all scopes of an index, each beginning with its scope."""
+        """Return the key of the sorted set that holds the rows of all scopes of an index."""
         return self._index + index
 
     def reservations(self, scope: str) -> str:
-        """A string that expires: who has reserved which rows of a queue."""
+        """Return the key of the expiring string that holds a queue's reservations."""
         return f"{self.tag}reserved:{scope}"
 
     def frames(self, stream: str) -> str:
-        """A stream: the frames."""
+        """Return the key of the Valkey stream that holds a stream's frames."""
         return self._frames + stream
 
 
 class Shards:
-    """All shards of one store. The first one is home to what there is only one of, such as the log.
+    """All shards of a store. The first is the *home* shard, which holds global data such as the event log.
 
     Args:
-        prefix: what sets this store apart from others in the same database.
-        count: how many there are.
+        prefix: the key prefix that separates this store from others in the same database.
+        count: the number of shards.
     """
 
     def __init__(self, prefix: str, count: int) -> None:
         self.all: Final = [Keys(prefix, shard) for shard in range(count)]
         self.home: Final = self.all[0]
-        self.are_one: Final = count == 1
+        self.is_single: Final = count == 1
 
     def of(self, name: str) -> Keys:
-        """The shard of what has this name: an identity, or a stream, that begins with a partition."""
-        if self.are_one:
+        """Return the shard of an identity or stream name, by its partition tag or else by its hash."""
+        if self.is_single:
             return self.home
         partition = _PARTITION.match(name)
         number = int(partition[1]) if partition else zlib.crc32(name.encode())
         return self.all[number % len(self.all)]
 
     def of_record(self, key: Key) -> Keys:
-        """The shard of a record."""
-        return self.home if self.are_one else self.of(key.partition("/")[2])
+        """Return the shard that holds a record."""
+        return self.home if self.is_single else self.of(key.partition("/")[2])
 
     def within(self, prefix: str) -> list[Keys]:
-        """The shards that may hold names that begin with this: one if the partition is among it."""
+        """Return the shards that can hold names starting with ``prefix``: one if it has a partition tag."""
         return [self.of(prefix)] if _PARTITION.match(prefix) else self.all
 
 
 def row_member(scope: str, sort: int, member: str) -> bytes:
-    """An index row as a member of the ordered set of its index."""
+    """Encode an index row as a sorted set member."""
     return scope.encode() + SCOPE_END + _SORT.pack(sort + _SIGN) + member.encode()
 
 
 def row_of(stored: bytes) -> tuple[int, str]:
-    """The sort value and the member of an index row."""
-    place = stored.index(SCOPE_END) + len(SCOPE_END)
-    return _SORT.unpack_from(stored, place)[0] - _SIGN, stored[place + SORT_BYTES :].decode()
+    """Decode a sorted set member into the sort value and member of an index row."""
+    offset = stored.index(SCOPE_END) + len(SCOPE_END)
+    return _SORT.unpack_from(stored, offset)[0] - _SIGN, stored[offset + SORT_BYTES :].decode()
 
 
 class Range:
-    """A range of members by their bytes, as ZRANGE takes it. Without a bound it reaches to the end."""
+    """A lexicographic range of sorted set members in ``ZRANGE`` syntax, unbounded by default."""
 
     __slots__ = ("end", "start")
 
@@ -135,47 +140,47 @@ class Range:
         self.end = end
 
     def command(self, key: str, limit: int, *, descending: bool = False) -> tuple[str | bytes | int, ...]:
-        """The command that reads the range."""
+        """Build the ``ZRANGE`` command that reads this range."""
         if descending:
             return ("ZRANGE", key, self.end, self.start, "BYLEX", "REV", "LIMIT", 0, limit)
         return ("ZRANGE", key, self.start, self.end, "BYLEX", "LIMIT", 0, limit)
 
 
 def scope_range(scope: str) -> Range:
-    """All rows of a scope."""
-    named = scope.encode()
-    return Range(b"[" + named + SCOPE_END, b"(" + named + BEHIND_SCOPE)
+    """Return the range of all rows of an index scope."""
+    encoded = scope.encode()
+    return Range(b"[" + encoded + SCOPE_END, b"(" + encoded + AFTER_SCOPE)
 
 
 def row_range(scope: str, after: tuple[int, str] | None, upto: int | None, *, descending: bool) -> Range:
-    """The rows of a scope strictly behind ``after`` up to the sort value ``upto``, in either direction."""
-    found = scope_range(scope)
-    behind = None if after is None else b"(" + row_member(scope, *after)
+    """Return the range of a scope's rows after ``after``, up to sort value ``upto``, in either direction."""
+    bounds = scope_range(scope)
+    cursor = None if after is None else b"(" + row_member(scope, *after)
     if descending:
-        found.end = behind or found.end
+        bounds.end = cursor or bounds.end
         if upto is not None:
-            found.start = b"[" + row_member(scope, upto, "")
-        return found
-    found.start = behind or found.start
+            bounds.start = b"[" + row_member(scope, upto, "")
+        return bounds
+    bounds.start = cursor or bounds.start
     if upto is not None:
-        found.end = b"(" + row_member(scope, upto + 1, "")
-    return found
+        bounds.end = b"(" + row_member(scope, upto + 1, "")
+    return bounds
 
 
 def scopes_range(prefix: str, after: str | None) -> Range:
-    """The rows of all scopes that begin with ``prefix``, strictly behind the scope ``after``."""
-    found = prefix_range(prefix, None)
+    """Return the range of the rows of all scopes that start with ``prefix`` and sort after ``after``."""
+    bounds = prefix_range(prefix, None)
     if after is not None and after >= prefix:
-        found.start = b"[" + after.encode() + BEHIND_SCOPE
-    return found
+        bounds.start = b"[" + after.encode() + AFTER_SCOPE
+    return bounds
 
 
 def text_range(low: str, high: str | None, after: str | None) -> Range:
-    """The texts from ``low`` on, before ``high``, and strictly behind ``after``."""
+    """Return the range of strings in ``[low, high)`` that sort after ``after``."""
     start = f"[{low}" if after is None or after < low else f"({after}"
     return Range(start.encode(), b"+" if high is None else f"({high}".encode())
 
 
 def prefix_range(prefix: str, after: str | None) -> Range:
-    """The texts that begin with ``prefix``, strictly behind ``after``."""
+    """Return the range of strings that start with ``prefix`` and sort after ``after``."""
     return text_range(*prefix_bounds(prefix), after)

@@ -1,8 +1,8 @@
-"""The functions that run on the server, as one library.
+"""The library of Lua functions that run on the Valkey server.
 
-The library is put together from the files in ``functions`` when it is needed. Its name, and those of its
-functions, end with a digest of its text. So programs of several versions work on one server side by
-side, each with the functions it was made with, and loading a library again changes nothing.
+The library is assembled on first use from the files in ``functions``. The names of the library and its
+functions end with a digest of the source. Several FlowFabric versions can therefore share a server, each with
+its own functions, and loading a library is idempotent.
 """
 
 from __future__ import annotations
@@ -19,34 +19,34 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.keys import Range
 
 PARTS: Final = ("shared", "commit", "log", "scopes", "take", "upgrade")
-"""The files of the library. The first one has what the others use."""
+"""The library's Lua files, in order. The first file defines helpers that the others use."""
 DIGEST_CHARS: Final = 12
 
 
 class Library(msgspec.Struct, frozen=True):
-    """The text of the library, and what it is told apart by."""
+    """The Lua library's source and the digest that identifies this version of it."""
 
     digest: str
     source: str
 
     @property
     def name(self) -> str:
-        """The name under which the server knows it."""
+        """The library's name on the server."""
         return f"flowfabric_{self.digest}"
 
     def function(self, name: str) -> str:
-        """The name under which the server knows a function of this library."""
+        """Return the server-side name of a library function."""
         return f"ff_{name}_{self.digest}"
 
 
-def list_scopes(index: str, wanted: Range, limit: int) -> Command:
-    """The command that lists the scopes of an index whose rows are in a range."""
-    return ("FCALL_RO", library().function("list_scopes"), 1, index, wanted.start, wanted.end, limit)
+def list_scopes(index: str, bounds: Range, limit: int) -> Command:
+    """Build the command that lists the scopes of an index that have rows within ``bounds``."""
+    return ("FCALL_RO", library().function("list_scopes"), 1, index, bounds.start, bounds.end, limit)
 
 
 @cache
 def library() -> Library:
-    """The library of this program."""
+    """Assemble the Lua library of this FlowFabric version."""
     folder = files(__package__).joinpath("functions")
     body = "\n".join(folder.joinpath(f"{part}.lua").read_text(encoding="utf-8") for part in PARTS)
     digest = hashlib.sha256(body.encode()).hexdigest()[:DIGEST_CHARS]

@@ -1,8 +1,8 @@
-"""Noticing that another process has committed.
+"""Detection of other processes' commits through Valkey pub/sub.
 
-Every commit is published by the function that applies it. Listening has a connection of its own, and a
-message may be lost with it, so whoever waits also looks at the commit counter when the time is over. A
-listener to whom that happens again and again is replaced.
+The Lua function that applies a commit also publishes a notice. Notices are lost if the dedicated subscriber
+connection drops, so ``wait`` also checks the commit counter when it times out. A subscriber that repeatedly
+misses notices is replaced.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.connection import Connection
     from flowfabric.stores.valkey.keys import Keys
 
-DEAF_AFTER: Final = 3
-"""After how many commits in a row that the counter told of and the listener did not, another one listens."""
+MISSED_NOTICES_MAX: Final = 3
+"""The number of consecutive missed notices after which the subscriber connection is replaced."""
 WAKE_MS_MIN: Final = 5
-"""The least time between two wake-ups: a busy process commits far more often than others should look."""
+"""The minimum interval between wake-ups. A busy process commits far more often than others should check."""
 
 
-class Changes:
-    """What is known about the commits of others.
+class ChangeListener:
+    """Detects commits by other processes.
 
     Args:
-        client: the way to the servers.
-        home: the shard whose server is listened to.
-        commits: reads how many commits there are.
+        client: the Valkey client.
+        home: the shard on whose server to subscribe.
+        commits: a function that reads the total number of commits.
     """
 
     def __init__(self, client: Client, home: Keys, commits: Callable[[], Awaitable[int]]) -> None:
@@ -42,17 +42,17 @@ class Changes:
         self._client = client
         self._home = home
         self._read_commits = commits
-        self._own = 0
-        self._foreign = 0
-        self._unheard = 0
+        self._own_commits = 0
+        self._foreign_commits = 0
+        self._missed = 0
         self._woken_at = 0.0
         self._listener: Connection | None = None
 
     async def open(self) -> None:
-        """Begin to listen, and remember how many commits there are."""
+        """Start listening, and record the current number of commits."""
         await self._listen()
         try:
-            self._foreign = await self._read_commits()
+            self._foreign_commits = await self._read_commits()
         except BaseException:
             self.close()
             raise
@@ -64,59 +64,59 @@ class Changes:
             self._listener = None
 
     def committed(self) -> None:
-        """Note a commit of our own."""
-        self._own += 1
+        """Count a commit by this store, so that it is not mistaken for another process's."""
+        self._own_commits += 1
 
     async def wait(self, timeout_ms: int) -> bool:
-        """True as soon as another process may have committed, False when the time is over."""
+        """Wait for a possible commit by another process. Return False on timeout."""
         deadline = time.monotonic() + timeout_ms / 1_000
         await self._listen()
         await asyncio.sleep(max(0.0, self._woken_at + WAKE_MS_MIN / 1_000 - time.monotonic()))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
-                await self.notices.heard.wait()
+                await self.notices.received.wait()
         self._woken_at = time.monotonic()
-        if self.notices.heard.is_set():
-            self.notices.heard.clear()
-            self._unheard = 0
+        if self.notices.received.is_set():
+            self.notices.received.clear()
+            self._missed = 0
             return True
-        changed = await self._counted()
+        changed = await self._counter_changed()
         if changed:
             self._note_missed_message()
         return changed
 
     def _note_missed_message(self) -> None:
-        """Give a listener up that keeps missing what happens.
+        """Count a missed notice, and close the subscriber connection if it keeps missing notices.
 
-        The network may have swallowed its connection, or its server may be cut off from the others of its
-        cluster; either looks like a quiet day.
+        The network may have dropped the connection, or its server may be cut off from the cluster. Both are
+        otherwise indistinguishable from an idle store.
         """
-        self.notices.miss()
-        self.notices.heard.clear()
-        self._unheard += 1
-        if self._unheard >= DEAF_AFTER:
-            self._unheard = 0
+        self.notices.mark_lost()
+        self.notices.received.clear()
+        self._missed += 1
+        if self._missed >= MISSED_NOTICES_MAX:
+            self._missed = 0
             self.close()
 
-    async def _counted(self) -> bool:
-        """True if the commits that are not our own have become more since this was last asked."""
-        own = self._own
+    async def _counter_changed(self) -> bool:
+        """Return whether the number of commits by other processes has changed since the last call."""
+        own = self._own_commits
         foreign = await self._read_commits() - own
-        changed = foreign != self._foreign
-        self._foreign = foreign
+        changed = foreign != self._foreign_commits
+        self._foreign_commits = foreign
         return changed
 
     async def _listen(self) -> None:
-        """Connect the listener if there is none that lives."""
+        """Open the subscriber connection, unless it is already open."""
         if self._listener is not None and not self._listener.closed:
             return
         settings = self._client.settings
         try:
             self._listener = await self._client.listen(
-                self._home.slot, settings.channel, self._hear, self.notices.miss
+                self._home.slot, settings.channel, self._on_message, self.notices.mark_lost
             )
-        except OSError as fault:
-            raise connection_error(fault, settings.place) from fault
+        except OSError as error:
+            raise connection_error(error, settings.label) from error
 
-    def _hear(self, notice: bytes) -> None:
-        self.notices.hear(notice.decode(errors="replace"))
+    def _on_message(self, notice: bytes) -> None:
+        self.notices.receive(notice.decode(errors="replace"))

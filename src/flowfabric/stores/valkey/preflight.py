@@ -1,4 +1,4 @@
-"""What an acknowledged commit survives on this server, and whether the server fits at all."""
+"""Checks of a Valkey server's version, configuration and durability level, and set-up of the store."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ from flowfabric.util.addresses import is_loopback
 if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
 
-LEVEL_UNLESS_STATED: Final = "D1"
+DEFAULT_LEVEL: Final = "D1"
 HIDDEN: Final = "hidden"
-"""Stands for a setting that the server does not show."""
+"""The placeholder value for a setting that the server does not reveal."""
 PATCHED: Final = ((8, 0, 8), (8, 1, 7), (9, 0, 4), (9, 1, 2))
-"""The first version of each line without a known security hole."""
+"""The first version without known vulnerabilities in each Valkey release series."""
 
 _logger = logging.getLogger("flowfabric.stores")
 
-_TOLD: Final = ("valkey_version", "server_mode", "role", "connected_slaves")
-_CONFIGURED: Final = (
+_INFO_FIELDS: Final = ("valkey_version", "server_mode", "role", "connected_slaves")
+_CONFIG_FIELDS: Final = (
     "appendonly",
     "appendfsync",
     "no-appendfsync-on-rewrite",
@@ -47,130 +47,130 @@ _CONFIGURED: Final = (
 
 
 async def attest(client: Client, required_level: str) -> Durability:
-    """Read back the settings of every primary and name the durability level that they all give.
+    """Read the settings of every primary and return the lowest durability level among them.
 
     Raises:
-        StoreUnusable: a server is no Valkey, too old, evicts keys, has fewer replicas than asked for, or
-            gives less than the required level; it is part of a cluster and the URL says it is not; or it
-            hides its settings and the URL states no level.
+        StoreUnusable: a server is not Valkey, is too old, evicts keys, has too few replicas, or provides less
+            than the required level; it is a cluster node but the URL is not a cluster URL; or it hides its
+            settings and the URL states no level.
         StoreUnreachable: a server is a replica.
     """
     stated = client.settings.durability
     servers = await _read_settings(client)
-    for place, shown in servers:
-        _require_fit(place, shown, client.settings)
-    place, lowest = min(servers, key=lambda server: _level_of(server[1], stated))
+    for label, fields in servers:
+        _require_supported(label, fields, client.settings)
+    label, lowest = min(servers, key=lambda server: _level_of(server[1], stated))
     level = _level_of(lowest, stated)
     if level < required_level:
         raise errors.StoreUnusable(
-            f"{place} gives durability level {level}, but {required_level} is required "
+            f"{label} gives durability level {level}, but {required_level} is required "
             f"(appendonly={lowest['appendonly']}, appendfsync={lowest['appendfsync']}, "
             f"no-appendfsync-on-rewrite={lowest['no-appendfsync-on-rewrite']}). "
-            "D1 takes `appendonly yes`, D2 also `appendfsync always` and `no-appendfsync-on-rewrite no`. "
-            f"Set them, or require less with ?durability={level}."
+            "D1 needs `appendonly yes`; D2 also `appendfsync always` and `no-appendfsync-on-rewrite no`. "
+            f"Change these settings, or accept the lower level with ?durability={level}."
         )
-    settings = {name: lowest[name] for name in (*_TOLD, *_CONFIGURED)}
+    settings = {name: lowest[name] for name in (*_INFO_FIELDS, *_CONFIG_FIELDS)}
     settings |= {"primaries": str(len(servers)), "replicas_awaited": str(client.settings.replicas)}
     return Durability(level=level, store="valkey", settings=settings)
 
 
 def warn_of_risks(settings: Settings, version: str) -> None:
-    """Report what is no reason to refuse a server, but one to do something soon.
+    """Log a warning for an unencrypted remote connection, and for a server with known vulnerabilities.
 
     Args:
-        settings: how it is reached.
-        version: what it runs.
+        settings: the connection settings.
+        version: the server's Valkey version.
     """
     if settings.socket is None and not settings.tls and not is_loopback(settings.host):
         _logger.warning(
-            "what is sent to %s, passwords included, can be read on the way. Use valkeys:// and TLS.",
-            settings.place,
+            "traffic to %s, passwords included, can be intercepted. Use valkeys:// and TLS.",
+            settings.label,
         )
     numbers = tuple(int(part) for part in version.split(".") if part.isascii() and part.isdigit())
     patched = next((least for least in PATCHED if least[:2] == numbers[:2]), numbers)
     if numbers < patched:
         _logger.warning(
             "%s runs Valkey %s, which has known security holes. Upgrade to %s.",
-            settings.place,
+            settings.label,
             version,
             ".".join(map(str, patched)),
         )
 
 
 async def _read_settings(client: Client) -> list[tuple[str, dict[str, str]]]:
-    """For every primary its name in errors, what it tells of itself, and how it is configured.
+    """Return the display name and the ``INFO`` and ``CONFIG`` fields of every primary.
 
-    Hosted services rename or deny ``CONFIG``. Then ``INFO`` still shows some of the settings.
+    Hosted services may rename or deny ``CONFIG``. ``INFO`` then still shows some of the settings.
     """
     sections = ("server", "replication", "memory", "persistence")
-    told = await client.read_everywhere(*(("INFO", section) for section in sections))
+    info_replies = await client.read_everywhere(*(("INFO", section) for section in sections))
     try:
-        configured = dict(await client.read_everywhere(("CONFIG", "GET", *_CONFIGURED)))
+        configured = dict(await client.read_everywhere(("CONFIG", "GET", *_CONFIG_FIELDS)))
     except errors.StoreError as error:
         if error.retryable:
             raise
         configured = {}
     servers = []
-    for place, info in told:
-        fields = dict.fromkeys(_TOLD, "") | dict.fromkeys(_CONFIGURED, HIDDEN) | info_fields(info)
+    for label, info in info_replies:
+        fields = dict.fromkeys(_INFO_FIELDS, "") | dict.fromkeys(_CONFIG_FIELDS, HIDDEN) | info_fields(info)
         fields["appendonly"] = {"0": "no", "1": "yes"}.get(fields.get("aof_enabled", ""), HIDDEN)
         fields["maxmemory-policy"] = fields.get("maxmemory_policy", HIDDEN)
-        values = [value.decode() for reply in configured.get(place, ()) for value in reply]
-        servers.append((place, fields | dict(zip(values[::2], values[1::2], strict=True))))
+        values = [value.decode() for reply in configured.get(label, ()) for value in reply]
+        servers.append((label, fields | dict(zip(values[::2], values[1::2], strict=True))))
     return servers
 
 
-def _require_fit(place: str, shown: dict[str, str], settings: Settings) -> None:
-    require_kind(place, shown, msgspec.structs.replace(settings, primary=None))
-    if shown["server_mode"] == "cluster" and not settings.cluster:
+def _require_supported(label: str, fields: dict[str, str], settings: Settings) -> None:
+    require_kind(label, fields, msgspec.structs.replace(settings, primary=None))
+    if fields["server_mode"] == "cluster" and not settings.cluster:
         raise errors.StoreUnusable(
-            f"{place} is part of a cluster. Use a URL that begins with valkey+cluster:// or valkeys+cluster://."
+            f"{label} is part of a cluster. Use a URL that begins with valkey+cluster:// or valkeys+cluster://."
         )
-    if shown["role"] != "master":
-        raise errors.StoreUnreachable(f"{place} accepts no writes: it is a replica. Connect to the primary.")
-    if int(shown["connected_slaves"] or 0) < settings.replicas:
+    if fields["role"] != "master":
+        raise errors.StoreUnreachable(f"{label} accepts no writes: it is a replica. Connect to the primary.")
+    if int(fields["connected_slaves"] or 0) < settings.replicas:
         raise errors.StoreUnusable(
-            f"{place} has {shown['connected_slaves']} replicas, but commits are to wait for "
+            f"{label} has {fields['connected_slaves']} replicas, but commits are to wait for "
             f"{settings.replicas}. Connect more replicas, or wait for fewer."
         )
-    if shown["maxmemory-policy"] not in ("noeviction", HIDDEN):
+    if fields["maxmemory-policy"] not in ("noeviction", HIDDEN):
         raise errors.StoreUnusable(
-            f"{place} evicts keys when its memory is full "
-            f"(maxmemory-policy={shown['maxmemory-policy']}). Set maxmemory-policy to noeviction."
+            f"{label} evicts keys when its memory is full "
+            f"(maxmemory-policy={fields['maxmemory-policy']}). Set maxmemory-policy to noeviction."
         )
-    if settings.durability is None and _hides_durability(shown):
+    if settings.durability is None and _hides_durability(fields):
         raise errors.StoreUnusable(
-            f"{place} does not let its settings be read, so its durability is unknown. Allow the user "
+            f"{label} does not allow reading its settings, so its durability is unknown. Allow the user "
             "CONFIG GET, or state the level that the server gives in the URL, as in ?durability=D1."
         )
 
 
-def _level_of(shown: dict[str, str], stated: str | None) -> str:
-    """The durability level: the stated one where settings are hidden, unless the others rule it out.
+def _level_of(fields: dict[str, str], stated: str | None) -> str:
+    """Return a server's durability level. Replicas do not raise it, because they may lag.
 
-    Replicas are shown, but promise nothing more: they may lag behind.
+    If settings are hidden, return the level stated in the URL, capped by the settings that are visible.
     """
-    # While the file is rewritten, which may take long, the server can be told to wait for no disk.
-    if shown["appendonly"] == "no":
+    # no-appendfsync-on-rewrite disables fsync while the append-only file is rewritten, which can take long.
+    if fields["appendonly"] == "no":
         highest = "D0"
-    elif shown["appendfsync"] in ("always", HIDDEN) and shown["no-appendfsync-on-rewrite"] != "yes":
+    elif fields["appendfsync"] in ("always", HIDDEN) and fields["no-appendfsync-on-rewrite"] != "yes":
         highest = "D2"
     else:
         highest = "D1"
-    return min(highest, stated or "D0") if _hides_durability(shown) else highest
+    return min(highest, stated or "D0") if _hides_durability(fields) else highest
 
 
-def _hides_durability(shown: dict[str, str]) -> bool:
-    return HIDDEN in (shown["appendonly"], shown["appendfsync"], shown["no-appendfsync-on-rewrite"])
+def _hides_durability(fields: dict[str, str]) -> bool:
+    return HIDDEN in (fields["appendonly"], fields["appendfsync"], fields["no-appendfsync-on-rewrite"])
 
 
 async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:
-    """Load the library, and make the store if it is not there. Returns the shards that it has.
+    """Load the Lua library, create or upgrade the store if needed, and return its shards.
 
     Raises:
-        StoreUnusable: the store was made by a newer program, has another number of shards than asked
-            for, or its clock was moved by a test.
-        StoreError: a server refused.
+        StoreUnusable: the store was created by a newer FlowFabric version, has a different number of shards
+            than requested, or has a clock that was shifted by a test.
+        StoreError: a server rejected a command.
     """
     settings = client.settings
     await client.load_library()
@@ -179,48 +179,49 @@ async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:
     [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
     if layout is None:
         for name in (*EARLIER_STATES, FORMAT_2_STATE):
-            with suppress(errors.StoreCorrupt):  # it was moved
+            with suppress(errors.StoreCorrupt):  # the old state key was already moved
                 [before] = await client.read(home.slot, ("HMGET", home.tag + name, "layout", "shards"))
-                if all(before):  # refused before its programs are locked out
+                if all(before):  # validate before locking out the older version
                     _require_layout(int(before[0]), int(before[1]), settings)
         await move_state(client, home)
         [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
     if layout is None or shards is None:
-        # Not in any case: a server whose memory is full refuses it, and work has to end there.
-        wanted = settings.shards or (CLUSTER_SHARDS if settings.cluster else 1)
-        making = [("HSETNX", home.state, "shards", wanted), ("HSETNX", home.state, "layout", LAYOUT)]
-        await client.write(home.slot, *making)
+        # Write only for a new store: a server that is out of memory rejects writes, but the store must still
+        # open there so that work can finish.
+        shard_count = settings.shards or (CLUSTER_SHARDS if settings.cluster else 1)
+        commands = [("HSETNX", home.state, "shards", shard_count), ("HSETNX", home.state, "layout", LAYOUT)]
+        await client.write(home.slot, *commands)
         [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
     _require_layout(int(layout), int(shards), settings)
     if int(offset_ms or 0) and not allow_clock_offset:
         raise errors.StoreUnusable(
-            f"the clock of {settings.place} was set {int(offset_ms)} ms off by a test. "
-            "Use a prefix that no test has touched."
+            f"the clock of {settings.label} was shifted by {int(offset_ms)} ms in a test. "
+            "Use a prefix that no test has used."
         )
-    found = Shards(settings.prefix, int(shards))
+    store_shards = Shards(settings.prefix, int(shards))
     if int(layout) < LAYOUT:
-        await upgrade(client, found, int(layout))
-    return found
+        await upgrade(client, store_shards, int(layout))
+    return store_shards
 
 
 def _require_layout(layout: int, shards: int, settings: Settings) -> None:
     if not FORMAT_1_LAYOUT <= layout <= LAYOUT:
         raise errors.StoreUnusable(
-            f"{settings.place} has layout {layout}, but this program knows layout {LAYOUT}. "
-            "Use the program that made it, or another prefix."
+            f"{settings.label} has layout {layout}, but this version supports layout {LAYOUT}. "
+            "Use the FlowFabric version that created it, or another prefix."
         )
     if settings.shards not in (None, shards):
         raise errors.StoreUnusable(
-            f"{settings.place} was made with {shards} shards, but {settings.shards} are asked for. "
+            f"{settings.label} was made with {shards} shards, but {settings.shards} are asked for. "
             "Leave ?shards= out, or use another prefix: the number cannot be changed."
         )
 
 
 async def pending(settings: Settings) -> tuple[str, ...]:
-    """What the server still lacks: the library of this program, unless it is there.
+    """Return the pending migration, which is loading this version's Lua library, or an empty tuple.
 
     Raises:
-        StoreError: the server cannot be reached or refuses us.
+        StoreError: the server is unreachable or rejects the connection.
     """
     client = Client(settings)
     client.open()
@@ -231,10 +232,10 @@ async def pending(settings: Settings) -> tuple[str, ...]:
 
 
 async def migrate(settings: Settings) -> tuple[str, ...]:
-    """Load the library of this program if the server lacks it. Others stay beside it.
+    """Load this version's Lua library if it is missing. Libraries of other versions are kept.
 
     Raises:
-        StoreError: the server cannot be reached or refuses us.
+        StoreError: the server is unreachable or rejects the connection.
     """
     loaded = await pending(settings)
     client = Client(settings)

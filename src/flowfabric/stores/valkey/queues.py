@@ -1,4 +1,4 @@
-"""Reading the heads of queues; see ``stores.base.Take``."""
+"""Reading and reserving queue heads in Valkey; see ``stores.base.Take``."""
 
 from __future__ import annotations
 
@@ -23,42 +23,44 @@ if TYPE_CHECKING:
 
 
 def taken(reply: list[Any]) -> Taken:
-    """What the answer to ``take_call`` means."""
+    """Decode the reply to ``take_call``."""
     contended, stored, executions, inputs = reply
-    found = Taken([row_of(row) for row in stored], [], contended)
-    for (_, member), execution, payload in zip(found.rows, executions, inputs, strict=False):
+    result = Taken([row_of(row) for row in stored], [], contended)
+    for (_, member), execution, payload in zip(result.rows, executions, inputs, strict=False):
         try:
-            found.records.append(loaded_row(f"{Execution.KIND}/{member}", execution))
+            result.records.append(loaded_row(f"{Execution.KIND}/{member}", execution))
             if 0 < len(payload) <= SMALL_BYTES_MAX:
-                found.records.append(loaded_row(f"{Payload.KIND}/{member}", payload))
+                result.records.append(loaded_row(f"{Payload.KIND}/{member}", payload))
         except errors.StoreCorrupt:
-            continue  # its claim will say so, and fail no other
-    return found
+            continue  # reported when the execution is claimed, without failing other claims
+    return result
 
 
 async def take_from_shards(
     store: RecordStore, client: Client, shards: Shards, takes: list[Take]
 ) -> list[Taken]:
-    """Merge what all shards have, and then reserve in each its part of the first rows.
+    """Merge the queue heads of all shards, then reserve each shard's share of the first rows.
 
-    The records are read afterwards: a function of a cluster should touch only keys that it was given.
+    The records are read separately, because a cluster function should access only the keys passed to it.
     """
 
     async def merged(take: Take, records: int) -> Taken:
-        looking = take._replace(reserves=False)
-        replies = await client.read_each([(shard.slot, take_call(shard, looking)) for shard in shards.all])
+        peek = take._replace(reserves=False)
+        replies = await client.read_each([(shard.slot, take_call(shard, peek)) for shard in shards.all])
         rows = _first_rows(replies, take.limit)
         if take.reserves and len(rows) == take.limit:
             counts = [sum(row <= rows[-1] for row in reply[1]) for reply in replies]
             parts = [(shard, count) for shard, count in zip(shards.all, counts, strict=True) if count]
             calls = [(shard.slot, take_call(shard, take._replace(limit=count))) for shard, count in parts]
             reserved = _first_rows(await client.read_each(calls), take.limit)
-            rows = reserved if len(reserved) == take.limit else rows  # fewer would say that there is no more
-        found = Taken([row_of(row) for row in rows], [], max(reply[0] for reply in replies))
-        if members := [member for _, member in found.rows[:records]]:
-            with suppress(errors.StoreCorrupt):  # its claim will say so, and fail no other
-                found.records.extend(await _records(store, client, shards, members))
-        return found
+            rows = (
+                reserved if len(reserved) == take.limit else rows
+            )  # fewer rows would mean an exhausted queue
+        result = Taken([row_of(row) for row in rows], [], max(reply[0] for reply in replies))
+        if members := [member for _, member in result.rows[:records]]:
+            with suppress(errors.StoreCorrupt):  # reported when the execution is claimed
+                result.records.extend(await _records(store, client, shards, members))
+        return result
 
     return await asyncio.gather(*(merged(take._replace(records=0), take.records) for take in takes))
 
@@ -66,7 +68,7 @@ async def take_from_shards(
 async def _records(
     store: RecordStore, client: Client, shards: Shards, members: list[str]
 ) -> list[tuple[Key, int, Record | None]]:
-    """Executions and their small inputs. Loading the former reads the clocks of their shards."""
+    """Load executions and their small inputs. Loading the executions also reads their shards' clocks."""
     inputs = {key_for(Payload, member): shards.of(member) for member in members}
     loaded, stored = await asyncio.gather(
         store.load([key_for(Execution, member) for member in members]),
@@ -87,7 +89,7 @@ def _first_rows(replies: list[Any], limit: int) -> list[bytes]:
 
 
 def take_call(shard: Keys, take: Take) -> Command:
-    """It travels with the reads also if it reserves: sending it twice does no harm."""
+    """Build the command for a take. It is safe to send twice, so it counts as a read even if it reserves."""
     rows = row_range(take.scope, take.after, None, descending=False)
     verb, function = ("FCALL", "take_and_reserve") if take.reserves else ("FCALL_RO", "take")
     return (

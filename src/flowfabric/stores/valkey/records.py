@@ -1,4 +1,4 @@
-"""What a commit is written as, and what the server's answers mean: no connection, no waiting."""
+"""Encoding of commits as Lua function calls, and decoding of the server's replies. No I/O."""
 
 from __future__ import annotations
 
@@ -34,20 +34,20 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
 
 ENDING_KINDS: Final = frozenset({PastAttempt.KIND, ExecutionResult.KIND, Message.KIND, PendingRelease.KIND})
-"""New records of these kinds come with the end of work, which frees memory sooner or later."""
+"""The kinds of records that are created when work finishes, which eventually frees memory."""
 
 Argument = str | bytes | int
 Entry = tuple[bytes, list[bytes]]
-"""An entry of a stream: its id, and names and values by turns."""
+"""A Valkey stream entry: its id, and a flat list of alternating field names and values."""
 
 FORMAT_1_HEAD_BYTES: Final = 25
-"""Format 1 wrote lengths in front of an execution. Their first byte is below that of any map."""
+"""The size of the header before a format 1 execution. Its first byte is lower than any msgpack map's."""
 
 encode = msgspec.msgpack.Encoder().encode
 
 
 class State(msgspec.Struct, frozen=True):
-    """What is read of the state, and the server's clock when it was read."""
+    """A shard's clock mark and offset, with the server's time when they were read."""
 
     mark_ms: int
     clock_offset_ms: int
@@ -55,17 +55,17 @@ class State(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, kw_only=True):
-    """The texts and numbers of a commit, as one argument: client and server pay for each."""
+    """The strings and numbers of a commit, packed into one argument, since each argument has overhead."""
 
     versions: list[int]
     written: int
     sets: list[tuple[str, str, list[str]]]
-    """ZADD or ZREM, the key, and members without the prefix that they share."""
+    """The sorted set updates: ZADD or ZREM, the key, and the members without their common prefix."""
     frames: list[tuple[str, str]]
     first_frames: dict[str, str]
     removals: list[tuple[str, ...]]
     entries: list[int]
-    """How many events each has."""
+    """The number of events in each log entry."""
     clock_ms: int | None
     step_back_ms_max: int
     channel: str
@@ -75,28 +75,28 @@ class Plan(msgspec.Struct, kw_only=True):
 def commit_call(
     commit: Commit, shard: Keys, settings: Settings, clock: StoreClock, notice: str, *, logs: bool
 ) -> tuple[str, list[str], list[Argument]]:
-    """The function to call for a commit, its keys and its arguments; see ``functions/commit.lua``.
+    """Return the Lua function name, keys and arguments for a commit; see ``functions/commit.lua``.
 
     Args:
-        commit: what to commit.
-        shard: where.
-        settings: where the commit is told of.
-        clock: the clock to live by.
-        notice: what those who listen are told.
-        logs: whether the log is in this shard; if not, events go into its outbox.
+        commit: the commit to encode.
+        shard: the shard that the commit writes to.
+        settings: the store's settings, which provide the notification channel.
+        clock: the store's clock.
+        notice: the notice to publish to other processes.
+        logs: whether to write events directly to the log, instead of to the shard's outbox.
     """
     written = [change for change in commit.changes if change.record is not None]
-    gone = [change for change in commit.changes if change.record is None]
-    versions = {change.key: change.version for change in written + gone}
+    deleted = [change for change in commit.changes if change.record is None]
+    versions = {change.key: change.version for change in written + deleted}
     versions.update(commit.relied_on)
     data: list[Argument] = [encode_record(change.record) for change in written]
 
-    # Adding comes first, so that no set is touched again once it may be gone: in a slot that is just moving,
-    # a function may touch no key that is not there, and would end half-way.
+    # Add before removing, so that a set is never accessed after it may have been emptied. In a migrating
+    # slot, a function that accesses a missing key fails half-way.
     sets = []
-    staying = set(commit.rows_removed).intersection(commit.rows_added)  # passed from one record to another
+    staying = set(commit.rows_removed).intersection(commit.rows_added)  # moved from one record to another
     new = [change for change in written if not change.version]
-    for verb, changes, rows in (("ZADD", new, commit.rows_added), ("ZREM", gone, commit.rows_removed)):
+    for verb, changes, rows in (("ZADD", new, commit.rows_added), ("ZREM", deleted, commit.rows_removed)):
         listed: defaultdict[str, list[str]] = defaultdict(list)
         for change in changes:
             listed[kind_of(change.key)].append(stored_key(change.key))
@@ -112,7 +112,7 @@ def commit_call(
 
     frames = [(shard.frames(frame.stream), f"{frame.ms}-{frame.seq}") for frame in commit.appends]
     data += [frame.data for frame in commit.appends]
-    removals: list[tuple[str, ...]] = [("DEL", shard.record(change.key)) for change in gone]
+    removals: list[tuple[str, ...]] = [("DEL", shard.record(change.key)) for change in deleted]
     for trim in commit.trims:
         key = shard.frames(trim.stream)
         removals.append(("XTRIM", key, "MAXLEN", "=", str(trim.keep)) if trim.keep > 0 else ("DEL", key))
@@ -127,7 +127,7 @@ def commit_call(
         first_frames=dict(reversed(frames)),
         removals=removals,
         entries=[entry.events for entry in entries],
-        clock_ms=clock.given_ms(),
+        clock_ms=clock.injected_ms(),
         step_back_ms_max=STEP_BACK_MS_MAX,
         channel=settings.channel,
         notice=notice,
@@ -135,15 +135,19 @@ def commit_call(
     keys = [shard.state, *((shard.log, shard.topics) if logs else (shard.outbox, shard.outbox))]
     prefix = shard.record("")
     keys += [prefix + key for key in versions]
-    keys += {*plan.first_frames, *(one[1] for one in sets), *(one[1] for one in removals[len(gone) :])}
+    keys += {
+        *plan.first_frames,
+        *(command[1] for command in sets),
+        *(command[1] for command in removals[len(deleted) :]),
+    }
     return "commit_when_full" if frees_memory(commit) else "commit", keys, [encode(plan), *data]
 
 
 def frees_memory(commit: Commit) -> bool:
-    """Whether a commit may go through when the server's memory is full.
+    """Return whether a commit is allowed when the server is out of memory.
 
-    It may when it brings nothing new but what belongs to the end of work: leases must still be
-    renewed and work must still end, or nothing would ever free memory again.
+    It is allowed if it appends no frames and creates only records in ``ENDING_KINDS``. Leases must still be
+    renewed and work must still finish, or memory would never be freed.
     """
     new = {
         change.record.KIND for change in commit.changes if not change.version and change.record is not None
@@ -154,37 +158,37 @@ def frees_memory(commit: Commit) -> bool:
 def log_call(
     keys: Keys, entries: Sequence[tuple[int, Entry]], settings: Settings, announcement: str
 ) -> tuple[list[str], list[Argument]]:
-    """The keys and arguments of ``log``: what outboxes hold goes into the log.
+    """Return the keys and arguments of the Lua function ``log``, which copies outbox entries to the log.
 
     Args:
-        keys: the home shard.
-        entries: what outboxes hold, each with the shard; those of one shard from the beginning of its outbox.
-        settings: where the log is told of.
-        announcement: the message with which it is published.
+        keys: the keys of the home shard.
+        entries: ``(shard number, entry)`` pairs. Each shard's entries start at the head of its outbox.
+        settings: the store's settings, which provide the notification channel.
+        announcement: the notice to publish to other processes.
     """
-    shards = {shard: place for place, shard in enumerate(dict(entries), start=1)}
+    shards = {shard: position for position, shard in enumerate(dict(entries), start=1)}
     arguments: list[Argument] = [settings.channel, announcement, len(shards), *shards, len(entries)]
     for shard, (entry, fields) in entries:
-        arguments += [shards[shard], _place(entry)[0]]
-        if fields[0] == b"family":  # one event, which format 1 has left in the outbox
+        arguments += [shards[shard], _parse_entry_id(entry)[0]]
+        if fields[0] == b"family":  # a single event left in the outbox by format 1
             arguments += [1, fields[-1], encode(topics_of(unpack(fields[-1])))]
         else:
             arguments += fields[1::2]
     return [keys.state, keys.log, keys.topics], arguments
 
 
-# What answers mean
+# Decoding replies
 
 
 def state_of(fields: Sequence[bytes | None], time: Sequence[bytes]) -> State:
-    """The answers to HMGET of mark and offset, and to TIME."""
+    """Decode the replies to ``HMGET`` of the clock's mark and offset, and to ``TIME``."""
     mark_ms, offset_ms = (int(field or 0) for field in fields)
     seconds, microseconds = (int(part) for part in time)
     return State(mark_ms, offset_ms, seconds * 1_000 + microseconds // 1_000)
 
 
 def loaded_row(key: Key, stored: bytes | None) -> tuple[Key, int, Any]:
-    """A record as it is stored, with its version."""
+    """Decode a stored ``version:record`` value into a row of ``Loaded``."""
     if stored is None:
         return key, 0, None
     version, _, data = stored.partition(b":")
@@ -197,15 +201,15 @@ def loaded_row(key: Key, stored: bytes | None) -> tuple[Key, int, Any]:
 
 
 def frames_of(stream: str, entries: Iterable[tuple[bytes, list[bytes]]]) -> list[Frame]:
-    """The entries of a stream of frames."""
-    return [Frame(stream, *_place(entry), fields[1]) for entry, fields in entries]
+    """Decode Valkey stream entries into frames."""
+    return [Frame(stream, *_parse_entry_id(entry), fields[1]) for entry, fields in entries]
 
 
 def entry_number(entry: Entry) -> int:
-    """The number of an entry of an outbox."""
-    return _place(entry[0])[0]
+    """Return the number of an outbox entry."""
+    return _parse_entry_id(entry[0])[0]
 
 
-def _place(entry: bytes) -> tuple[int, int]:
+def _parse_entry_id(entry: bytes) -> tuple[int, int]:
     first, _, second = entry.partition(b"-")
     return int(first), int(second)

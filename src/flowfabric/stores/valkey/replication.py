@@ -1,4 +1,4 @@
-"""Waiting until replicas have what was written, where the settings ask for it."""
+"""Waiting for replicas to confirm a write, if the ``replicas`` setting requires it."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
 
 
-def waiting(settings: Settings) -> tuple[Command, ...]:
-    """What is sent behind a write, over the same connection, to wait until replicas have it."""
+def wait_commands(settings: Settings) -> tuple[Command, ...]:
+    """Return the ``WAIT`` command to send after a write on the same connection, if replicas are required."""
     if not settings.replicas:
         return ()
-    # Half of the time, so that the answer comes before the connection is given up.
+    # Wait for half the timeout, so that the reply arrives before the connection times out.
     return (("WAIT", settings.replicas, max(1, settings.timeout_ms // 2)),)
 
 
 def require_confirmed(confirmed: Sequence[int], settings: Settings) -> None:
-    """Refuse to call a write safe that too few replicas have.
+    """Check that enough replicas have confirmed a write.
 
     Args:
-        confirmed: the answers to ``waiting``.
-        settings: how many there have to be.
+        confirmed: the replies to ``wait_commands``.
+        settings: the settings with the required number of replicas.
 
     Raises:
-        StoreTimeout: too few have confirmed it in time. It was written nevertheless.
+        StoreTimeout: too few replicas confirmed in time. The primary has still applied the write.
     """
     if confirmed and confirmed[0] < settings.replicas:
         raise errors.StoreTimeout(
-            f"{settings.place} has committed, but only {confirmed[0]} of {settings.replicas} "
+            f"{settings.label} has committed, but only {confirmed[0]} of {settings.replicas} "
             "replicas have confirmed it in time: repeat with the same request id."
         )

@@ -1,8 +1,8 @@
-"""Finding the primary through Valkey Sentinel, and following it in a failover.
+"""Discovery of the primary through Valkey Sentinel, including after a failover.
 
-The Sentinels are polled for as long as the store is open, not only after an error: a replaced primary that
-still runs accepts writes until a Sentinel reconfigures it, and all of those are lost. While no Sentinel
-answers, the known primary stays in use.
+The Sentinels are polled for as long as the store is open, not only after an error. A replaced primary that is
+still running accepts writes until a Sentinel reconfigures it, and all those writes are lost. While no
+Sentinel replies, the known primary stays in use.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.25
 RETRY_S: Final = 1.0
-"""The pause after a failure: each new connection costs a TLS handshake."""
-ANSWER_MS_MAX: Final = 5_000
-"""After this time a Sentinel counts as unreachable, and its report is forgotten."""
-OPINION_S: Final = 0.5
-"""How long the others are waited for at the start, once one has answered. That one may be out of date."""
+"""The pause after a failed Sentinel poll. It is longer because each reconnection costs a TLS handshake."""
+REPLY_MS_MAX: Final = 5_000
+"""The timeout after which a Sentinel counts as unreachable and its last report is discarded."""
+STARTUP_WAIT_S: Final = 0.5
+"""How long to wait for the other Sentinels at start-up, since the first reply may be out of date."""
 
 _logger = logging.getLogger("flowfabric.stores")
 
 
 class Report(NamedTuple):
-    """Where a Sentinel says that the primary is. Each failover raises the epoch."""
+    """The primary's address according to one Sentinel, with the epoch, which each failover increases."""
 
     epoch: int
     address: Address
 
 
 class Sentinels:
-    """The primary that the best-informed Sentinel names."""
+    """Tracks the primary reported by the Sentinel with the highest configuration epoch."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
@@ -51,24 +51,24 @@ class Sentinels:
         self._started = asyncio.Event()
 
     async def primary(self) -> Server:
-        """The current primary. The first call starts the polling.
+        """Return the current primary. The first call starts the polling.
 
         Raises:
-            StoreError: no Sentinel has named one yet.
+            StoreError: no Sentinel has reported a primary yet.
         """
         if self._primary is None:
             if not self._polls:
                 self._start()
             await self._started.wait()
         if self._primary is None:
-            faults = [fault for fault in self._reports.values() if isinstance(fault, errors.StoreError)]
-            # A refusal tells more than a Sentinel that is down.
-            closed = errors.StoreUnreachable(f"the store {self._settings.place} was closed.")
-            raise min(faults, key=lambda fault: fault.retryable, default=closed)
+            failures = [error for error in self._reports.values() if isinstance(error, errors.StoreError)]
+            # Prefer a non-retryable error, which is more informative than an unreachable Sentinel.
+            closed = errors.StoreUnreachable(f"the store {self._settings.label} was closed.")
+            raise min(failures, key=lambda error: error.retryable, default=closed)
         return self._primary
 
     def close(self) -> None:
-        """Stop polling and give all connections up."""
+        """Stop polling and close all connections."""
         for sentinel, poll in self._polls.items():
             poll.cancel()
             sentinel.close()
@@ -89,22 +89,22 @@ class Sentinels:
                     database=0,
                     username=settings.sentinel_username,
                     password=settings.sentinel_password,
-                    timeout_ms=min(settings.timeout_ms, ANSWER_MS_MAX),
+                    timeout_ms=min(settings.timeout_ms, REPLY_MS_MAX),
                 )
             )
             self._polls[sentinel] = asyncio.create_task(self._poll(sentinel), name="flowfabric poll sentinel")
 
     async def _poll(self, sentinel: Server) -> None:
-        """Each Sentinel has a task of its own, so that one that hangs delays no other."""
+        """Poll one Sentinel forever. Each has its own task, so a hung Sentinel does not delay the others."""
         loop = asyncio.get_running_loop()
         first_asked_at = loop.time()
         while True:
             try:
                 self._reports[sentinel.address] = await _report_of(sentinel)
-            except errors.StoreError as fault:
-                self._reports[sentinel.address] = fault
+            except errors.StoreError as error:
+                self._reports[sentinel.address] = error
             have_all_answered = len(self._reports) == len(self._polls)
-            if have_all_answered or loop.time() - first_asked_at >= OPINION_S:
+            if have_all_answered or loop.time() - first_asked_at >= STARTUP_WAIT_S:
                 self._follow_reports()
             if have_all_answered or self._primary is not None:
                 self._started.set()
@@ -115,34 +115,36 @@ class Sentinels:
         reports = [report for report in self._reports.values() if isinstance(report, Report)]
         if not reports:
             return
-        here = None if current is None else current.address
-        epoch, (host, port) = max(reports, key=lambda report: (report.epoch, report.address == here))
-        # A lower epoch comes from a Sentinel that missed a failover, or from Sentinels that were set up anew.
+        current_address = None if current is None else current.address
+        epoch, (host, port) = max(
+            reports, key=lambda report: (report.epoch, report.address == current_address)
+        )
+        # A lower epoch comes from a Sentinel that missed a failover, or from reinstalled Sentinels.
         if current is not None and epoch < self._epoch and not current.has_failed:
             return
         self._epoch = epoch
-        if (host, port) == here:
+        if (host, port) == current_address:
             return
         self._primary = Server(msgspec.structs.replace(self._settings, host=host, port=port, primary=None))
         if current is not None:
-            _logger.warning("%s has a new primary: %s:%d", self._settings.place, host, port)
-            current.close()  # what is in flight fails now, and not when the time is over
+            _logger.warning("%s has a new primary: %s:%d", self._settings.label, host, port)
+            current.close()  # fail the commands in flight now instead of at their timeout
 
 
 async def _report_of(sentinel: Server) -> Report:
-    """Ask a Sentinel. During a failover, only the second command already names the promoted replica."""
-    name, place = sentinel.settings.primary or "", sentinel.settings.place
+    """Query a Sentinel for the primary. In a failover, only the second command has the new address."""
+    name, label = sentinel.settings.primary or "", sentinel.settings.label
     replies = await sentinel.send(
         [("SENTINEL", "MASTER", name), ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", name)]
     )
     if replies[1] is None:
         raise errors.StoreUnusable(
-            f"{place} monitors no primary named {name!r}. Set ?primary= to the name in `sentinel monitor`."
+            f"{label} monitors no primary named {name!r}. Set ?primary= to the name in `sentinel monitor`."
         )
     if any(isinstance(reply, ReplyError) and str(reply).startswith("NOPERM") for reply in replies):
         raise errors.StoreUnusable(
-            f"{place} answered NOPERM. Allow its user sentinel|master and sentinel|get-master-addr-by-name."
+            f"{label} answered NOPERM. Allow its user sentinel|master and sentinel|get-master-addr-by-name."
         )
-    fields, (host, port) = checked(replies, place)
-    described = dict(zip(fields[::2], fields[1::2], strict=True))
-    return Report(int(described[b"config-epoch"]), (host.decode(), int(port)))
+    fields, (host, port) = checked(replies, label)
+    details = dict(zip(fields[::2], fields[1::2], strict=True))
+    return Report(int(details[b"config-epoch"]), (host.decode(), int(port)))

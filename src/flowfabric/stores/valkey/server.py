@@ -1,4 +1,4 @@
-"""One server and its connections, which are made when they are needed."""
+"""A single Valkey server and its lazily opened connections."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ R = TypeVar("R")
 class Use(Enum):
     """The purpose of a connection.
 
-    A server carries out the commands of one connection in their order, and those of several in turn. So a
-    large answer does not stand before a commit, nor a commit that waits for replicas before an answer.
+    A server executes one connection's commands in order, but interleaves connections. With separate
+    connections,
+    a large reply does not delay a commit, and a commit that waits for replicas does not delay reads.
     """
 
     READING = auto()
@@ -32,75 +33,75 @@ class Use(Enum):
 
 
 class Server:
-    """One server, with a connection for each ``Use``. A lost one is made anew by the next command."""
+    """A server with one connection per ``Use``. The next command reopens a lost connection."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self._lines = {use: _Line(settings) for use in Use}
+        self._connections = {use: _LazyConnection(settings) for use in Use}
         self._listener: Connection | None = None
         self.has_failed = False
-        """The last command got no answer, or the answer of a replica."""
+        """Whether the last command got no reply, or a reply showing that the server is now a replica."""
 
     @property
     def address(self) -> Address:
-        """Where it is."""
+        """The server's host and port."""
         return self.settings.host, self.settings.port
 
     async def send(self, commands: Sequence[Command], use: Use = Use.READING) -> list[Any]:
-        """Send some commands together and return their answers; errors of the server among them.
+        """Pipeline commands and return their replies. Error replies are returned, not raised.
 
         Raises:
-            StoreUnreachable: the connection broke. Whether the server acted is not known.
-            StoreTimeout: no answer came in time.
+            StoreUnreachable: the connection broke. The commands may or may not have been executed.
+            StoreTimeout: the server did not reply in time.
         """
         try:
-            connection = await self._lines[use].connection()
+            connection = await self._connections[use].connection()
             replies = await connection.send(commands)
-        except OSError as fault:
+        except OSError as error:
             self.has_failed = True
-            raise connection_error(fault, self.settings.place) from fault
+            raise connection_error(error, self.settings.label) from error
         except errors.StoreError:
             self.has_failed = True
             raise
         self.has_failed = any(map(denies_writes, replies))
         if self.has_failed:
-            # It follows another server now, and would answer from the past. The address may lead to the
-            # new primary by now; a connection that is there leads to the old one for ever.
+            # The server is now a replica and would return stale data. Its address may lead to the new primary
+            # by now, but only for new connections.
             self.close()
         return replies
 
     async def listen(
-        self, channel: str, hear: Callable[[bytes], None], on_lost: Callable[[], None]
+        self, channel: str, on_message: Callable[[bytes], None], on_lost: Callable[[], None]
     ) -> Connection:
-        """A connection of its own that hears what is published. It is closed with the others.
+        """Open a dedicated connection that subscribes to a channel. ``close`` closes it too.
 
         Raises:
-            OSError: the server cannot be reached.
-            StoreError: the server refuses us.
+            OSError: the server is unreachable.
+            StoreError: the server rejects the connection.
         """
-        self._listener = connection = await connect(self.settings, hear, on_lost)
+        self._listener = connection = await connect(self.settings, on_message, on_lost)
         try:
-            checked(await connection.send([("SUBSCRIBE", channel)]), self.settings.place)
+            checked(await connection.send([("SUBSCRIBE", channel)]), self.settings.label)
         except BaseException:
             connection.close()
             raise
         return connection
 
     def close(self) -> None:
-        """Give the connections up."""
-        for line in self._lines.values():
-            line.close()
+        """Close all connections to the server."""
+        for lazy in self._connections.values():
+            lazy.close()
         if self._listener is not None:
             self._listener.close()
 
     def retire(self) -> bool:
-        """Close the connections once their pending commands are answered. True if none is left."""
-        idle = [line.retire() for line in self._lines.values()]  # each of them, also if one is busy
+        """Close each connection once it is idle. Return True if no connection remains open."""
+        idle = [lazy.retire() for lazy in self._connections.values()]  # a list, so that none is skipped
         return all(idle)
 
 
-class _Line:
-    """A connection that is made when it is needed."""
+class _LazyConnection:
+    """A connection that is opened on first use and reopened after it is lost."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
@@ -108,11 +109,11 @@ class _Line:
         self._connection: Connection | None = None
 
     async def connection(self) -> Connection:
-        """The connection; a new one if there is none that lives.
+        """Return the open connection, connecting first if needed.
 
         Raises:
-            OSError: it cannot be made.
-            StoreError: the server refuses us.
+            OSError: the server is unreachable.
+            StoreError: the server rejects the connection.
         """
         connection = self._connection
         if connection is not None and not connection.closed:
@@ -123,14 +124,14 @@ class _Line:
         return await shared(self._connecting)
 
     def _connected(self, task: asyncio.Task[Connection]) -> None:
-        made = None if task.cancelled() or task.exception() is not None else task.result()
+        opened = None if task.cancelled() or task.exception() is not None else task.result()
         if task is self._connecting:
-            self._connecting, self._connection = None, made
-        elif made is not None:  # given up while it was on its way
-            made.close()
+            self._connecting, self._connection = None, opened
+        elif opened is not None:  # close() was called while connecting
+            opened.close()
 
     def close(self) -> None:
-        """Give the connection up."""
+        """Close the connection, and cancel any connection attempt."""
         if self._connecting is not None:
             self._connecting.cancel()
             self._connecting = None
@@ -139,17 +140,17 @@ class _Line:
             self._connection = None
 
     def retire(self) -> bool:
-        """Close the connection once its pending commands are answered. True if there is none."""
+        """Close the connection once it is idle. Return True if it is closed already."""
         if self._connection is not None and not self._connection.closed:
             self._connection.close_when_idle()
         return self._connecting is None and (self._connection is None or self._connection.closed)
 
 
 async def shared(task: asyncio.Task[R]) -> R:
-    """The result of a task that others may wait for, too.
+    """Await a task that has other waiters, without cancelling it if the caller is cancelled.
 
     Raises:
-        ConnectionAbortedError: the task was cancelled. Whoever waits for it was not.
+        ConnectionAbortedError: the task was cancelled, but the caller was not.
     """
     try:
         return await asyncio.shield(task)

@@ -1,9 +1,9 @@
-"""Converting a store of format 1 or 2 to format 3. Records stay as they are.
+"""Upgrade of a Valkey store from format 1 or 2 to format 3. Records are not changed.
 
-First the state of every shard is moved, so that an older program that still runs fails before it writes. That
-is all for format 2. Format 1 had a stream of events for each family and an index for each kind of timer;
-these are moved in small steps, each of which is atomic. The layout is raised last: after an interruption
-whoever opens the store next goes on.
+First, each shard's state key is moved, so that an older version that is still running fails before it writes.
+Format 2 needs nothing more. Format 1 had one event stream per family and one index per kind of timer; these
+are converted in small atomic steps. The layout number is raised last, so the next process to open the store
+resumes an interrupted upgrade.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 FORMAT_1_LAYOUT: Final = 2
 FORMAT_2_LAYOUT: Final = 5
 LAYOUT: Final = 6
-"""How the keys are laid out. A program refuses a store with a layout that it does not know."""
+"""The current version of the key layout. A store with an unknown layout is rejected."""
 EARLIER_STATES: Final = ("state", "counters")
-"""The key of a shard's state in layouts 2 and 3. Only moving it stops programs that are running."""
+"""The names of a shard's state key in layouts 2 and 3. Only moving that key stops running old versions."""
 FORMAT_2_STATE: Final = "shard"
-"""The same in layouts 4 and 5."""
+"""The name of a shard's state key in layouts 4 and 5."""
 MOVED_AT_ONCE: Final = 500
 FORMAT_1_TIMERS: Final = ("due_delay", "due_lease", "due_reclaim", "due_attempt", "due_deadline")
 
@@ -36,18 +36,18 @@ log = logging.getLogger("flowfabric.stores")
 
 
 async def move_state(client: Client, shard: Keys) -> None:
-    """Take over what earlier layouts have counted in a shard, if anything, and lock their programs out."""
+    """Move a shard's counters from any older state key to the current key, locking out older versions."""
     for name in EARLIER_STATES:
         await client.invoke(shard.slot, "move_state", [shard.state, shard.tag + name], [])
     await client.invoke(shard.slot, "retire_state", [shard.state, shard.tag + FORMAT_2_STATE], [LAYOUT])
 
 
 async def upgrade(client: Client, shards: Shards, layout: int) -> None:
-    """Bring a store of an earlier layout to this one."""
+    """Upgrade a store from an earlier layout to the current layout."""
     for shard in shards.all:
         await move_state(client, shard)
     if layout < FORMAT_2_LAYOUT:
-        log.warning("converting %s; this may take a minute", client.settings.place)
+        log.warning("converting %s; this may take a minute", client.settings.label)
         for shard in shards.all:
             await _move_rows(client, shard)
         await _move_events(client, shards.home)
@@ -55,7 +55,7 @@ async def upgrade(client: Client, shards: Shards, layout: int) -> None:
 
 
 async def _move_events(client: Client, home: Keys) -> None:
-    """Make a log entry of each event in the streams of the families."""
+    """Convert each event in the format 1 per-family streams to a log entry."""
     for family in Family:
         stream = f"{home.tag}log:{family}"
         while page := (await client.read(home.slot, ("XRANGE", stream, "-", "+", "COUNT", MOVED_AT_ONCE)))[0]:
@@ -74,7 +74,7 @@ async def _move_events(client: Client, home: Keys) -> None:
 
 
 async def _move_rows(client: Client, shard: Keys) -> None:
-    """Leave each execution only its first timer, and give the retention of flows an index of its own."""
+    """Keep only each execution's earliest timer, and move flow retention rows to their own index."""
     moves = [(index, "", DUE_EXECUTION) for index in FORMAT_1_TIMERS] + [
         (RETENTION, FLOW_SCOPE, FLOW_RETENTION)
     ]

@@ -1,73 +1,78 @@
--- The event log. KEYS of each function: the home shard's state, the entries, their topics.
+-- The event log. KEYS of each function: the home shard's state, the log entries, the topic index.
 
--- Put entries from the outboxes of shards into the log, each of them once.
+-- Append entries from the shards' outboxes to the log, each exactly once.
 --
--- ARGV  1 the channel to tell of them   2 what to tell   3 how many shards they are of, then their numbers
---       how many entries, then for each: the position of its shard among these, its number in the outbox,
---       and the entry as `append_entry` takes it
--- Reply for each of the shards the number of the last of its entries that is in the log now.
+-- ARGV  1 the notification channel   2 the notice to publish   3 the number of shards, then each shard's number
+--       the number of entries, then for each: its shard's position in that list, its number in the outbox,
+--       and the entry in the form that `append_entry` takes
+-- Reply for each shard, the outbox number of its last entry that is now in the log.
 --
--- The entries of a shard come from the beginning of its outbox, so there are no gaps between them and what
--- was taken before. Several processes may send the same at once: what was taken is known by its number.
+-- A shard's entries start at the head of its outbox, so they follow the entries already relayed without a gap.
+-- Several processes may send the same entries concurrently; duplicates are recognised by their number.
 local function log(keys, arguments)
-  local take = reader(arguments, 3)
+  local next_arg = reader(arguments, 3)
   local fields, taken = {}, {}
-  for place = 1, tonumber(take()) do
-    fields[place] = 'taken:' .. take()
+  for i = 1, tonumber(next_arg()) do
+    fields[i] = 'taken:' .. next_arg()
   end
   skip_lost_numbers(keys[1])
   local state = server.call('HMGET', keys[1], 'events', unpack(fields))
   local last = tonumber(state[1] or 0)
-  for place = 1, #fields do
-    taken[place] = tonumber(state[place + 1] or 0)
+  for i = 1, #fields do
+    taken[i] = tonumber(state[i + 1] or 0)
   end
-  for _ = 1, tonumber(take()) do
-    local place, number, events, data, topics = tonumber(take()), tonumber(take()), take(), take(), take()
-    if number > taken[place] then
-      taken[place], last = number, last + events
+  for _ = 1, tonumber(next_arg()) do
+    local shard, number, events, data, topics = tonumber(next_arg()), tonumber(next_arg()), next_arg(), next_arg(),
+      next_arg()
+    if number > taken[shard] then
+      taken[shard], last = number, last + events
       append_entry(keys[2], keys[3], last, data, topics)
     end
   end
   local written, reply = {'events', text(last)}, {}
-  for place, field in ipairs(fields) do
-    reply[place] = text(taken[place])
-    written[2 * place + 1], written[2 * place + 2] = field, reply[place]
+  for i, field in ipairs(fields) do
+    reply[i] = text(taken[i])
+    written[2 * i + 1], written[2 * i + 2] = field, reply[i]
   end
   server.call('HSET', keys[1], unpack(written))
   server.call('PUBLISH', arguments[1], arguments[2])
   return reply
 end
 
--- ARGV  1 the number to read behind   2 how many entries   3… topics
+-- Read the first log entries that have any of the given topics.
+--
+-- ARGV  1 the sequence number to start after   2 the maximum number of entries   3… topics
 -- Reply {numbers, entries}
 local function read_entries(keys, arguments)
-  local found, seen = {}, {}
-  for place = 3, #arguments do
-    local topic = arguments[place]
+  local matches, seen = {}, {}
+  for i = 3, #arguments do
+    local topic = arguments[i]
     for _, member in ipairs(server.call('ZRANGE', keys[3], '(' .. topic .. topic_suffix(arguments[1]),
       '(' .. topic .. '\1', 'BYLEX', 'LIMIT', 0, arguments[2])) do
       local number = tonumber(string.sub(member, #topic + 2))
       if not seen[number] then
-        seen[number], found[#found + 1] = true, number
+        seen[number], matches[#matches + 1] = true, number
       end
     end
   end
-  table.sort(found)
+  table.sort(matches)
   local numbers = {}
-  for place = 1, math.min(#found, tonumber(arguments[2])) do
-    numbers[place] = text(found[place])
+  for i = 1, math.min(#matches, tonumber(arguments[2])) do
+    numbers[i] = text(matches[i])
   end
   return {numbers, #numbers > 0 and server.call('HMGET', keys[2], unpack(numbers)) or {}}
 end
 
--- ARGV  1 up to where the log has to be trimmed for anything to happen   2 up to where it is afterwards
---       then for each entry: its number, what is left of it or '', the topics that it loses
+-- Rewrite or delete trimmed log entries, and advance the trim position.
+--
+-- ARGV  1 the expected trim position; nothing is changed if it differs   2 the new trim position
+--       then for each entry: its number, its remaining data or '' to delete it, the topics to remove
 local function rewrite_entries(keys, arguments)
   if (server.call('HGET', keys[1], 'trimmed') or '0') ~= arguments[1] then
     return 0
   end
-  for place = 3, #arguments, 3 do
-    local number, data, members = arguments[place], arguments[place + 1], cmsgpack.unpack(arguments[place + 2])
+  for i = 3, #arguments, 3 do
+    local number, data, members = arguments[i], arguments[i + 1], cmsgpack.unpack(arguments[i + 2])
     local suffix = topic_suffix(number)
     for index, topic in ipairs(members) do
       members[index] = topic .. suffix
@@ -86,12 +91,12 @@ local function rewrite_entries(keys, arguments)
   return 1
 end
 
--- Reply the number of the last event, or nothing if the counters have to leap first.
+-- Return the number of the last event, or nil if the counters must skip ahead first.
 local function last_event(keys)
   return not may_have_lost_numbers(keys[1]) and (server.call('HGET', keys[1], 'events') or '0')
 end
 
--- The same after the leap.
+-- Advance the counters if writes may have been lost, then return the number of the last event.
 local function leap(keys)
   skip_lost_numbers(keys[1])
   return server.call('HGET', keys[1], 'events') or '0'

@@ -1,12 +1,12 @@
 -- List the scopes of an index that have rows.
 --
 -- KEYS  the index
--- ARGV  1 the beginning and 2 the end of a range of rows, as ZRANGE takes them   3 how many scopes at most
+-- ARGV  1 the start and 2 the end of a row range, in ZRANGE syntax   3 the maximum number of scopes
 -- Reply the scopes that have rows in the range, in order.
 --
--- One look for each scope, however many rows it has. A row begins with its scope and a zero byte: see keys.py.
+-- One lookup per scope, however many rows it has. A row starts with its scope and a zero byte; see keys.py.
 
-local BEHIND_SCOPE = '\1'
+local AFTER_SCOPE = '\1'
 
 local function list_scopes(keys, arguments)
   local scopes, start = {}, arguments[1]
@@ -17,31 +17,31 @@ local function list_scopes(keys, arguments)
     end
     local scope = string.match(row, '^([^%z]*)%z')
     scopes[#scopes + 1] = scope
-    start = '[' .. scope .. BEHIND_SCOPE
+    start = '[' .. scope .. AFTER_SCOPE
   end
   return scopes
 end
 
 register('list_scopes', list_scopes, {'no-writes'})
 
--- The members of several ordered sets, for each of some ranges.
+-- For each of several ranges, return the matching members of several sorted sets.
 --
--- KEYS  the sets
--- ARGV  1 how many members of each set at most   then the beginning and the end of each range
+-- KEYS  the sorted sets
+-- ARGV  1 the maximum number of members per set and range   then the start and the end of each range
 local function read_ranges(keys, arguments)
-  local found = {}
-  for at = 1, (#arguments - 1) / 2 do
-    found[at] = {}
+  local results = {}
+  for i = 1, (#arguments - 1) / 2 do
+    results[i] = {}
   end
   for _, key in ipairs(keys) do
-    for at = 1, #found * server.call('EXISTS', key) do
-      for _, member in ipairs(server.call('ZRANGE', key, arguments[2 * at], arguments[2 * at + 1], 'BYLEX',
+    for i = 1, #results * server.call('EXISTS', key) do
+      for _, member in ipairs(server.call('ZRANGE', key, arguments[2 * i], arguments[2 * i + 1], 'BYLEX',
         'LIMIT', '0', arguments[1])) do
-        table.insert(found[at], member)
+        table.insert(results[i], member)
       end
     end
   end
-  return found
+  return results
 end
 
 register('read_ranges', read_ranges, {'no-writes'})

@@ -1,7 +1,7 @@
--- What the functions have in common.
+-- Helpers shared by all functions.
 --
--- Payloads are opaque bytes here. The only numbers are instants, places in the log and versions,
--- all below 2^53, up to which Lua counts without loss; `text` writes them without an exponent.
+-- Payloads are opaque bytes here. The only numbers are times, event numbers and versions. All are below 2^53,
+-- so Lua represents them exactly; `text` formats them without an exponent.
 
 local function text(number)
   return string.format('%.0f', number)
@@ -12,36 +12,36 @@ local function server_clock_ms()
   return tonumber(time[1]) * 1000 + math.floor(tonumber(time[2]) / 1000)
 end
 
--- By how much a counter leaps that is ahead of the clock: more than can have been lost.
+-- How far a counter skips if it is already ahead of the clock. It exceeds the number of writes that can be lost.
 local LEAP = 16777216
--- How long a server is believed to be what it was, in milliseconds. To be replaced, and to come back
--- without what was written meanwhile, takes it longer.
+-- How long the server's replication id is cached, in milliseconds. It takes longer than this for a server
+-- to be replaced and come back without the intervening writes.
 local HISTORY_MS = 200
 
 local history, was_promoted, history_read_ms = nil, false, 0
 
--- The name of the line of writes that this server continues: another one after every failover and
--- restart, so whenever it may lack writes that were acknowledged. And whether it was a replica once.
+-- Return the server's replication id (its "history"), and whether it was promoted from a replica. The id
+-- changes after every failover and restart, that is, whenever acknowledged writes may have been lost.
 local function current_history()
   local now = server_clock_ms()
   if not history or math.abs(now - history_read_ms) >= HISTORY_MS then
-    local told = server.call('INFO', 'replication')
-    history = string.match(told, 'master_replid:(%w+)')
-    was_promoted = string.match(told, 'master_replid2:0+%s') == nil
+    local info = server.call('INFO', 'replication')
+    history = string.match(info, 'master_replid:(%w+)')
+    was_promoted = string.match(info, 'master_replid2:0+%s') == nil
     history_read_ms = now
   end
   return history, was_promoted
 end
 
--- Whether the counters of a shard belong to another history than this server's, and that history.
--- Without a history nothing was counted here yet, unless all of it was lost in a failover.
+-- Return whether a shard's counters belong to another replication id, then the current and the stored id.
+-- No stored id means a new shard, unless the server was promoted and may have lost the whole shard.
 local function may_have_lost_numbers(state)
   local current, promoted = current_history()
   local known = server.call('HGET', state, 'history')
   return known ~= current and (known ~= false or promoted), current, known
 end
 
--- Note the places of the log that a leap skips, as 'after:upto' pairs, and forget those that were trimmed.
+-- Record a skipped range of event numbers as an 'after:upto' pair, and drop the ranges that were trimmed.
 local function note_skipped_events(state, after, upto)
   local stored = server.call('HMGET', state, 'skipped', 'trimmed')
   local gaps, start = {}, text(after)
@@ -56,12 +56,12 @@ local function note_skipped_events(state, after, upto)
   server.call('HSET', state, 'skipped', table.concat(gaps, ' '))
 end
 
--- Let the counters of a shard leap if this server may have lost writes, before they are read to be
--- counted on. Numbers that were lost here may be known elsewhere, as versions of records, as places
--- in the log, as what was taken from the outbox, and must not come to stand for something else.
+-- Advance a shard's counters if this server may have lost writes. Call this before incrementing them.
+-- Lost numbers may still be in use elsewhere, as record versions, log cursors or relayed outbox positions,
+-- so they must not be reused.
 --
--- They leap to the clock in microseconds, which is ahead of every number that was given out, also of
--- an earlier leap that was lost.
+-- The counters skip to the clock in microseconds, which is ahead of every number issued so far, even after
+-- an earlier skip that was itself lost.
 local function skip_lost_numbers(state)
   local may_have_lost, current, known = may_have_lost_numbers(state)
   if may_have_lost then
@@ -81,33 +81,33 @@ local function skip_lost_numbers(state)
   end
 end
 
--- Hands out the values of a list one after another, or so many at once.
+-- Return a function that yields the list's next value, or its next `count` values, on each call.
 local function reader(values, first)
-  local place = first - 1
+  local i = first - 1
   return function(count)
     if count then
-      place = place + count
-      return unpack(values, place - count + 1, place)
+      i = i + count
+      return unpack(values, i - count + 1, i)
     end
-    place = place + 1
-    return values[place]
+    i = i + 1
+    return values[i]
   end
 end
 
--- How many values go into one call of a command. Lua hands on a few thousand at most.
+-- The maximum number of arguments per command. Lua's `unpack` is limited to a few thousand.
 local VALUES_MAX = 1000
 
--- What follows a topic in its member for an entry. By itself it is the member of the topic that all have.
+-- Return the suffix that follows a topic in an entry's index member. Alone, it indexes the entry under ''.
 local function topic_suffix(number)
   return '\0' .. string.format('%016.0f', number)
 end
 
--- Add an entry to the log, under the number of its last event. Its topics are a list in msgpack.
+-- Append an entry to the log, under the number of its last event. `topics` is a msgpack list.
 local function append_entry(log, index, number, data, topics)
   local suffix = topic_suffix(number)
   local members = {'0', suffix}
-  for place, topic in ipairs(cmsgpack.unpack(topics)) do
-    members[2 * place + 1], members[2 * place + 2] = '0', topic .. suffix
+  for i, topic in ipairs(cmsgpack.unpack(topics)) do
+    members[2 * i + 1], members[2 * i + 2] = '0', topic .. suffix
   end
   server.call('HSET', log, text(number), data)
   server.call('ZADD', index, unpack(members))

@@ -1,20 +1,20 @@
--- Read the head of a queue with its records, behind what others have reserved.
+-- Read the head of a queue with its records, skipping the rows that other readers have reserved.
 --
--- KEYS  the index of claimable work, the reservations of the queue
--- ARGV  1 the beginning and 2 the end of the queue, as ZRANGE takes them   3 how many rows
---       4 who asks, or '' to disregard reservations   5 for how many milliseconds to reserve, or 0
---       6 of how many rows the records are wanted   7 where in a row the execution's id begins
---       8 and 9 what the keys of executions and of inputs begin with   10 how much of an input is sent
--- Reply {how many others have reservations, rows, executions, inputs}
+-- KEYS  the index of claimable work, the queue's reservations
+-- ARGV  1 the start and 2 the end of the queue, in ZRANGE syntax   3 the maximum number of rows
+--       4 the reader's name, or '' to ignore reservations   5 the reservation time in milliseconds, or 0
+--       6 the number of rows whose records to return   7 the offset of the execution id within a row
+--       8 and 9 the key prefixes of executions and inputs   10 the size limit for an input
+-- Reply {number of other readers with reservations, rows, executions, inputs}
 
 local function take(keys, arguments)
   local limit, taker, reserved_ms = tonumber(arguments[3]), arguments[4], tonumber(arguments[5])
   local now, stored = server_clock_ms(), taker ~= '' and server.call('GET', keys[2])
   local reservations, reserved, count = {}, {}, 0
-  for _, one in ipairs(stored and cmsgpack.unpack(stored) or {}) do
-    if one.taker ~= taker and one.ends > now then
-      reservations[#reservations + 1] = one
-      for _, row in ipairs(server.call('ZRANGE', keys[1], '[' .. one.first, '[' .. one.last, 'BYLEX',
+  for _, other in ipairs(stored and cmsgpack.unpack(stored) or {}) do
+    if other.taker ~= taker and other.ends > now then
+      reservations[#reservations + 1] = other
+      for _, row in ipairs(server.call('ZRANGE', keys[1], '[' .. other.first, '[' .. other.last, 'BYLEX',
         'LIMIT', 0, VALUES_MAX)) do
         reserved[row], count = true, count + 1
       end
@@ -32,10 +32,10 @@ local function take(keys, arguments)
     server.call('SET', keys[2], cmsgpack.pack(reservations), 'PX', reserved_ms)
   end
   local executions, inputs, id_begins = {}, {}, tonumber(arguments[7])
-  for place = 1, math.min(#rows, tonumber(arguments[6])) do
-    local id = string.sub(rows[place], id_begins)
-    executions[place] = server.call('GET', arguments[8] .. id)
-    inputs[place] = server.call('GETRANGE', arguments[9] .. id, '0', arguments[10])
+  for i = 1, math.min(#rows, tonumber(arguments[6])) do
+    local id = string.sub(rows[i], id_begins)
+    executions[i] = server.call('GET', arguments[8] .. id)
+    inputs[i] = server.call('GETRANGE', arguments[9] .. id, '0', arguments[10])
   end
   return {contended, rows, executions, inputs}
 end

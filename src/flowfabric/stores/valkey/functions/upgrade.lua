@@ -1,11 +1,11 @@
--- The steps from earlier formats to this one; see upgrade.py. Each may be repeated, and by several at once.
+-- The upgrade steps from earlier formats; see upgrade.py. Each is idempotent and safe to run concurrently.
 
--- Move the state of a shard, and leave something of another type in its place.
+-- Move a shard's state, and leave a value of another type at the old key so that older versions fail.
 --
--- KEYS  the state, the state of an earlier layout
+-- KEYS  the current state key, the state key of an earlier layout
 local function move_state(keys)
   local fields = server.pcall('HGETALL', keys[2])
-  if fields.err and not string.find(fields.err, 'WRONGTYPE') then  -- which says that it was moved before
+  if fields.err and not string.find(fields.err, 'WRONGTYPE') then  -- WRONGTYPE: already moved
     return fields
   elseif #fields > 0 then
     server.call('HSET', keys[1], unpack(fields))
@@ -13,10 +13,10 @@ local function move_state(keys)
   return server.call('SET', keys[2], 'this store needs a newer FlowFabric')
 end
 
--- The same for the state of format 2. It stays a hash with the new layout, by which programs of that format
--- refuse to open the store. Its counters become text, so one that still runs fails before it writes.
+-- Move a shard's format 2 state. The old key stays a hash with the new layout number, so format 2 versions
+-- refuse to open the store. Its counters become text, so a running format 2 process fails before it writes.
 --
--- KEYS  the state, the state of format 2   ARGV  the layout
+-- KEYS  the current state key, the format 2 state key   ARGV  the new layout number
 local function retire_state(keys, arguments)
   local retired = 'this store needs a newer FlowFabric'
   if server.call('HGET', keys[2], 'commits') == retired then
@@ -30,23 +30,23 @@ local function retire_state(keys, arguments)
     'trimmed', retired)
 end
 
--- Make entries of the first events of a family.
+-- Convert the first events of a family's stream to log entries.
 --
--- KEYS  the entries, their topics, the family's stream, then sets that listed these events
--- ARGV  for each event: its number, the event, its topics
+-- KEYS  the log entries, the topic index, the family's stream, then the old sets that listed these events
+-- ARGV  for each event: its number, its data, its topics
 local function move_events(keys, arguments)
-  for place = 1, #arguments, 3 do
-    if server.call('XDEL', keys[3], arguments[place] .. '-0') == 1 then
-      append_entry(keys[1], keys[2], tonumber(arguments[place]), arguments[place + 1], arguments[place + 2])
+  for i = 1, #arguments, 3 do
+    if server.call('XDEL', keys[3], arguments[i] .. '-0') == 1 then
+      append_entry(keys[1], keys[2], tonumber(arguments[i]), arguments[i + 1], arguments[i + 2])
     end
   end
   return server.call('UNLINK', unpack(keys, server.call('XLEN', keys[3]) == 0 and 3 or 4))
 end
 
--- Move the first rows of a range to another index, where each member keeps only its lowest one.
+-- Move the first rows of a range to another index, keeping only the lowest row of each member.
 --
--- KEYS  the two indexes, and a hash of the rows that members have got so far
--- ARGV  1 the beginning and 2 the end of the range   3 how many rows   4 where in a row the member begins
+-- KEYS  the source index, the target index, a hash of each member's lowest row so far
+-- ARGV  1 the start and 2 the end of the range   3 the number of rows   4 the offset of the member within a row
 local function move_rows(keys, arguments)
   local call = server.call
   local rows = call('ZRANGE', keys[1], arguments[1], arguments[2], 'BYLEX', 'LIMIT', 0, arguments[3])
@@ -54,7 +54,7 @@ local function move_rows(keys, arguments)
     local member = string.sub(row, tonumber(arguments[4]))
     local other, kept = call('HGET', keys[3], member), row
     call('ZADD', keys[2], 0, row)
-    if other and other ~= row then  -- by rank, since Lua compares texts by the server's locale
+    if other and other ~= row then  -- compare ranks: Lua's string order depends on the locale
       kept = call('ZRANK', keys[2], other) < call('ZRANK', keys[2], row) and other or row
       call('ZREM', keys[2], kept == row and other or row)
     end
@@ -64,9 +64,10 @@ local function move_rows(keys, arguments)
   return #rows
 end
 
--- A function, because a full server refuses a plain write: then no program could open the store to free memory.
+-- Set the layout number. This is a function because a server that is out of memory rejects ordinary writes,
+-- and then no process could open the store to free memory.
 --
--- KEYS  the state   ARGV  the layout
+-- KEYS  the shard's state   ARGV  the layout number
 local function set_layout(keys, arguments)
   return server.call('HSET', keys[1], 'layout', arguments[1])
 end
