@@ -1,8 +1,8 @@
-"""The model: random programs of commands, run against the memory store and another one in lockstep.
+"""Model-based testing: random command sequences, run in lockstep on the memory store and another store.
 
-A store's author, and everyone who changes a rule, gets from it what no list of examples gives: any
-command after any other, refused ones among them, with time passing and restarts in between. A new
-command takes part through one function in ``generators``; a run says which commands have none.
+It gives authors of stores and rules coverage that example-based tests cannot: any command after any other,
+including rejected commands, with clock advances and restarts in between. To cover a new command, add a
+function to ``generators``. ``kinds_without_generator`` lists the commands that have none.
 """
 
 from flowfabric.testing.model.coverage import Coverage, codes_to_see, kinds_without_generator

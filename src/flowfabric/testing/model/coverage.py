@@ -1,6 +1,6 @@
-"""What a run has seen: commands, error codes, and steps from one situation to another.
+"""Coverage of a model run: commands, error codes and state transitions.
 
-A run that has not seen everything is invalid, not green.
+A run with incomplete coverage counts as invalid, not as passed.
 """
 
 from __future__ import annotations
@@ -24,41 +24,41 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
 
 NEVER_HERE: Final = {
-    "active_attempt_exists": "only a damaged record has an attempt that runs without a lease",
-    "corruption": "a handle's bytes are read before a command is made of it",
-    "flow_too_large": "takes more members or edges than a case has",
-    "handle_from_other_backend": "a handle is read before a command is made of it",
-    "invalid_secret": "only a damaged key ring has a key without a secret",
-    "lease_expired": "a lease that has run out counts until somebody else has one",
-    "limit_exceeded": "takes more open waitpoints than a case has",
-    "transaction_outdated": "what a transaction of the user's own is told, which is no command",
-    "unavailable": "what an engine says that was stopped",
-    "waitpoint_not_token_bound": "only a waitpoint of another program has no token",
+    "active_attempt_exists": "only a corrupt record has a running attempt without a lease",
+    "corruption": "a handle's bytes are decoded before a command is built from it",
+    "flow_too_large": "needs more members or edges than a case has",
+    "handle_from_other_backend": "a handle is decoded before a command is built from it",
+    "invalid_secret": "only a corrupt keyring has a key without a secret",
+    "lease_expired": "an expired lease stays valid until another worker acquires a newer lease",
+    "limit_exceeded": "needs more open waitpoints than a case has",
+    "transaction_outdated": "raised by the application's own transaction, not by a command",
+    "unavailable": "raised only by a stopped engine",
+    "waitpoint_not_token_bound": "only a waitpoint created by another program has no token",
 }
-"""Codes that no command gets in a run, and why."""
+"""The error codes that a model run cannot produce, each with the reason."""
 
 _SOURCES: Final = Path(__file__).parents[2]
 _NOT_OF_A_RULE: Final = (errors.StoreError, errors.RunEnded)
 
 
 def command_kinds() -> dict[str, type[Command[Any]]]:
-    """Every command that the engine carries out, by name."""
-    return {operation_name(found): found for found in (*RULES, *OPERATIONS)}
+    """Return every command type that the engine executes, by operation name."""
+    return {operation_name(command_type): command_type for command_type in (*RULES, *OPERATIONS)}
 
 
 def kinds_without_generator() -> set[str]:
-    """The commands that the model does not know yet."""
-    return command_kinds().keys() - {operation_name(one.command_type) for one in GENERATORS}
+    """Return the names of the commands that have no generator."""
+    return command_kinds().keys() - {operation_name(entry.command_type) for entry in GENERATORS}
 
 
 @cache
 def codes_to_see() -> frozenset[str]:
-    """Every code that a rule, an operation or a contract raises, and that a run can meet."""
-    named = {name for path in _raising_modules() for name in _raised_in(ast.parse(path.read_text("utf-8")))}
-    found = {getattr(errors, name, None) for name in named}
+    """Return the error codes of rules, operations and contracts that a model run is expected to cover."""
+    names = {name for path in _raising_modules() for name in _raised_in(ast.parse(path.read_text("utf-8")))}
+    candidates = {getattr(errors, name, None) for name in names}
     codes = {
         error.code
-        for error in found
+        for error in candidates
         if isinstance(error, type)
         and issubclass(error, errors.FlowFabricError)
         and not issubclass(error, _NOT_OF_A_RULE)
@@ -73,18 +73,18 @@ def _raising_modules() -> Iterable[Path]:
 
 
 def _raised_in(module: ast.Module) -> Iterator[str]:
-    """The names of the errors that a module makes: ``errors.StaleLease(...)``, or imported ones."""
+    """Yield every name that a module calls or raises, which includes its error classes."""
     for node in ast.walk(module):
         if isinstance(node, ast.Call | ast.Raise):
-            made = node.func if isinstance(node, ast.Call) else node.exc
-            if isinstance(made, ast.Attribute):
-                yield made.attr
-            elif isinstance(made, ast.Name):
-                yield made.id
+            target = node.func if isinstance(node, ast.Call) else node.exc
+            if isinstance(target, ast.Attribute):
+                yield target.attr
+            elif isinstance(target, ast.Name):
+                yield target.id
 
 
 class Coverage:
-    """Counts over all cases of a run."""
+    """Coverage counters, accumulated over all cases of a run."""
 
     def __init__(self) -> None:
         self.steps = 0
@@ -96,7 +96,7 @@ class Coverage:
         self.transitions: Counter[tuple[Situation | None, Situation | None]] = Counter()
 
     def note(self, command: Command[Any], answer: Any) -> None:
-        """Count one answer."""
+        """Count a command's result or error."""
         kind = operation_name(type(command))
         if isinstance(answer, errors.FlowFabricError):
             self.refused[kind] += 1
@@ -105,20 +105,20 @@ class Coverage:
             self.accepted[kind] += 1
 
     def missing_kinds(self) -> set[str]:
-        """Commands of which none was accepted."""
+        """Return the names of the commands that were never accepted."""
         return {kind for kind in command_kinds() if not self.accepted[kind]}
 
     def missing_codes(self) -> frozenset[str]:
-        """Codes that no command was refused with."""
+        """Return the expected error codes that no command was rejected with."""
         return codes_to_see() - self.codes.keys()
 
     def missing_transitions(self) -> set[tuple[Situation, Situation]]:
-        """Steps of the state machine that were not taken."""
+        """Return the state transitions that never occurred."""
         known = {(before, after) for before, afters in TRANSITIONS.items() for after in afters}
         return known - set(self.transitions)
 
     def report(self) -> str:
-        """The figures, for people."""
+        """Return a human-readable coverage report."""
         accepted, refused = self.accepted.total(), self.refused.total()
         pairs = sum(len(afters) for afters in TRANSITIONS.values())
         lines = [
@@ -126,7 +126,7 @@ class Coverage:
             f"{accepted} commands accepted, {refused} refused",
             f"{len(command_kinds()) - len(self.missing_kinds())} of {len(command_kinds())} kinds of commands",
             f"{len(codes_to_see()) - len(self.missing_codes())} of {len(codes_to_see())} error codes",
-            f"{pairs - len(self.missing_transitions())} of {pairs} steps from situation to situation",
+            f"{pairs - len(self.missing_transitions())} of {pairs} state transitions",
         ]
         lines += [f"  {kind}: {self._counts(kind)}" for kind in sorted(command_kinds())]
         lines += [f"  {code}: {count}" for code, count in sorted(self.codes.items())]

@@ -1,14 +1,15 @@
-"""What generators draw from, and the list of generators.
+"""The registry of command generators, and the source of their random choices.
 
-A generator makes one command that fits what there is; it takes part by being decorated::
+A generator builds one command that is valid in the current state. It is registered with a decorator::
 
     @generator(ReplayExecutionArgs)
     def replay_execution(draw: Draw) -> ReplayExecutionArgs:
         return ReplayExecutionArgs(execution_id=draw.terminal().execution_id)
 
-Where what it needs is not there, the ``Draw`` raises ``Lacking``, which names the commands that
-lead to it; those are sent first, and the generator is asked again. A generator that ``provokes``
-an error makes a command that is refused with it.
+If the state that a generator needs does not exist, ``Draw`` raises ``MissingPrecondition`` with the steps
+that
+can create it. One of these steps is taken first, and then the generator is called again. A generator declared
+with ``provokes`` builds a command that should be rejected with that error.
 """
 
 from __future__ import annotations
@@ -78,8 +79,8 @@ UNCLAIMED: Final = (Situation.ELIGIBLE, Situation.DELAYED, Situation.BLOCKED)
 LAPSED: Final = (Situation.LEASE_EXPIRED, Situation.LEASE_REVOKED)
 
 
-class Lacking(Exception):
-    """What a generator needs is not there; one of these leads to it."""
+class MissingPrecondition(Exception):
+    """The state that a generator needs does not exist. Any of the steps in ``remedies`` can create it."""
 
     def __init__(self, *remedies: type[Command[Any]] | Pass) -> None:
         super().__init__(*remedies)
@@ -87,14 +88,14 @@ class Lacking(Exception):
 
 
 class Generator(msgspec.Struct, frozen=True, kw_only=True):
-    """How one kind of command is made."""
+    """A registered function that builds one type of command."""
 
     name: str
     command_type: type[Command[Any]]
     make: Make
     provokes: type[FlowFabricError] | None = None
     unbounded: bool = False
-    """True for what only the engine itself sends, which is bound to no namespace."""
+    """True for an internal command of the engine, which is sent without a namespace restriction."""
 
 
 GENERATORS: Final[list[Generator]] = []
@@ -106,7 +107,7 @@ def generator(
     provokes: type[FlowFabricError] | None = None,
     unbounded: bool = False,
 ) -> Callable[[Callable[[Draw], Any]], Callable[[Draw], Any]]:
-    """Register the decorated function as a way to make ``command_type``."""
+    """Register the decorated function as a generator of ``command_type``."""
 
     def register(make: Callable[[Draw], Any]) -> Callable[[Draw], Any]:
         GENERATORS.append(
@@ -124,123 +125,133 @@ def generator(
 
 
 class Draw:
-    """Chance, and what there is to choose from.
+    """Random choices for generators: values, ids, and records in a required state.
 
     Args:
-        random: where every choice comes from.
-        world: what there is.
+        random: the source of all randomness.
+        world: the current records to choose from.
     """
 
     def __init__(self, random: Random, world: World) -> None:
         self.random = random
         self.world = world
         self.now = 0
-        """The stores' time; set before each step."""
+        """The stores' current time, set before each step."""
         self._ids = itertools.count(1)
 
-    # Chance
+    # Random values
 
     def chance(self, probability: float) -> bool:
-        """True with this probability."""
+        """Return True with the given probability."""
         return self.random.random() < probability
 
     def pick(self, choices: Sequence[T]) -> T:
-        """One of them."""
+        """Return a random element of ``choices``."""
         return self.random.choice(choices)
 
     def some(self, choices: Sequence[T], most: int) -> list[T]:
-        """Up to so many different ones, at least one."""
+        """Return between 1 and ``most`` distinct random elements of ``choices``."""
         return self.random.sample(choices, min(len(choices), self.random.randint(1, most)))
 
     # Ids
 
     def new_id(self) -> str:
-        """A uuid that no other call returns."""
+        """Return a UUID that is unique within this case."""
         return f"00000000-0000-4000-9000-{next(self._ids):012x}"
 
     def new_execution_id(self) -> str:
-        """An execution id that no other call returns."""
+        """Return a new execution id, usually in the default partition."""
         partition = PARTITION if self.chance(0.9) else self.random.randrange(256)
         return self.id_in(partition)
 
     def id_in(self, partition: int) -> str:
-        """An execution id of this partition that no other call returns."""
+        """Return a new execution id in the given partition."""
         return f"{{fp:{partition}}}:{self.new_id()}"
 
     def new_flow_id(self) -> str:
-        """A flow id that no other call returns, in the partition of most executions."""
-        return next(found for found in iter(self.new_id, "") if flow_partition(found) == PARTITION)
+        """Return a new flow id in the default partition, which most executions use."""
+        return next(flow_id for flow_id in iter(self.new_id, "") if flow_partition(flow_id) == PARTITION)
 
     # Executions
 
     def executions(self, *situations: Situation) -> list[Execution]:
-        """Those that are in one of the situations; all if none is named."""
-        found = self.world.all(Execution)
-        return [one for one in found if not situations or situation_of(one) in situations]
+        """Return the executions in any of the given situations, or all executions if none is given."""
+        executions = self.world.all(Execution)
+        return [
+            execution for execution in executions if not situations or situation_of(execution) in situations
+        ]
 
-    def one_of(self, found: Sequence[T], *remedies: type[Command[Any]] | Pass) -> T:
-        """One of what was found; the remedies lead to one where there is none."""
-        if not found:
-            raise Lacking(*remedies)
-        return self.pick(found)
+    def one_of(self, candidates: Sequence[T], *remedies: type[Command[Any]] | Pass) -> T:
+        """Return a random candidate, or raise ``MissingPrecondition`` with the remedies if there is none."""
+        if not candidates:
+            raise MissingPrecondition(*remedies)
+        return self.pick(candidates)
 
     def execution(self) -> Execution:
-        """Any execution."""
+        """Pick an execution in any state."""
         return self.one_of(self.executions(), CreateExecutionArgs)
 
     def eligible(self) -> Execution:
-        """One that may be claimed now."""
-        free = [one for one in self.executions(Situation.ELIGIBLE) if one.grant is None]
+        """Pick an eligible execution that has no claim grant."""
+        free = [execution for execution in self.executions(Situation.ELIGIBLE) if execution.grant is None]
         return self.one_of(free, CreateExecutionArgs)
 
     def unclaimed(self) -> Execution:
-        """One that waits for a worker, now or later."""
+        """Pick an execution that is eligible, delayed or blocked."""
         return self.one_of(self.executions(*UNCLAIMED), CreateExecutionArgs)
 
     def running(self) -> Execution:
-        """One whose lease is alive."""
-        held = [one for one in self.executions(Situation.RUNNING) if lease_of(one).expires_at > self.now]
+        """Pick a running execution whose lease has not expired."""
+        held = [
+            execution
+            for execution in self.executions(Situation.RUNNING)
+            if lease_of(execution).expires_at > self.now
+        ]
         return self.one_of(held, ClaimCandidateArgs, IssueGrantAndClaimArgs)
 
     def overdue(self) -> Execution:
-        """One whose lease is past its expiry and not marked yet."""
-        late = [one for one in self.executions(Situation.RUNNING) if lease_of(one).expires_at <= self.now]
+        """Pick an execution whose lease is past its expiry time but not yet marked as expired."""
+        late = [
+            execution
+            for execution in self.executions(Situation.RUNNING)
+            if lease_of(execution).expires_at <= self.now
+        ]
         held = self.executions(Situation.RUNNING)
         return self.one_of(late, Pass(milliseconds=TTL_MS) if held else ClaimCandidateArgs)
 
     def lapsed(self) -> Execution:
-        """One whose lease has expired or was revoked."""
+        """Pick an execution whose lease has expired or was revoked."""
         return self.one_of(self.executions(*LAPSED), MarkLeaseExpiredArgs, RevokeLeaseArgs)
 
     def suspended(self) -> Execution:
-        """One that waits for signals."""
+        """Pick a suspended execution."""
         return self.one_of(self.executions(Situation.SUSPENDED), SuspendExecutionArgs)
 
     def delayed(self) -> Execution:
-        """One that sleeps."""
+        """Pick a delayed execution."""
         return self.one_of(self.executions(Situation.DELAYED), DelayExecutionArgs)
 
     def terminal(self) -> Execution:
-        """One that has ended."""
+        """Pick an execution in a terminal state."""
         return self.one_of(self.executions(*TERMINAL), CompleteExecutionArgs, FailExecutionArgs)
 
-    # What goes with an execution
+    # Command fields
 
     def worker(self) -> dict[str, Any]:
-        """The fields that name a worker."""
+        """Return the id fields of a random worker."""
         worker_id, instance = self.pick(WORKERS)
         return {"worker_id": worker_id, "worker_instance_id": instance}
 
     def minted(self) -> dict[str, Any]:
-        """The ids that a claim brings along."""
+        """Return new lease and attempt id fields for a claim."""
         return {"lease_id": self.new_id(), "attempt_id": self.new_id()}
 
     def capabilities(self) -> frozenset[str]:
-        """What a worker can do."""
+        """Return a random set of worker capabilities."""
         return frozenset({CAPABILITY}) if self.chance(0.8) else frozenset()
 
     def fenced(self, execution: Execution) -> dict[str, Any]:
-        """The fields of a command with a fence."""
+        """Return the execution id, latest fence and attempt index as command fields."""
         return {
             "execution_id": execution.execution_id,
             "fence": self.world.fences[execution.execution_id][-1],
@@ -248,37 +259,39 @@ class Draw:
         }
 
     def owned(self, execution: Execution) -> dict[str, Any]:
-        """The fields of a command that names the three parts of the fence one by one."""
+        """Return the execution id and the three parts of its latest fence as separate command fields."""
         fence = self.world.fences[execution.execution_id][-1]
         return {"execution_id": execution.execution_id, **msgspec.structs.asdict(fence)}
 
     def payload(self) -> bytes:
-        """Some bytes."""
+        """Return up to 40 random bytes."""
         return self.random.randbytes(self.pick((0, 1, 7, 40)))
 
     def later(self) -> int:
-        """An instant that is not far away."""
+        """Return a time between now and two lease TTLs from now."""
         return self.now + self.pick((0, 1, 1_000, TTL_MS // 2, 2 * TTL_MS))
 
     # Waitpoints
 
     def keyring(self) -> Keyring:
-        """The ring of signing keys."""
+        """Return the keyring of waitpoint signing keys, or raise ``MissingPrecondition``."""
         ring = self.world.find(Keyring, KEYRING_ID)
         if ring is None:
-            raise Lacking(SeedWaitpointHmacSecretArgs)
+            raise MissingPrecondition(SeedWaitpointHmacSecretArgs)
         return ring
 
     def waitpoint(self, *states: str) -> Waitpoint:
-        """A waitpoint in one of these states."""
-        found = [one for one in self.world.all(Waitpoint) if one.state in states]
+        """Pick a waitpoint in one of the given states."""
+        candidates = [waitpoint for waitpoint in self.world.all(Waitpoint) if waitpoint.state in states]
         pending = "active" not in states or self.chance(0.3)
-        return self.one_of(found, CreatePendingWaitpointArgs if pending else SuspendExecutionArgs)
+        return self.one_of(candidates, CreatePendingWaitpointArgs if pending else SuspendExecutionArgs)
 
     def token(self, waitpoint: Waitpoint) -> WaitpointToken:
-        """The waitpoint's token, valid or not by now."""
+        """Return the waitpoint's token, which may no longer be valid."""
         owner = self.world.find(Execution, waitpoint.execution_id)
-        key = next((one for one in self.keyring().keys if one.kid == waitpoint.token_kid), None)
+        key = next(
+            (ring_key for ring_key in self.keyring().keys if ring_key.kid == waitpoint.token_kid), None
+        )
         if owner is None or key is None:
             return WaitpointToken(f"{waitpoint.token_kid}:{'0' * 64}")
         return WaitpointToken(f"{key.kid}:{waitpoint_mac(key, owner.namespace, waitpoint)}")
@@ -286,37 +299,39 @@ class Draw:
     # Flows
 
     def flow(self, *, open_only: bool = True) -> Flow:
-        """A flow, one whose graph may still grow unless any will do."""
-        found = [
-            one
-            for one in self.world.all(Flow)
-            if not open_only or (one.sealed_at is None and one.cancelled_at is None)
+        """Pick a flow. With ``open_only``, pick only from flows that are neither sealed nor cancelled."""
+        candidates = [
+            flow
+            for flow in self.world.all(Flow)
+            if not open_only or (flow.sealed_at is None and flow.cancelled_at is None)
         ]
-        return self.one_of(found, CreateFlowArgs, *(() if open_only else (SubmitFlowArgs,)))
+        return self.one_of(candidates, CreateFlowArgs, *(() if open_only else (SubmitFlowArgs,)))
 
     def members(self, flow: Flow, count: int) -> list[Execution]:
-        """So many members of a flow, in the order of their places."""
-        found = [self.world.find(Execution, member.execution_id) for member in self._places(flow)]
-        present = [one for one in found if one is not None]
-        if len(present) < count:
-            raise Lacking(AddExecutionToFlowArgs)
-        chosen = self.random.sample(range(len(present)), count)
-        return [present[place] for place in sorted(chosen)]
-
-    def _places(self, flow: Flow) -> list[FlowMember]:
-        found = [
-            self.world.find(FlowMember, f"{flow_identity(flow.flow_id)}/{place}")
-            for place in range(flow.node_count)
+        """Pick ``count`` member executions of a flow, in membership order."""
+        executions = [
+            self.world.find(Execution, member.execution_id) for member in self._member_records(flow)
         ]
-        return [one for one in found if one is not None]
+        present = [execution for execution in executions if execution is not None]
+        if len(present) < count:
+            raise MissingPrecondition(AddExecutionToFlowArgs)
+        chosen = self.random.sample(range(len(present)), count)
+        return [present[index] for index in sorted(chosen)]
+
+    def _member_records(self, flow: Flow) -> list[FlowMember]:
+        members = [
+            self.world.find(FlowMember, f"{flow_identity(flow.flow_id)}/{index}")
+            for index in range(flow.node_count)
+        ]
+        return [member for member in members if member is not None]
 
     def edge(self, *states: str) -> Edge:
-        """An edge in one of these states; any if none is named."""
-        found = [one for one in self.world.all(Edge) if not states or one.state in states]
-        return self.one_of(found, AddEdgesArgs, SubmitFlowArgs)
+        """Pick an edge in one of the given states, or in any state if none is given."""
+        candidates = [edge for edge in self.world.all(Edge) if not states or edge.state in states]
+        return self.one_of(candidates, AddEdgesArgs, SubmitFlowArgs)
 
     def creation(self, **fields: Any) -> CreateExecutionArgs:
-        """A plain creation; any field can be given."""
+        """Return a basic ``CreateExecutionArgs``, with ``fields`` overriding the defaults."""
         defaults: dict[str, Any] = {
             "execution_id": self.new_execution_id(),
             "namespace": NAMESPACE,
@@ -330,12 +345,12 @@ class Draw:
 
 
 def lease_of(execution: Execution) -> Any:
-    """The lease of an execution that has one."""
+    """Return an execution's lease, which must exist."""
     assert execution.lease is not None
     return execution.lease
 
 
 def is_held(execution: Execution, now: int) -> bool:
-    """Whether somebody holds a lease that is alive."""
+    """Return whether the execution has a lease that is held and has not expired."""
     lease = execution.lease
     return lease is not None and lease.state is LeaseState.HELD and lease.expires_at > now

@@ -1,8 +1,8 @@
-"""Two engines in lockstep, one over the memory store and one over the store under test.
+"""Two engines in lockstep: the model on the memory store, and the subject on the store under test.
 
-Every step goes to both. Their answers must be equal, or their refusals, and so must everything the
-step has touched: records, index rows, events and frames. Now and then, and at the end, everything
-that both hold is compared, and audited.
+Both engines take every step. Their results or errors must be equal, and so must all records, index rows,
+events and frames that the step changed. Invariants are audited periodically, and at the end the full contents
+of both stores are compared.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ if TYPE_CHECKING:
     from flowfabric.testing.dump import Dump
 
 OpenStore: TypeAlias = "Callable[[], ClockedStore]"
-"""Makes an unopened store over the same data each time."""
+"""A function that creates an unopened store over the same data on every call."""
 
 PAGE: Final = 500
 AUDIT_EVERY_STEPS: Final = 10
 
 
 class Divergence(AssertionError):
-    """The store under test did not do what the memory store did, or both broke an invariant."""
+    """The store under test behaved differently from the memory store, or an invariant was violated."""
 
 
 class Side:
-    """One of the two engines."""
+    """One of the two engines in a lockstep run, with its store."""
 
     def __init__(self, open_store: OpenStore) -> None:
         self._open_store = open_store
@@ -56,7 +56,7 @@ class Side:
         self.bed = EngineHarness(self.store, namespace=NAMESPACE)
 
     async def take(self, step: Step) -> list[Any]:
-        """Carry out a step. Returns the answers of its commands; a refusal is an answer."""
+        """Execute a step and return the results of its commands. An error is returned as a result."""
         if isinstance(step, Restart):
             await self._restart()
         elif isinstance(step, Pass) and step.duties:
@@ -68,7 +68,7 @@ class Side:
         return []
 
     async def _restart(self) -> None:
-        """A store that only lives in memory is closed and opened again; another one is made anew."""
+        """Restart the engine with a new store object. An in-memory store is reused, to keep its data."""
         durability = self.bed.engine.durability
         if durability is None or durability.level != "D0":
             self.store = RecordingStore(self._open_store())
@@ -82,11 +82,11 @@ class Side:
             return await engine.execute(
                 send.command, request_id=send.request_id, namespace=send.namespace, actor="model"
             )
-        except Exception as refusal:  # noqa: BLE001 - it is what the other side has to answer as well
-            return refusal
+        except Exception as error:  # noqa: BLE001 - compared with the other engine's result
+            return error
 
     async def send_together(self, sends: Sequence[Send]) -> list[Any]:
-        """Send commands of one caller at once."""
+        """Send one caller's commands in a single batch."""
         return await self.bed.engine.execute_many(
             [send.command for send in sends],
             request_ids=[send.request_id for send in sends],
@@ -95,31 +95,31 @@ class Side:
         )
 
     def take_commits(self) -> list[Commit]:
-        """What was committed since this was asked for last."""
+        """Return and clear the commits recorded since the last call."""
         commits, self.store.commits = self.store.commits, []
         return commits
 
     async def view(self, touched: Touched, after_event: int) -> Dump:
-        """What the store holds of what was touched, and the events that are new."""
+        """Read the touched records, index scopes and streams, and the events after ``after_event``."""
         loaded = await self.store.load(sorted(touched.keys)) if touched.keys else None
         scopes = sorted(touched.scopes)
         rows = await read_all(self.store, (self.store.read_index(*scope, limit=PAGE) for scope in scopes))
         return {
             "records": unnumbered(
-                {key: _plain(record) for key, _, record in (loaded.rows if loaded else ())}
+                {key: _to_builtins(record) for key, _, record in (loaded.rows if loaded else ())}
             ),
             "rows": dict(zip(scopes, rows, strict=True)),
             "frames": {
-                stream: _plain(await self.store.read_frames(stream, limit=PAGE))
+                stream: _to_builtins(await self.store.read_frames(stream, limit=PAGE))
                 for stream in sorted(touched.streams)
             },
-            "events": _grouped(_plain(await self.store.read_events(after_event, limit=PAGE))),
+            "events": _grouped(_to_builtins(await self.store.read_events(after_event, limit=PAGE))),
             "log": {"trimmed": await self.store.trimmed_events(), "last": await self.store.last_event()},
         }
 
 
 class Touched:
-    """What some commits have changed."""
+    """The record keys, index scopes and streams that a list of commits changed."""
 
     def __init__(self, commits: list[Commit]) -> None:
         self.keys = {change.key for commit in commits for change in commit.changes}
@@ -133,10 +133,10 @@ class Touched:
 
 
 class Lockstep:
-    """Both sides. Use it as an async context manager.
+    """A pair of engines that take the same steps and are compared. Use it as an async context manager.
 
     Args:
-        open_store: makes the store under test, unopened, over the same data each time.
+        open_store: creates the store under test, unopened, over the same data on every call.
     """
 
     def __init__(self, open_store: OpenStore) -> None:
@@ -155,18 +155,18 @@ class Lockstep:
         await self.model.bed.__aexit__(*raised)
 
     async def take(self, step: Step) -> tuple[list[Any], list[Commit]]:
-        """Let both sides take a step, and compare. Returns the model's answers and commits.
+        """Execute a step on both engines and compare them. Return the model's results and commits.
 
         Raises:
-            Divergence: they differ, or an invariant is broken.
+            Divergence: the engines differ, or an invariant is violated.
         """
         self.taken += 1
-        expected, answers = await (
+        expected, actual = await (
             self._take_together(step) if isinstance(step, Together) else self._take_one(step)
         )
         commits = self.model.take_commits()
-        _require_same(step, expected, answers)
-        _require_quiet_refusal(step, expected, commits)
+        _require_same(step, expected, actual)
+        _require_no_commit_on_error(step, expected, commits)
         await self._compare_touched(Touched(commits + self.subject.take_commits()))
         if self.taken % AUDIT_EVERY_STEPS == 0:
             await self._audit()
@@ -179,25 +179,22 @@ class Lockstep:
             return expected, await self.subject.take(step)
 
     async def _take_together(self, step: Together) -> tuple[list[Any], list[Any]]:
-        """Send commands at once, but for those that would meet in an order of chance."""
+        """Send a step's commands to both engines in one batch per shard, so that their order is fixed."""
         expected: dict[int, Any] = {}
-        answers: dict[int, Any] = {}
-        for part in self._sent_at_once(step.sends):
+        actual: dict[int, Any] = {}
+        for part in self._group_by_shard(step.sends):
             sends = [step.sends[number] for number in part]
             with same_ids(self.taken):
                 expected |= zip(part, await self.model.send_together(sends), strict=True)
             with same_ids(self.taken):
-                answers |= zip(part, await self.subject.send_together(sends), strict=True)
+                actual |= zip(part, await self.subject.send_together(sends), strict=True)
         order = range(len(step.sends))
-        return [expected[number] for number in order], [answers[number] for number in order]
+        return [expected[number] for number in order], [actual[number] for number in order]
 
-    def _sent_at_once(self, sends: Sequence[Send]) -> list[list[int]]:
-        """The numbers of commands whose order the store under test keeps if they are sent at once.
-
-        Those are decided in one place.
-        """
+    def _group_by_shard(self, sends: Sequence[Send]) -> list[list[int]]:
+        """Group the indexes of the commands by shard. A store preserves their order only within a shard."""
         if len(sends) == 1:
-            return [[0]]  # which may be several commands to the engine
+            return [[0]]  # may be an operation, which has no rule to look up
         parts: dict[int, list[int]] = {}
         for number, send in enumerate(sends):
             key = next(iter(RULES[type(send.command)].reads(send.command)), "")
@@ -205,25 +202,25 @@ class Lockstep:
         return list(parts.values())
 
     async def finish(self) -> None:
-        """Compare everything that both hold, and audit it.
+        """Compare the full contents of both stores, and audit the invariants.
 
-        What is equal is audited once, on the quicker side.
+        Since the contents are equal, only the faster memory store is audited.
 
         Raises:
-            Divergence: both sides do not hold the same, or an invariant is broken.
+            Divergence: the contents differ, or an invariant is violated.
         """
-        held, expected = await dump(self.subject.store), await dump(self.model.store)
-        for found in (held, expected):
-            found["events"] = _grouped(found["events"])
-            found["records"] = unnumbered(found["records"])
-        changed = differences(held, expected)
+        actual, expected = await dump(self.subject.store), await dump(self.model.store)
+        for contents in (actual, expected):
+            contents["events"] = _grouped(contents["events"])
+            contents["records"] = unnumbered(contents["records"])
+        changed = differences(actual, expected)
         if changed:
             raise Divergence("the store differs from the model:\n" + "\n".join(changed))
         await self._audit()
 
     async def _compare_touched(self, touched: Touched) -> None:
-        held, expected = [await side.view(touched, self._events) for side in (self.subject, self.model)]
-        changed = differences(held, expected)
+        actual, expected = [await side.view(touched, self._events) for side in (self.subject, self.model)]
+        changed = differences(actual, expected)
         if changed:
             raise Divergence("the store differs from the model:\n" + "\n".join(changed))
         self._events = expected["log"]["last"]
@@ -235,25 +232,27 @@ class Lockstep:
             raise Divergence(f"an invariant is broken:\n{broken}") from broken
 
 
-def _require_same(step: Step, expected: list[Any], answers: list[Any]) -> None:
-    for send, ours, theirs in zip(sends_of(step), expected, answers, strict=True):
-        if isinstance(ours, Exception) and not isinstance(ours, errors.FlowFabricError):
-            raise Divergence(f"{send.command} broke the engine") from ours
-        if _comparable(ours) != _comparable(theirs):
-            raise Divergence(f"{send.command}\nis answered {theirs!r}\nand by the model {ours!r}")
+def _require_same(step: Step, expected: list[Any], actual: list[Any]) -> None:
+    for send, model_result, store_result in zip(sends_of(step), expected, actual, strict=True):
+        if isinstance(model_result, Exception) and not isinstance(model_result, errors.FlowFabricError):
+            raise Divergence(f"{send.command} broke the engine") from model_result
+        if _comparable(model_result) != _comparable(store_result):
+            raise Divergence(
+                f"{send.command}\nreturned {store_result!r}\nbut the model returned {model_result!r}"
+            )
 
 
-def _comparable(answer: Any) -> Any:
-    if isinstance(answer, errors.FlowFabricError):
-        return type(answer), answer.code, answer.details, answer.message
-    if isinstance(answer, BackendCapabilities):
-        return answer.operations, answer.supports  # which store it is differs, of course
-    return (type(answer), str(answer)) if isinstance(answer, Exception) else answer
+def _comparable(result: Any) -> Any:
+    if isinstance(result, errors.FlowFabricError):
+        return type(result), result.code, result.details, result.message
+    if isinstance(result, BackendCapabilities):
+        return result.operations, result.supports  # the store's name is expected to differ
+    return (type(result), str(result)) if isinstance(result, Exception) else result
 
 
-def _require_quiet_refusal(step: Step, answers: list[Any], commits: list[Commit]) -> None:
-    """One rule that refuses commits nothing. An operation of several commands may have begun."""
-    if not isinstance(step, Send) or not isinstance(answers[0], Exception) or not commits:
+def _require_no_commit_on_error(step: Step, results: list[Any], commits: list[Commit]) -> None:
+    """Check that a rejected command committed nothing. A multi-step operation may have partly run."""
+    if not isinstance(step, Send) or not isinstance(results[0], Exception) or not commits:
         return
     if operation_for(step.command) is None:
         raise Divergence(f"{step.command}\nwas refused and changed {[c.key for c in commits[0].changes]}")
@@ -261,7 +260,7 @@ def _require_quiet_refusal(step: Step, answers: list[Any], commits: list[Commit]
 
 @contextmanager
 def same_ids(seed: int) -> Iterator[None]:
-    """Let everything that is minted meanwhile follow from a number."""
+    """Make all ids generated inside the block deterministic, derived from ``seed``."""
     random = Random(seed)
     supply = SimpleNamespace(pop=lambda: str(UUID(bytes=random.randbytes(16), version=4)))
     with mock.patch.object(ids, "_unused", supply):
@@ -269,15 +268,15 @@ def same_ids(seed: int) -> Iterator[None]:
 
 
 def _grouped(events: list[Any]) -> list[Any]:
-    """Events without their places, in their order as far as it must be the same: by partition."""
+    """Drop the events' sequence numbers and group them by partition, within which order must match."""
     return sorted((stored["event"] for stored in events), key=_partition_of)
 
 
 def _partition_of(event: Any) -> str:
-    if not event["execution_id"]:  # lanes, budgets and schedules lie apart, and name their events
+    if not event["execution_id"]:  # lanes, budgets and schedules: use the event name's prefix
         return str(event["name"]).partition("_")[0]
     return str(event["execution_id"]).partition(":")[2].partition("}")[0]
 
 
-def _plain(value: Record | list[Any] | None) -> Any:
+def _to_builtins(value: Record | list[Any] | None) -> Any:
     return msgspec.to_builtins(value, builtin_types=(bytes,))

@@ -1,4 +1,4 @@
-"""Commands that nearly fit: one thing in them is somebody else's, out of date, or made up."""
+"""Mutations that make one field of a valid command foreign, stale or invalid."""
 
 from __future__ import annotations
 
@@ -17,29 +17,29 @@ if TYPE_CHECKING:
     from flowfabric.testing.model.draw import Draw
 
 
-def disturb(draw: Draw, command: Command[Any]) -> Command[Any]:
-    """The command with one field that does not fit; as it is if it has no such field."""
-    names = [name for name in command.__struct_fields__ if name in WRONG]
+def mutate(draw: Draw, command: Command[Any]) -> Command[Any]:
+    """Return the command with one random field mutated, or unchanged if no field can be mutated."""
+    names = [name for name in command.__struct_fields__ if name in MUTATORS]
     if not names:
         return command
     name = draw.pick(names)
-    return msgspec.structs.replace(command, **{name: WRONG[name](draw, command)})
+    return msgspec.structs.replace(command, **{name: MUTATORS[name](draw, command)})
 
 
 def _id_of_another(record_type: type[Record], field: str) -> Callable[[Draw, Any], str]:
-    """An id that another record has, or none."""
+    """Return a mutator that picks the id of a random record of this type, or an unused id."""
 
     def choose(draw: Draw, command: Any) -> str:
-        found = draw.world.all(record_type)
-        if found and draw.chance(0.6):
-            return str(getattr(draw.pick(found), field))
+        records = draw.world.all(record_type)
+        if records and draw.chance(0.6):
+            return str(getattr(draw.pick(records), field))
         return draw.new_execution_id() if record_type is Execution else draw.new_id()
 
     return choose
 
 
 def _wrong_fence(draw: Draw, command: Any) -> Any:
-    """An earlier fence of the execution, or the current one with one part changed."""
+    """Return an earlier fence of the execution, the current fence with one part changed, or None."""
     earlier = draw.world.fences.get(command.execution_id, [])[:-1]
     if earlier and draw.chance(0.5):
         return draw.pick(earlier)
@@ -58,7 +58,7 @@ def _wrong_token(draw: Draw, command: Any) -> WaitpointToken:
     return WaitpointToken(draw.pick(("", "nonsense", f"k1:{'0' * 64}", f"k9:{'0' * 64}")))
 
 
-WRONG: Final[dict[str, Callable[[Draw, Any], Any]]] = {
+MUTATORS: Final[dict[str, Callable[[Draw, Any], Any]]] = {
     "execution_id": _id_of_another(Execution, "execution_id"),
     "upstream_execution_id": _id_of_another(Execution, "execution_id"),
     "downstream_execution_id": _id_of_another(Execution, "execution_id"),
@@ -82,4 +82,4 @@ WRONG: Final[dict[str, Callable[[Draw, Any], Any]]] = {
     "lease_ttl_ms": lambda draw, _: draw.pick((0, 1)),
     "name": lambda _draw, _: "x" * 257,
 }
-"""How a field goes wrong, by its name. A field that several commands have needs one line."""
+"""The mutator for each field name. It applies to every command that has the field."""

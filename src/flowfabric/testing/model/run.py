@@ -1,7 +1,7 @@
-"""Runs of the model: cases drawn by chance, cut down to a short program where one fails.
+"""Running the model: random test cases, with a failing case shrunk to a short program.
 
-Each case begins with an empty store, is short, and follows from the run's seed and its own number.
-What has been seen least is sent most.
+Each case is short, starts with an empty store, and is determined by the run's seed and the case's number.
+The least covered commands and error codes are generated most often.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from flowfabric.errors import InvalidInput
 from flowfabric.testing.harness import NAMESPACE, TTL_MS
 from flowfabric.testing.model import generators as _generators  # noqa: F401 - registers them
 from flowfabric.testing.model.coverage import Coverage
-from flowfabric.testing.model.draw import GENERATORS, OTHER_NAMESPACE, Draw, Generator, Lacking
+from flowfabric.testing.model.draw import GENERATORS, OTHER_NAMESPACE, Draw, Generator, MissingPrecondition
 from flowfabric.testing.model.lockstep import Divergence, Lockstep
-from flowfabric.testing.model.mutations import disturb
+from flowfabric.testing.model.mutations import mutate
 from flowfabric.testing.model.steps import Pass, Restart, Send, Step, Together, sends_of, write_program
 from flowfabric.testing.model.world import World
 
@@ -34,15 +34,15 @@ if TYPE_CHECKING:
     from flowfabric.testing.clock import ClockedStore
 
 MakeStore: TypeAlias = "Callable[[Path], ClockedStore]"
-"""Makes an unopened store that keeps what it holds below a folder."""
+"""A function that creates an unopened store whose data is kept in the given directory."""
 
 STEPS_PER_CASE: Final = 60
-_PLAIN: Final = next(one for one in GENERATORS if one.name == "create_execution")
+_CREATE_EXECUTION: Final = next(entry for entry in GENERATORS if entry.name == "create_execution")
 REMEDIES_MAX: Final = 6
-"""How many commands may lead to one that is wanted."""
+"""The maximum depth of the search for commands that establish a generator's preconditions."""
 SHRINK_RUNS_MAX: Final = 300
 
-DISTURBED: Final = 0.12
+MUTATED: Final = 0.12
 REPEATED: Final = 0.06
 TOGETHER: Final = 0.08
 FROM_ELSEWHERE: Final = 0.03
@@ -52,7 +52,7 @@ RESTARTING: Final = 0.01
 
 
 class Case:
-    """The steps of one case, one after the other."""
+    """A generator of the random steps of one test case."""
 
     def __init__(self, random: Random, coverage: Coverage, wanted: Iterable[str] = ()) -> None:
         self.world = World()
@@ -64,7 +64,7 @@ class Case:
         self._sent: list[Send] = []
 
     def next(self, now: int) -> Step:
-        """The next step, with the stores' time."""
+        """Return the next step, given the stores' current time."""
         self.draw.now = now
         chance = self._random.random()
         if chance < RESTARTING:
@@ -80,28 +80,28 @@ class Case:
         return step
 
     def _towards_goal(self) -> Step:
-        """What is wanted, or what leads to it."""
+        """Return the goal command, or a step that establishes its precondition."""
         goal, self._goal = self._goal or self._choose(), None
-        made = self._make(goal, REMEDIES_MAX)
-        if isinstance(made, Pass):
+        result = self._make(goal, REMEDIES_MAX)
+        if isinstance(result, Pass):
             self._goal = goal
-            return made
-        command, way = made
-        if way is not goal:
+            return result
+        command, source = result
+        if source is not goal:
             self._goal = goal
-        elif self.draw.chance(DISTURBED):
-            command = disturb(self.draw, command)
+        elif self.draw.chance(MUTATED):
+            command = mutate(self.draw, command)
         send = Send(
             command=command,
             request_id=f"model-{len(self._sent)}",
-            namespace=None if way.unbounded else self._namespace_for(command),
+            namespace=None if source.unbounded else self._namespace_for(command),
         )
         self._sent.append(send)
         return send
 
     def _choose(self) -> Generator:
-        """What was seen least is the most likely."""
-        return self._random.choices(GENERATORS, [self._weight(one) for one in GENERATORS])[0]
+        """Choose the next goal at random, favouring the least covered commands and error codes."""
+        return self._random.choices(GENERATORS, [self._weight(entry) for entry in GENERATORS])[0]
 
     def _weight(self, generator: Generator) -> float:
         if generator.provokes is not None:
@@ -111,28 +111,30 @@ class Case:
         return urgency / (1 + self._coverage.accepted[kind]) + 0.002
 
     def _make(self, generator: Generator, depth: int) -> tuple[Command[Any], Generator] | Pass:
-        """The command, or one that leads to it, with its generator."""
+        """Return the generator's command, or a step towards its precondition. A command has its generator."""
         try:
             return generator.make(self.draw), generator
-        except Lacking as lacking:
-            remedy = self.draw.pick(lacking.remedies)
+        except MissingPrecondition as missing:
+            remedy = self.draw.pick(missing.remedies)
             if isinstance(remedy, Pass):
                 return remedy
             if depth == 0:
-                return self.draw.creation(), _PLAIN
-            ways = [one for one in GENERATORS if one.command_type is remedy and one.provokes is None]
-            return self._make(self.draw.pick(ways), depth - 1)
+                return self.draw.creation(), _CREATE_EXECUTION
+            candidates = [
+                entry for entry in GENERATORS if entry.command_type is remedy and entry.provokes is None
+            ]
+            return self._make(self.draw.pick(candidates), depth - 1)
 
     def _namespace_for(self, command: Command[Any]) -> str | None:
-        """That of what the command is about, as a rule."""
+        """Choose the caller's namespace: usually that of the command's target, sometimes another or none."""
         if type(command) in RULES and self.draw.chance(UNBOUNDED):
             return None
         if self.draw.chance(FROM_ELSEWHERE):
             return OTHER_NAMESPACE
         owner: Execution | Flow | None = None
-        named: Any = getattr(command, "namespace", None)
-        if isinstance(named, str):
-            return named
+        namespace: Any = getattr(command, "namespace", None)
+        if isinstance(namespace, str):
+            return namespace
         if hasattr(command, "execution_id"):
             owner = self.world.find(Execution, command.execution_id)
         elif hasattr(command, "flow_id"):
@@ -140,49 +142,51 @@ class Case:
         return NAMESPACE if owner is None else owner.namespace
 
     def _with_others(self, send: Send) -> Together:
-        """The command in one batch with some that were sent before, and so are sent again.
+        """Batch a command with repeats of earlier commands.
 
-        What takes several commits shares no batch, and what changes something shares none with what
-        only reads: in which order they meet is a matter of chance. So it is for what writes in one
-        partition and reads what another command is about that writes in another one.
+        Commands whose relative order would be nondeterministic are never batched: operations with several
+        commits,
+        writes mixed with reads, and commands of different partitions that read the same record.
         """
         kind = _batched_as(send.command)
         if send.namespace is None or kind is None:
             return Together(sends=(send,))
         alike = [
-            one
-            for one in self._sent
-            if one.namespace == send.namespace and one is not send and _batched_as(one.command) == kind
+            earlier
+            for earlier in self._sent
+            if earlier.namespace == send.namespace
+            and earlier is not send
+            and _batched_as(earlier.command) == kind
         ]
         sends = [send]
         for other in self.draw.some(alike, 3) if alike else ():
-            if all(_keep_an_order(one.command, other.command) for one in sends):
+            if all(_order_is_deterministic(chosen.command, other.command) for chosen in sends):
                 sends.append(other)
         return Together(sends=tuple(sends))
 
 
 def _batched_as(command: Command[Any]) -> str | None:
-    """Whether the command is decided in batches of reads or of changes; None if in several steps."""
+    """Return the command's batch type, "reads" or "changes", or None for a multi-step operation."""
     if operation_for(command) is not None:
         return None
     return "reads" if RULES[type(command)].is_query else "changes"
 
 
-def _keep_an_order(one: Command[Any], other: Command[Any]) -> bool:
-    """Whether every store decides these in their order if they are sent together, or the order is all one."""
+def _order_is_deterministic(command_a: Command[Any], command_b: Command[Any]) -> bool:
+    """Return whether two batched commands run in order on every store, or their order does not matter."""
     try:
-        check(one)
-        check(other)
+        check(command_a)
+        check(command_b)
     except InvalidInput:
-        return True  # it is refused before it reads anything, and may lack the fields that name its reads
-    first, second = (RULES[type(command)].first_reads(command) for command in (one, other))
+        return True  # rejected before any read, and may lack the fields that determine its reads
+    first, second = (RULES[type(command)].first_reads(command) for command in (command_a, command_b))
     if not (first and second) or _partition_of(first[0]) == _partition_of(second[0]):
         return True
     return set(first).isdisjoint(second)
 
 
 def _partition_of(key: Key) -> str:
-    """What the identity begins with, up to the end of its hash tag."""
+    """Return the start of a key's identity, up to the end of its partition tag."""
     return key.partition("/")[2].partition("}")[0]
 
 
@@ -192,25 +196,25 @@ async def run_case(
     coverage: Coverage,
     steps: int,
 ) -> list[Step]:
-    """Run one case. Returns what was done, up to and with what failed.
+    """Run one case and return its steps.
 
     Raises:
-        Failed: the sides diverged.
+        Failed: the two stores diverged. It holds the steps up to and including the failing step.
     """
     program: list[Step] = []
     try:
-        async with Lockstep(open_store) as both:
+        async with Lockstep(open_store) as lockstep:
             for _ in range(steps):
-                step = case.next(both.model.bed.clock.now_ms)
+                step = case.next(lockstep.model.bed.clock.now_ms)
                 program.append(step)
-                answers, commits = await both.take(step)
+                results, commits = await lockstep.take(step)
                 for commit in commits:
                     case.world.absorb(commit)
-                case.world.events_trimmed = await both.model.store.trimmed_events()
-                for send, answer in zip(sends_of(step), answers, strict=True):
-                    coverage.note(send.command, answer)
+                case.world.events_trimmed = await lockstep.model.store.trimmed_events()
+                for send, result in zip(sends_of(step), results, strict=True):
+                    coverage.note(send.command, result)
                 coverage.restarts += isinstance(step, Restart)
-            await both.finish()
+            await lockstep.finish()
     except Divergence as divergence:
         raise Failed(program, divergence) from divergence
     finally:
@@ -221,7 +225,7 @@ async def run_case(
 
 
 class Failed(AssertionError):
-    """A program that makes the sides diverge."""
+    """A model case failed. The message includes a test that reproduces the divergence."""
 
     def __init__(self, program: Sequence[Step], divergence: Divergence) -> None:
         super().__init__(f"{divergence}\n\n{write_program(program)}")
@@ -239,47 +243,49 @@ async def run_model(
     coverage: Coverage | None = None,
     wanted: Iterable[str] = (),
 ) -> Coverage:
-    """Run cases until so many steps are taken.
+    """Run random cases for a total of ``steps`` steps, and return the coverage.
 
     Args:
-        make_store: makes an unopened store whose data lives below the folder it gets.
-        folder: an empty folder, in which each case has one of its own.
-        seed: everything that is drawn follows from it.
-        steps: how many steps to take in all.
-        steps_per_case: how many of them each case has, from an empty store on.
-        coverage: of an earlier run, to go on from there.
-        wanted: names of commands that are to be sent first.
+        make_store: creates an unopened store whose data is kept in the given directory.
+        folder: an empty directory, in which each case gets a subdirectory.
+        seed: the seed for all random choices.
+        steps: the total number of steps.
+        steps_per_case: the number of steps in each case. Every case starts with an empty store.
+        coverage: the coverage of an earlier run to continue from.
+        wanted: the names of commands to prioritise.
 
     Raises:
-        Failed: a case failed; its message is the shortest program that was found to fail.
+        Failed: a case failed. The message has the shortest failing program that was found.
     """
     seen = coverage or Coverage()
     upto = seen.steps + steps
     while seen.steps < upto:
-        place = folder / f"case-{seen.cases}"
-        place.mkdir()
+        case_folder = folder / f"case-{seen.cases}"
+        case_folder.mkdir()
         case = Case(Random(f"{seed}/{seen.cases}"), seen, wanted)
         try:
-            await run_case(partial(make_store, place), case, seen, min(steps_per_case, upto - seen.steps))
+            await run_case(
+                partial(make_store, case_folder), case, seen, min(steps_per_case, upto - seen.steps)
+            )
         except Failed as failed:
             raise await shortest(make_store, folder, failed) from failed
     return seen
 
 
 async def replay(make_store: MakeStore, folder: Path, program: Sequence[Step]) -> None:
-    """Run a program again.
+    """Run a recorded program on the memory store and the store under test.
 
     Raises:
-        Divergence: the sides differ.
+        Divergence: the two stores behave differently.
     """
-    async with Lockstep(partial(make_store, folder)) as both:
+    async with Lockstep(partial(make_store, folder)) as lockstep:
         for step in program:
-            await both.take(step)
-        await both.finish()
+            await lockstep.take(step)
+        await lockstep.finish()
 
 
 async def shortest(make_store: MakeStore, folder: Path, failed: Failed) -> Failed:
-    """Take steps away, many at first and then fewer, as long as the rest still fails."""
+    """Shrink a failing program by removing ever smaller runs of steps, as long as it still fails."""
     runs = 0
     size = len(failed.program) // 2
     while size:
@@ -287,10 +293,10 @@ async def shortest(make_store: MakeStore, folder: Path, failed: Failed) -> Faile
         while start < len(failed.program) and runs < SHRINK_RUNS_MAX:
             rest = failed.program[:start] + failed.program[start + size :]
             runs += 1
-            place = folder / f"shorter-{runs}"
-            place.mkdir()
+            run_folder = folder / f"shorter-{runs}"
+            run_folder.mkdir()
             try:
-                await replay(make_store, place, rest)
+                await replay(make_store, run_folder, rest)
                 start += size
             except Divergence as divergence:
                 failed = Failed(rest, divergence)

@@ -1,7 +1,7 @@
-"""The steps of a program: what is sent to both stores, and how a program is written down again.
+"""The steps of a model program, and their conversion to Python source.
 
-A step holds finished commands, with all their ids. So a program can be cut down and run again
-without the chance that made it, and can be pasted into a test.
+A step holds complete commands, including all ids. A program can therefore be shrunk and re-run without the
+random generator, and can be pasted into a test.
 """
 
 from __future__ import annotations
@@ -18,43 +18,43 @@ if TYPE_CHECKING:
 
 
 class Send(msgspec.Struct, frozen=True, kw_only=True):
-    """One command of one caller."""
+    """A step that sends one command."""
 
     command: Command[Any]
     request_id: str
     namespace: str | None = None
-    """The caller's namespace; None for the engine itself, which may see all of them."""
+    """The caller's namespace, or None for the engine itself, which can access all namespaces."""
 
 
 class Together(msgspec.Struct, frozen=True, kw_only=True):
-    """Commands that are sent at once, and so share a batch."""
+    """A step that sends several commands in one batch."""
 
     sends: tuple[Send, ...]
 
 
 class Pass(msgspec.Struct, frozen=True, kw_only=True):
-    """Let time pass; with ``duties``, the scanners do at each instant what is due then."""
+    """A step that advances the clock. With ``duties``, background duties run as they become due."""
 
     milliseconds: int
     duties: bool = False
 
 
 class Restart(msgspec.Struct, frozen=True, kw_only=True):
-    """Close the engine and the store, and open both again."""
+    """A step that closes and reopens the engine and the store."""
 
 
 Step: TypeAlias = Send | Together | Pass | Restart
 
 
 def sends_of(step: Step) -> tuple[Send, ...]:
-    """The commands of a step."""
+    """Return the ``Send`` steps that a step contains."""
     if isinstance(step, Send):
         return (step,)
     return step.sends if isinstance(step, Together) else ()
 
 
 def write_program(steps: Sequence[Step]) -> str:
-    """A program as the source of a test that runs it again."""
+    """Return the source code of a test that runs these steps."""
     lines = sorted(f"from {module} import {name}" for module, name in set(_names_in(steps)))
     body = "".join(f"            {_source(step)},\n" for step in steps)
     return (
@@ -65,16 +65,16 @@ def write_program(steps: Sequence[Step]) -> str:
 
 
 def _source(value: Any) -> str:
-    """The expression that makes a value."""
+    """Return a Python expression that constructs the value."""
     if isinstance(value, Enum):
         return f"{type(value).__name__}.{value.name}"
     if isinstance(value, msgspec.Struct):
-        given = [
+        non_default = [
             (field.name, getattr(value, field.name))
             for field in msgspec.structs.fields(value)
             if getattr(value, field.name) != field.default
         ]
-        inner = ", ".join(f"{name}={_source(part)}" for name, part in given)
+        inner = ", ".join(f"{name}={_source(part)}" for name, part in non_default)
         return f"{type(value).__name__}({inner})"
     if isinstance(value, tuple):
         return f"({''.join(_source(item) + ', ' for item in value)})"
@@ -85,10 +85,10 @@ def _source(value: Any) -> str:
 
 
 def _names_in(value: Any) -> Iterator[tuple[str, str]]:
-    """The module and name of every type that the source of a value mentions."""
+    """Yield the module and name of every type that the value's source expression needs to import."""
     if isinstance(value, (msgspec.Struct, Enum)):
         yield type(value).__module__, type(value).__name__
-    yield from (found for part in _parts_of(value) for found in _names_in(part))
+    yield from (name for part in _parts_of(value) for name in _names_in(part))
 
 
 def _parts_of(value: Any) -> Iterable[Any]:

@@ -1,4 +1,4 @@
-"""What there is, as the generators see it: the records that the model's commits have left."""
+"""The generators' view of the current state: the records committed by the reference engine."""
 
 from __future__ import annotations
 
@@ -16,35 +16,35 @@ if TYPE_CHECKING:
 
 
 class World:
-    """The records of the model, kept up to date by its commits."""
+    """The reference store's records, kept up to date from its commits."""
 
     def __init__(self) -> None:
         self.records: dict[Key, Record] = {}
         self._derived: dict[str, dict[Key, Record]] = {}
-        """What inline graphs stand for, by flow."""
+        """The records derived from each flow's inline graph, by flow identity."""
         self.fences: dict[str, list[LeaseFence]] = defaultdict(list)
-        """Every fence that each execution has had, the latest last."""
+        """Every fence that each execution has had, oldest first."""
         self.events_trimmed = 0
-        """Up to which place the log was trimmed."""
+        """The sequence number up to which the event log was trimmed."""
         self.transitions: Counter[tuple[Situation | None, Situation | None]] = Counter()
-        """How often an execution went from one situation to another; from None when it was created."""
+        """The count of each transition between situations. A new execution starts from None."""
 
     def absorb(self, commit: Commit) -> None:
-        """Take in what a commit has changed."""
+        """Apply a commit's changes."""
         for change in commit.changes:
             before = self.records.pop(change.key, None)
             if change.record is None:
                 continue
             self.records[change.key] = change.record
             if isinstance(change.record, Execution):
-                self._note(before, change.record)
+                self._track_execution(before, change.record)
         for kind, _, identity in (change.key.partition("/") for change in commit.changes):
             if kind == FlowProgress.KIND:
                 self._derived.pop(identity, None)
                 if (flow := self.find(Flow, identity)) and (progress := self.find(FlowProgress, identity)):
                     self._derived[identity] = {record.key: record for record in derive_all(flow, progress)}
 
-    def _note(self, before: Record | None, after: Execution) -> None:
+    def _track_execution(self, before: Record | None, after: Execution) -> None:
         earlier = situation_of(before) if isinstance(before, Execution) else None
         self.transitions[earlier, situation_of(after)] += 1
         if after.lease is None or after.attempt is None:
@@ -59,12 +59,12 @@ class World:
             known.append(fence)
 
     def all(self, record_type: type[AnyRecord]) -> list[AnyRecord]:
-        """Every record of one type, the stored ones in the order of their last change."""
+        """Return all records of a type. Stored records are ordered by their last change."""
         tables = (*self._derived.values(), self.records)
         return [record for table in tables for record in table.values() if isinstance(record, record_type)]
 
     def find(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
-        """The record, or None."""
+        """Return the record with this type and identity, or None."""
         key = key_for(record_type, identity)
         record = next((table[key] for table in (self.records, *self._derived.values()) if key in table), None)
         assert record is None or isinstance(record, record_type)

@@ -1,4 +1,4 @@
-"""Generators for budgets, quota policies, and work that is held back."""
+"""Generators for budgets, quota policies and blocked executions."""
 
 from __future__ import annotations
 
@@ -85,21 +85,21 @@ PAGE: Final = 3
 
 
 def budget_of(draw: Draw) -> Budget:
-    """A budget of the namespace that most work belongs to."""
-    found = [one for one in draw.world.all(Budget) if one.namespace == NAMESPACE]
-    return draw.one_of(found, CreateBudgetArgs)
+    """Pick a budget in the default namespace."""
+    budgets = [budget for budget in draw.world.all(Budget) if budget.namespace == NAMESPACE]
+    return draw.one_of(budgets, CreateBudgetArgs)
 
 
 def quota_of(draw: Draw) -> QuotaPolicy:
-    """A quota policy of that namespace."""
-    found = [one for one in draw.world.all(QuotaPolicy) if one.namespace == NAMESPACE]
-    return draw.one_of(found, CreateQuotaPolicyArgs)
+    """Pick a quota policy in the default namespace."""
+    quotas = [quota for quota in draw.world.all(QuotaPolicy) if quota.namespace == NAMESPACE]
+    return draw.one_of(quotas, CreateQuotaPolicyArgs)
 
 
-def _own(draw: Draw, *situations: Situation) -> Execution:
-    """An execution of that namespace."""
-    found = [one for one in draw.executions(*situations) if one.namespace == NAMESPACE]
-    return draw.one_of(found, CreateExecutionArgs)
+def _local_execution(draw: Draw, *situations: Situation) -> Execution:
+    """Pick an execution in the default namespace."""
+    candidates = [execution for execution in draw.executions(*situations) if execution.namespace == NAMESPACE]
+    return draw.one_of(candidates, CreateExecutionArgs)
 
 
 # Budgets
@@ -107,7 +107,7 @@ def _own(draw: Draw, *situations: Situation) -> Execution:
 
 @generator(CreateBudgetArgs)
 def create_budget(draw: Draw) -> CreateBudgetArgs:
-    """Of one or two dimensions, with every word that there is."""
+    """Create a two-dimension budget with random limits, enforcement mode and limit actions."""
     return CreateBudgetArgs(
         budget_id=draw.new_id(),
         namespace=NAMESPACE,
@@ -124,8 +124,8 @@ def create_budget(draw: Draw) -> CreateBudgetArgs:
 
 
 @generator(CreateBudgetArgs, provokes=errors.BudgetConflict)
-def create_another_budget_under_an_id(draw: Draw) -> CreateBudgetArgs:
-    """With a dimension that it does not have."""
+def create_conflicting_budget(draw: Draw) -> CreateBudgetArgs:
+    """Reuse an existing budget's id with a different dimension."""
     return CreateBudgetArgs(
         budget_id=budget_of(draw).budget_id,
         namespace=NAMESPACE,
@@ -143,7 +143,7 @@ def create_another_budget_under_an_id(draw: Draw) -> CreateBudgetArgs:
 
 @generator(ChangeBudgetLimitsArgs)
 def change_budget_limits(draw: Draw) -> ChangeBudgetLimitsArgs:
-    """Higher, lower, or none."""
+    """Raise, lower or remove a budget's limits."""
     return ChangeBudgetLimitsArgs(
         budget_id=budget_of(draw).budget_id,
         dimensions=("tokens",),
@@ -154,31 +154,27 @@ def change_budget_limits(draw: Draw) -> ChangeBudgetLimitsArgs:
 
 @generator(ResetBudgetArgs)
 def reset_budget(draw: Draw) -> ResetBudgetArgs:
-    """By hand."""
     return ResetBudgetArgs(budget_id=budget_of(draw).budget_id)
 
 
 @generator(RollBudgetArgs)
 def roll_budget(draw: Draw) -> RollBudgetArgs:
-    """Due or not."""
+    """Roll a budget over to its next period, whether or not that is due."""
     return RollBudgetArgs(budget_identity=budget_of(draw).identity)
 
 
 @generator(GetBudgetStatusArgs)
 def get_budget_status(draw: Draw) -> GetBudgetStatusArgs:
-    """Any."""
     return GetBudgetStatusArgs(budget_id=budget_of(draw).budget_id)
 
 
 @generator(GetBudgetStatusArgs, provokes=errors.BudgetNotFound)
-def get_the_status_of_no_budget(draw: Draw) -> GetBudgetStatusArgs:
-    """Under an id that nothing has."""
+def get_status_of_unknown_budget(draw: Draw) -> GetBudgetStatusArgs:
     return GetBudgetStatusArgs(budget_id=draw.new_id())
 
 
 @generator(ReadBudgetUsageAndLimitsArgs)
 def read_budget_usage_and_limits(draw: Draw) -> ReadBudgetUsageAndLimitsArgs:
-    """Any."""
     return ReadBudgetUsageAndLimitsArgs(budget_id=budget_of(draw).budget_id)
 
 
@@ -187,7 +183,7 @@ def read_budget_usage_and_limits(draw: Draw) -> ReadBudgetUsageAndLimitsArgs:
 
 @generator(ReportUsageArgs)
 def report_usage(draw: Draw) -> ReportUsageArgs:
-    """By the holder of a lease, with a key or without, before or after it was spent."""
+    """Report usage as the lease holder, with or without a deduplication key, before or after spending."""
     execution = draw.running()
     return ReportUsageArgs(
         budget_id=budget_of(draw).budget_id,
@@ -202,7 +198,6 @@ def report_usage(draw: Draw) -> ReportUsageArgs:
 
 @generator(ReportUsageAdminArgs)
 def report_usage_admin(draw: Draw) -> ReportUsageAdminArgs:
-    """A little or a lot."""
     return ReportUsageAdminArgs(
         budget_id=budget_of(draw).budget_id,
         dimensions=("tokens",),
@@ -213,10 +208,10 @@ def report_usage_admin(draw: Draw) -> ReportUsageAdminArgs:
 
 @generator(RecordSpendArgs)
 def record_spend(draw: Draw) -> RecordSpendArgs:
-    """For an execution in whatever state."""
+    """Record spending for an execution in any state."""
     return RecordSpendArgs(
         budget_id=budget_of(draw).budget_id,
-        execution_id=_own(draw).execution_id,
+        execution_id=_local_execution(draw).execution_id,
         deltas={"tokens": draw.pick((1, 2))},
         idempotency_key=draw.pick((None, draw.new_id())),
     )
@@ -224,21 +219,21 @@ def record_spend(draw: Draw) -> RecordSpendArgs:
 
 @generator(ReleaseBudgetArgs)
 def release_budget(draw: Draw) -> ReleaseBudgetArgs:
-    """Of an execution that has spent something, as a rule."""
-    ledgers = [one for one in draw.world.all(BudgetLedger) if one.spender.startswith("{")]
+    """Release the budget usage of an execution that has a ledger."""
+    ledgers = [ledger for ledger in draw.world.all(BudgetLedger) if ledger.spender.startswith("{")]
     ledger = draw.one_of(ledgers, RecordSpendArgs)
     return ReleaseBudgetArgs(budget_id=ledger.budget_id, execution_id=ledger.spender)
 
 
 @generator(ReconcileBudgetCountersArgs)
 def reconcile_budget_counters(draw: Draw) -> ReconcileBudgetCountersArgs:
-    """Which are right."""
+    """Reconcile budget counters that are already correct."""
     return ReconcileBudgetCountersArgs(budget_id=budget_of(draw).budget_id)
 
 
 @generator(CorrectBudgetUsageArgs)
 def correct_budget_usage(draw: Draw) -> CorrectBudgetUsageArgs:
-    """Which changes nothing, for it is right or has changed since."""
+    """Send a usage correction that is a no-op, because its values are current or its revision is stale."""
     budget = budget_of(draw)
     usage = draw.world.find(BudgetUsage, budget.identity)
     assert usage is not None
@@ -252,15 +247,17 @@ def correct_budget_usage(draw: Draw) -> CorrectBudgetUsageArgs:
 
 @generator(PruneLedgersArgs)
 def prune_ledgers(draw: Draw) -> PruneLedgersArgs:
-    """Of periods that are over, if there are any."""
+    """Prune a budget's ledgers of past periods, if it has any."""
     return PruneLedgersArgs(budget_identity=budget_of(draw).identity)
 
 
 @generator(ForgetLedgersArgs)
 def forget_ledgers(draw: Draw) -> ForgetLedgersArgs:
-    """Of the oldest period, without the claim that these are all."""
+    """Delete ledgers of a budget's oldest period, without marking the page as the last."""
     budget = budget_of(draw)
-    ledgers = [one.identity for one in draw.world.all(BudgetLedger) if one.budget_id == budget.budget_id]
+    ledgers = [
+        ledger.identity for ledger in draw.world.all(BudgetLedger) if ledger.budget_id == budget.budget_id
+    ]
     return ForgetLedgersArgs(
         budget_identity=budget.identity, period=budget.oldest_period, ledger_ids=tuple(ledgers), last=False
     )
@@ -271,7 +268,7 @@ def forget_ledgers(draw: Draw) -> ForgetLedgersArgs:
 
 @generator(CreateQuotaPolicyArgs)
 def create_quota_policy(draw: Draw) -> CreateQuotaPolicyArgs:
-    """With one limit, both, or none."""
+    """Create a quota policy with a rate limit, a concurrency limit, both or neither."""
     return CreateQuotaPolicyArgs(
         quota_policy_id=draw.new_id(),
         namespace=NAMESPACE,
@@ -282,8 +279,8 @@ def create_quota_policy(draw: Draw) -> CreateQuotaPolicyArgs:
 
 
 @generator(CreateQuotaPolicyArgs, provokes=errors.QuotaPolicyConflict)
-def create_another_quota_policy_under_an_id(draw: Draw) -> CreateQuotaPolicyArgs:
-    """With another window."""
+def create_conflicting_quota_policy(draw: Draw) -> CreateQuotaPolicyArgs:
+    """Reuse an existing quota policy's id with a different window."""
     return CreateQuotaPolicyArgs(
         quota_policy_id=quota_of(draw).quota_policy_id,
         namespace=NAMESPACE,
@@ -295,7 +292,6 @@ def create_another_quota_policy_under_an_id(draw: Draw) -> CreateQuotaPolicyArgs
 
 @generator(CreateQuotaPolicyArgs, provokes=errors.InvalidQuotaSpec)
 def create_a_quota_policy_without_a_window(draw: Draw) -> CreateQuotaPolicyArgs:
-    """Which no policy is."""
     return CreateQuotaPolicyArgs(
         quota_policy_id=draw.new_id(),
         namespace=NAMESPACE,
@@ -307,13 +303,12 @@ def create_a_quota_policy_without_a_window(draw: Draw) -> CreateQuotaPolicyArgs:
 
 @generator(ReadQuotaPolicyLimitsArgs)
 def read_quota_policy_limits(draw: Draw) -> ReadQuotaPolicyLimitsArgs:
-    """Any."""
     return ReadQuotaPolicyLimitsArgs(quota_policy_id=quota_of(draw).quota_policy_id)
 
 
 @generator(CreateExecutionArgs)
 def create_execution_with_a_quota_key(draw: Draw) -> CreateExecutionArgs:
-    """With one of two keys."""
+    """Create an execution under a quota policy, with one of two quota keys."""
     quota = quota_of(draw)
     policy = ExecutionPolicy(quota_policy_id=quota.copy_of or quota.quota_policy_id)
     return draw.creation(policy=policy, quota_key=draw.pick(("a", "b")))
@@ -321,20 +316,23 @@ def create_execution_with_a_quota_key(draw: Draw) -> CreateExecutionArgs:
 
 @generator(ListQuotaKeysArgs)
 def list_quota_keys(draw: Draw) -> ListQuotaKeysArgs:
-    """Of any policy."""
     return ListQuotaKeysArgs(quota_policy_id=quota_of(draw).quota_policy_id)
 
 
 @generator(ForgetQuotaKeyArgs, unbounded=True)
 def forget_quota_key(draw: Draw) -> ForgetQuotaKeyArgs:
-    """A key, or a policy, which has to stay."""
+    """Try to delete a quota key's state, or a policy itself, which must be kept."""
     return ForgetQuotaKeyArgs(quota_identity=quota_of(draw).identity)
 
 
 @generator(CheckAdmissionArgs)
 def check_admission(draw: Draw) -> CheckAdmissionArgs:
-    """For an execution that can be claimed."""
-    claimable = [one for one in draw.executions() if one.namespace == NAMESPACE and is_eligible(one)]
+    """Request admission for an eligible execution."""
+    claimable = [
+        execution
+        for execution in draw.executions()
+        if execution.namespace == NAMESPACE and is_eligible(execution)
+    ]
     return CheckAdmissionArgs(
         quota_policy_id=quota_of(draw).quota_policy_id,
         execution_id=draw.one_of(claimable, CreateExecutionArgs).execution_id,
@@ -343,55 +341,54 @@ def check_admission(draw: Draw) -> CheckAdmissionArgs:
 
 
 @generator(CheckAdmissionArgs, provokes=errors.ExecutionNotEligible)
-def ask_too_late(draw: Draw) -> CheckAdmissionArgs:
-    """For an execution that has ended."""
-    ended = _own(draw, Situation.COMPLETED, Situation.FAILED, Situation.CANCELLED)
+def check_admission_of_finished_execution(draw: Draw) -> CheckAdmissionArgs:
+    """Request admission for a finished execution."""
+    ended = _local_execution(draw, Situation.COMPLETED, Situation.FAILED, Situation.CANCELLED)
     return CheckAdmissionArgs(quota_policy_id=quota_of(draw).quota_policy_id, execution_id=ended.execution_id)
 
 
 @generator(CheckAdmissionArgs, provokes=errors.QuotaPolicyNotFound)
-def ask_no_quota_policy(draw: Draw) -> CheckAdmissionArgs:
-    """Under an id that nothing has."""
-    return CheckAdmissionArgs(quota_policy_id=draw.new_id(), execution_id=_own(draw).execution_id)
+def check_admission_with_unknown_policy(draw: Draw) -> CheckAdmissionArgs:
+    return CheckAdmissionArgs(quota_policy_id=draw.new_id(), execution_id=_local_execution(draw).execution_id)
 
 
 @generator(ReleaseAdmissionArgs)
 def release_admission(draw: Draw) -> ReleaseAdmissionArgs:
-    """Which is held, as a rule."""
+    """Release an existing admission, which usually still holds its quota slot."""
     admission = draw.one_of(draw.world.all(Admission), CheckAdmissionArgs)
     return ReleaseAdmissionArgs(quota_policy_id=admission.quota_policy_id, execution_id=admission.admitted_id)
 
 
 @generator(SettleAdmissionArgs)
 def settle_admission(draw: Draw) -> SettleAdmissionArgs:
-    """Due or not."""
+    """Settle an admission, whether or not that is due."""
     return SettleAdmissionArgs(
         admission_id=draw.one_of(draw.world.all(Admission), CheckAdmissionArgs).identity
     )
 
 
 def _pending_release(draw: Draw) -> str:
-    """A message that is on its way, or one that has arrived."""
+    """Return the id of a pending release, or an id with no pending release if none exists."""
     waiting = draw.world.all(PendingRelease)
     return draw.pick(waiting).identity if waiting else f"{draw.execution().execution_id}/0"
 
 
 @generator(ApplyPendingReleaseArgs)
 def apply_pending_release(draw: Draw) -> ApplyPendingReleaseArgs:
-    """Perhaps once more."""
+    """Apply a pending release, which may have been applied before."""
     return ApplyPendingReleaseArgs(release_id=_pending_release(draw))
 
 
 @generator(ForgetPendingReleaseArgs)
 def forget_pending_release(draw: Draw) -> ForgetPendingReleaseArgs:
-    """One that has arrived: forgetting another one would lose what it says."""
+    """Delete only a release that is no longer pending, since deleting a pending release would lose it."""
     return ForgetPendingReleaseArgs(release_id=f"{draw.execution().execution_id}/0")
 
 
 @generator(CancelExecutionArgs)
-def cancel_what_has_a_place(draw: Draw) -> CancelExecutionArgs:
-    """Its place stays taken if its worker reports stops."""
-    admitted = [one for one in draw.executions() if one.admitted_round is not None]
+def cancel_admitted_execution(draw: Draw) -> CancelExecutionArgs:
+    """Cancel an admitted execution. Its quota slot stays held if its worker reports stops."""
+    admitted = [execution for execution in draw.executions() if execution.admitted_round is not None]
     return CancelExecutionArgs(
         execution_id=draw.one_of(admitted, ClaimBatchArgs).execution_id, reason="unwanted"
     )
@@ -399,8 +396,12 @@ def cancel_what_has_a_place(draw: Draw) -> CancelExecutionArgs:
 
 @generator(ReportStopArgs)
 def report_stop(draw: Draw) -> ReportStopArgs:
-    """Of a lease whose place is kept, or of one that was not taken away."""
-    kept = [(one.execution_id, one.held_for) for one in draw.world.all(PendingRelease) if one.held_for]
+    """Report a stop for a lease whose quota slot is still held, or else for a running execution."""
+    kept = [
+        (release.execution_id, release.held_for)
+        for release in draw.world.all(PendingRelease)
+        if release.held_for
+    ]
     if not kept:
         running = draw.running()
         return ReportStopArgs(execution_id=running.execution_id, fence=draw.fenced(running)["fence"])
@@ -411,13 +412,13 @@ def report_stop(draw: Draw) -> ReportStopArgs:
 
 @generator(ReconcileQuotaCountersArgs)
 def reconcile_quota_counters(draw: Draw) -> ReconcileQuotaCountersArgs:
-    """Which are right."""
+    """Reconcile quota counters that are already correct."""
     return ReconcileQuotaCountersArgs(quota_policy_id=quota_of(draw).quota_policy_id)
 
 
 @generator(CorrectQuotaCounterArgs)
 def correct_quota_counter(draw: Draw) -> CorrectQuotaCounterArgs:
-    """Which changes nothing, for it is right or has changed since."""
+    """Send a counter correction that is a no-op, because its value is current or its revision is stale."""
     quota = quota_of(draw)
     return CorrectQuotaCounterArgs(
         quota_policy_id=quota.quota_policy_id,
@@ -426,12 +427,12 @@ def correct_quota_counter(draw: Draw) -> CorrectQuotaCounterArgs:
     )
 
 
-# Work under them
+# Executions limited by budgets and quotas
 
 
 @generator(CreateExecutionArgs)
 def create_limited_execution(draw: Draw) -> CreateExecutionArgs:
-    """With a budget, a quota policy, or both."""
+    """Create an execution with a budget, a quota policy or both."""
     limits: list[dict[str, Any]] = [
         {"budget_ids": (budget_of(draw).budget_id,)},
         {"quota_policy_id": quota_of(draw).quota_policy_id},
@@ -441,9 +442,13 @@ def create_limited_execution(draw: Draw) -> CreateExecutionArgs:
     return draw.creation(policy=ExecutionPolicy(**fields))
 
 
-def _claiming(draw: Draw, wanted: Callable[[Execution], bool]) -> ClaimCandidateArgs:
-    """A claim of eligible work of which something is true."""
-    eligible = [one for one in draw.executions(Situation.ELIGIBLE) if one.grant is None and wanted(one)]
+def _claim_matching(draw: Draw, predicate: Callable[[Execution], bool]) -> ClaimCandidateArgs:
+    """Build a claim for an eligible execution that satisfies ``predicate``."""
+    eligible = [
+        execution
+        for execution in draw.executions(Situation.ELIGIBLE)
+        if execution.grant is None and predicate(execution)
+    ]
     execution = draw.one_of(eligible, CreateExecutionArgs, ReportUsageAdminArgs, CheckAdmissionArgs)
     return ClaimCandidateArgs(
         execution_id=execution.execution_id,
@@ -457,14 +462,14 @@ def _claiming(draw: Draw, wanted: Callable[[Execution], bool]) -> ClaimCandidate
 
 @generator(ClaimCandidateArgs, provokes=errors.BudgetExceeded)
 def claim_without_headroom(draw: Draw) -> ClaimCandidateArgs:
-    """Of a budget that is closed."""
+    """Claim an execution whose budget is closed."""
 
     def is_spent(execution: Execution) -> bool:
         ids = () if execution.policy is None else execution.policy.budget_ids or ()
         budgets = [draw.world.find(Budget, budget_identity(budget_id)) for budget_id in ids]
         return any(budget is not None and budget.closed_at is not None for budget in budgets)
 
-    return _claiming(draw, is_spent)
+    return _claim_matching(draw, is_spent)
 
 
 def _quota_for(draw: Draw, execution: Execution) -> QuotaPolicy | None:
@@ -476,40 +481,40 @@ def _quota_for(draw: Draw, execution: Execution) -> QuotaPolicy | None:
 
 @generator(ClaimCandidateArgs, provokes=errors.AdmissionMissing)
 def claim_without_admission(draw: Draw) -> ClaimCandidateArgs:
-    """Of a policy for which nobody waits."""
+    """Claim an execution without admission, under a quota policy that has no waiters."""
 
-    def is_unasked(execution: Execution) -> bool:
+    def has_no_waiters(execution: Execution) -> bool:
         quota = _quota_for(draw, execution)
         return quota is not None and not quota.waiting
 
-    return _claiming(draw, is_unasked)
+    return _claim_matching(draw, has_no_waiters)
 
 
 @generator(ClaimCandidateArgs, provokes=errors.ConcurrencyLimitExceeded)
-def claim_where_all_places_are_taken(draw: Draw) -> ClaimCandidateArgs:
-    """Of a policy for which others wait."""
+def claim_over_concurrency_limit(draw: Draw) -> ClaimCandidateArgs:
+    """Claim an execution whose quota policy has waiters and no free concurrency slot."""
 
     def is_full(execution: Execution) -> bool:
         quota = _quota_for(draw, execution)
         return quota is not None and quota.waiting and not has_concurrency_room(quota)
 
-    return _claiming(draw, is_full)
+    return _claim_matching(draw, is_full)
 
 
 @generator(ClaimCandidateArgs, provokes=errors.RateLimitExceeded)
-def claim_where_the_window_is_full(draw: Draw) -> ClaimCandidateArgs:
-    """Of a policy for which others wait."""
+def claim_over_rate_limit(draw: Draw) -> ClaimCandidateArgs:
+    """Claim an execution whose quota policy has waiters despite a free concurrency slot."""
 
     def is_full(execution: Execution) -> bool:
         quota = _quota_for(draw, execution)
         return quota is not None and quota.waiting and has_concurrency_room(quota)
 
-    return _claiming(draw, is_full)
+    return _claim_matching(draw, is_full)
 
 
 @generator(ClaimBatchArgs)
 def claim_a_batch_with_admissions(draw: Draw) -> ClaimBatchArgs:
-    """Of whatever there is."""
+    """Claim a batch from the default lane, which may include executions that need admission."""
     return ClaimBatchArgs(
         lanes=(LANE,),
         worker_capabilities=frozenset(),
@@ -521,17 +526,17 @@ def claim_a_batch_with_admissions(draw: Draw) -> ClaimBatchArgs:
 
 @generator(BlockForHeadroomArgs)
 def block_for_headroom(draw: Draw) -> BlockForHeadroomArgs:
-    """For lack of headroom, if there is a lack."""
+    """Block an unclaimed execution if its budget or quota has no headroom."""
     return BlockForHeadroomArgs(execution_id=draw.unclaimed().execution_id)
 
 
 @generator(UnblockWaiterArgs)
 def unblock_waiter(draw: Draw) -> UnblockWaiterArgs:
-    """One that waits, if one does."""
+    """Unblock an execution that waits for a budget or quota, or any execution if none waits."""
     waiting = [
-        (one.execution_id, blocker.waits_for)
-        for one in draw.executions(Situation.BLOCKED)
-        for blocker in one.blockers
+        (execution.execution_id, blocker.waits_for)
+        for execution in draw.executions(Situation.BLOCKED)
+        for blocker in execution.blockers
         if blocker.waits_for
     ]
     execution_id, waits_for = draw.pick(waiting) if waiting else (draw.execution().execution_id, "nothing")
@@ -540,7 +545,7 @@ def unblock_waiter(draw: Draw) -> UnblockWaiterArgs:
 
 @generator(CancelForBudgetArgs)
 def cancel_for_budget(draw: Draw) -> CancelForBudgetArgs:
-    """Whatever its state."""
+    """Cancel an execution in any state on behalf of a budget."""
     return CancelForBudgetArgs(
         execution_id=draw.execution().execution_id, budget_id=budget_of(draw).budget_id
     )
@@ -548,20 +553,19 @@ def cancel_for_budget(draw: Draw) -> CancelForBudgetArgs:
 
 @generator(ReleaseBlockedWorkArgs)
 def release_blocked_work(draw: Draw) -> ReleaseBlockedWorkArgs:
-    """Something to do or not."""
+    """Release the executions blocked on a budget or quota policy, if there are any."""
     subject = draw.pick((budget_of, quota_of))(draw)
     return ReleaseBlockedWorkArgs(subject=subject.key, pages=2)
 
 
 @generator(ReadRoomArgs)
 def read_room(draw: Draw) -> ReadRoomArgs:
-    """Any."""
     return ReadRoomArgs(quota_identity=quota_of(draw).identity, page=PAGE)
 
 
 @generator(SettleBudgetHeadroomArgs)
 def settle_budget_headroom(draw: Draw) -> SettleBudgetHeadroomArgs:
-    """For a turn that is over, so that nobody is forgotten."""
+    """Settle a budget's past turn, so that no waiting execution is dropped."""
     budget = budget_of(draw)
     return SettleBudgetHeadroomArgs(
         budget_identity=budget.identity, turn=budget.turn - 1, woken=True, cancelled=True
@@ -570,19 +574,19 @@ def settle_budget_headroom(draw: Draw) -> SettleBudgetHeadroomArgs:
 
 @generator(SettleQuotaHeadroomArgs)
 def settle_quota_headroom(draw: Draw) -> SettleQuotaHeadroomArgs:
-    """For a turn that is over, or with others left."""
+    """Settle a quota's past or current turn, reporting that waiters remain."""
     quota = quota_of(draw)
     return SettleQuotaHeadroomArgs(
         quota_identity=quota.identity, turn=quota.turn - draw.pick((0, 1)), unblocked=0, more=True
     )
 
 
-# By hand
+# Manual blocking and pausing
 
 
 @generator(BlockExecutionArgs)
 def block_execution(draw: Draw) -> BlockExecutionArgs:
-    """For any of the reasons."""
+    """Block an unclaimed execution with a random valid reason."""
     return BlockExecutionArgs(
         execution_id=draw.unclaimed().execution_id,
         blocking_reason=draw.pick(REASONS),
@@ -591,14 +595,13 @@ def block_execution(draw: Draw) -> BlockExecutionArgs:
 
 
 @generator(BlockExecutionArgs, provokes=errors.InvalidBlockingReason)
-def block_for_no_reason(draw: Draw) -> BlockExecutionArgs:
-    """That there is."""
+def block_with_invalid_reason(draw: Draw) -> BlockExecutionArgs:
     return BlockExecutionArgs(execution_id=draw.unclaimed().execution_id, blocking_reason="whim")
 
 
 @generator(BlockRouteArgs)
 def block_route(draw: Draw) -> BlockRouteArgs:
-    """Whatever its state."""
+    """Block the route of an execution in any state."""
     execution = draw.execution()
     return BlockRouteArgs(
         execution_id=execution.execution_id,
@@ -611,37 +614,37 @@ def block_route(draw: Draw) -> BlockRouteArgs:
 
 @generator(UnblockRouteArgs)
 def unblock_route(draw: Draw) -> UnblockRouteArgs:
-    """For work that waits for a capable worker, with or without a search of the registry."""
-    blocked = [one for one in draw.executions(Situation.BLOCKED) if route_blocker(one)]
+    """Unblock an execution that waits for a capable worker, with or without searching the registry."""
+    blocked = [execution for execution in draw.executions(Situation.BLOCKED) if route_blocker(execution)]
     execution = draw.one_of(blocked, BlockRouteArgs)
     return UnblockRouteArgs(execution_id=execution.execution_id, has_worker=draw.chance(0.5))
 
 
 @generator(UnblockExecutionArgs)
 def unblock_execution(draw: Draw) -> UnblockExecutionArgs:
-    """That was blocked by hand or for lack of headroom."""
+    """Unblock an execution that was blocked manually or for lack of headroom."""
     kinds = set(KIND_OF_REASON.values())
     blocked = [
-        one
-        for one in draw.executions(Situation.BLOCKED)
-        if any(found.kind in kinds for found in one.blockers)
+        execution
+        for execution in draw.executions(Situation.BLOCKED)
+        if any(blocker.kind in kinds for blocker in execution.blockers)
     ]
     return UnblockExecutionArgs(execution_id=draw.one_of(blocked, BlockExecutionArgs).execution_id)
 
 
 @generator(PauseExecutionArgs)
 def pause_execution(draw: Draw) -> PauseExecutionArgs:
-    """Which has not ended."""
-    going = [one for one in draw.executions() if one.completed_at is None]
-    return PauseExecutionArgs(execution_id=draw.one_of(going, CreateExecutionArgs).execution_id)
+    """Pause an unfinished execution."""
+    unfinished = [execution for execution in draw.executions() if execution.completed_at is None]
+    return PauseExecutionArgs(execution_id=draw.one_of(unfinished, CreateExecutionArgs).execution_id)
 
 
 @generator(UnpauseExecutionArgs)
 def unpause_execution(draw: Draw) -> UnpauseExecutionArgs:
-    """Paused, as a rule."""
+    """Unpause an execution that is paused or otherwise blocked."""
     paused = [
-        one
-        for one in draw.executions()
-        if one.pause_reason is not None or (not is_eligible(one) and one.blockers)
+        execution
+        for execution in draw.executions()
+        if execution.pause_reason is not None or (not is_eligible(execution) and execution.blockers)
     ]
     return UnpauseExecutionArgs(execution_id=draw.one_of(paused, PauseExecutionArgs).execution_id)

@@ -1,4 +1,4 @@
-"""Generators for children."""
+"""Generators for child executions."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def _list_children(draw: Draw) -> ListChildrenArgs:
 
 
 def _running_parent(draw: Draw) -> tuple[Execution, int]:
-    running = {one.execution_id: one for one in draw.executions(Situation.RUNNING)}
-    groups = [one for one in draw.world.all(ChildGroup) if one.execution_id in running]
+    running = {execution.execution_id: execution for execution in draw.executions(Situation.RUNNING)}
+    groups = [group for group in draw.world.all(ChildGroup) if group.execution_id in running]
     group = draw.one_of(groups, SubmitChildrenArgs)
     return running[group.execution_id], group.first

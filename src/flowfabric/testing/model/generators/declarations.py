@@ -1,4 +1,4 @@
-"""Declarations, of a kind that no other generator submits."""
+"""Generators for handler declarations. They use a kind that no other generator submits."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ KIND: Final = "declared"
 
 @generator(PublishDeclarationArgs)
 def publish_declaration(draw: Draw) -> PublishDeclarationArgs:
-    """Of one of two versions, each with one of two input types."""
+    """Publish a handler declaration with one of two versions and one of two input schemas."""
     declaration = HandlerDeclaration(
         kind=KIND,
         version=draw.pick((1, 2)),
@@ -35,25 +35,25 @@ def publish_declaration(draw: Draw) -> PublishDeclarationArgs:
 
 @generator(WithdrawDeclarationArgs)
 def withdraw_declaration(draw: Draw) -> WithdrawDeclarationArgs:
-    """By a worker that serves the kind, or does not."""
+    """Withdraw a handler declaration for a worker that may not have published it."""
     return WithdrawDeclarationArgs(namespace=NAMESPACE, worker_instance_id=draw.pick(WORKERS)[1], kind=KIND)
 
 
 @generator(DeleteDeclarationsArgs)
 def delete_declarations(draw: Draw) -> DeleteDeclarationsArgs:
-    """Of the kind, or of one that has none."""
+    """Delete the declarations of the declared kind, or of a kind that has none."""
     return DeleteDeclarationsArgs(namespace=NAMESPACE, kind=draw.pick((KIND, "never published")))
 
 
 @generator(ListDeclarationsArgs)
 def list_declarations(draw: Draw) -> ListDeclarationsArgs:
-    """All, or those of the kind."""
+    """List all handler declarations, or only the declarations of one kind."""
     return ListDeclarationsArgs(namespace=NAMESPACE, kind=draw.pick((None, KIND)))
 
 
 @generator(CreateExecutionArgs)
 def create_execution_by_name(draw: Draw) -> CreateExecutionArgs:
-    """With an input that may fit."""
+    """Submit the declared kind by name, with an input that may not match its schema."""
     return draw.creation(
         execution_kind=KIND, input_payload=draw.pick((b"1", b'"a"')), declared_parts=tuple(DeclaredPart)
     )

@@ -1,4 +1,4 @@
-"""Reading the log of events."""
+"""Generators for reading the event log."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from flowfabric.contracts.events import FROM_NOW, FROM_START, Family, ListEvents
 from flowfabric.contracts.handles import BackendTag
 from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.engine.operations.cursors import format_event_cursor
-from flowfabric.testing.model.draw import Draw, Lacking, generator
+from flowfabric.testing.model.draw import Draw, MissingPrecondition, generator
 
-EVERYTHING = frozenset(Family)
+ALL_FAMILIES = frozenset(Family)
 
 
 @generator(ListEventsArgs)
 def list_events(draw: Draw) -> ListEventsArgs:
-    """The history of an execution, or a page of it."""
+    """List an execution's events, from the start or from a cursor."""
     cursor = draw.pick((None, format_event_cursor(BackendTag.MEMORY, 3)))
     return ListEventsArgs(
         execution_id=draw.execution().execution_id, cursor=cursor, limit=draw.pick((1, 100))
@@ -23,23 +23,25 @@ def list_events(draw: Draw) -> ListEventsArgs:
 
 @generator(TailEventsArgs)
 def tail_events(draw: Draw) -> TailEventsArgs:
-    """Without waiting, because nobody would write meanwhile."""
-    families = draw.pick((EVERYTHING, frozenset({Family.COMPLETION}), frozenset({Family.LEASE, Family.TAG})))
+    """Tail the event log without blocking, since nothing writes concurrently."""
+    families = draw.pick(
+        (ALL_FAMILIES, frozenset({Family.COMPLETION}), frozenset({Family.LEASE, Family.TAG}))
+    )
     return TailEventsArgs(
         families=families, after=draw.pick((FROM_NOW, FROM_START)), limit=draw.pick((1, 50))
     )
 
 
 @generator(TailEventsArgs, provokes=errors.InvalidEventCursor)
-def tail_events_from_elsewhere(draw: Draw) -> TailEventsArgs:
-    """With the cursor of another kind of store, or with none."""
+def tail_events_with_invalid_cursor(draw: Draw) -> TailEventsArgs:
+    """Tail the event log with another backend's cursor, or with a malformed cursor."""
     cursor = draw.pick((format_event_cursor(BackendTag.POSTGRES, 1), "00"))
-    return TailEventsArgs(families=EVERYTHING, after=cursor)
+    return TailEventsArgs(families=ALL_FAMILIES, after=cursor)
 
 
 @generator(TailEventsArgs, provokes=errors.EventsTrimmed)
 def tail_events_that_were_trimmed(draw: Draw) -> TailEventsArgs:
-    """From the beginning that the log had once."""
+    """Tail the event log from a cursor in its trimmed part."""
     if not draw.world.events_trimmed:
-        raise Lacking(TrimRetentionArgs)
-    return TailEventsArgs(families=EVERYTHING, after=format_event_cursor(BackendTag.MEMORY, 0))
+        raise MissingPrecondition(TrimRetentionArgs)
+    return TailEventsArgs(families=ALL_FAMILIES, after=format_event_cursor(BackendTag.MEMORY, 0))

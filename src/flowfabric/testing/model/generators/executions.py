@@ -1,4 +1,4 @@
-"""Executions: creating, ending, delaying, replaying and labelling them."""
+"""Generators for creating, finishing, delaying, replaying and tagging executions."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ FAILURES: Final = ("error", "timeout", "permanent", "")
 
 @generator(CreateExecutionArgs)
 def create_execution(draw: Draw) -> CreateExecutionArgs:
-    """Plain, with a policy, delayed, or with a deadline."""
+    """Create an execution, optionally with a policy, a delay, a deadline or tags."""
     return draw.creation(
         policy=draw.pick(POLICIES),
         delay_until=draw.later() if draw.chance(0.2) else None,
@@ -80,7 +80,7 @@ def create_execution(draw: Draw) -> CreateExecutionArgs:
 
 @generator(CreateExecutionArgs)
 def create_execution_with_a_key(draw: Draw) -> CreateExecutionArgs:
-    """With an idempotency key that others use as well."""
+    """Create an execution with one of a few shared idempotency keys."""
     return draw.creation(
         idempotency_key=draw.pick(("one", "two", "three")),
         input_payload=b"same" if draw.chance(0.8) else b"other",
@@ -90,31 +90,31 @@ def create_execution_with_a_key(draw: Draw) -> CreateExecutionArgs:
 
 
 @generator(CreateExecutionArgs, provokes=errors.IdempotencyConflict)
-def create_another_execution_under_a_key(draw: Draw) -> CreateExecutionArgs:
-    """With a key that is bound to a request with other content."""
-    bound = [one for one in draw.world.all(Reservation) if one.namespace == NAMESPACE]
+def create_execution_with_conflicting_key(draw: Draw) -> CreateExecutionArgs:
+    """Reuse an idempotency key with a different input."""
+    bound = [reservation for reservation in draw.world.all(Reservation) if reservation.namespace == NAMESPACE]
     key = draw.one_of(bound, CreateExecutionArgs, ReserveIdempotencyKeyArgs).idempotency_key
     return draw.creation(idempotency_key=key, input_payload=b"never sent before")
 
 
 @generator(CreateExecutionArgs, provokes=errors.InvalidInput)
 def create_execution_in_a_foreign_namespace(draw: Draw) -> CreateExecutionArgs:
-    """Under an id that another namespace uses."""
+    """Reuse an execution id that belongs to another namespace."""
     taken = draw.execution()
     other = NAMESPACE if taken.namespace == OTHER_NAMESPACE else OTHER_NAMESPACE
     return draw.creation(execution_id=taken.execution_id, namespace=other)
 
 
 @generator(CreateExecutionArgs, provokes=errors.InvalidCapabilities)
-def create_execution_that_needs_the_impossible(draw: Draw) -> CreateExecutionArgs:
-    """With a required capability that has a comma in it."""
+def create_execution_with_invalid_capability(draw: Draw) -> CreateExecutionArgs:
+    """Require a capability whose name contains a comma."""
     routing = RoutingRequirements(required_capabilities=("a,b",))
     return draw.creation(policy=ExecutionPolicy(routing_requirements=routing))
 
 
 @generator(ReserveIdempotencyKeyArgs)
 def reserve_idempotency_key(draw: Draw) -> ReserveIdempotencyKeyArgs:
-    """A key for an execution that is created later, or never."""
+    """Reserve an idempotency key for an execution that does not exist yet."""
     return ReserveIdempotencyKeyArgs(
         namespace=NAMESPACE,
         idempotency_key=draw.pick(("one", "four", draw.new_id())),
@@ -126,14 +126,14 @@ def reserve_idempotency_key(draw: Draw) -> ReserveIdempotencyKeyArgs:
 
 @generator(SettleReservationArgs)
 def settle_reservation(draw: Draw) -> SettleReservationArgs:
-    """A reservation that is confirmed, freed, or neither yet."""
-    found = draw.one_of(draw.world.all(Reservation), ReserveIdempotencyKeyArgs)
-    return SettleReservationArgs(reservation_id=found.identity)
+    """Settle an idempotency key's reservation, which may be confirmed, released or still pending."""
+    reservation = draw.one_of(draw.world.all(Reservation), ReserveIdempotencyKeyArgs)
+    return SettleReservationArgs(reservation_id=reservation.identity)
 
 
 @generator(CompleteExecutionArgs)
 def complete_execution(draw: Draw) -> CompleteExecutionArgs:
-    """By the holder, or by an operator without a fence."""
+    """Complete an execution as its lease holder, or as an operator without a fence."""
     fields = draw.fenced(draw.running())
     if draw.chance(0.1):
         del fields["fence"]
@@ -144,7 +144,7 @@ def complete_execution(draw: Draw) -> CompleteExecutionArgs:
 
 @generator(CompleteExecutionArgs, provokes=errors.FenceRequired)
 def complete_execution_without_a_fence(draw: Draw) -> CompleteExecutionArgs:
-    """By somebody who claims to hold the lease, and does not show it."""
+    """Complete an execution as its lease holder, but omit the fence."""
     execution = draw.running()
     return CompleteExecutionArgs(
         execution_id=execution.execution_id,
@@ -155,14 +155,14 @@ def complete_execution_without_a_fence(draw: Draw) -> CompleteExecutionArgs:
 
 @generator(CompleteExecutionArgs)
 def complete_execution_late(draw: Draw) -> CompleteExecutionArgs:
-    """By a holder whose lease has run out, and that nobody has followed."""
+    """Complete an execution whose lease has expired but has not been reclaimed."""
     late = draw.one_of(draw.executions(Situation.LEASE_EXPIRED), MarkLeaseExpiredArgs)
     return CompleteExecutionArgs(**draw.fenced(late), source="lease_holder")
 
 
 @generator(CompleteExecutionArgs, provokes=errors.StaleLease)
-def complete_execution_by_its_former_holder(draw: Draw) -> CompleteExecutionArgs:
-    """With the right lease and another attempt's index."""
+def complete_execution_with_wrong_attempt(draw: Draw) -> CompleteExecutionArgs:
+    """Complete an execution with the current lease but the wrong attempt index."""
     fields = draw.fenced(draw.running())
     fields["attempt_index"] += 1
     return CompleteExecutionArgs(**fields, source="lease_holder")
@@ -170,14 +170,14 @@ def complete_execution_by_its_former_holder(draw: Draw) -> CompleteExecutionArgs
 
 @generator(CompleteExecutionArgs, provokes=errors.LeaseRevoked)
 def complete_execution_after_a_revocation(draw: Draw) -> CompleteExecutionArgs:
-    """By a holder whose lease an operator has taken away."""
+    """Complete an execution with a revoked lease."""
     revoked = draw.one_of(draw.executions(Situation.LEASE_REVOKED), RevokeLeaseArgs)
     return CompleteExecutionArgs(**draw.fenced(revoked), source="lease_holder")
 
 
 @generator(FailExecutionArgs)
 def fail_execution(draw: Draw) -> FailExecutionArgs:
-    """With a retry if the policy has one left."""
+    """Fail a running execution, which is retried if its policy allows."""
     return FailExecutionArgs(
         **draw.fenced(draw.running()),
         failure_reason="it broke",
@@ -190,7 +190,7 @@ def fail_execution(draw: Draw) -> FailExecutionArgs:
 
 @generator(FailExecutionArgs, provokes=errors.InvalidPolicyJson)
 def fail_execution_with_a_bad_policy(draw: Draw) -> FailExecutionArgs:
-    """With a policy that is not JSON."""
+    """Fail an execution with a retry policy that is not valid JSON."""
     return FailExecutionArgs(
         **draw.fenced(draw.running()),
         failure_reason="it broke",
@@ -202,7 +202,7 @@ def fail_execution_with_a_bad_policy(draw: Draw) -> FailExecutionArgs:
 
 @generator(CancelExecutionArgs)
 def cancel_execution(draw: Draw) -> CancelExecutionArgs:
-    """By an operator, or by the holder."""
+    """Cancel an execution as an operator or as its lease holder."""
     execution = draw.execution()
     if execution.lease is not None and draw.chance(0.7):
         return CancelExecutionArgs(**draw.owned(execution), reason="given up", source="lease_holder")
@@ -211,15 +211,14 @@ def cancel_execution(draw: Draw) -> CancelExecutionArgs:
 
 @generator(CancelExecutionArgs, provokes=errors.ExecutionNotActive)
 def cancel_execution_that_has_ended(draw: Draw) -> CancelExecutionArgs:
-    """Too late."""
     ended = draw.executions(Situation.COMPLETED, Situation.FAILED)
-    found = draw.one_of(ended, CompleteExecutionArgs, FailExecutionArgs)
-    return CancelExecutionArgs(execution_id=found.execution_id, reason="unwanted")
+    execution = draw.one_of(ended, CompleteExecutionArgs, FailExecutionArgs)
+    return CancelExecutionArgs(execution_id=execution.execution_id, reason="unwanted")
 
 
 @generator(CancelExecutionArgs, provokes=errors.PartialFenceTriple)
 def cancel_execution_with_half_a_fence(draw: Draw) -> CancelExecutionArgs:
-    """With a lease id and nothing else."""
+    """Cancel an execution with a lease id but without the other parts of the fence."""
     return CancelExecutionArgs(
         execution_id=draw.running().execution_id, reason="given up", lease_id=draw.new_id()
     )
@@ -227,55 +226,63 @@ def cancel_execution_with_half_a_fence(draw: Draw) -> CancelExecutionArgs:
 
 @generator(DelayExecutionArgs)
 def delay_execution(draw: Draw) -> DelayExecutionArgs:
-    """For a time, or for none."""
+    """Delay a running execution, possibly by zero milliseconds."""
     return DelayExecutionArgs(**draw.fenced(draw.running()), delay_until=draw.later())
 
 
 @generator(HoldBackExecutionArgs)
 def hold_back_execution(draw: Draw) -> HoldBackExecutionArgs:
-    """For a worker with other code."""
+    """Hold back a running execution for a worker with different code."""
     return HoldBackExecutionArgs(**draw.fenced(draw.running()), reason="the input has another type")
 
 
 @generator(RetryHeldBackArgs)
 def retry_held_back(draw: Draw) -> RetryHeldBackArgs:
-    """By a worker with other code."""
-    found = [one for one in draw.executions(Situation.BLOCKED) if one.held_back_count]
-    execution = draw.one_of(found, HoldBackExecutionArgs)
+    """Retry a held-back execution for a worker with different code."""
+    held_back = [execution for execution in draw.executions(Situation.BLOCKED) if execution.held_back_count]
+    execution = draw.one_of(held_back, HoldBackExecutionArgs)
     return RetryHeldBackArgs(execution_id=execution.execution_id, release="another")
 
 
 @generator(MoveToWaitingChildrenArgs)
 def move_to_waiting_children(draw: Draw) -> MoveToWaitingChildrenArgs:
-    """With dependencies or without."""
+    """Make a running execution wait for its dependencies, even if it has none."""
     return MoveToWaitingChildrenArgs(**draw.fenced(draw.running()))
 
 
 @generator(PromoteDelayedArgs)
 def promote_delayed(draw: Draw) -> PromoteDelayedArgs:
-    """Due or not yet."""
+    """Promote a delayed execution, whether or not it is due."""
     return PromoteDelayedArgs(execution_id=draw.delayed().execution_id)
 
 
 @generator(ReplayExecutionArgs)
 def replay_execution(draw: Draw) -> ReplayExecutionArgs:
-    """With its journal or without."""
-    found = [one for one in draw.executions() if one.completed_at is not None and not _is_spent(one)]
-    execution = draw.one_of(found, CompleteExecutionArgs, FailExecutionArgs)
+    """Replay a finished execution, keeping or discarding its journal."""
+    replayable = [
+        execution
+        for execution in draw.executions()
+        if execution.completed_at is not None and not _is_at_replay_limit(execution)
+    ]
+    execution = draw.one_of(replayable, CompleteExecutionArgs, FailExecutionArgs)
     return ReplayExecutionArgs(execution_id=execution.execution_id, keep_journal=draw.chance(0.3))
 
 
-def _is_spent(execution: Execution) -> bool:
+def _is_at_replay_limit(execution: Execution) -> bool:
     policy = execution.policy
     return policy is not None and execution.replay_count >= policy.max_replay_count
 
 
 @generator(ReplayExecutionArgs, provokes=errors.MaxReplaysExhausted)
 def replay_execution_once_too_often(draw: Draw) -> ReplayExecutionArgs:
-    """Beyond its cap."""
-    spent = [one for one in draw.executions() if one.completed_at is not None and _is_spent(one)]
-    hopeful = [one for one in draw.executions() if _is_spent(one)]
-    if not spent and hopeful:
+    """Replay an execution that has reached its ``max_replay_count``."""
+    spent = [
+        execution
+        for execution in draw.executions()
+        if execution.completed_at is not None and _is_at_replay_limit(execution)
+    ]
+    at_limit = [execution for execution in draw.executions() if _is_at_replay_limit(execution)]
+    if not spent and at_limit:
         return draw.one_of([], CancelExecutionArgs)
     return ReplayExecutionArgs(
         execution_id=draw.one_of(spent, CreateExecutionArgs, ReplayExecutionArgs).execution_id
@@ -284,14 +291,17 @@ def replay_execution_once_too_often(draw: Draw) -> ReplayExecutionArgs:
 
 @generator(ReplayExecutionArgs, provokes=errors.ExecutionNotTerminal)
 def replay_execution_that_has_not_ended(draw: Draw) -> ReplayExecutionArgs:
-    """Too early."""
     return ReplayExecutionArgs(execution_id=draw.unclaimed().execution_id)
 
 
 @generator(ExpireExecutionArgs)
 def expire_execution(draw: Draw) -> ExpireExecutionArgs:
-    """Due or not."""
-    timed = [one for one in draw.executions() if one.deadline_at is not None and one.completed_at is None]
+    """Expire an execution, whether or not its deadline has passed."""
+    timed = [
+        execution
+        for execution in draw.executions()
+        if execution.deadline_at is not None and execution.completed_at is None
+    ]
     chosen = timed or draw.executions()
     execution = draw.one_of(chosen, CreateExecutionArgs)
     if timed and (execution.deadline_at or 0) > draw.now and draw.chance(0.5):
@@ -303,7 +313,7 @@ def expire_execution(draw: Draw) -> ExpireExecutionArgs:
 
 @generator(ChangePriorityArgs)
 def change_priority(draw: Draw) -> ChangePriorityArgs:
-    """Of waiting work; values out of range are clamped."""
+    """Change an unclaimed execution's priority, including to out-of-range values, which are clamped."""
     return ChangePriorityArgs(
         execution_id=draw.unclaimed().execution_id, new_priority=draw.pick((-1, 0, 7, 9_000, 9_001))
     )
@@ -311,7 +321,7 @@ def change_priority(draw: Draw) -> ChangePriorityArgs:
 
 @generator(UpdateProgressArgs)
 def update_progress(draw: Draw) -> UpdateProgressArgs:
-    """A number, a word, or both."""
+    """Report a progress percentage, a message, both or neither."""
     return UpdateProgressArgs(
         **draw.owned(draw.running()),
         progress_pct=draw.pick((None, 0, 50, 100)),
@@ -321,15 +331,14 @@ def update_progress(draw: Draw) -> UpdateProgressArgs:
 
 @generator(SetExecutionTagsArgs)
 def set_execution_tags(draw: Draw) -> SetExecutionTagsArgs:
-    """One or two of three."""
     tags = {key: draw.new_id() for key in draw.some(TAG_KEYS, 2)}
     return SetExecutionTagsArgs(execution_id=draw.execution().execution_id, tags=tags)
 
 
 @generator(SetExecutionTagsArgs, provokes=errors.InvalidInput)
 def set_too_many_tags(draw: Draw) -> SetExecutionTagsArgs:
-    """More than an execution may have, with those that it has."""
-    tagged = [one for one in draw.executions() if one.tags]
+    """Add tags that, together with an execution's existing tags, exceed ``TAGS_MAX``."""
+    tagged = [execution for execution in draw.executions() if execution.tags]
     execution = draw.one_of(tagged, SetExecutionTagArgs)
     return SetExecutionTagsArgs(
         execution_id=execution.execution_id, tags={f"many.n{number}": "" for number in range(TAGS_MAX)}
@@ -338,7 +347,6 @@ def set_too_many_tags(draw: Draw) -> SetExecutionTagsArgs:
 
 @generator(SetExecutionTagArgs)
 def set_execution_tag(draw: Draw) -> SetExecutionTagArgs:
-    """One of three."""
     return SetExecutionTagArgs(
         execution_id=draw.execution().execution_id, key=draw.pick(TAG_KEYS), value=draw.new_id()
     )
@@ -346,5 +354,5 @@ def set_execution_tag(draw: Draw) -> SetExecutionTagArgs:
 
 @generator(GetExecutionTagArgs)
 def get_execution_tag(draw: Draw) -> GetExecutionTagArgs:
-    """Set or not."""
+    """Read an execution tag that may not be set."""
     return GetExecutionTagArgs(execution_id=draw.execution().execution_id, key=draw.pick(TAG_KEYS))

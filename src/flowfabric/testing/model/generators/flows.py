@@ -1,4 +1,4 @@
-"""Flows: members, edges, joins, cancelling, and what is carried from one member to another."""
+"""Generators for flows: members, edges, joins, result propagation and cancellation."""
 
 from __future__ import annotations
 
@@ -71,16 +71,16 @@ MEMBERS: Final = 4
 
 @generator(CreateFlowArgs)
 def create_flow(draw: Draw) -> CreateFlowArgs:
-    """An empty one."""
+    """Create an empty flow."""
     return CreateFlowArgs(flow_id=draw.new_flow_id(), flow_kind="dag", namespace=NAMESPACE)
 
 
 @generator(SubmitFlowArgs)
 def submit_flow(draw: Draw) -> SubmitFlowArgs:
-    """With its members and edges, from earlier ones to later ones."""
+    """Submit a whole flow, with random edges from earlier to later members."""
     flow_id = draw.new_flow_id()
-    place = flow_partition(flow_id)
-    members = [draw.creation(execution_id=draw.id_in(place)) for _ in range(draw.pick((1, 2, MEMBERS)))]
+    partition = flow_partition(flow_id)
+    members = [draw.creation(execution_id=draw.id_in(partition)) for _ in range(draw.pick((1, 2, MEMBERS)))]
     ids = [member.execution_id for member in members]
     edges = _edges_among(draw, ids)
     joined = {edge.downstream_execution_id: 0 for edge in edges}
@@ -121,13 +121,13 @@ def _edge(draw: Draw, upstream: str, downstream: str) -> NewEdge:
 
 @generator(AddExecutionToFlowArgs)
 def add_execution_to_flow(draw: Draw) -> AddExecutionToFlowArgs:
-    """A new member."""
+    """Add an execution that belongs to no flow to an open flow."""
     flow = draw.flow()
     free = [
-        one
-        for one in draw.executions(Situation.ELIGIBLE, Situation.DELAYED, Situation.RUNNING)
-        if one.flow_id is None and one.execution_id.startswith(f"{{fp:{PARTITION}}}")
-        if one.namespace == flow.namespace
+        execution
+        for execution in draw.executions(Situation.ELIGIBLE, Situation.DELAYED, Situation.RUNNING)
+        if execution.flow_id is None and execution.execution_id.startswith(f"{{fp:{PARTITION}}}")
+        if execution.namespace == flow.namespace
     ]
     execution = draw.one_of(free, CreateExecutionArgs)
     return AddExecutionToFlowArgs(flow_id=flow.flow_id, execution_id=execution.execution_id)
@@ -135,48 +135,48 @@ def add_execution_to_flow(draw: Draw) -> AddExecutionToFlowArgs:
 
 @generator(AddExecutionToFlowArgs, provokes=errors.AlreadyMemberOfDifferentFlow)
 def add_execution_to_another_flow(draw: Draw) -> AddExecutionToFlowArgs:
-    """A member of one that there is."""
-    members = draw.one_of(draw.world.all(FlowMember), AddExecutionToFlowArgs, SubmitFlowArgs)
+    """Add a member of one flow to a different flow."""
+    member = draw.one_of(draw.world.all(FlowMember), AddExecutionToFlowArgs, SubmitFlowArgs)
     others = [
-        one
-        for one in draw.world.all(Flow)
-        if one.flow_id != members.flow_id and one.sealed_at is None and one.cancelled_at is None
+        flow
+        for flow in draw.world.all(Flow)
+        if flow.flow_id != member.flow_id and flow.sealed_at is None and flow.cancelled_at is None
     ]
     return AddExecutionToFlowArgs(
-        flow_id=draw.one_of(others, CreateFlowArgs).flow_id, execution_id=members.execution_id
+        flow_id=draw.one_of(others, CreateFlowArgs).flow_id, execution_id=member.execution_id
     )
 
 
 @generator(AddExecutionToFlowArgs, provokes=errors.FlowAlreadyTerminal)
 def add_execution_to_a_cancelled_flow(draw: Draw) -> AddExecutionToFlowArgs:
-    """Too late."""
-    return AddExecutionToFlowArgs(flow_id=_cancelled(draw).flow_id, execution_id=draw.eligible().execution_id)
+    return AddExecutionToFlowArgs(
+        flow_id=_cancelled_flow(draw).flow_id, execution_id=draw.eligible().execution_id
+    )
 
 
 @generator(AddExecutionToFlowArgs, provokes=errors.FlowSealed)
 def add_execution_to_a_sealed_flow(draw: Draw) -> AddExecutionToFlowArgs:
-    """Whose graph is closed, while its members are at work."""
-    sealed = [one for one in draw.world.all(Flow) if one.sealed_at is not None and one.cancelled_at is None]
+    sealed = [
+        flow for flow in draw.world.all(Flow) if flow.sealed_at is not None and flow.cancelled_at is None
+    ]
     flow = draw.one_of(sealed, SubmitFlowArgs)
     return AddExecutionToFlowArgs(flow_id=flow.flow_id, execution_id=draw.eligible().execution_id)
 
 
 @generator(DescribeFlowArgs)
 def describe_flow(draw: Draw) -> DescribeFlowArgs:
-    """With its joins."""
     return DescribeFlowArgs(flow_id=draw.flow(open_only=False).flow_id)
 
 
 @generator(ListFlowMembersArgs)
 def list_flow_members(draw: Draw) -> ListFlowMembersArgs:
-    """A page."""
     flow = draw.flow(open_only=False)
     return ListFlowMembersArgs(flow_id=flow.flow_id, cursor=draw.pick((None, 0, 2)), limit=draw.pick((1, 50)))
 
 
 @generator(ListFlowsArgs)
 def list_flows(draw: Draw) -> ListFlowsArgs:
-    """A page, from the beginning or behind one of them."""
+    """List a page of flows, from the start or after an existing flow."""
     flow = draw.flow(open_only=False)
     return ListFlowsArgs(
         partition=flow_partition(flow.flow_id),
@@ -190,26 +190,23 @@ def list_flows(draw: Draw) -> ListFlowsArgs:
 
 @generator(SetFlowTagsArgs)
 def set_flow_tags(draw: Draw) -> SetFlowTagsArgs:
-    """One or two."""
     tags = {key: draw.new_id() for key in draw.some(("owner.name", "cost.centre"), 2)}
     return SetFlowTagsArgs(flow_id=draw.flow(open_only=False).flow_id, tags=tags)
 
 
 @generator(SetFlowTagsArgs, provokes=errors.FlowNotFound)
-def set_tags_of_a_flow_that_is_not_there(draw: Draw) -> SetFlowTagsArgs:
-    """Under an id that nothing has."""
+def set_tags_of_unknown_flow(draw: Draw) -> SetFlowTagsArgs:
     return SetFlowTagsArgs(flow_id=draw.new_id(), tags={f"many.n{number}": "" for number in range(TAGS_MAX)})
 
 
 @generator(SetFlowTagArgs)
 def set_flow_tag(draw: Draw) -> SetFlowTagArgs:
-    """One."""
     return SetFlowTagArgs(flow_id=draw.flow(open_only=False).flow_id, key="owner.name", value=draw.new_id())
 
 
 @generator(GetFlowTagArgs)
 def get_flow_tag(draw: Draw) -> GetFlowTagArgs:
-    """Set or not."""
+    """Read a flow tag that may not be set."""
     return GetFlowTagArgs(flow_id=draw.flow(open_only=False).flow_id, key="owner.name")
 
 
@@ -218,13 +215,13 @@ def get_flow_tag(draw: Draw) -> GetFlowTagArgs:
 
 @generator(StageDependencyEdgeArgs)
 def stage_dependency_edge(draw: Draw) -> StageDependencyEdgeArgs:
-    """From an earlier member to a later one."""
+    """Stage an edge from an earlier flow member to a later member."""
     flow = draw.flow()
     upstream, downstream = draw.members(flow, 2)
-    return _staging(draw, flow, upstream.execution_id, downstream.execution_id)
+    return _stage_edge(draw, flow, upstream.execution_id, downstream.execution_id)
 
 
-def _staging(
+def _stage_edge(
     draw: Draw, flow: Flow, upstream: str, downstream: str, **fields: Any
 ) -> StageDependencyEdgeArgs:
     defaults: dict[str, Any] = {
@@ -240,58 +237,59 @@ def _staging(
 
 
 @generator(StageDependencyEdgeArgs, provokes=errors.CycleDetected)
-def stage_an_edge_that_leads_back(draw: Draw) -> StageDependencyEdgeArgs:
-    """From a member to one that it depends on."""
+def stage_cyclic_edge(draw: Draw) -> StageDependencyEdgeArgs:
+    """Stage the reverse of an existing edge, which would create a cycle."""
     open_flows = {
-        one.flow_id: one for one in draw.world.all(Flow) if one.sealed_at is None and one.cancelled_at is None
+        flow.flow_id: flow
+        for flow in draw.world.all(Flow)
+        if flow.sealed_at is None and flow.cancelled_at is None
     }
-    edges = [one for one in draw.world.all(Edge) if one.flow_id in open_flows]
+    edges = [edge for edge in draw.world.all(Edge) if edge.flow_id in open_flows]
     edge = draw.one_of(edges, StageDependencyEdgeArgs)
     flow = open_flows[edge.flow_id]
-    return _staging(draw, flow, edge.downstream_execution_id, edge.upstream_execution_id)
+    return _stage_edge(draw, flow, edge.downstream_execution_id, edge.upstream_execution_id)
 
 
 @generator(StageDependencyEdgeArgs, provokes=errors.SelfReferencingEdge)
 def stage_an_edge_to_itself(draw: Draw) -> StageDependencyEdgeArgs:
-    """Both ends are the same."""
     flow = draw.flow()
     [member] = draw.members(flow, 1)
-    return _staging(draw, flow, member.execution_id, member.execution_id)
+    return _stage_edge(draw, flow, member.execution_id, member.execution_id)
 
 
 @generator(StageDependencyEdgeArgs, provokes=errors.StaleGraphRevision)
-def stage_an_edge_upon_an_old_graph(draw: Draw) -> StageDependencyEdgeArgs:
-    """With a revision that is not the flow's."""
+def stage_edge_with_stale_revision(draw: Draw) -> StageDependencyEdgeArgs:
+    """Stage an edge with the wrong expected graph revision."""
     flow = draw.flow()
     upstream, downstream = draw.members(flow, 2)
     revision = flow.graph_revision + 1
-    return _staging(
+    return _stage_edge(
         draw, flow, upstream.execution_id, downstream.execution_id, expected_graph_revision=revision
     )
 
 
 @generator(StageDependencyEdgeArgs, provokes=errors.ExecutionNotInFlow)
 def stage_an_edge_from_outside(draw: Draw) -> StageDependencyEdgeArgs:
-    """From an execution that is no member."""
+    """Stage an edge from an execution that is not a member of the flow."""
     flow = draw.flow()
     [member] = draw.members(flow, 1)
-    return _staging(draw, flow, draw.new_execution_id(), member.execution_id)
+    return _stage_edge(draw, flow, draw.new_execution_id(), member.execution_id)
 
 
 @generator(StageDependencyEdgeArgs, provokes=errors.DependencyAlreadyExists)
-def stage_another_edge_under_an_id(draw: Draw) -> StageDependencyEdgeArgs:
-    """With the ends the other way round."""
+def stage_conflicting_edge(draw: Draw) -> StageDependencyEdgeArgs:
+    """Reuse an existing edge's id with its ends swapped."""
     edge = draw.edge()
-    flow = next(one for one in draw.world.all(Flow) if one.flow_id == edge.flow_id)
-    return _staging(
+    flow = next(flow for flow in draw.world.all(Flow) if flow.flow_id == edge.flow_id)
+    return _stage_edge(
         draw, flow, edge.downstream_execution_id, edge.upstream_execution_id, edge_id=edge.edge_id
     )
 
 
 @generator(ApplyDependencyToChildArgs)
 def apply_dependency_to_child(draw: Draw) -> ApplyDependencyToChildArgs:
-    """Staged, and applied or not."""
-    staged = [one for one in draw.world.all(Edge) if one.applied_at is None]
+    """Apply a staged edge, which may have been applied already."""
+    staged = [edge for edge in draw.world.all(Edge) if edge.applied_at is None]
     edge = draw.one_of(staged or draw.world.all(Edge), StageDependencyEdgeArgs)
     return ApplyDependencyToChildArgs(
         flow_id=edge.flow_id,
@@ -303,8 +301,8 @@ def apply_dependency_to_child(draw: Draw) -> ApplyDependencyToChildArgs:
 
 
 @generator(ApplyDependencyToChildArgs, provokes=errors.InvalidDependency)
-def apply_an_edge_with_other_ends(draw: Draw) -> ApplyDependencyToChildArgs:
-    """Which was staged the other way round."""
+def apply_reversed_edge(draw: Draw) -> ApplyDependencyToChildArgs:
+    """Apply a staged edge with its ends swapped."""
     edge = draw.edge()
     return ApplyDependencyToChildArgs(
         flow_id=edge.flow_id,
@@ -317,10 +315,10 @@ def apply_an_edge_with_other_ends(draw: Draw) -> ApplyDependencyToChildArgs:
 
 @generator(AddEdgesArgs)
 def add_edges(draw: Draw) -> AddEdgesArgs:
-    """One or more, with the policy of a join, sealing the graph or not."""
+    """Add edges into one member, with a join policy, and sometimes seal the flow."""
     flow = draw.flow()
     members = draw.members(flow, min(max(flow.node_count, 2), MEMBERS))
-    ids = [one.execution_id for one in members]
+    ids = [member.execution_id for member in members]
     edges = [_edge(draw, upstream, ids[-1]) for upstream in ids[:-1]]
     joined = draw.world.find(EdgeGroup, ids[-1])
     fresh = joined is None or joined.total == 0
@@ -331,7 +329,7 @@ def add_edges(draw: Draw) -> AddEdgesArgs:
 
 @generator(SetEdgeGroupPolicyArgs)
 def set_edge_group_policy(draw: Draw) -> SetEdgeGroupPolicyArgs:
-    """Before the first edge, or the same once more."""
+    """Set a member's join policy, which may already be set."""
     flow = draw.flow()
     [member] = draw.members(flow, 1)
     return SetEdgeGroupPolicyArgs(
@@ -341,14 +339,13 @@ def set_edge_group_policy(draw: Draw) -> SetEdgeGroupPolicyArgs:
 
 @generator(DescribeEdgeArgs)
 def describe_edge(draw: Draw) -> DescribeEdgeArgs:
-    """Any."""
     edge = draw.edge()
     return DescribeEdgeArgs(flow_id=edge.flow_id, edge_id=edge.edge_id)
 
 
 @generator(ListEdgesArgs)
 def list_edges(draw: Draw) -> ListEdgesArgs:
-    """At either side of a member."""
+    """List a flow member's incoming or outgoing edges."""
     node = draw.one_of(draw.world.all(FlowNode), AddEdgesArgs, SubmitFlowArgs)
     sides: tuple[EdgeDirection, ...] = (
         OutgoingEdges(from_node=node.execution_id),
@@ -359,7 +356,7 @@ def list_edges(draw: Draw) -> ListEdgesArgs:
 
 @generator(ResolveDependencyArgs)
 def resolve_dependency(draw: Draw) -> ResolveDependencyArgs:
-    """Whose upstream has ended."""
+    """Resolve an edge whose upstream execution has finished."""
     ended = [
         (edge, upstream)
         for edge in draw.world.all(Edge)
@@ -372,18 +369,18 @@ def resolve_dependency(draw: Draw) -> ResolveDependencyArgs:
     )
 
 
-# What follows from an end
+# Propagating completion
 
 
 @generator(CascadeCompletionArgs)
 def cascade_completion(draw: Draw) -> CascadeCompletionArgs:
-    """Of a member that has ended."""
+    """Propagate the outcome of a finished execution to its dependants."""
     return CascadeCompletionArgs(execution_id=draw.terminal().execution_id)
 
 
 @generator(DeliverMessageArgs)
 def deliver_message(draw: Draw) -> DeliverMessageArgs:
-    """One that is on its way, or one that has arrived."""
+    """Deliver a pending outbox message, or a message that no longer exists."""
     waiting = draw.world.all(Message)
     if waiting:
         return DeliverMessageArgs(message_id=draw.pick(waiting).identity)
@@ -392,52 +389,53 @@ def deliver_message(draw: Draw) -> DeliverMessageArgs:
 
 @generator(PromoteBlockedToEligibleArgs)
 def promote_blocked_to_eligible(draw: Draw) -> PromoteBlockedToEligibleArgs:
-    """Whose join is satisfied."""
+    """Promote a flow member whose join is satisfied."""
     free = [
-        one
-        for one in draw.executions(Situation.ELIGIBLE, Situation.DELAYED)
-        if draw.world.find(EdgeGroup, one.execution_id) is not None and not one.unresolved_dependencies
+        execution
+        for execution in draw.executions(Situation.ELIGIBLE, Situation.DELAYED)
+        if draw.world.find(EdgeGroup, execution.execution_id) is not None
+        and not execution.unresolved_dependencies
     ]
     execution = draw.one_of(free, SetEdgeGroupPolicyArgs, ResolveDependencyArgs)
     return PromoteBlockedToEligibleArgs(execution_id=execution.execution_id)
 
 
 @generator(PromoteBlockedToEligibleArgs, provokes=errors.NotBlockedByDeps)
-def promote_what_no_join_holds(draw: Draw) -> PromoteBlockedToEligibleArgs:
-    """Because it has none."""
-    alone = [one for one in draw.executions(Situation.ELIGIBLE) if one.flow_id is None]
+def promote_execution_without_join(draw: Draw) -> PromoteBlockedToEligibleArgs:
+    """Promote an execution that is not in a flow."""
+    alone = [execution for execution in draw.executions(Situation.ELIGIBLE) if execution.flow_id is None]
     return PromoteBlockedToEligibleArgs(execution_id=draw.one_of(alone, CreateExecutionArgs).execution_id)
 
 
 @generator(PromoteBlockedToEligibleArgs, provokes=errors.DepsNotSatisfied)
-def promote_what_still_waits(draw: Draw) -> PromoteBlockedToEligibleArgs:
-    """For its upstreams."""
-    held = [one for one in draw.executions(Situation.BLOCKED) if one.unresolved_dependencies]
-    found = draw.one_of(held, SubmitFlowArgs, AddEdgesArgs)
-    return PromoteBlockedToEligibleArgs(execution_id=found.execution_id)
+def promote_waiting_execution(draw: Draw) -> PromoteBlockedToEligibleArgs:
+    """Promote a flow member that has unresolved dependencies."""
+    held = [
+        execution for execution in draw.executions(Situation.BLOCKED) if execution.unresolved_dependencies
+    ]
+    execution = draw.one_of(held, SubmitFlowArgs, AddEdgesArgs)
+    return PromoteBlockedToEligibleArgs(execution_id=execution.execution_id)
 
 
 @generator(PromoteBlockedToEligibleArgs, provokes=errors.NotRunnable)
-def promote_what_runs(draw: Draw) -> PromoteBlockedToEligibleArgs:
-    """Which needs no promoting."""
+def promote_running_execution(draw: Draw) -> PromoteBlockedToEligibleArgs:
     return PromoteBlockedToEligibleArgs(execution_id=draw.running().execution_id)
 
 
 @generator(PromoteBlockedToEligibleArgs, provokes=errors.Terminal)
-def promote_what_has_ended(draw: Draw) -> PromoteBlockedToEligibleArgs:
-    """Too late."""
+def promote_finished_execution(draw: Draw) -> PromoteBlockedToEligibleArgs:
     return PromoteBlockedToEligibleArgs(execution_id=draw.terminal().execution_id)
 
 
 @generator(EvaluateFlowEligibilityArgs)
 def evaluate_flow_eligibility(draw: Draw) -> EvaluateFlowEligibilityArgs:
-    """Whatever its state."""
+    """Evaluate the flow eligibility of an execution in any state."""
     return EvaluateFlowEligibilityArgs(execution_id=draw.execution().execution_id)
 
 
 @generator(ReadParentResultsArgs)
 def read_parent_results(draw: Draw) -> ReadParentResultsArgs:
-    """Of a member with dependencies."""
+    """Read the upstream results of a flow member that has dependencies."""
     group = draw.one_of(draw.world.all(EdgeGroup), AddEdgesArgs, SubmitFlowArgs)
     return ReadParentResultsArgs(execution_id=group.execution_id)
 
@@ -447,7 +445,7 @@ def read_parent_results(draw: Draw) -> ReadParentResultsArgs:
 
 @generator(CancelFlowArgs)
 def cancel_flow(draw: Draw) -> CancelFlowArgs:
-    """Waiting for its members or not."""
+    """Cancel a flow, with or without waiting for its members."""
     return CancelFlowArgs(
         flow_id=draw.flow(open_only=False).flow_id,
         reason="unwanted",
@@ -458,7 +456,7 @@ def cancel_flow(draw: Draw) -> CancelFlowArgs:
 
 @generator(CancelFlowHeaderArgs)
 def cancel_flow_header(draw: Draw) -> CancelFlowHeaderArgs:
-    """The first half of cancelling."""
+    """Send only the first step of a flow's cancellation."""
     return CancelFlowHeaderArgs(
         flow_id=draw.flow(open_only=False).flow_id,
         reason="unwanted",
@@ -466,22 +464,22 @@ def cancel_flow_header(draw: Draw) -> CancelFlowHeaderArgs:
     )
 
 
-def _cancelled(draw: Draw) -> Flow:
-    found = [one for one in draw.world.all(Flow) if one.cancelled_at is not None]
-    return draw.one_of(found, CancelFlowArgs, CancelFlowHeaderArgs)
+def _cancelled_flow(draw: Draw) -> Flow:
+    flows = [flow for flow in draw.world.all(Flow) if flow.cancelled_at is not None]
+    return draw.one_of(flows, CancelFlowArgs, CancelFlowHeaderArgs)
 
 
 @generator(CancelFlowMemberArgs)
 def cancel_flow_member(draw: Draw) -> CancelFlowMemberArgs:
-    """On the list or not."""
-    flow = _cancelled(draw)
-    place = draw.random.randrange(max(flow.node_count, 1))
-    return CancelFlowMemberArgs(member_id=f"{flow_identity(flow.flow_id)}/{place}")
+    """Cancel a member of a cancelled flow, whether or not its cancellation is pending."""
+    flow = _cancelled_flow(draw)
+    index = draw.random.randrange(max(flow.node_count, 1))
+    return CancelFlowMemberArgs(member_id=f"{flow_identity(flow.flow_id)}/{index}")
 
 
 @generator(AckCancelMemberArgs)
 def ack_cancel_member(draw: Draw) -> AckCancelMemberArgs:
-    """On the list or not."""
-    flow = _cancelled(draw)
+    """Acknowledge the cancellation of a cancelled flow's member, whether or not it is pending."""
+    flow = _cancelled_flow(draw)
     [member] = draw.members(flow, 1)
     return AckCancelMemberArgs(flow_id=flow.flow_id, execution_id=member.execution_id)

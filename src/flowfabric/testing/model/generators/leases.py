@@ -1,4 +1,4 @@
-"""Leases: grants, claims, renewal, expiry, revocation and reclaim."""
+"""Generators for leases: grants, claims, renewal, expiry, revocation and reclaim."""
 
 from __future__ import annotations
 
@@ -33,7 +33,6 @@ ALL_CAPABILITIES = frozenset({CAPABILITY})
 
 @generator(IssueClaimGrantArgs)
 def issue_claim_grant(draw: Draw) -> IssueClaimGrantArgs:
-    """For one of the workers."""
     return IssueClaimGrantArgs(
         execution_id=draw.eligible().execution_id,
         lane_id=LANE,
@@ -44,9 +43,9 @@ def issue_claim_grant(draw: Draw) -> IssueClaimGrantArgs:
 
 
 @generator(IssueClaimGrantArgs, provokes=errors.CapabilityMismatch)
-def issue_claim_grant_to_the_unable(draw: Draw) -> IssueClaimGrantArgs:
-    """For a worker that can do nothing."""
-    needy = [one for one in draw.executions(Situation.ELIGIBLE) if one.capabilities]
+def issue_claim_grant_to_incapable_worker(draw: Draw) -> IssueClaimGrantArgs:
+    """Request a claim grant for a worker that lacks the required capabilities."""
+    needy = [execution for execution in draw.executions(Situation.ELIGIBLE) if execution.capabilities]
     return IssueClaimGrantArgs(
         execution_id=draw.one_of(needy, CreateExecutionArgs).execution_id,
         lane_id=LANE,
@@ -57,7 +56,7 @@ def issue_claim_grant_to_the_unable(draw: Draw) -> IssueClaimGrantArgs:
 
 @generator(IssueClaimGrantArgs, provokes=errors.GrantAlreadyExists)
 def issue_claim_grant_twice(draw: Draw) -> IssueClaimGrantArgs:
-    """For another worker than the one that has a grant."""
+    """Request a claim grant for an execution that is already granted to another worker."""
     granted = _granted(draw, GrantKind.CLAIM)
     return IssueClaimGrantArgs(
         execution_id=granted.execution_id,
@@ -71,25 +70,26 @@ def issue_claim_grant_twice(draw: Draw) -> IssueClaimGrantArgs:
 
 @generator(IssueClaimGrantArgs, provokes=errors.ExecutionNotInEligibleSet)
 def issue_claim_grant_in_another_lane(draw: Draw) -> IssueClaimGrantArgs:
-    """For a lane in which it does not wait."""
     return IssueClaimGrantArgs(
         execution_id=draw.eligible().execution_id, lane_id="nowhere", **draw.worker(), grant_ttl_ms=1_000
     )
 
 
 def _granted(draw: Draw, kind: GrantKind, *continuations: Continuation) -> Execution:
-    """One that is kept for a worker, whose grant is alive."""
-    found = [
-        one
-        for one in draw.executions()
-        if one.grant is not None and one.grant.kind is kind and one.grant.expires_at > draw.now
-        if not continuations or one.continuation in continuations
+    """Pick an execution that has an unexpired grant of the given kind."""
+    candidates = [
+        execution
+        for execution in draw.executions()
+        if execution.grant is not None
+        and execution.grant.kind is kind
+        and execution.grant.expires_at > draw.now
+        if not continuations or execution.continuation in continuations
     ]
     issue = IssueClaimGrantArgs if kind is GrantKind.CLAIM else IssueReclaimGrantArgs
-    return draw.one_of(found, issue)
+    return draw.one_of(candidates, issue)
 
 
-def _kept_for(execution: Execution) -> dict[str, Any]:
+def _grantee(execution: Execution) -> dict[str, Any]:
     grant = execution.grant
     assert isinstance(grant, Grant)
     return {"worker_id": grant.worker_id, "worker_instance_id": grant.worker_instance_id}
@@ -110,11 +110,11 @@ _NEW_ATTEMPT = (Continuation.FIRST, Continuation.RETRY, Continuation.REPLAY)
 
 @generator(ClaimExecutionArgs)
 def claim_execution(draw: Draw) -> ClaimExecutionArgs:
-    """By the worker it is kept for."""
+    """Claim an execution as the worker that holds its grant."""
     execution = _granted(draw, GrantKind.CLAIM, *_NEW_ATTEMPT)
     return ClaimExecutionArgs(
         **_claim_of(draw, execution),
-        **_kept_for(execution),
+        **_grantee(execution),
         attempt_policy_json=draw.pick(("", '{"max_replay_count": 3}')),
         attempt_timeout_ms=draw.pick((None, TTL_MS)),
     )
@@ -122,23 +122,25 @@ def claim_execution(draw: Draw) -> ClaimExecutionArgs:
 
 @generator(ClaimExecutionArgs, provokes=errors.InvalidClaimGrant)
 def claim_execution_without_a_grant(draw: Draw) -> ClaimExecutionArgs:
-    """By a worker it is not kept for."""
     execution = draw.eligible()
     return ClaimExecutionArgs(**_claim_of(draw, execution), **draw.worker())
 
 
 @generator(ClaimExecutionArgs, provokes=errors.ClaimGrantExpired)
-def claim_execution_with_an_old_grant(draw: Draw) -> ClaimExecutionArgs:
-    """By the worker it was kept for, too late."""
-    granted = [one for one in draw.executions(Situation.ELIGIBLE) if one.grant is not None]
-    old = [one for one in granted if one.grant is not None and one.grant.expires_at <= draw.now]
+def claim_execution_with_expired_grant(draw: Draw) -> ClaimExecutionArgs:
+    """Claim an execution as the worker whose grant has expired."""
+    granted = [execution for execution in draw.executions(Situation.ELIGIBLE) if execution.grant is not None]
+    old = [
+        execution
+        for execution in granted
+        if execution.grant is not None and execution.grant.expires_at <= draw.now
+    ]
     execution = draw.one_of(old, Pass(milliseconds=TTL_MS) if granted else IssueClaimGrantArgs)
-    return ClaimExecutionArgs(**_claim_of(draw, execution), **_kept_for(execution))
+    return ClaimExecutionArgs(**_claim_of(draw, execution), **_grantee(execution))
 
 
 @generator(IssueGrantAndClaimArgs, provokes=errors.LeaseConflict)
-def claim_execution_that_runs(draw: Draw) -> IssueGrantAndClaimArgs:
-    """For another worker."""
+def claim_running_execution(draw: Draw) -> IssueGrantAndClaimArgs:
     return IssueGrantAndClaimArgs(
         execution_id=draw.running().execution_id,
         lane_id=LANE,
@@ -149,42 +151,49 @@ def claim_execution_that_runs(draw: Draw) -> IssueGrantAndClaimArgs:
 
 
 @generator(ClaimExecutionArgs, provokes=errors.ExecutionNotLeaseable)
-def claim_execution_that_waits(draw: Draw) -> ClaimExecutionArgs:
-    """Although it sleeps."""
+def claim_delayed_execution(draw: Draw) -> ClaimExecutionArgs:
     return ClaimExecutionArgs(**_claim_of(draw, draw.delayed()), **draw.worker())
 
 
 @generator(ClaimExecutionArgs, provokes=errors.UseClaimResumedExecution)
 def claim_execution_that_was_interrupted(draw: Draw) -> ClaimExecutionArgs:
-    """With a new attempt although the old one goes on."""
+    """Claim a new attempt of an execution whose current attempt must be resumed."""
     execution = _granted_after_a_pause(draw)
-    return ClaimExecutionArgs(**_claim_of(draw, execution), **_kept_for(execution))
+    return ClaimExecutionArgs(**_claim_of(draw, execution), **_grantee(execution))
 
 
 def _granted_after_a_pause(draw: Draw) -> Execution:
-    """One that is kept for a worker who is to go on with its attempt."""
-    paused = [one for one in draw.executions(Situation.ELIGIBLE) if one.continuation is Continuation.RESUME]
-    granted = [one for one in paused if one.grant is not None and one.grant.expires_at > draw.now]
+    """Pick an execution that has a grant and whose current attempt must be resumed."""
+    paused = [
+        execution
+        for execution in draw.executions(Situation.ELIGIBLE)
+        if execution.continuation is Continuation.RESUME
+    ]
+    granted = [
+        execution
+        for execution in paused
+        if execution.grant is not None and execution.grant.expires_at > draw.now
+    ]
     return draw.one_of(granted, IssueClaimGrantArgs if paused else DelayExecutionArgs)
 
 
 @generator(ClaimResumedExecutionArgs)
 def claim_resumed_execution(draw: Draw) -> ClaimResumedExecutionArgs:
-    """By the worker it is kept for."""
+    """Resume an execution's attempt as the worker that holds its grant."""
     execution = _granted_after_a_pause(draw)
     return _resumed_claim(draw, execution)
 
 
 @generator(ClaimResumedExecutionArgs, provokes=errors.NotAResumedExecution)
 def claim_resumed_execution_that_never_ran(draw: Draw) -> ClaimResumedExecutionArgs:
-    """Although it needs a new attempt."""
+    """Send a resume claim for an execution that needs a new attempt."""
     return _resumed_claim(draw, _granted(draw, GrantKind.CLAIM, *_NEW_ATTEMPT))
 
 
 def _resumed_claim(draw: Draw, execution: Execution) -> ClaimResumedExecutionArgs:
     return ClaimResumedExecutionArgs(
         execution_id=execution.execution_id,
-        **_kept_for(execution),
+        **_grantee(execution),
         lane_id=execution.lane_id,
         lease_id=draw.new_id(),
         lease_ttl_ms=TTL_MS,
@@ -194,7 +203,7 @@ def _resumed_claim(draw: Draw, execution: Execution) -> ClaimResumedExecutionArg
 
 @generator(IssueGrantAndClaimArgs)
 def issue_grant_and_claim(draw: Draw) -> IssueGrantAndClaimArgs:
-    """With ids of the caller's, or without."""
+    """Grant and claim in one command, with or without caller-supplied lease and attempt ids."""
     return IssueGrantAndClaimArgs(
         execution_id=draw.eligible().execution_id,
         lane_id=LANE,
@@ -206,14 +215,14 @@ def issue_grant_and_claim(draw: Draw) -> IssueGrantAndClaimArgs:
 
 @generator(ClaimCandidateArgs)
 def claim_candidate(draw: Draw) -> ClaimCandidateArgs:
-    """New, resumed or lapsed."""
-    found = [
-        one
-        for one in draw.executions(Situation.ELIGIBLE, Situation.LEASE_EXPIRED, Situation.LEASE_REVOKED)
-        if one.grant is None
+    """Claim an execution that is eligible, or whose lease has expired or was revoked."""
+    candidates = [
+        execution
+        for execution in draw.executions(Situation.ELIGIBLE, Situation.LEASE_EXPIRED, Situation.LEASE_REVOKED)
+        if execution.grant is None
     ]
     return ClaimCandidateArgs(
-        execution_id=draw.one_of(found, CreateExecutionArgs).execution_id,
+        execution_id=draw.one_of(candidates, CreateExecutionArgs).execution_id,
         lane_id=LANE,
         **draw.worker(),
         **draw.minted(),
@@ -227,9 +236,11 @@ def claim_candidate(draw: Draw) -> ClaimCandidateArgs:
 
 @generator(ClaimCandidateArgs, provokes=errors.ExecutionNotReclaimable)
 def claim_candidate_in_its_grace(draw: Draw) -> ClaimCandidateArgs:
-    """Whose lapsed lease is held back from others for a while."""
+    """Claim an execution whose expired lease is still in its reclaim grace period."""
     held_back = [
-        one for one in draw.executions(Situation.LEASE_EXPIRED) if lease_of(one).reclaimable_at is not None
+        execution
+        for execution in draw.executions(Situation.LEASE_EXPIRED)
+        if lease_of(execution).reclaimable_at is not None
     ]
     return ClaimCandidateArgs(
         execution_id=draw.one_of(held_back, ExpireLeaseArgs).execution_id,
@@ -242,8 +253,7 @@ def claim_candidate_in_its_grace(draw: Draw) -> ClaimCandidateArgs:
 
 
 @generator(ClaimCandidateArgs, provokes=errors.ExecutionNotEligible)
-def claim_candidate_that_sleeps(draw: Draw) -> ClaimCandidateArgs:
-    """Which is not claimable."""
+def claim_delayed_candidate(draw: Draw) -> ClaimCandidateArgs:
     return ClaimCandidateArgs(
         execution_id=draw.delayed().execution_id,
         lane_id=LANE,
@@ -256,7 +266,7 @@ def claim_candidate_that_sleeps(draw: Draw) -> ClaimCandidateArgs:
 
 @generator(ClaimBatchArgs)
 def claim_batch(draw: Draw) -> ClaimBatchArgs:
-    """Up to three of the lane."""
+    """Claim up to three executions in one batch."""
     draw.eligible()
     return ClaimBatchArgs(
         lanes=(LANE,) if draw.chance(0.7) else (LANE, "second"),
@@ -271,7 +281,7 @@ def claim_batch(draw: Draw) -> ClaimBatchArgs:
 
 @generator(ClaimForWorkerArgs)
 def claim_for_worker(draw: Draw) -> ClaimForWorkerArgs:
-    """The most urgent of the lane."""
+    """Request a grant for the most urgent execution in the default lane."""
     return ClaimForWorkerArgs(
         lane_id=LANE, **draw.worker(), worker_capabilities=draw.capabilities(), grant_ttl_ms=TTL_MS
     )
@@ -279,19 +289,18 @@ def claim_for_worker(draw: Draw) -> ClaimForWorkerArgs:
 
 @generator(RenewLeaseArgs)
 def renew_lease(draw: Draw) -> RenewLeaseArgs:
-    """For longer, or for less than is left, which changes nothing."""
+    """Renew a lease. A TTL shorter than the remaining time changes nothing."""
     return RenewLeaseArgs(**draw.fenced(draw.running()), lease_ttl_ms=draw.pick((1, TTL_MS, 2 * TTL_MS)))
 
 
 @generator(MarkLeaseExpiredArgs)
 def mark_lease_expired(draw: Draw) -> MarkLeaseExpiredArgs:
-    """Past its expiry."""
     return MarkLeaseExpiredArgs(execution_id=draw.overdue().execution_id)
 
 
 @generator(ExpireLeaseArgs)
 def expire_lease(draw: Draw) -> ExpireLeaseArgs:
-    """With a grace or without."""
+    """Expire an overdue lease, with or without a reclaim grace period."""
     return ExpireLeaseArgs(
         execution_id=draw.overdue().execution_id, reclaim_grace_ms=draw.pick((0, 1_000, TTL_MS))
     )
@@ -299,16 +308,18 @@ def expire_lease(draw: Draw) -> ExpireLeaseArgs:
 
 @generator(EndReclaimGraceArgs)
 def end_reclaim_grace(draw: Draw) -> EndReclaimGraceArgs:
-    """Over or not yet."""
+    """End a reclaim grace period, whether or not it has elapsed."""
     held_back = [
-        one for one in draw.executions(Situation.LEASE_EXPIRED) if lease_of(one).reclaimable_at is not None
+        execution
+        for execution in draw.executions(Situation.LEASE_EXPIRED)
+        if lease_of(execution).reclaimable_at is not None
     ]
     return EndReclaimGraceArgs(execution_id=draw.one_of(held_back, ExpireLeaseArgs).execution_id)
 
 
 @generator(RevokeLeaseArgs)
 def revoke_lease(draw: Draw) -> RevokeLeaseArgs:
-    """Whoever holds it, or only if it is the one that is meant."""
+    """Revoke a lease, either unconditionally or only if it has the expected id."""
     execution = draw.running()
     expected = lease_of(execution).lease_id if draw.chance(0.5) else None
     return RevokeLeaseArgs(
@@ -318,7 +329,6 @@ def revoke_lease(draw: Draw) -> RevokeLeaseArgs:
 
 @generator(IssueReclaimGrantArgs)
 def issue_reclaim_grant(draw: Draw) -> IssueReclaimGrantArgs:
-    """For one of the workers."""
     return IssueReclaimGrantArgs(
         execution_id=draw.lapsed().execution_id,
         **draw.worker(),
@@ -330,11 +340,11 @@ def issue_reclaim_grant(draw: Draw) -> IssueReclaimGrantArgs:
 
 @generator(ReclaimExecutionArgs)
 def reclaim_execution(draw: Draw) -> ReclaimExecutionArgs:
-    """By the worker it is kept for."""
+    """Reclaim an execution as the worker that holds its reclaim grant."""
     execution = _granted(draw, GrantKind.RECLAIM)
     return ReclaimExecutionArgs(
         execution_id=execution.execution_id,
-        **_kept_for(execution),
+        **_grantee(execution),
         lane_id=LANE,
         **draw.minted(),
         lease_ttl_ms=TTL_MS,

@@ -1,4 +1,4 @@
-"""Generators for declarations and overrides of budgets and quota policies."""
+"""Generators for the declared values and overrides of budgets and quota policies."""
 
 from __future__ import annotations
 
@@ -21,29 +21,29 @@ from flowfabric.testing.model.generators.budgets import budget_of, create_budget
 
 
 def declarer(draw: Draw) -> Declarer:
-    """A process that starts, or a worker that starts or renews."""
-    workers = [one.worker_instance_id for one in draw.world.all(WorkerRegistration)]
+    """Return a random declarer: a starting process, or a worker that starts or renews."""
+    workers = [worker.worker_instance_id for worker in draw.world.all(WorkerRegistration)]
     instance_id = draw.pick(("", "gone", *workers))
     return Declarer(worker_instance_id=instance_id, is_renewal=bool(instance_id) and draw.chance(0.5))
 
 
 @generator(DeclareBudgetArgs)
 def declare_budget(draw: Draw) -> DeclareBudgetArgs:
-    """Any values for one that exists."""
+    """Declare random values for an existing budget."""
     budget = replace(create_budget(draw), budget_id=budget_of(draw).budget_id)
     return DeclareBudgetArgs(budget=budget, declarer=declarer(draw))
 
 
 @generator(RemoveBudgetOverridesArgs)
 def remove_budget_overrides(draw: Draw) -> RemoveBudgetOverridesArgs:
-    """One or all."""
+    """Remove one or all of a budget's overrides."""
     settings = draw.pick(((), ("hard.tokens",)))
     return RemoveBudgetOverridesArgs(budget_id=budget_of(draw).budget_id, settings=settings)
 
 
 @generator(DeclareQuotaPolicyArgs)
 def declare_quota_policy(draw: Draw) -> DeclareQuotaPolicyArgs:
-    """Any limits for one that exists."""
+    """Declare random limits for an existing quota policy."""
     quota = CreateQuotaPolicyArgs(
         quota_policy_id=_policy_id(draw),
         namespace=NAMESPACE,
@@ -56,7 +56,7 @@ def declare_quota_policy(draw: Draw) -> DeclareQuotaPolicyArgs:
 
 @generator(ChangeQuotaLimitsArgs)
 def change_quota_limits(draw: Draw) -> ChangeQuotaLimitsArgs:
-    """Higher, lower, none, or as they are."""
+    """Raise, lower, remove or keep each limit of a quota policy."""
     return ChangeQuotaLimitsArgs(
         quota_policy_id=_policy_id(draw),
         window_seconds=draw.pick((None, 1, 60)),
@@ -67,33 +67,32 @@ def change_quota_limits(draw: Draw) -> ChangeQuotaLimitsArgs:
 
 @generator(RemoveQuotaOverridesArgs)
 def remove_quota_overrides(draw: Draw) -> RemoveQuotaOverridesArgs:
-    """One or all."""
+    """Remove one or all of a quota policy's overrides."""
     settings = draw.pick(((), ("max_requests",)))
     return RemoveQuotaOverridesArgs(quota_policy_id=_policy_id(draw), settings=settings)
 
 
 @generator(ListQuotaPoliciesArgs)
 def list_quota_policies(draw: Draw) -> ListQuotaPoliciesArgs:
-    """A short page or all."""
     return ListQuotaPoliciesArgs(limit=draw.pick((1, 100)))
 
 
 @generator(UpdateQuotaKeysArgs)
 def update_quota_keys(draw: Draw) -> UpdateQuotaKeysArgs:
-    """Due or not."""
+    """Propagate a quota policy's limits to its keys, whether or not that is due."""
     return UpdateQuotaKeysArgs(quota_identity=quota_of(draw).identity)
 
 
 @generator(UpdateQuotaKeyArgs)
 def update_quota_key(draw: Draw) -> UpdateQuotaKeyArgs:
-    """Of a key if one is in use."""
-    copies = [one for one in draw.world.all(QuotaPolicy) if one.copy_of]
+    """Update the limits of one quota key, or of a policy if no key is in use."""
+    copies = [quota for quota in draw.world.all(QuotaPolicy) if quota.copy_of]
     return UpdateQuotaKeyArgs(quota_identity=(draw.pick(copies) if copies else quota_of(draw)).identity)
 
 
 @generator(SettleQuotaKeysArgs)
 def settle_quota_keys(draw: Draw) -> SettleQuotaKeysArgs:
-    """For a pass that is out of date: settling the current one would leave keys behind."""
+    """Settle an outdated update pass. Settling the current pass would leave some keys not updated."""
     return SettleQuotaKeysArgs(quota_identity=quota_of(draw).identity, limits_revision=0, due_at=0)
 
 

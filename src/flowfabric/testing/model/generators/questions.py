@@ -1,4 +1,4 @@
-"""Questions to people: approvals, answers, and the inbox."""
+"""Generators for approvals, answers and the question inbox."""
 
 from __future__ import annotations
 
@@ -22,19 +22,21 @@ from flowfabric.testing.model.draw import Draw, generator, is_held
 PEOPLE: Final = ("ada", "bob", "eve")
 
 
-def _open(draw: Draw) -> list[Waitpoint]:
-    return [one for one in draw.world.all(Waitpoint) if open_question(one)]
+def _open_questions(draw: Draw) -> list[Waitpoint]:
+    return [waitpoint for waitpoint in draw.world.all(Waitpoint) if open_question(waitpoint)]
 
 
 @generator(RequestApprovalArgs)
 def request_approval(draw: Draw) -> RequestApprovalArgs:
-    """A new one, or one that was requested before."""
+    """Request a new approval, or repeat an earlier request."""
     draw.keyring()
     execution = draw.running()
-    own = [
-        one for one in draw.world.all(Waitpoint) if one.question and one.execution_id == execution.identity
+    existing = [
+        waitpoint
+        for waitpoint in draw.world.all(Waitpoint)
+        if waitpoint.question and waitpoint.execution_id == execution.identity
     ]
-    waitpoint_id = draw.pick(own).waitpoint_id if own and draw.chance(0.5) else draw.new_id()
+    waitpoint_id = draw.pick(existing).waitpoint_id if existing and draw.chance(0.5) else draw.new_id()
     terms = ApprovalTerms(
         of=draw.pick(((), PEOPLE)), quorum=draw.pick((1, 2)), timeout_ms=draw.pick((None, 4 * TTL_MS))
     )
@@ -45,27 +47,34 @@ def request_approval(draw: Draw) -> RequestApprovalArgs:
 
 @generator(SuspendBranchesArgs)
 def wait_for_an_approval(draw: Draw) -> SuspendBranchesArgs:
-    """As its handler does once people are notified."""
-    held = {one.execution_id: one for one in draw.executions() if is_held(one, draw.now)}
-    asked = draw.one_of([one for one in _open(draw) if one.execution_id in held], RequestApprovalArgs)
+    """Suspend on an open approval, as a handler does after notifying the approvers."""
+    held = {
+        execution.execution_id: execution for execution in draw.executions() if is_held(execution, draw.now)
+    }
+    question = draw.one_of(
+        [waitpoint for waitpoint in _open_questions(draw) if waitpoint.execution_id in held],
+        RequestApprovalArgs,
+    )
     wait = BranchWait(
-        name=asked.waitpoint_id,
+        name=question.waitpoint_id,
         ordinal=0,
-        waitpoints=(FreshWaitpoint(waitpoint_id=asked.waitpoint_id, waitpoint_key=asked.waitpoint_key),),
-        resume_condition=Single(waitpoint_key=asked.waitpoint_key),
+        waitpoints=(
+            FreshWaitpoint(waitpoint_id=question.waitpoint_id, waitpoint_key=question.waitpoint_key),
+        ),
+        resume_condition=Single(waitpoint_key=question.waitpoint_key),
     )
     return SuspendBranchesArgs(
-        **draw.fenced(held[asked.execution_id]), suspension_id=draw.new_id(), waits=(wait,)
+        **draw.fenced(held[question.execution_id]), suspension_id=draw.new_id(), waits=(wait,)
     )
 
 
 @generator(AnswerQuestionArgs)
 def answer_question(draw: Draw) -> AnswerQuestionArgs:
-    """Mostly yes."""
-    asked = draw.one_of(_open(draw), RequestApprovalArgs)
+    """Answer an open question, usually with an approval."""
+    question = draw.one_of(_open_questions(draw), RequestApprovalArgs)
     return AnswerQuestionArgs(
-        execution_id=asked.execution_id,
-        name=draw.pick((asked.waitpoint_key, asked.waitpoint_id)),
+        execution_id=question.execution_id,
+        name=draw.pick((question.waitpoint_key, question.waitpoint_id)),
         by=draw.pick(PEOPLE),
         payload=b'{"approved":false}' if draw.chance(0.2) else b'{"approved":true}',
     )
@@ -73,14 +82,14 @@ def answer_question(draw: Draw) -> AnswerQuestionArgs:
 
 @generator(RevokeAnswerArgs)
 def revoke_answer(draw: Draw) -> RevokeAnswerArgs:
-    """Whether or not the person has answered."""
-    asked = draw.one_of(_open(draw), RequestApprovalArgs)
+    """Revoke a random person's answer, which may not exist."""
+    question = draw.one_of(_open_questions(draw), RequestApprovalArgs)
     return RevokeAnswerArgs(
-        execution_id=asked.execution_id, name=asked.waitpoint_id, person=draw.pick(PEOPLE)
+        execution_id=question.execution_id, name=question.waitpoint_id, person=draw.pick(PEOPLE)
     )
 
 
 @generator(ListQuestionsArgs)
 def list_questions(draw: Draw) -> ListQuestionsArgs:
-    """Everybody's, or one person's."""
+    """List all open questions, or only the questions for one person."""
     return ListQuestionsArgs(of=draw.pick((None, *PEOPLE)), limit=draw.pick((1, 50)))

@@ -40,7 +40,7 @@ def _settle_usage(draw: Draw) -> SettleUsageArgs:
         *draw.world.all(BudgetLedger),
         *draw.world.all(ExecutionCost),
     ]
-    account = draw.one_of([one for one in accounts if one.reservations], ReserveUsageArgs)
+    account = draw.one_of([candidate for candidate in accounts if candidate.reservations], ReserveUsageArgs)
     return SettleUsageArgs(
         execution_id=account.spender if isinstance(account, BudgetLedger) else account.execution_id,
         budget_id=account.budget_id if isinstance(account, BudgetLedger) else None,
@@ -50,7 +50,7 @@ def _settle_usage(draw: Draw) -> SettleUsageArgs:
 
 
 @generator(LapseReservationsArgs, unbounded=True)
-def _lapse_reservations(draw: Draw) -> LapseReservationsArgs:
+def _expire_reservations(draw: Draw) -> LapseReservationsArgs:
     return LapseReservationsArgs(
         ledger_id=draw.one_of(draw.world.all(BudgetLedger), ReserveUsageArgs).identity
     )
@@ -58,11 +58,11 @@ def _lapse_reservations(draw: Draw) -> LapseReservationsArgs:
 
 @generator(SuspendBranchesArgs)
 def _wait_for_headroom(draw: Draw) -> SuspendBranchesArgs:
-    wanted = HeadroomWait(budget_id=_budget_id(draw), dimension="tokens", amount=draw.pick((1, 1_000)))
+    wait = HeadroomWait(budget_id=_budget_id(draw), dimension="tokens", amount=draw.pick((1, 1_000)))
     if draw.chance(0.3):
-        wanted = HeadroomWait(budget_id=wanted.budget_id, dimension="tokens", amount=0, until_open=True)
+        wait = HeadroomWait(budget_id=wait.budget_id, dimension="tokens", amount=0, until_open=True)
     return SuspendBranchesArgs(
-        **draw.fenced(draw.running()), suspension_id=draw.new_id(), headroom=(wanted,), wake_at=draw.later()
+        **draw.fenced(draw.running()), suspension_id=draw.new_id(), headroom=(wait,), wake_at=draw.later()
     )
 
 

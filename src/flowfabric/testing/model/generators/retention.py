@@ -1,4 +1,4 @@
-"""Removing what ended long ago: what is too young stays, and with no retention at all it goes at once."""
+"""Generators for retention, with a period that either keeps finished work or deletes it immediately."""
 
 from __future__ import annotations
 
@@ -28,31 +28,31 @@ KEYS_MAX: Final = 3
 
 @generator(TrimRetentionArgs, unbounded=True)
 def trim_retention(draw: Draw) -> TrimRetentionArgs:
-    """One pass over everything, as the engine makes it."""
+    """Run one retention pass over all namespaces, as the engine does."""
     return TrimRetentionArgs(retention_ms=_retention_ms(draw), limit=draw.pick((1, 100)))
 
 
 @generator(TrimRetentionArgs, provokes=errors.Unauthorized)
 def trim_retention_of_one_namespace(draw: Draw) -> TrimRetentionArgs:
-    """By a caller that may not."""
+    """Request a retention pass as a caller restricted to one namespace, which is not permitted."""
     return TrimRetentionArgs(limit=draw.pick((1, 100)))
 
 
 @generator(LogActArgs, unbounded=True)
 def log_act(draw: Draw) -> LogActArgs:
-    """What the engine logs of a pass that it was asked for."""
+    """Write the operator log entry for a requested retention pass."""
     return LogActArgs(act="retention_trimmed", namespace="", told={"retention_ms": _retention_ms(draw)})
 
 
 @generator(TrimExecutionArgs)
 def trim_execution(draw: Draw) -> TrimExecutionArgs:
-    """Ended or not, too young or not."""
+    """Trim an execution that may be unfinished or still within its retention period."""
     return TrimExecutionArgs(execution_id=_execution(draw).execution_id, retention_ms=_retention_ms(draw))
 
 
 @generator(RemoveExecutionArgs)
 def remove_execution(draw: Draw) -> RemoveExecutionArgs:
-    """Only the first step, as a process leaves it that ends then."""
+    """Run only the first step of an execution's removal, as if the process then crashed."""
     execution_id = _execution(draw).execution_id
     core = key_for(Execution, execution_id)
     owned = [key for key in sorted(draw.world.records) if is_owned(key, execution_id) and key != core]
@@ -64,36 +64,36 @@ def remove_execution(draw: Draw) -> RemoveExecutionArgs:
 
 
 @generator(CreateExecutionArgs, provokes=errors.Contention)
-def create_what_is_being_removed(draw: Draw) -> CreateExecutionArgs:
-    """Under the id of an execution of which something is left."""
-    leaving = [one for one in draw.world.all(Execution) if one.removing_since is not None]
+def create_execution_during_removal(draw: Draw) -> CreateExecutionArgs:
+    """Reuse the id of an execution whose removal is still in progress."""
+    leaving = [execution for execution in draw.world.all(Execution) if execution.removing_since is not None]
     execution = draw.one_of(leaving, RemoveExecutionArgs, CompleteExecutionArgs)
     return draw.creation(execution_id=execution.execution_id, namespace=execution.namespace)
 
 
 @generator(TrimFlowArgs)
 def trim_flow(draw: Draw) -> TrimFlowArgs:
-    """Ended or not, too young or not."""
+    """Trim a flow that may be unfinished or still within its retention period."""
     return TrimFlowArgs(flow_identity=_flow(draw), retention_ms=_retention_ms(draw))
 
 
 @generator(RemoveFlowArgs)
 def remove_flow(draw: Draw) -> RemoveFlowArgs:
-    """Only the first step, as a process leaves it that ends then."""
-    asked = RemoveFlowArgs(flow_identity=_flow(draw), retention_ms=_retention_ms(draw))
-    flow, progress = (draw.world.find(kind, asked.flow_identity) for kind in (Flow, FlowProgress))
+    """Run only the first step of a flow's removal, as if the process then crashed."""
+    command = RemoveFlowArgs(flow_identity=_flow(draw), retention_ms=_retention_ms(draw))
+    flow, progress = (draw.world.find(kind, command.flow_identity) for kind in (Flow, FlowProgress))
     if isinstance(flow, Flow) and isinstance(progress, FlowProgress):
-        return replace(asked, members_checked_for=flow_due_at(flow, progress, asked))
-    return asked
+        return replace(command, members_checked_for=flow_due_at(flow, progress, command))
+    return command
 
 
 def _retention_ms(draw: Draw) -> int:
-    """For what has to stay, and for what may go at once."""
+    """Pick a retention period: the default, which keeps everything in a case, or zero."""
     return draw.pick((0, RETENTION_MS))
 
 
 def _execution(draw: Draw) -> Execution:
-    """Any, but more often one that has ended."""
+    """Pick an execution, preferring finished executions."""
     ended = draw.executions(*TERMINAL)
     return draw.pick(ended) if ended and draw.chance(0.8) else draw.execution()
 

@@ -25,7 +25,7 @@ from flowfabric.testing.model.draw import Draw, generator
 
 @generator(RecordStepArgs)
 def record_compensation(draw: Draw) -> RecordStepArgs:
-    """Registered, or carried out in a rollback."""
+    """Record a compensation as registered, or as executed during a rollback."""
     execution = draw.running()
     is_forward = execution.rollback is None or is_stopping(execution)
     state = CompensationState.REGISTERED if is_forward else CompensationState.DONE
@@ -36,7 +36,7 @@ def record_compensation(draw: Draw) -> RecordStepArgs:
 
 @generator(CancelExecutionArgs)
 def cancel_parent_of_compensations(draw: Draw) -> CancelExecutionArgs:
-    """It waits for its children."""
+    """Cancel a parent that must wait for its children's compensations."""
     parents = draw.world.all(CompensatingChildren)
     parent = draw.one_of(parents, SubmitChildrenArgs, ClaimCandidateArgs, RecordStepArgs)
     return CancelExecutionArgs(execution_id=parent.execution_id, reason="unwanted")
@@ -44,8 +44,10 @@ def cancel_parent_of_compensations(draw: Draw) -> CancelExecutionArgs:
 
 @generator(CancelExecutionArgs)
 def cancel_execution_with_compensations(draw: Draw) -> CancelExecutionArgs:
-    """With its rollback, or without."""
-    execution = draw.one_of([one for one in draw.executions() if one.compensations], RecordStepArgs)
+    """Cancel an execution that has compensations, with or without a rollback."""
+    execution = draw.one_of(
+        [execution for execution in draw.executions() if execution.compensations], RecordStepArgs
+    )
     return CancelExecutionArgs(
         execution_id=execution.execution_id, reason="unwanted", rollback=draw.chance(0.8)
     )
@@ -53,19 +55,21 @@ def cancel_execution_with_compensations(draw: Draw) -> CancelExecutionArgs:
 
 @generator(ClaimCompensationArgs)
 def claim_compensation(draw: Draw) -> Any:
-    """In a rollback; or the next command on the way there."""
-    for one in draw.executions(Situation.RUNNING):
-        if one.rollback is not None and not is_stopping(one):
+    """Claim a compensation during a rollback, or return the next command that leads to a rollback."""
+    for execution in draw.executions(Situation.RUNNING):
+        if execution.rollback is not None and not is_stopping(execution):
             return ClaimCompensationArgs(
-                **draw.fenced(one), name=str(CompensationState.REGISTERED), ordinal=0
+                **draw.fenced(execution), name=str(CompensationState.REGISTERED), ordinal=0
             )
     return _towards_a_rollback(draw)
 
 
 @generator(ForkExecutionArgs)
-def fork_behind_a_compensation(draw: Draw) -> Any:
-    """The fork shares it; or the step that the fork begins with."""
-    original = draw.one_of([one for one in draw.executions() if one.compensations], RecordStepArgs)
+def fork_after_a_compensation(draw: Draw) -> Any:
+    """Fork an execution so that the fork shares a compensation, or record the step to fork from."""
+    original = draw.one_of(
+        [execution for execution in draw.executions() if execution.compensations], RecordStepArgs
+    )
     if draw.chance(0.5) and original in draw.executions(Situation.RUNNING):
         return RecordStepArgs(**draw.fenced(original), name="later", ordinal=0, value=draw.payload())
     return ForkExecutionArgs(execution_id=original.execution_id, step="later")
@@ -73,36 +77,43 @@ def fork_behind_a_compensation(draw: Draw) -> Any:
 
 @generator(BeginRollbackArgs)
 def begin_rollback(draw: Draw) -> BeginRollbackArgs:
-    """By a holder that a rollback waits for, or by any."""
-    stopping = [one for one in draw.executions() if is_stopping(one) and one.lease is not None]
+    """Begin a rollback as the lease holder of a stopping execution, or of any running execution."""
+    stopping = [
+        execution for execution in draw.executions() if is_stopping(execution) and execution.lease is not None
+    ]
     execution = draw.pick(stopping) if stopping else draw.running()
     return BeginRollbackArgs(execution_id=execution.execution_id, fence=draw.fenced(execution)["fence"])
 
 
 @generator(ReplayExecutionArgs, provokes=errors.ReplayNotAllowed)
 def replay_execution_that_was_rolled_back(draw: Draw) -> Any:
-    """With its journal; or the next command on the way there, which is too long to be left to chance."""
-    for one in draw.executions():
-        if one.rollback is not None and one.rollback.is_finished:
-            return ReplayExecutionArgs(execution_id=one.execution_id, keep_journal=True)
+    """Replay a rolled-back execution with its journal, or return the next command towards that state.
+
+    Random commands would rarely reach the end of a rollback.
+    """
+    for execution in draw.executions():
+        if execution.rollback is not None and execution.rollback.is_finished:
+            return ReplayExecutionArgs(execution_id=execution.execution_id, keep_journal=True)
     return _towards_a_rollback(draw)
 
 
 def _towards_a_rollback(draw: Draw) -> Any:
-    """The next command on the way from a compensation to the end of its rollback."""
-    for one in draw.executions(Situation.RUNNING):
-        if is_stopping(one):
+    """Return the next command on the path from registering a compensation to finishing the rollback."""
+    for execution in draw.executions(Situation.RUNNING):
+        if is_stopping(execution):
             return begin_rollback(draw)
-        if one.rollback is not None:
-            return CompleteExecutionArgs(**draw.fenced(one))
-        if one.compensations:
-            return FailExecutionArgs(**draw.fenced(one), failure_reason="sold out", failure_category="fatal")
-    for one in draw.executions(Situation.ELIGIBLE):
-        if one.rollback is not None:
+        if execution.rollback is not None:
+            return CompleteExecutionArgs(**draw.fenced(execution))
+        if execution.compensations:
+            return FailExecutionArgs(
+                **draw.fenced(execution), failure_reason="sold out", failure_category="fatal"
+            )
+    for execution in draw.executions(Situation.ELIGIBLE):
+        if execution.rollback is not None:
             return ClaimCandidateArgs(
-                execution_id=one.execution_id,
-                lane_id=one.lane_id,
-                worker_capabilities=frozenset(one.capabilities),
+                execution_id=execution.execution_id,
+                lane_id=execution.lane_id,
+                worker_capabilities=frozenset(execution.capabilities),
                 lease_ttl_ms=TTL_MS,
                 **draw.worker(),
                 **draw.minted(),

@@ -1,4 +1,4 @@
-"""Schedules, with times so far apart that long steps of the clock stay cheap."""
+"""Generators for schedules. They fire only daily, so that large clock advances stay cheap."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from flowfabric.testing.model.generators.overrides import declarer
 
 @generator(CreateScheduleArgs)
 def create_schedule(draw: Draw) -> CreateScheduleArgs:
-    """Under one of a few names."""
+    """Create a schedule with one of two names."""
     return CreateScheduleArgs(
         namespace=NAMESPACE,
         name=draw.pick(("digest", "sweep / all")),
@@ -40,7 +40,7 @@ def create_schedule(draw: Draw) -> CreateScheduleArgs:
 
 @generator(CreateScheduleArgs, provokes=errors.ScheduleConflict)
 def create_schedule_again(draw: Draw) -> CreateScheduleArgs:
-    """With another definition."""
+    """Reuse an existing schedule's name with a different definition."""
     return CreateScheduleArgs(
         namespace=NAMESPACE,
         name=_schedule(draw).name,
@@ -51,7 +51,7 @@ def create_schedule_again(draw: Draw) -> CreateScheduleArgs:
 
 @generator(DeclareScheduleArgs)
 def declare_schedule(draw: Draw) -> DeclareScheduleArgs:
-    """By an earlier or a later version, with a schedule or without."""
+    """Declare a schedule's values, or its absence, as an older or a newer handler version."""
     timing, submission = (_timing(draw), draw.creation()) if draw.chance(0.7) else (None, None)
     return DeclareScheduleArgs(
         namespace=NAMESPACE,
@@ -66,38 +66,37 @@ def declare_schedule(draw: Draw) -> DeclareScheduleArgs:
 
 @generator(ChangeScheduleArgs)
 def change_schedule(draw: Draw) -> ChangeScheduleArgs:
-    """To any timing."""
     return ChangeScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name, timing=_timing(draw))
 
 
 @generator(RemoveScheduleOverridesArgs)
 def remove_schedule_overrides(draw: Draw) -> RemoveScheduleOverridesArgs:
-    """One or all."""
+    """Remove one or all of a schedule's overrides."""
     settings = draw.pick(((), ("when",)))
     return RemoveScheduleOverridesArgs(namespace=NAMESPACE, name=_schedule(draw).name, settings=settings)
 
 
 @generator(PauseScheduleArgs)
 def pause_schedule(draw: Draw) -> PauseScheduleArgs:
-    """Paused or not."""
+    """Pause a schedule that may already be paused."""
     return PauseScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name)
 
 
 @generator(ResumeScheduleArgs)
 def resume_schedule(draw: Draw) -> ResumeScheduleArgs:
-    """Paused or not."""
+    """Resume a schedule that may not be paused."""
     return ResumeScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name)
 
 
 @generator(TriggerScheduleArgs)
 def trigger_schedule(draw: Draw) -> TriggerScheduleArgs:
-    """Whatever runs."""
+    """Trigger a schedule, whether or not it has a run in progress."""
     return TriggerScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name)
 
 
 @generator(BackfillScheduleArgs)
 def backfill_schedule(draw: Draw) -> BackfillScheduleArgs:
-    """Over the last two days."""
+    """Backfill a schedule over the last two days."""
     return BackfillScheduleArgs(
         namespace=NAMESPACE, name=_schedule(draw).name, start=draw.later() - 2 * DAY_MS, end=draw.later()
     )
@@ -105,36 +104,34 @@ def backfill_schedule(draw: Draw) -> BackfillScheduleArgs:
 
 @generator(DeleteScheduleArgs)
 def delete_schedule(draw: Draw) -> DeleteScheduleArgs:
-    """With or without runs."""
     return DeleteScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name)
 
 
 @generator(DescribeScheduleArgs)
 def describe_schedule(draw: Draw) -> DescribeScheduleArgs:
-    """One that exists."""
     return DescribeScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name)
 
 
 @generator(DescribeScheduleArgs, provokes=errors.ScheduleNotFound)
 def describe_unknown_schedule(draw: Draw) -> DescribeScheduleArgs:
-    """One that nobody has created."""
     return DescribeScheduleArgs(namespace=NAMESPACE, name=draw.new_id())
 
 
 @generator(ListSchedulesArgs)
 def list_schedules(draw: Draw) -> ListSchedulesArgs:
-    """A short page or all."""
     return ListSchedulesArgs(limit=draw.pick((1, 100)))
 
 
 @generator(TickScheduleArgs, unbounded=True)
 def tick_schedule(draw: Draw) -> TickScheduleArgs:
-    """Due or not."""
+    """Tick a schedule, whether or not it is due."""
     return TickScheduleArgs(schedule_identity=_schedule(draw).identity)
 
 
 def _schedule(draw: Draw) -> Schedule:
-    return draw.one_of([one for one in draw.world.all(Schedule) if not one.ended], CreateScheduleArgs)
+    return draw.one_of(
+        [schedule for schedule in draw.world.all(Schedule) if not schedule.ended], CreateScheduleArgs
+    )
 
 
 def _timing(draw: Draw) -> ScheduleTiming:

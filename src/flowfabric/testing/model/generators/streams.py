@@ -1,4 +1,4 @@
-"""What a running attempt writes: frames, and the journal of its steps."""
+"""Generators for the output of a running attempt: stream frames, journal entries and notes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LIVE_TTL_MS = 1_000
 
 @generator(AppendFrameArgs)
 def append_frame(draw: Draw) -> AppendFrameArgs:
-    """A durable one or a live one, in a stream that may be trimmed."""
+    """Append a durable or best-effort frame, sometimes with a length limit that trims the stream."""
     return _frame(
         draw,
         draw.running(),
@@ -44,33 +44,36 @@ def _frame(draw: Draw, execution: Execution, **fields: object) -> AppendFrameArg
 
 @generator(AppendFrameArgs)
 def append_summary_patch(draw: Draw) -> AppendFrameArgs:
-    """A merge patch to the summary."""
+    """Append a JSON merge patch to a stream's summary."""
     patch = draw.pick((b'{"a":1}', b'{"a":null}', b'{"b":{"c":[1.5,"x"]}}'))
     return _frame(draw, draw.running(), payload=patch, mode=SummaryMode())
 
 
 @generator(AppendFrameArgs, provokes=errors.StreamClosed)
 def append_frame_after_the_end(draw: Draw) -> AppendFrameArgs:
-    """Of the attempt, by the one who held it."""
-    ended = [one for one in draw.executions() if one.completed_at is not None and one.attempt is not None]
+    """Append a frame with the last lease of a finished execution."""
+    ended = [
+        execution
+        for execution in draw.executions()
+        if execution.completed_at is not None and execution.attempt is not None
+    ]
     return _frame(draw, draw.one_of(ended, CompleteExecutionArgs))
 
 
 @generator(AppendFrameArgs, provokes=errors.StaleOwnerCannotAppend)
-def append_frame_of_another(draw: Draw) -> AppendFrameArgs:
-    """With a lease that nobody has."""
+def append_frame_with_unknown_lease(draw: Draw) -> AppendFrameArgs:
     return _frame(draw, draw.running(), lease_id=draw.new_id())
 
 
 @generator(AppendFrameArgs, provokes=errors.RetentionLimitExceeded)
 def append_a_frame_that_is_too_large(draw: Draw) -> AppendFrameArgs:
-    """For the cap that the writer names."""
+    """Append a frame that exceeds the size limit given in the command."""
     return _frame(draw, draw.running(), payload=b"1234", max_payload_bytes=3)
 
 
 @generator(ReadFramesArgs)
 def read_frames(draw: Draw) -> ReadFramesArgs:
-    """All of them, or some."""
+    """Read all of a stream's frames, or a range of them."""
     stream = draw.one_of(draw.world.all(StreamMeta), AppendFrameArgs)
     return ReadFramesArgs(
         execution_id=stream.execution_id,
@@ -84,7 +87,7 @@ def read_frames(draw: Draw) -> ReadFramesArgs:
 
 @generator(TailFramesArgs)
 def tail_frames(draw: Draw) -> TailFramesArgs:
-    """Without waiting, because nobody would write meanwhile."""
+    """Tail a stream without blocking, since nothing writes concurrently."""
     stream = draw.one_of(draw.world.all(StreamMeta), AppendFrameArgs)
     return TailFramesArgs(
         execution_id=stream.execution_id,
@@ -95,21 +98,21 @@ def tail_frames(draw: Draw) -> TailFramesArgs:
 
 @generator(TailFramesArgs, provokes=errors.InvalidInput)
 def tail_frames_from_the_end(draw: Draw) -> TailFramesArgs:
-    """Which is no position."""
+    """Tail a stream after the ``END`` marker, which is not a valid position."""
     return TailFramesArgs(execution_id=draw.execution().execution_id, attempt_index=0, after=END)
 
 
 @generator(ReadSummaryArgs)
 def read_summary(draw: Draw) -> ReadSummaryArgs:
-    """Of an attempt that may have one."""
+    """Read the summary of a stream that may not have a summary."""
     stream = draw.one_of(draw.world.all(StreamMeta), AppendFrameArgs)
     return ReadSummaryArgs(execution_id=stream.execution_id, attempt_index=stream.attempt_index)
 
 
 @generator(ExpireLiveFramesArgs)
 def expire_live_frames(draw: Draw) -> ExpireLiveFramesArgs:
-    """Due or not."""
-    live = [one for one in draw.world.all(StreamMeta) if one.live_expires_at is not None]
+    """Expire a stream's best-effort frames, whether or not they are due."""
+    live = [stream for stream in draw.world.all(StreamMeta) if stream.live_expires_at is not None]
     stream = draw.one_of(live, AppendFrameArgs)
     if (stream.live_expires_at or 0) > draw.now and draw.chance(0.5):
         draw.one_of([], Pass(milliseconds=LIVE_TTL_MS))
@@ -121,14 +124,16 @@ def expire_live_frames(draw: Draw) -> ExpireLiveFramesArgs:
 
 @generator(RecordStepArgs)
 def record_step(draw: Draw) -> RecordStepArgs:
-    """New, or recorded before. It withdraws a question, if the execution has asked one."""
+    """Record a new or repeated step, withdrawing the execution's question if it has asked one."""
     execution = draw.running()
-    asked = (
-        one for one in draw.world.all(Waitpoint) if one.question and one.execution_id == execution.identity
+    questions = (
+        waitpoint
+        for waitpoint in draw.world.all(Waitpoint)
+        if waitpoint.question and waitpoint.execution_id == execution.identity
     )
     return RecordStepArgs(
         **draw.fenced(execution),
-        withdrawn_question=next((one.waitpoint_id for one in asked), None),
+        withdrawn_question=next((question.waitpoint_id for question in questions), None),
         name=draw.pick(("write", "read")),
         ordinal=draw.pick((0, 1)),
         value=draw.payload(),
@@ -137,7 +142,7 @@ def record_step(draw: Draw) -> RecordStepArgs:
 
 @generator(RecordSleepArgs)
 def record_sleep(draw: Draw) -> RecordSleepArgs:
-    """New, or recorded before."""
+    """Record a new or repeated sleep."""
     return RecordSleepArgs(
         **draw.fenced(draw.running()), name="nap", ordinal=draw.pick((0, 1)), wake_at=draw.later()
     )
@@ -145,13 +150,15 @@ def record_sleep(draw: Draw) -> RecordSleepArgs:
 
 @generator(RecordSleepArgs, provokes=errors.JournalMismatch)
 def record_sleep_where_a_step_was(draw: Draw) -> RecordSleepArgs:
-    """Under the same name."""
-    holders = {one.execution_id: one for one in draw.executions() if is_held(one, draw.now)}
+    """Record a sleep under the journal key of an existing step."""
+    holders = {
+        execution.execution_id: execution for execution in draw.executions() if is_held(execution, draw.now)
+    }
     steps = [
-        one
-        for one in draw.world.all(JournalRecord)
-        if one.kind == "step" and one.execution_id in holders
-        if one.generation == holders[one.execution_id].journal_generation
+        entry
+        for entry in draw.world.all(JournalRecord)
+        if entry.kind == "step" and entry.execution_id in holders
+        if entry.generation == holders[entry.execution_id].journal_generation
     ]
     step = draw.one_of(steps, RecordStepArgs)
     return RecordSleepArgs(
@@ -161,25 +168,24 @@ def record_sleep_where_a_step_was(draw: Draw) -> RecordSleepArgs:
 
 @generator(ReadJournalArgs)
 def read_journal(draw: Draw) -> ReadJournalArgs:
-    """Of the current generation."""
-    entries = draw.one_of(draw.world.all(JournalRecord), RecordStepArgs)
-    return ReadJournalArgs(execution_id=entries.execution_id)
+    """Read the current generation of an execution's journal."""
+    entry = draw.one_of(draw.world.all(JournalRecord), RecordStepArgs)
+    return ReadJournalArgs(execution_id=entry.execution_id)
 
 
 @generator(WriteNotesArgs)
 def write_notes(draw: Draw) -> WriteNotesArgs:
-    """Set or remove one, inside or outside of a step."""
+    """Set or remove an execution's notes, with or without a journal entry."""
     patch = draw.pick((b'{"phase":"one"}', b'{"phase":null,"pages":3}'))
     return WriteNotesArgs(**draw.fenced(draw.running()), notes=patch, journal_name=draw.pick((None, "note")))
 
 
 @generator(ReadNotesArgs)
 def read_notes(draw: Draw) -> ReadNotesArgs:
-    """Whether or not there are any."""
     return ReadNotesArgs(execution_id=draw.execution().execution_id)
 
 
 @generator(ListStepsArgs)
 def list_steps(draw: Draw) -> ListStepsArgs:
-    """All, or those of this instant."""
+    """List all of an execution's steps, or only the steps recorded at the current time."""
     return ListStepsArgs(execution_id=draw.execution().execution_id, since=draw.pick((0, draw.now)))

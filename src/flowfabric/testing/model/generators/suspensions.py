@@ -1,4 +1,4 @@
-"""Waiting: waitpoints, suspensions, signals, and the keys that sign tokens."""
+"""Generators for waitpoints, suspensions, signals and token signing keys."""
 
 from __future__ import annotations
 
@@ -63,13 +63,12 @@ KEYS: Final = ("wpk:a", "wpk:b", "wpk:c")
 
 @generator(SeedWaitpointHmacSecretArgs)
 def seed_waitpoint_hmac_secret(draw: Draw) -> SeedWaitpointHmacSecretArgs:
-    """The first key."""
     return SeedWaitpointHmacSecretArgs(kid=FIRST_KID, secret_hex=SECRETS[FIRST_KID])
 
 
 @generator(RotateWaitpointHmacSecretArgs)
 def rotate_waitpoint_hmac_secret(draw: Draw) -> RotateWaitpointHmacSecretArgs:
-    """To another key, or to the same one again."""
+    """Rotate to another signing key, or to the current key again."""
     draw.keyring()
     kid = draw.pick(tuple(SECRETS))
     return RotateWaitpointHmacSecretArgs(
@@ -79,33 +78,31 @@ def rotate_waitpoint_hmac_secret(draw: Draw) -> RotateWaitpointHmacSecretArgs:
 
 @generator(RotateWaitpointHmacSecretArgs, provokes=errors.RotationConflict)
 def rotate_to_another_secret_of_a_key(draw: Draw) -> RotateWaitpointHmacSecretArgs:
-    """To a key that has another secret."""
+    """Rotate to the current key id with a different secret."""
     return RotateWaitpointHmacSecretArgs(
         new_kid=draw.keyring().current_kid, new_secret_hex=SHORT_HEX, grace_ms=0
     )
 
 
 @generator(RotateWaitpointHmacSecretArgs, provokes=errors.InvalidKid)
-def rotate_to_a_key_without_a_name(draw: Draw) -> RotateWaitpointHmacSecretArgs:
-    """With a colon in its id."""
+def rotate_to_invalid_key_id(draw: Draw) -> RotateWaitpointHmacSecretArgs:
+    """Rotate to a key id that contains a colon."""
     return RotateWaitpointHmacSecretArgs(new_kid="a:b", new_secret_hex=SHORT_HEX, grace_ms=0)
 
 
 @generator(RotateWaitpointHmacSecretArgs, provokes=errors.InvalidGraceMs)
 def rotate_with_a_negative_grace(draw: Draw) -> RotateWaitpointHmacSecretArgs:
-    """Which is no time."""
     return RotateWaitpointHmacSecretArgs(new_kid="k4", new_secret_hex=SHORT_HEX, grace_ms=-1)
 
 
 @generator(SeedWaitpointHmacSecretArgs, provokes=errors.InvalidSecretHex)
-def seed_what_is_no_secret(draw: Draw) -> SeedWaitpointHmacSecretArgs:
-    """A secret that is too short."""
+def seed_invalid_secret(draw: Draw) -> SeedWaitpointHmacSecretArgs:
+    """Seed the keyring with a secret that is too short."""
     return SeedWaitpointHmacSecretArgs(kid="k4", secret_hex=SHORT_HEX)
 
 
 @generator(RotateWaitpointHmacSecretAllArgs)
 def rotate_waitpoint_hmac_secret_all(draw: Draw) -> RotateWaitpointHmacSecretAllArgs:
-    """Everywhere."""
     draw.keyring()
     kid = draw.pick(tuple(SECRETS))
     return RotateWaitpointHmacSecretAllArgs(
@@ -115,7 +112,6 @@ def rotate_waitpoint_hmac_secret_all(draw: Draw) -> RotateWaitpointHmacSecretAll
 
 @generator(ListWaitpointHmacKidsArgs)
 def list_waitpoint_hmac_kids(draw: Draw) -> ListWaitpointHmacKidsArgs:
-    """Whatever is there."""
     return ListWaitpointHmacKidsArgs()
 
 
@@ -124,7 +120,7 @@ def list_waitpoint_hmac_kids(draw: Draw) -> ListWaitpointHmacKidsArgs:
 
 @generator(CreatePendingWaitpointArgs)
 def create_pending_waitpoint(draw: Draw) -> CreatePendingWaitpointArgs:
-    """Before the suspension that will use it."""
+    """Create a pending waitpoint for a later suspension to use."""
     draw.keyring()
     execution = draw.running()
     return _pending(draw, execution, draw.new_id())
@@ -142,42 +138,41 @@ def _pending(draw: Draw, execution: Execution, waitpoint_id: str) -> CreatePendi
 
 @generator(CreatePendingWaitpointArgs, provokes=errors.HmacSecretNotInitialized)
 def create_pending_waitpoint_without_a_key(draw: Draw) -> CreatePendingWaitpointArgs:
-    """Before anything can be signed, which is so only at the beginning of a case."""
+    """Create a waitpoint before the keyring is seeded, which is possible only early in a case."""
     return _pending(draw, draw.running(), draw.new_id())
 
 
 @generator(CreatePendingWaitpointArgs, provokes=errors.WaitpointAlreadyExists)
 def create_pending_waitpoint_twice(draw: Draw) -> CreatePendingWaitpointArgs:
-    """Under an id that is taken."""
-    taken = [one for one in _used_by_holders(draw) if one.state == "pending"]
+    """Reuse the id of an existing pending waitpoint."""
+    taken = [waitpoint for waitpoint in _waitpoints_of_leased(draw) if waitpoint.state == "pending"]
     waitpoint = draw.one_of(taken, CreatePendingWaitpointArgs)
     execution = draw.world.find(Execution, waitpoint.execution_id)
     assert execution is not None
     return _pending(draw, execution, waitpoint.waitpoint_id)
 
 
-def _used_by_holders(draw: Draw) -> list[Waitpoint]:
-    """The waitpoints of executions whose lease is alive."""
-    owners = {one.execution_id for one in draw.executions() if is_held(one, draw.now)}
-    return [one for one in draw.world.all(Waitpoint) if one.execution_id in owners]
+def _waitpoints_of_leased(draw: Draw) -> list[Waitpoint]:
+    """Return the waitpoints of the executions that hold an unexpired lease."""
+    owners = {execution.execution_id for execution in draw.executions() if is_held(execution, draw.now)}
+    return [waitpoint for waitpoint in draw.world.all(Waitpoint) if waitpoint.execution_id in owners]
 
 
 @generator(CloseWaitpointArgs)
 def close_waitpoint(draw: Draw) -> CloseWaitpointArgs:
-    """Pending, active or closed."""
+    """Close a pending or active waitpoint."""
     waitpoint = draw.waitpoint("pending", "active")
     return CloseWaitpointArgs(execution_id=waitpoint.execution_id, waitpoint_id=waitpoint.waitpoint_id)
 
 
 @generator(CloseWaitpointArgs, provokes=errors.WaitpointNotFound)
-def close_a_waitpoint_that_is_not_there(draw: Draw) -> CloseWaitpointArgs:
-    """Of an execution that is there."""
+def close_unknown_waitpoint(draw: Draw) -> CloseWaitpointArgs:
     return CloseWaitpointArgs(execution_id=draw.execution().execution_id, waitpoint_id=draw.new_id())
 
 
 @generator(ExpireWaitpointArgs)
 def expire_waitpoint(draw: Draw) -> ExpireWaitpointArgs:
-    """Due or not."""
+    """Expire a pending waitpoint, whether or not it is due."""
     waitpoint = draw.waitpoint("pending")
     if (waitpoint.expires_at or 0) > draw.now and draw.chance(0.5):
         draw.one_of([], Pass(milliseconds=(waitpoint.expires_at or 0) - draw.now))
@@ -186,14 +181,13 @@ def expire_waitpoint(draw: Draw) -> ExpireWaitpointArgs:
 
 @generator(ReadWaitpointTokenArgs)
 def read_waitpoint_token(draw: Draw) -> ReadWaitpointTokenArgs:
-    """Open or closed."""
+    """Read the token of an open or closed waitpoint."""
     waitpoint = draw.waitpoint("pending", "active", "closed")
     return ReadWaitpointTokenArgs(execution_id=waitpoint.execution_id, waitpoint_id=waitpoint.waitpoint_id)
 
 
 @generator(ListPendingWaitpointsArgs)
 def list_pending_waitpoints(draw: Draw) -> ListPendingWaitpointsArgs:
-    """Of an execution that may have some."""
     return ListPendingWaitpointsArgs(execution_id=draw.execution().execution_id, limit=draw.pick((1, 100)))
 
 
@@ -202,7 +196,7 @@ def list_pending_waitpoints(draw: Draw) -> ListPendingWaitpointsArgs:
 
 @generator(SuspendExecutionArgs)
 def suspend_execution(draw: Draw) -> SuspendExecutionArgs:
-    """On one waitpoint or several, with a deadline or without."""
+    """Suspend an execution on one to three waitpoints, with or without a timeout."""
     draw.keyring()
     keys = draw.some(KEYS, 3)
     waitpoints = tuple(FreshWaitpoint(waitpoint_id=draw.new_id(), waitpoint_key=key) for key in keys)
@@ -230,7 +224,7 @@ def _suspension_of(draw: Draw, execution: Execution) -> dict[str, Any]:
 
 
 def _condition(draw: Draw, keys: list[str]) -> Any:
-    """A condition that names all of the keys."""
+    """Return a random resume condition that refers to all the waitpoint keys."""
     matcher = draw.pick((None, ByName(name="go")))
     if len(keys) == 1:
         return Single(waitpoint_key=keys[0], matcher=matcher) if matcher else Single(waitpoint_key=keys[0])
@@ -242,7 +236,7 @@ def _condition(draw: Draw, keys: list[str]) -> Any:
 
 @generator(SuspendBranchesArgs)
 def suspend_branches(draw: Draw) -> SuspendBranchesArgs:
-    """On several waits at once, some of them begun before; or only to look what has come."""
+    """Suspend on several new or existing waits at once, or only poll them while keeping the lease."""
     draw.keyring()
     return SuspendBranchesArgs(
         **draw.fenced(draw.running()),
@@ -254,7 +248,7 @@ def suspend_branches(draw: Draw) -> SuspendBranchesArgs:
 
 
 def _branch(draw: Draw, key: str) -> BranchWait:
-    opened = [one for one in draw.world.all(Waitpoint) if one.waitpoint_key == key]
+    opened = [waitpoint for waitpoint in draw.world.all(Waitpoint) if waitpoint.waitpoint_key == key]
     waitpoint_id = draw.pick(opened).waitpoint_id if opened and draw.chance(0.5) else draw.new_id()
     return BranchWait(
         name=key,
@@ -267,9 +261,11 @@ def _branch(draw: Draw, key: str) -> BranchWait:
 
 @generator(SuspendExecutionArgs)
 def suspend_execution_on_a_pending_waitpoint(draw: Draw) -> SuspendExecutionArgs:
-    """Early signals count."""
+    """Suspend on a pending waitpoint, so that signals sent before the suspension count."""
     usable = [
-        one for one in _used_by_holders(draw) if one.state == "pending" and (one.expires_at or 0) > draw.now
+        waitpoint
+        for waitpoint in _waitpoints_of_leased(draw)
+        if waitpoint.state == "pending" and (waitpoint.expires_at or 0) > draw.now
     ]
     waitpoint = draw.one_of(usable, CreatePendingWaitpointArgs)
     execution = draw.world.find(Execution, waitpoint.execution_id)
@@ -283,7 +279,7 @@ def suspend_execution_on_a_pending_waitpoint(draw: Draw) -> SuspendExecutionArgs
 
 @generator(SuspendExecutionArgs)
 def suspend_execution_for_an_operator(draw: Draw) -> SuspendExecutionArgs:
-    """No signal is enough."""
+    """Suspend with a condition that no signal satisfies: operator only or timeout only."""
     draw.keyring()
     return SuspendExecutionArgs(
         **_suspension_of(draw, draw.running()) | {"timeout_at": draw.now + TTL_MS},
@@ -294,50 +290,51 @@ def suspend_execution_for_an_operator(draw: Draw) -> SuspendExecutionArgs:
 
 @generator(SuspendExecutionArgs, provokes=errors.AlreadySuspended)
 def suspend_execution_twice(draw: Draw) -> SuspendExecutionArgs:
-    """Under another id, with the fence that was given up."""
-    return _on_one(draw, draw.suspended())
+    """Suspend an already suspended execution, with a new suspension id and its released fence."""
+    return _suspend_on_one(draw, draw.suspended())
 
 
 @generator(SuspendExecutionArgs, provokes=errors.InvalidLeaseForSuspend)
 def suspend_another_attempt(draw: Draw) -> SuspendExecutionArgs:
-    """With an attempt index that is not the current one."""
+    """Suspend an execution with the wrong attempt index."""
     draw.keyring()
-    return _on_one(draw, draw.running(), attempt_index=7)
+    return _suspend_on_one(draw, draw.running(), attempt_index=7)
 
 
 @generator(SuspendExecutionArgs, provokes=errors.WaitpointNotPending)
 def suspend_execution_on_a_closed_waitpoint(draw: Draw) -> SuspendExecutionArgs:
-    """Which takes no signals any more."""
-    closed = [one for one in _used_by_holders(draw) if one.state == "closed"]
-    return _on_pending(draw, draw.one_of(closed, CloseWaitpointArgs))
+    closed = [waitpoint for waitpoint in _waitpoints_of_leased(draw) if waitpoint.state == "closed"]
+    return _suspend_on_pending(draw, draw.one_of(closed, CloseWaitpointArgs))
 
 
 @generator(SuspendExecutionArgs, provokes=errors.PendingWaitpointExpired)
-def suspend_execution_on_an_old_waitpoint(draw: Draw) -> SuspendExecutionArgs:
-    """Whose time is over, marked or not."""
-    pending = [one for one in _used_by_holders(draw) if one.state == "pending"]
-    old = [one for one in pending if (one.expires_at or 0) <= draw.now]
-    return _on_pending(
+def suspend_execution_on_expired_waitpoint(draw: Draw) -> SuspendExecutionArgs:
+    """Suspend on a pending waitpoint that is past its expiry time."""
+    pending = [waitpoint for waitpoint in _waitpoints_of_leased(draw) if waitpoint.state == "pending"]
+    old = [waitpoint for waitpoint in pending if (waitpoint.expires_at or 0) <= draw.now]
+    return _suspend_on_pending(
         draw, draw.one_of(old, Pass(milliseconds=1_000) if pending else CreatePendingWaitpointArgs)
     )
 
 
 @generator(SuspendExecutionArgs, provokes=errors.InvalidInput)
 def suspend_execution_on_another_key(draw: Draw) -> SuspendExecutionArgs:
-    """The condition names a key that no waitpoint has."""
+    """Suspend with a condition that refers to an unknown waitpoint key."""
     draw.keyring()
-    return _on_one(draw, draw.running(), resume_condition=Single(waitpoint_key="wpk:other"))
+    return _suspend_on_one(draw, draw.running(), resume_condition=Single(waitpoint_key="wpk:other"))
 
 
 @generator(SuspendExecutionArgs, provokes=errors.AdditionalWaitpointBindingMalformed)
 def suspend_execution_on_the_same_key_twice(draw: Draw) -> SuspendExecutionArgs:
-    """Two waitpoints cannot share their key."""
+    """Suspend on two waitpoints with the same key, which is not allowed."""
     draw.keyring()
     bindings = tuple(FreshWaitpoint(waitpoint_id=draw.new_id(), waitpoint_key=KEYS[0]) for _ in range(2))
-    return _on_one(draw, draw.running(), waitpoints=bindings, resume_condition=all_of_waitpoints(KEYS[:1]))
+    return _suspend_on_one(
+        draw, draw.running(), waitpoints=bindings, resume_condition=all_of_waitpoints(KEYS[:1])
+    )
 
 
-def _on_one(draw: Draw, execution: Execution, **fields: Any) -> SuspendExecutionArgs:
+def _suspend_on_one(draw: Draw, execution: Execution, **fields: Any) -> SuspendExecutionArgs:
     waitpoints = (FreshWaitpoint(waitpoint_id=draw.new_id(), waitpoint_key=KEYS[0]),)
     defaults = {
         "waitpoints": waitpoints,
@@ -347,10 +344,10 @@ def _on_one(draw: Draw, execution: Execution, **fields: Any) -> SuspendExecution
     return SuspendExecutionArgs(**{**_suspension_of(draw, execution), **defaults, **fields})
 
 
-def _on_pending(draw: Draw, waitpoint: Waitpoint) -> SuspendExecutionArgs:
+def _suspend_on_pending(draw: Draw, waitpoint: Waitpoint) -> SuspendExecutionArgs:
     execution = draw.world.find(Execution, waitpoint.execution_id)
     assert execution is not None
-    return _on_one(
+    return _suspend_on_one(
         draw,
         execution,
         waitpoints=(UsePendingWaitpoint(waitpoint_id=waitpoint.waitpoint_id),),
@@ -360,7 +357,7 @@ def _on_pending(draw: Draw, waitpoint: Waitpoint) -> SuspendExecutionArgs:
 
 @generator(ResumeExecutionArgs)
 def resume_execution(draw: Draw) -> ResumeExecutionArgs:
-    """By an operator."""
+    """Resume a suspended execution as an operator."""
     return ResumeExecutionArgs(
         execution_id=draw.suspended().execution_id,
         trigger_type=draw.pick(tuple(ResumeTrigger)),
@@ -369,14 +366,13 @@ def resume_execution(draw: Draw) -> ResumeExecutionArgs:
 
 
 @generator(ResumeExecutionArgs, provokes=errors.ExecutionNotSuspended)
-def resume_execution_that_does_not_wait(draw: Draw) -> ResumeExecutionArgs:
-    """Which has nothing to resume from."""
+def resume_running_execution(draw: Draw) -> ResumeExecutionArgs:
     return ResumeExecutionArgs(execution_id=draw.running().execution_id)
 
 
 @generator(ExpireSuspensionArgs)
 def expire_suspension(draw: Draw) -> ExpireSuspensionArgs:
-    """Due or not."""
+    """Time out a suspension, whether or not it is due."""
     execution = draw.suspended()
     suspension = draw.world.find(Suspension, f"{execution.execution_id}/{execution.suspension_id}")
     timeout_at = None if suspension is None else suspension.timeout_at
@@ -403,7 +399,7 @@ def _signal(draw: Draw, waitpoint: Waitpoint) -> dict[str, Any]:
 
 @generator(DeliverSignalArgs)
 def deliver_signal(draw: Draw) -> DeliverSignalArgs:
-    """To a waitpoint that waits, or will."""
+    """Deliver a signal to an active or pending waitpoint."""
     waitpoint = draw.waitpoint("active", "pending")
     return DeliverSignalArgs(
         **_signal(draw, waitpoint),
@@ -417,13 +413,13 @@ def deliver_signal(draw: Draw) -> DeliverSignalArgs:
 
 @generator(DeliverSignalArgs, provokes=errors.WaitpointClosed)
 def deliver_signal_too_late(draw: Draw) -> DeliverSignalArgs:
-    """The wait is over, and the work is not."""
-    alive = {one.execution_id for one in draw.executions() if one.completed_at is None}
+    """Deliver a signal to a closed waitpoint of an unfinished execution."""
+    alive = {execution.execution_id for execution in draw.executions() if execution.completed_at is None}
     kids = {key.kid for key in draw.keyring().keys if key.expires_at is None or key.expires_at > draw.now}
     closed = [
-        one
-        for one in draw.world.all(Waitpoint)
-        if one.state == "closed" and one.execution_id in alive and one.token_kid in kids
+        waitpoint
+        for waitpoint in draw.world.all(Waitpoint)
+        if waitpoint.state == "closed" and waitpoint.execution_id in alive and waitpoint.token_kid in kids
     ]
     return _delivery(draw, draw.one_of(closed, CloseWaitpointArgs))
 
@@ -435,18 +431,24 @@ def _delivery(draw: Draw, waitpoint: Waitpoint, **fields: Any) -> DeliverSignalA
 
 @generator(DeliverSignalArgs, provokes=errors.TargetNotSignalable)
 def deliver_signal_after_the_end(draw: Draw) -> DeliverSignalArgs:
-    """Of the execution."""
-    ended = {one.execution_id for one in draw.executions() if one.completed_at is not None}
+    """Deliver a signal to a waitpoint of a finished execution."""
+    ended = {execution.execution_id for execution in draw.executions() if execution.completed_at is not None}
     kids = {key.kid for key in draw.keyring().keys if key.expires_at is None or key.expires_at > draw.now}
-    found = [one for one in draw.world.all(Waitpoint) if one.execution_id in ended and one.token_kid in kids]
-    if not found:
-        draw.waitpoint("active", "pending")  # so that there is one to end
-    return _delivery(draw, draw.one_of(found, CancelExecutionArgs))
+    candidates = [
+        waitpoint
+        for waitpoint in draw.world.all(Waitpoint)
+        if waitpoint.execution_id in ended and waitpoint.token_kid in kids
+    ]
+    if not candidates:
+        draw.waitpoint(
+            "active", "pending"
+        )  # make sure that an execution with a waitpoint exists to be cancelled
+    return _delivery(draw, draw.one_of(candidates, CancelExecutionArgs))
 
 
 @generator(DeliverSignalArgs, provokes=errors.InvalidToken)
 def deliver_signal_with_a_wrong_token(draw: Draw) -> DeliverSignalArgs:
-    """Signed by nobody."""
+    """Deliver a signal with a forged token."""
     waitpoint = draw.waitpoint("active", "pending", "closed")
     forged = WaitpointToken(f"{draw.keyring().current_kid}:{'ab' * 32}")
     return _delivery(draw, waitpoint, waitpoint_token=forged)
@@ -454,35 +456,36 @@ def deliver_signal_with_a_wrong_token(draw: Draw) -> DeliverSignalArgs:
 
 @generator(DeliverSignalArgs, provokes=errors.MissingToken)
 def deliver_signal_without_a_token(draw: Draw) -> DeliverSignalArgs:
-    """An empty one."""
     return _delivery(draw, draw.waitpoint("active", "pending"), waitpoint_token=WaitpointToken(""))
 
 
 @generator(DeliverSignalArgs, provokes=errors.TokenExpired)
 def deliver_signal_with_a_token_past_its_grace(draw: Draw) -> DeliverSignalArgs:
-    """The key that signed it was rotated out, and its grace is over."""
-    over = {
+    """Deliver a signal with a token whose signing key was rotated out and is past its grace period."""
+    expired_kids = {
         key.kid for key in draw.keyring().keys if key.expires_at is not None and key.expires_at <= draw.now
     }
-    found = [one for one in draw.world.all(Waitpoint) if one.token_kid in over]
-    if not found:
+    candidates = [waitpoint for waitpoint in draw.world.all(Waitpoint) if waitpoint.token_kid in expired_kids]
+    if not candidates:
         draw.waitpoint("active", "pending", "closed")
-    return _delivery(draw, draw.one_of(found, RotateWaitpointHmacSecretArgs, Pass(milliseconds=1_000)))
+    return _delivery(draw, draw.one_of(candidates, RotateWaitpointHmacSecretArgs, Pass(milliseconds=1_000)))
 
 
 @generator(DeliverSignalArgs, provokes=errors.SignalLimitExceeded)
 def deliver_one_signal_too_many(draw: Draw) -> DeliverSignalArgs:
-    """Above the cap that the sender names."""
-    signalled = {one.execution_id for one in draw.executions() if one.signal_count}
-    found = [
-        one for one in draw.world.all(Waitpoint) if one.execution_id in signalled and one.state != "closed"
+    """Deliver a signal that exceeds the signal limit given in the command."""
+    signalled = {execution.execution_id for execution in draw.executions() if execution.signal_count}
+    candidates = [
+        waitpoint
+        for waitpoint in draw.world.all(Waitpoint)
+        if waitpoint.execution_id in signalled and waitpoint.state != "closed"
     ]
-    return _delivery(draw, draw.one_of(found, DeliverSignalArgs), max_signals_per_execution=1)
+    return _delivery(draw, draw.one_of(candidates, DeliverSignalArgs), max_signals_per_execution=1)
 
 
 @generator(SendSignalArgs)
 def send_signal(draw: Draw) -> SendSignalArgs:
-    """By name, whether or not anything waits for it; often again under its key."""
+    """Send a signal by name, whether or not it is awaited, often repeating an idempotency key."""
     return SendSignalArgs(
         execution_id=draw.execution().execution_id,
         signal_id=draw.new_id(),
@@ -496,14 +499,14 @@ def send_signal(draw: Draw) -> SendSignalArgs:
 
 @generator(BufferSignalArgs)
 def buffer_signal(draw: Draw) -> BufferSignalArgs:
-    """To a waitpoint that is pending."""
+    """Buffer a signal on a pending waitpoint."""
     waitpoint = draw.waitpoint("pending")
     return BufferSignalArgs(**_signal(draw, waitpoint), waitpoint_token=draw.token(waitpoint))
 
 
 @generator(DeliverApprovalSignalArgs)
 def deliver_approval_signal(draw: Draw) -> DeliverApprovalSignalArgs:
-    """An operator's word, without a token."""
+    """Deliver an operator's approval, which needs no token."""
     waitpoint = draw.waitpoint("active", "pending")
     return DeliverApprovalSignalArgs(
         execution_id=waitpoint.execution_id,
@@ -517,12 +520,12 @@ def deliver_approval_signal(draw: Draw) -> DeliverApprovalSignalArgs:
 
 @generator(ObserveSignalsArgs)
 def observe_signals(draw: Draw) -> ObserveSignalsArgs:
-    """Those that resumed the attempt, if any did."""
+    """Read the signals that resumed a running attempt, if any."""
     return ObserveSignalsArgs(**draw.fenced(draw.running()))
 
 
 @generator(ForgetDedupArgs)
 def forget_dedup(draw: Draw) -> ForgetDedupArgs:
-    """Due or not."""
-    found = draw.one_of(draw.world.all(Dedup), DeliverSignalArgs, SuspendExecutionArgs)
-    return ForgetDedupArgs(dedup_id=found.identity)
+    """Delete a deduplication record, whether or not it has expired."""
+    dedup = draw.one_of(draw.world.all(Dedup), DeliverSignalArgs, SuspendExecutionArgs)
+    return ForgetDedupArgs(dedup_id=dedup.identity)

@@ -1,4 +1,4 @@
-"""Generators for executions that wait for the end of others."""
+"""Generators for executions that wait for other executions to finish."""
 
 from __future__ import annotations
 
@@ -9,9 +9,13 @@ from flowfabric.testing.model.draw import Draw, generator
 
 @generator(SuspendBranchesArgs)
 def wait_for_executions(draw: Draw) -> SuspendBranchesArgs:
-    """Open ones, ended ones, or one that does not exist."""
+    """Suspend until other executions finish. They may be unfinished, finished or nonexistent."""
     waiter = draw.running()
-    others = [one.execution_id for one in draw.executions() if one.execution_id != waiter.execution_id]
+    others = [
+        execution.execution_id
+        for execution in draw.executions()
+        if execution.execution_id != waiter.execution_id
+    ]
     return SuspendBranchesArgs(
         **draw.fenced(waiter),
         suspension_id=draw.new_id(),
@@ -22,25 +26,27 @@ def wait_for_executions(draw: Draw) -> SuspendBranchesArgs:
 
 @generator(FlagAwaitedArgs)
 def flag_awaited(draw: Draw) -> FlagAwaitedArgs:
-    """As a waiter leaves it whose process ends before it is suspended."""
+    """Flag an execution as awaited, as if the waiter's process then crashed before suspending."""
     return FlagAwaitedArgs(execution_id=draw.execution().execution_id)
 
 
 @generator(WakeWaitersArgs, unbounded=True)
 def wake_waiters(draw: Draw) -> WakeWaitersArgs:
-    """Mostly they were woken already."""
+    """Wake the waiters of a finished execution. Usually they have been woken already."""
     return WakeWaitersArgs(ended_id=draw.terminal().execution_id, first_page_only=draw.chance(0.5))
 
 
 @generator(WakeWaiterArgs)
 def wake_waiter(draw: Draw) -> WakeWaiterArgs:
-    """One that waits, or any."""
-    waiter = draw.pick([one for one in draw.executions() if one.awaited_executions] or [draw.execution()])
+    """Wake an execution that awaits another execution, or any execution if none does."""
+    waiter = draw.pick(
+        [execution for execution in draw.executions() if execution.awaited_executions] or [draw.execution()]
+    )
     ended_id = draw.pick(waiter.awaited_executions or (waiter.execution_id,))
     return WakeWaiterArgs(execution_id=waiter.execution_id, ended_id=ended_id)
 
 
 @generator(SettleWaitersArgs)
 def settle_waiters(draw: Draw) -> SettleWaitersArgs:
-    """Of the current generation, or of another."""
+    """Settle the waiters of a finished execution, for its current generation or a different generation."""
     return SettleWaitersArgs(execution_id=draw.terminal().execution_id, generation=draw.pick((0, 1)))

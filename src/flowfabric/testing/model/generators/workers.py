@@ -1,4 +1,4 @@
-"""The worker registry: coming, being heard of, going, and dying."""
+"""Generators for the worker registry: registration, heartbeats, deregistration and worker death."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def _registration(draw: Draw, **fields: Any) -> RegisterWorkerArgs:
     return RegisterWorkerArgs(**{**defaults, **fields})
 
 
-def _named(draw: Draw) -> dict[str, Any]:
-    """The fields that name a worker, on record or not."""
+def _worker_fields(draw: Draw) -> dict[str, Any]:
+    """Return the fields that identify a worker, which may not be registered."""
     known = draw.world.all(WorkerRegistration)
     if known and draw.chance(0.8):
         worker = draw.pick(known)
@@ -47,46 +47,43 @@ def _named(draw: Draw) -> dict[str, Any]:
 
 
 def _death_id(draw: Draw) -> str:
-    """A death that is not settled yet, or none."""
+    """Return the id of an unsettled worker death, or an unknown id if there is none."""
     known = draw.world.all(WorkerDeath)
     return draw.pick(known).identity if known else f"{worker_identity(NAMESPACE, draw.pick(WORKERS)[1])}/1"
 
 
 @generator(RegisterWorkerArgs)
 def register_worker(draw: Draw) -> RegisterWorkerArgs:
-    """New or again."""
+    """Register a new worker, or register an existing worker again."""
     return _registration(draw)
 
 
 @generator(RegisterWorkerArgs, provokes=errors.InstanceIdReassigned)
 def register_under_another_id(draw: Draw) -> RegisterWorkerArgs:
-    """With the instance id of one that is alive."""
-    alive = [one for one in draw.world.all(WorkerRegistration) if one.expires_at > draw.now]
+    """Register a different worker id under the instance id of a live worker."""
+    alive = [worker for worker in draw.world.all(WorkerRegistration) if worker.expires_at > draw.now]
     worker = draw.one_of(alive, RegisterWorkerArgs)
     return _registration(draw, worker_id="another", worker_instance_id=worker.worker_instance_id)
 
 
 @generator(HeartbeatWorkerArgs)
 def heartbeat_worker(draw: Draw) -> HeartbeatWorkerArgs:
-    """Of one on record, or not."""
-    return HeartbeatWorkerArgs(**_named(draw))
+    return HeartbeatWorkerArgs(**_worker_fields(draw))
 
 
 @generator(DeregisterWorkerArgs)
 def deregister_worker(draw: Draw) -> DeregisterWorkerArgs:
-    """Of one on record, or not."""
-    return DeregisterWorkerArgs(**_named(draw))
+    return DeregisterWorkerArgs(**_worker_fields(draw))
 
 
 @generator(MarkWorkerDeadArgs)
 def mark_worker_dead(draw: Draw) -> MarkWorkerDeadArgs:
-    """One on record, or not."""
-    return MarkWorkerDeadArgs(**_named(draw), reason=draw.pick(("", "gone")))
+    return MarkWorkerDeadArgs(**_worker_fields(draw), reason=draw.pick(("", "gone")))
 
 
 @generator(ListWorkersArgs)
 def list_workers(draw: Draw) -> ListWorkersArgs:
-    """A page, of a lane or of all."""
+    """List a page of workers, optionally filtered by namespace and lane."""
     return ListWorkersArgs(
         namespace=draw.pick((None, NAMESPACE)),
         lane_id=draw.pick((None, LANE)),
@@ -97,14 +94,14 @@ def list_workers(draw: Draw) -> ListWorkersArgs:
 
 @generator(ExpireWorkerArgs)
 def expire_worker(draw: Draw) -> ExpireWorkerArgs:
-    """Silent or not."""
+    """Expire a worker, whether or not its registration has timed out."""
     worker = draw.one_of(draw.world.all(WorkerRegistration), RegisterWorkerArgs)
     return ExpireWorkerArgs(worker_identity=worker.identity)
 
 
 @generator(RevokeDeadWorkersLeaseArgs)
 def revoke_dead_workers_lease(draw: Draw) -> RevokeDeadWorkersLeaseArgs:
-    """Of a worker that died, or was only silent."""
+    """Revoke a lease of a worker that was declared dead or only missed its heartbeats."""
     return RevokeDeadWorkersLeaseArgs(
         execution_id=draw.execution().execution_id,
         worker_instance_id=draw.pick(WORKERS)[1],
@@ -116,11 +113,9 @@ def revoke_dead_workers_lease(draw: Draw) -> RevokeDeadWorkersLeaseArgs:
 
 @generator(SettleWorkerDeathArgs)
 def settle_worker_death(draw: Draw) -> SettleWorkerDeathArgs:
-    """One that is on record, or not."""
     return SettleWorkerDeathArgs(death_id=_death_id(draw))
 
 
 @generator(ForgetWorkerDeathArgs)
 def forget_worker_death(draw: Draw) -> ForgetWorkerDeathArgs:
-    """One that is on record, or not."""
     return ForgetWorkerDeathArgs(death_id=_death_id(draw))
