@@ -195,8 +195,7 @@ class Store(RecordStore, Protocol):
     - ``async take(takes: list[Take]) -> list[Taken]`` reads queue heads. Recommended for a store that
       several processes share.
     - ``async list_owned_many(identities, *, limit) -> list[list[Key]]`` is ``list_owned`` in bulk.
-      Recommended
-      for a store on a server.
+      Recommended for a store on a server.
     - ``pipelines_reads`` is true if concurrent reads share a round trip.
     - ``for_scan() -> Store`` returns a view that pipelines reads, for a store in which pipelining would slow
       down single reads.
@@ -286,8 +285,7 @@ class Store(RecordStore, Protocol):
         """Return the events whose sequence number is greater than ``after``, in commit order.
 
         The cost of reading one namespace does not depend on the events of other namespaces. Trimmed events
-        are
-        skipped silently; use ``trimmed_events`` to detect that.
+        are skipped silently; use ``trimmed_events`` to detect that.
         """
 
     async def last_event(self) -> int:

@@ -235,7 +235,7 @@ def back_up_store(url: str, file: str, progress: Callable[[int, int], None]) -> 
     if parts.scheme in VALKEY_SCHEMES:
         servers = "each primary of the cluster" if "+cluster" in parts.scheme else "the server"
         address = f"-h {parts.hostname or 'localhost'} -p {_port(url, 6379)}"
-        raise Unavailable(f"Back up {servers} with valkey-cli {address} --rdb {target}")
+        raise Unavailable(f"Use the Valkey backup tool, for {servers}: valkey-cli {address} --rdb {target}")
     path = _file_path(url)
     if path is None:
         raise Unavailable("An in-memory store exists only inside its process, so there is nothing to copy.")

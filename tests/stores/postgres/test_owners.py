@@ -188,7 +188,7 @@ class TestListening:
         await other.commit(creation(counter()))
         assert await waiting.wait_for_change(20)
         async with asyncio.timeout(60):
-            while changes._mending is not None:
+            while changes._reconnecting is not None:
                 await asyncio.sleep(0.001)
         assert deaf.ended
         assert not changes._listener.is_closed()
@@ -213,6 +213,6 @@ class TestListening:
             await other.commit(commit(changes=creation(counter()).changes))
             async with asyncio.timeout(60):
                 assert await waiting.wait_for_change(90_000)
-        assert "looking for them: no way" in caplog.text
+        assert "polling instead: no way" in caplog.text
         await waiting.close()
         await other.close()

@@ -157,7 +157,7 @@ class TestFaults:
         fault.result, fault.extendedresult = code & 0xFF, code
         connection = ApswConnection(path)
         connection._connection = Failing()
-        assert type(connection._fault(fault)) is error
+        assert type(connection._translate(fault)) is error
 
     async def test_a_commit_that_fails_in_the_thread_is_rolled_back(self, file_store: Any) -> None:
         class FailingConnection:

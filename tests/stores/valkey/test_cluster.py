@@ -217,13 +217,13 @@ class TestLog:
         await store.last_event()
         records = [counter(number, tag=tagged(number)) for number in (1, 2)]
         await store.commit(commit(changes=[Change(records[0].key, 0, records[0])], events=[event(1)]))
-        carrying = carrier._carrying
+        carrying = carrier._task
         assert carrying is not None
         while not carrying.done():
             await asyncio.sleep(0)
-        assert carrier._carrying is carrying, "its end has been noticed, which this test has to come before"
+        assert carrier._task is carrying, "its end has been noticed, which this test has to come before"
         carrier.mark_unverified([store._shards.of_record(records[1].key)])
-        assert carrier._carrying is not carrying
+        assert carrier._task is not carrying
         await store.commit(commit(changes=[Change(records[1].key, 0, records[1])], events=[event(2)]))
         assert await store.last_event() == 2
 

@@ -183,7 +183,7 @@ class TestRefusals:
         with socket.socket(socket.AF_UNIX) as one, socket.socket(socket.AF_UNIX) as two:
             one.connect(spare.socket)
             two.connect(spare.socket)
-            await refused(spare.store(tmp_path), errors.StoreUnreachable, "takes (no )?more connections")
+            await refused(spare.store(tmp_path), errors.StoreUnreachable, "accepts (no )?more connections")
 
     @pytest.mark.slow
     async def test_a_server_that_became_a_replica_does_not_answer_from_the_past(

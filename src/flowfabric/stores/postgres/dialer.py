@@ -83,9 +83,8 @@ async def _check_server(connection: Any, *, detect_pooler: bool) -> None:
     """Detect a pooler or a standby by query. The statements have no parameters, so none is prepared.
 
     After a failover, an address may still lead to the old primary, now a standby that would return stale
-    data.
-    A server reports its role in its startup message, but a pooler replays the startup message of the first
-    server it connected to, with its own process id.
+    data. A server reports its role in its startup message, but a pooler replays the startup message of the
+    first server it connected to, with its own process id.
     """
     is_own_process = f"SELECT WHERE pg_catalog.pg_backend_pid() = {connection.get_server_pid():d}"
     if detect_pooler and await connection.execute(is_own_process) != "SELECT 1":

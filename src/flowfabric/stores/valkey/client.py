@@ -1,9 +1,8 @@
 """The Valkey client, which routes each command to the server that owns its slot.
 
-A command whose reply was lost is never resent. It is resent only if the server reports that it did not
-execute
-it: because another server owns the slot, the slot is migrating or unassigned, or the Lua function is missing.
-In the last case the library is loaded first.
+A command whose reply was lost is never resent. A resend happens only if the server reports that it did not
+execute it: because another server owns the slot, the slot is migrating or unassigned, or the Lua function is
+missing. In the last case the library is loaded first.
 """
 
 from __future__ import annotations

@@ -41,8 +41,7 @@ class Connection(asyncio.Protocol):
 
     Args:
         timeout_ms: how long the server may send nothing while a reply is due. An overdue reply blocks all
-            later
-            replies, so the connection is then closed. A large reply may take longer while data keeps
+            later replies, so the connection is then closed. A large reply may take longer while data keeps
             arriving.
         on_message: called with each message on a subscribed channel.
         on_lost: called once when the connection is closed or lost.

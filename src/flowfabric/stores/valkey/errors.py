@@ -102,7 +102,7 @@ def connection_error(error: BaseException, label: str) -> errors.StoreError:
         )
     return errors.StoreUnreachable(
         f"{label} cannot be reached ({type(error).__name__}). Check the address, and that the server runs "
-        "and takes more connections. It may have acted: repeat with the same request id."
+        "and accepts more connections. It may have acted: repeat with the same request id."
     )
 
 

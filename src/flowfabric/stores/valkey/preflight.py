@@ -218,7 +218,7 @@ def _require_layout(layout: int, shards: int, settings: Settings) -> None:
 
 
 async def pending(settings: Settings) -> tuple[str, ...]:
-    """Return the pending migration, which is loading this version's Lua library, or an empty tuple.
+    """Return a description of this version's Lua library if the server lacks it, else an empty tuple.
 
     Raises:
         StoreError: the server is unreachable or rejects the connection.

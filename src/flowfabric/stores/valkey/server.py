@@ -24,8 +24,8 @@ class Use(Enum):
     """The purpose of a connection.
 
     A server executes one connection's commands in order, but interleaves connections. With separate
-    connections,
-    a large reply does not delay a commit, and a commit that waits for replicas does not delay reads.
+    connections, a large reply does not delay a commit, and a commit that waits for replicas does not delay
+    reads.
     """
 
     READING = auto()

@@ -137,8 +137,7 @@ class ValkeyStore(PackedLog):
         """Compute the store's time from the shards' replies to ``_clock_commands``.
 
         Each server has its own clock, so the latest time that this process has seen on any shard also counts.
-        A
-        rule may later use a record from that shard without reading the shard again.
+        A rule may later use a record from that shard without reading the shard again.
         """
         states = [records.state_of(fields, time) for *_, fields, time in replies]
         mark_ms = max(self._mark_ms, *(state.mark_ms for state in states))

@@ -7,9 +7,8 @@ A generator builds one command that is valid in the current state. It is registe
         return ReplayExecutionArgs(execution_id=draw.terminal().execution_id)
 
 If the state that a generator needs does not exist, ``Draw`` raises ``MissingPrecondition`` with the steps
-that
-can create it. One of these steps is taken first, and then the generator is called again. A generator declared
-with ``provokes`` builds a command that should be rejected with that error.
+that can create it. One of these steps is taken first, and then the generator is called again. A generator
+declared with ``provokes`` builds a command that should be rejected with that error.
 """
 
 from __future__ import annotations

@@ -111,7 +111,7 @@ class Case:
         return urgency / (1 + self._coverage.accepted[kind]) + 0.002
 
     def _make(self, generator: Generator, depth: int) -> tuple[Command[Any], Generator] | Pass:
-        """Return the generator's command, or a step towards its precondition. A command has its generator."""
+        """Build the generator's command or a prerequisite. Return ``(command, generator)`` or a ``Pass``."""
         try:
             return generator.make(self.draw), generator
         except MissingPrecondition as missing:
@@ -145,8 +145,7 @@ class Case:
         """Batch a command with repeats of earlier commands.
 
         Commands whose relative order would be nondeterministic are never batched: operations with several
-        commits,
-        writes mixed with reads, and commands of different partitions that read the same record.
+        commits, writes mixed with reads, and commands of different partitions that read the same record.
         """
         kind = _batched_as(send.command)
         if send.namespace is None or kind is None:
