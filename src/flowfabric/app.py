@@ -41,6 +41,7 @@ from flowfabric.contracts.limits import FAILED_RETENTION_MS, RETENTION_MS, SAFE_
 from flowfabric.contracts.states import LaneState
 from flowfabric.handlers import Handler
 from flowfabric.settings import DEFAULT_URL, says_nothing, variable
+from flowfabric.util import constants
 from flowfabric.util.arguments import milliseconds, require
 
 if TYPE_CHECKING:
@@ -611,7 +612,9 @@ class FlowFabric(Registering):
         """Make a worker for the handlers registered here."""
         from flowfabric.worker import Worker, WorkerOptions
 
-        lanes = tuple(sorted({handler.lane for handler in self.handlers.values()})) or ("default",)
+        lanes = tuple(sorted({handler.lane for handler in self.handlers.values()})) or (
+            constants.DEFAULT_LANE,
+        )
         return Worker(
             self.engine,
             self.handlers,

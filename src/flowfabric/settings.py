@@ -16,12 +16,13 @@ import msgspec
 
 from flowfabric.contracts.durations import parse_duration_ms
 from flowfabric.errors import InvalidInput
+from flowfabric.util import constants
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, MutableMapping
     from pathlib import Path
 
-DEFAULT_URL: Final = "sqlite:///flowfabric.db"
+DEFAULT_URL: Final = constants.DEFAULT_URL
 PORT_MAX: Final = 65_535
 DIGITS_MAX: Final = 15
 UNSET: Final = msgspec.UNSET
@@ -151,7 +152,7 @@ COMMON: Final = (
         variable="FF_NAMESPACE",
         rejects_empty=True,
         read=str,
-        default_shown="default",
+        default_shown=constants.DEFAULT_NAMESPACE,
         summary="the namespace of workers and of the command line",
         has_flag=True,
     ),
@@ -173,7 +174,7 @@ COMMON: Final = (
         variable="FF_RETENTION",
         rejects_empty=True,
         read=retention_ms,
-        default_shown="1d",
+        default_shown=f"{constants.DEFAULT_RETENTION_DAYS}d",
         summary="how long ended executions and flows, and the log of events, are kept; `7d`, or `off`",
     ),
     Setting(
@@ -181,7 +182,7 @@ COMMON: Final = (
         variable="FF_FAILED_RETENTION",
         rejects_empty=True,
         read=retention_ms,
-        default_shown="30d, or `FF_RETENTION` if that is set",
+        default_shown=f"{constants.DEFAULT_FAILED_RETENTION_DAYS}d, or `FF_RETENTION` if that is set",
         summary="how long executions and flows that failed or expired are kept; `90d`, or `off`",
     ),
     Setting(
@@ -194,16 +195,16 @@ COMMON: Final = (
     Setting(
         name="log_format",
         variable="FF_LOG_FORMAT",
-        read=one_of("text", "json"),
-        default="text",
+        read=one_of(*constants.LOG_FORMATS),
+        default=constants.DEFAULT_LOG_FORMAT,
         summary="how lines are logged: `text` or `json`",
         has_flag=True,
     ),
     Setting(
         name="log_level",
         variable="FF_LOG_LEVEL",
-        read=one_of("debug", "info", "warning", "error"),
-        default="info",
+        read=one_of(*constants.LOG_LEVELS),
+        default=constants.DEFAULT_LOG_LEVEL,
         summary="the least severe lines that are logged: `debug`, `info`, `warning` or `error`",
         has_flag=True,
     ),
@@ -229,7 +230,7 @@ SERVER: Final = (
     Setting(
         name="listen",
         variable="FF_LISTEN_ADDR",
-        default="127.0.0.1:9090",
+        default=constants.DEFAULT_LISTEN_ADDRESS,
         read=address,
         summary="where to listen",
         has_flag=True,
@@ -368,7 +369,7 @@ SERVER: Final = (
     Setting(
         name="hmac_grace_ms",
         variable="FF_WAITPOINT_HMAC_GRACE_MS",
-        default=86_400_000,
+        default=constants.DEFAULT_HMAC_GRACE_MS,
         read=whole_number,
         summary="how long a signing key that was rotated out still verifies tokens",
     ),
@@ -388,7 +389,7 @@ WORKER: Final = (
         name="concurrency",
         variable="FF_WORKER_CONCURRENCY",
         read=whole_number,
-        default_shown="16",
+        default_shown=str(constants.DEFAULT_CONCURRENCY),
         summary="handlers that run at the same time",
         has_flag=True,
     ),
@@ -411,7 +412,7 @@ WORKER: Final = (
         name="worker_id",
         variable="FF_WORKER_ID",
         read=str,
-        default_shown="worker",
+        default_shown=constants.DEFAULT_WORKER_ID,
         summary="the logical name, shared by workers that are alike",
         has_flag=True,
     ),
@@ -419,7 +420,7 @@ WORKER: Final = (
         name="lease_ttl",
         variable="FF_LEASE_TTL",
         read=duration_ms,
-        default_shown="30s",
+        default_shown=f"{constants.DEFAULT_LEASE_TTL_S}s",
         summary="how long a silent worker keeps its work",
         has_flag=True,
     ),
@@ -427,7 +428,7 @@ WORKER: Final = (
         name="drain_timeout",
         variable="FF_DRAIN_TIMEOUT",
         read=duration_ms,
-        default_shown="30s",
+        default_shown=f"{constants.DEFAULT_DRAIN_TIMEOUT_S}s",
         summary="how long handlers may take to finish when the worker is told to stop",
         has_flag=True,
     ),

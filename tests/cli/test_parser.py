@@ -6,9 +6,8 @@ import pytest
 
 from flowfabric.cli import main, render_cli_reference
 from flowfabric.cli.exits import EXIT_CODES
-from flowfabric.cli.parser import ENVIRONMENT, STATES, build_parser, parse_arguments
+from flowfabric.cli.parser import ENVIRONMENT, build_parser, parse_arguments
 from flowfabric.cli.reference import verb_parsers
-from flowfabric.contracts.states import PublicState
 from tests.cli.conftest import ROOT
 
 VERBS = [
@@ -82,10 +81,6 @@ def test_help_names_the_exit_codes_and_the_environment(capsys: pytest.CaptureFix
 def test_the_version_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--version"]) == 0
     assert capsys.readouterr().out.startswith("flowfabric ")
-
-
-def test_a_list_can_ask_for_every_public_state_that_a_record_can_have() -> None:
-    assert set(STATES) == set(PublicState) - {PublicState.RESUMABLE}
 
 
 def test_the_reference_has_every_verb_option_code_and_variable() -> None:

@@ -66,7 +66,8 @@ def test_submitting_loads_no_worker_no_other_store_and_nothing_for_schedules() -
 def test_help_loads_nothing_but_the_command_line() -> None:
     loaded = loaded_by(HELP)
     own = {name for name in loaded if name.startswith("flowfabric") and not name.startswith("flowfabric.cli")}
-    assert own == {"flowfabric", "flowfabric._moved", "flowfabric.util", "flowfabric.util.lazy"}
+    helpers = {"flowfabric.util", "flowfabric.util.constants", "flowfabric.util.lazy"}
+    assert own == {"flowfabric", "flowfabric._moved", *helpers}
     assert loaded.isdisjoint({"asyncio", "msgspec", *DRIVERS})
 
 

@@ -12,13 +12,12 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from flowfabric.cli import values
 from flowfabric.cli.exits import EXIT_CODES, USAGE
 from flowfabric.cli.options import CheckedOption, misplaced_option
+from flowfabric.util import constants
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 PROGRAM: Final = "flowfabric"
-DEFAULT_URL: Final = "sqlite:///flowfabric.db"
-DEFAULT_NAMESPACE: Final = "default"
 
 ENVIRONMENT: Final = {
     "FF_URL": "the store, unless --url names it",
@@ -32,25 +31,6 @@ ENVIRONMENT: Final = {
     "FF_CONFIG": "a TOML file with settings of servers and workers, unless --config names it",
     "FF_DEBUG": "set it to see the traceback of a failure",
 }
-
-STATES: Final = (
-    "waiting",
-    "delayed",
-    "rate_limited",
-    "waiting_children",
-    "active",
-    "suspended",
-    "completed",
-    "failed",
-    "cancelled",
-    "expired",
-    "skipped",
-)
-
-FAMILIES: Final = ("completion", "lease", "signal", "tag", "execution", "operator", "budget")
-
-
-ROLES: Final = ("read", "submit", "worker", "signal", "operator", "admin")
 
 
 class Parser(argparse.ArgumentParser):
@@ -105,8 +85,8 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     given = vars(found)
     found.url_given, found.namespace_given = given.get("url"), given.get("namespace")
     try:
-        found.url = found.url_given or variable("FF_URL") or DEFAULT_URL
-        found.namespace = found.namespace_given or variable("FF_NAMESPACE") or DEFAULT_NAMESPACE
+        found.url = found.url_given or variable("FF_URL") or constants.DEFAULT_URL
+        found.namespace = found.namespace_given or variable("FF_NAMESPACE") or constants.DEFAULT_NAMESPACE
     except InvalidInput as refusal:
         parser.error(str(refusal).rstrip("."))
     found.json = given.get("json", False)
@@ -161,9 +141,11 @@ def _common_options() -> argparse.ArgumentParser:
     """Options that may stand before and after the verb."""
     common = argparse.ArgumentParser(add_help=False, argument_default=argparse.SUPPRESS)
     group = common.add_argument_group("everywhere")
-    group.add_argument("--url", metavar="URL", help=f"the store (FF_URL, else {DEFAULT_URL})")
+    group.add_argument("--url", metavar="URL", help=f"the store (FF_URL, else {constants.DEFAULT_URL})")
     group.add_argument(
-        "--namespace", metavar="NAME", help=f"the namespace (FF_NAMESPACE, else {DEFAULT_NAMESPACE})"
+        "--namespace",
+        metavar="NAME",
+        help=f"the namespace (FF_NAMESPACE, else {constants.DEFAULT_NAMESPACE})",
     )
     group.add_argument("--json", action="store_true", help="print JSON: one document, or one in each line")
     return common
@@ -176,19 +158,36 @@ def _running_verbs(verbs: Any) -> None:
     summary = "run an app with the web page and a worker that reloads when code changes"
     verb = _verb(verbs, "dev", summary, "dev:dev")
     verb.add("[APP]", "a file, or module:attribute (app.py)", default="app.py")
-    verb.add("--listen ADDRESS", "where the page is (127.0.0.1:9090, or the next free port)")
+    verb.add(
+        "--listen ADDRESS", f"where the page is ({constants.DEFAULT_LISTEN_ADDRESS}, or the next free port)"
+    )
     verb.set_defaults(config=None)
 
     summary = "run the handlers of an app until SIGTERM or SIGINT, then drain"
     verb = _verb(verbs, "worker", summary, "worker:work")
     verb.add("APP", "module:attribute of a FlowFabric, such as app:ff")
     verb.add("--lanes NAMES", "lanes to claim from (those of the handlers)", values.names)
-    verb.add("--concurrency N", "handlers that run at the same time (16)", values.positive)
+    verb.add(
+        "--concurrency N",
+        f"handlers that run at the same time ({constants.DEFAULT_CONCURRENCY})",
+        values.positive,
+    )
     verb.add("--processes N", "processes for process=True (one a core)", values.positive)
     verb.add("--capabilities NAMES", "what this worker offers", values.names)
-    verb.add("--lease-ttl TIME", "how long a silent worker keeps its work (30s)", values.duration_ms)
-    verb.add("--drain-timeout TIME", "time to finish when told to stop (30s)", values.duration_ms)
-    verb.add("--worker-id NAME", "the logical name, shared by workers that are alike (worker)")
+    verb.add(
+        "--lease-ttl TIME",
+        f"how long a silent worker keeps its work ({constants.DEFAULT_LEASE_TTL_S}s)",
+        values.duration_ms,
+    )
+    verb.add(
+        "--drain-timeout TIME",
+        f"time to finish when told to stop ({constants.DEFAULT_DRAIN_TIMEOUT_S}s)",
+        values.duration_ms,
+    )
+    verb.add(
+        "--worker-id NAME",
+        f"the logical name, shared by workers that are alike ({constants.DEFAULT_WORKER_ID})",
+    )
     _process_options(verb)
 
     summary = "list the open executions that an app would hold back, and write nothing"
@@ -200,7 +199,9 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("KIND", "the execution kind: a handler's name")
     verb.add("[INPUT]", "JSON text, @file, or - for standard input (null)")
     verb.add("--many FILE", "submit one execution for each line of JSON in FILE (- for standard input)")
-    verb.add("--lane NAME", "where it waits for a worker (the handler's lane)", default="default")
+    verb.add(
+        "--lane NAME", "where it waits for a worker (the handler's lane)", default=constants.DEFAULT_LANE
+    )
     verb.add("--priority N", "0 to 9000, higher is claimed first (the handler's)", int, default=0)
     verb.add("--idempotency-key KEY", "submitting again with this key finds the first submission")
     verb.add("--key-window TIME", "for so long after its end (1d)", values.duration_ms)
@@ -232,7 +233,9 @@ def _reading_verbs(verbs: Any) -> None:
     either.add_argument("--all", action="store_true", help="also the state, the progress and the notes")
 
     verb = _verb(verbs, "events", "print what happened, in order, and what happens", "events:events")
-    verb.add("--family NAMES", f"only these: {', '.join(FAMILIES)} (all)", values.names, default=())
+    verb.add(
+        "--family NAMES", f"only these: {', '.join(constants.EVENT_FAMILIES)} (all)", values.names, default=()
+    )
     verb.add("--tag KEY=VALUE", "only executions that had this tag", values.tag)
     _event_options(verb)
 
@@ -337,7 +340,7 @@ def _limit_verbs(verbs: Any) -> None:
     verb.add(
         "--on-hard-limit WORD",
         "what a refused report does to attached work: deny, pause or cancel (deny)",
-        choices=("deny", "pause", "cancel"),
+        choices=constants.HARD_LIMIT_POLICIES,
         default="deny",
     )
     verb.add("--advisory", "count and tell, refuse nothing")
@@ -363,7 +366,7 @@ def _resource_verbs(verbs: Any) -> None:
     verb.add(
         "--policy POLICY",
         "which members to cancel: cancel_all, cancel_pending or cancel_flow_only (cancel_all)",
-        choices=("cancel_all", "cancel_pending", "cancel_flow_only"),
+        choices=constants.FLOW_CANCELLATION_POLICIES,
         default="cancel_all",
     )
 
@@ -379,7 +382,12 @@ def _resource_verbs(verbs: Any) -> None:
     verb.add("--reason TEXT", "why, for the record and for those who wait", str, default="")
     verb.add("--limit N", "how many to list at most (100)", values.positive, default=100)
     verb.add("--cursor NAME", "list the lanes behind this one")
-    verb.add("--partitions N", "collisions: among how many partitions (256)", values.positive, default=256)
+    verb.add(
+        "--partitions N",
+        "collisions: among how many partitions (256)",
+        values.positive,
+        default=constants.FLOW_PARTITIONS,
+    )
 
     summary = "list workers, or take the work of a dead one away"
     verb = _verb(verbs, "workers", summary, "workers:manage_workers")
@@ -433,7 +441,7 @@ def _store_verbs(verbs: Any) -> None:
         "what ended longer ago (FF_RETENTION, else 1d; for failures FF_FAILED_RETENTION, else 30d)",
         values.duration_ms,
     )
-    verb.add("--limit N", "how many at most, up to 1000", values.positive, default=1000)
+    verb.add("--limit N", "how many at most, up to 1000", values.positive, default=constants.PAGE_ROWS_MAX)
 
     verb = _verb(verbs, "migrate", "bring the store's schema up to date", "maintenance:migrate")
     verb.add("--check", "only say what is pending, and fail if something is")
@@ -445,10 +453,15 @@ def _store_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "keys", summary, "keyring:manage_keys")
     _actions(verb, "list", "seed", "rotate")
     verb.add("--kid NAME", "the new key's id (k1 for the first, else a new name)")
-    verb.add("--grace TIME", "old tokens stay valid so long (1d)", values.duration_ms, default=86_400_000)
+    verb.add(
+        "--grace TIME",
+        "old tokens stay valid so long (1d)",
+        values.duration_ms,
+        default=constants.DEFAULT_HMAC_GRACE_MS,
+    )
 
     verb = _verb(verbs, "server", "serve the store over HTTP", "server:serve")
-    verb.add("--listen ADDRESS", "where to listen (127.0.0.1:9090)")
+    verb.add("--listen ADDRESS", f"where to listen ({constants.DEFAULT_LISTEN_ADDRESS})")
     verb.add("--tokens FILE", "the tokens that are let in; see `new-token`")
     verb.add(
         "--insecure", "listen to other machines although no token is set", action="store_const", const="on"
@@ -460,10 +473,10 @@ def _store_verbs(verbs: Any) -> None:
     verb.add("NAME", "whose it is, for the record")
     verb.add(
         "--role ROLE",
-        f"what it may do; may be repeated: {', '.join(ROLES)}",
+        f"what it may do; may be repeated: {', '.join(constants.ROLES)}",
         dest="roles",
         action="append",
-        choices=ROLES,
+        choices=constants.ROLES,
         required=True,
     )
     verb.add("--everywhere", "for all namespaces, not only this one")
@@ -491,7 +504,7 @@ def _id(verb: Parser) -> None:
 def _process_options(verb: Parser) -> None:
     """What every process that stays can be told."""
     verb.add("--config FILE", "a TOML file with settings; flags and environment win over it")
-    verb.add("--log-format FORMAT", "text or json (text)", choices=("text", "json"))
+    verb.add("--log-format FORMAT", "text or json (text)", choices=constants.LOG_FORMATS)
     verb.add("--log-level LEVEL", "debug, info, warning or error (info)")
     verb.add(
         "--metrics-listen ADDRESS",
@@ -502,7 +515,7 @@ def _process_options(verb: Parser) -> None:
 def _filter_options(verb: Parser, *, by_reason: bool) -> None:
     """The conditions that choose executions; ``listing.filter_of`` reads them."""
     verb.add("--kind KIND", "only this kind")
-    verb.add("--state STATE", f"only this state: {', '.join(STATES)}", choices=STATES)
+    verb.add("--state STATE", f"only this state: {', '.join(constants.STATES)}", choices=constants.STATES)
     verb.add("--lane NAME", "only this lane")
     verb.set_defaults(failure_reason=None)
     if by_reason:

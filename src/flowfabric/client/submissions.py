@@ -28,6 +28,7 @@ from flowfabric.engine.ids import StickyIds, execution_id_of
 from flowfabric.engine.outages import may_pass
 from flowfabric.errors import FlowFabricError, InvalidInput
 from flowfabric.handlers import Handler, require_handler
+from flowfabric.util import constants
 from flowfabric.util.arguments import (
     amounts,
     delay_ms,
@@ -163,7 +164,7 @@ class Submissions:
             command = CreateExecutionArgs(
                 execution_id=_ids.mint(quota_key) if execution_id is None else execution_id,
                 namespace=self.namespace,
-                lane_id=options.get("lane") or (known.lane if known else "default"),
+                lane_id=options.get("lane") or (known.lane if known else constants.DEFAULT_LANE),
                 execution_kind=handler if isinstance(handler, str) else handler.kind,
                 input_payload=payload,
                 payload_encoding=encoding,

@@ -29,6 +29,7 @@ from flowfabric.contracts.limits import (
 )
 from flowfabric.contracts.partitions import FLOW_PARTITIONS, partition_index
 from flowfabric.errors import InvalidInput
+from flowfabric.util import constants
 
 UUID_PATTERN = r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
 ID_PATTERN = rf"\A{UUID_PATTERN}\Z"
@@ -71,7 +72,7 @@ CancelSource: TypeAlias = _Name
 """Who ends the work: ``operator_override``, ``lease_holder``, ``flow_cascade``,
 ``system_timeout`` or any other word."""
 OPERATOR_OVERRIDE: Final = "operator_override"
-DEFAULT_NAMESPACE = "default"
+DEFAULT_NAMESPACE = constants.DEFAULT_NAMESPACE
 """What belongs to nobody in particular: neither the caller nor the command names a namespace."""
 
 TagKey: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX, pattern=TAG_KEY_PATTERN)]

@@ -16,8 +16,9 @@ from flowfabric.contracts.base import Value
 from flowfabric.contracts.limits import U16_MAX
 from flowfabric.contracts.words import Word
 from flowfabric.errors import InvalidInput
+from flowfabric.util import constants
 
-FLOW_PARTITIONS: Final = 256
+FLOW_PARTITIONS: Final = constants.FLOW_PARTITIONS
 BUDGET_PARTITIONS: Final = 32
 QUOTA_PARTITIONS: Final = 32
 

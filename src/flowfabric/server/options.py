@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from flowfabric.server.auth import TokenEntry
+from flowfabric.util import constants
 
 
 class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,7 +37,7 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """How long such a client hears nothing at most. Proxies cut connections that are silent."""
     send_timeout_ms: int = 30_000
     """How long such a client may take to receive a message before it is cut off."""
-    hmac_grace_ms: int = 86_400_000
+    hmac_grace_ms: int = constants.DEFAULT_HMAC_GRACE_MS
     """How long a key that was rotated out still verifies tokens."""
     access_log: bool = False
     """Whether a line is logged for each request."""

@@ -29,6 +29,7 @@ from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.notifications.topics import claimable_topic
 from flowfabric.task.outages import Outage
+from flowfabric.util import constants
 from flowfabric.worker.heartbeat import Heartbeat, HeldLease, Stop
 from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.registration import Registration, release_of
@@ -62,14 +63,14 @@ GIVE_BACK_S: Final = 1.0
 class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """How a worker works."""
 
-    lanes: tuple[str, ...] = ("default",)
-    concurrency: Annotated[int, Meta(ge=1)] = 16
+    lanes: tuple[str, ...] = (constants.DEFAULT_LANE,)
+    concurrency: Annotated[int, Meta(ge=1)] = constants.DEFAULT_CONCURRENCY
     """Handlers that run at the same time."""
     capabilities: frozenset[str] = frozenset()
-    worker_id: str = "worker"
+    worker_id: str = constants.DEFAULT_WORKER_ID
     """The logical name; workers that share it may use each other's grants."""
-    lease_ttl_ms: LeaseTtlMs = 30_000
-    drain_timeout_s: Annotated[float, Meta(ge=0)] = 30.0
+    lease_ttl_ms: LeaseTtlMs = constants.DEFAULT_LEASE_TTL_S * 1_000
+    drain_timeout_s: Annotated[float, Meta(ge=0)] = float(constants.DEFAULT_DRAIN_TIMEOUT_S)
     """How long running handlers may take to finish after the worker was told to stop."""
     processes: Annotated[int, Meta(ge=1)] | None = None
     """Processes for work with ``process=True``; one for each core when absent."""
