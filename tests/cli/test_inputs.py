@@ -5,8 +5,6 @@ import sys
 
 import pytest
 
-from flowfabric.cli.options import OPTIONS_OF_ACTIONS
-from flowfabric.cli.parser import build_parser
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 
 ID = "{fp:7}:11111111-2222-4333-8444-555555555555"
@@ -47,16 +45,6 @@ def test_an_option_of_another_action_is_refused(shell) -> None:
     assert shell.run("schedule", "change", "nightly", "--every", "1h", "--lane", "fast")[0] == 2
     assert "does not take --lane, which is for create" in shell.err
     assert shell.run("lane", "list", "fast")[0] == 2
-
-
-def test_the_table_of_actions_names_only_what_exists() -> None:
-    [verbs] = build_parser()._subparsers._group_actions
-    for verb, actions in OPTIONS_OF_ACTIONS.items():
-        parser = verbs.choices[verb]
-        assert set(actions) <= set(next(one.choices for one in parser._actions if one.dest == "action"))
-        assert {option for options in actions.values() for option in options} <= set(
-            parser._option_string_actions
-        )
 
 
 def test_an_oversize_input_is_neither_parsed_nor_read_to_its_end(shell, monkeypatch) -> None:

@@ -32,7 +32,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         arguments = parse_arguments(argv)
     except SystemExit as stop:
         return int(stop.code or 0)
-    module, _, name = arguments.carried_out_by.partition(":")
+    module, _, name = arguments.implementation.partition(":")
 
     def carry_out() -> int:
         verb = getattr(import_module(module), name)

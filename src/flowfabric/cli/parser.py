@@ -6,16 +6,17 @@ Nothing heavy is imported here, so ``--help`` is quick.
 from __future__ import annotations
 
 import argparse
+import copy
 import sys
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 from flowfabric.cli import values
 from flowfabric.cli.exits import EXIT_CODES, USAGE
-from flowfabric.cli.options import CheckedOption, misplaced_option
+from flowfabric.cli.options import ActionSpec, CheckedOption, misplaced_option
 from flowfabric.util import constants
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
 PROGRAM: Final = "flowfabric"
 
@@ -33,33 +34,51 @@ ENVIRONMENT: Final = {
 }
 
 
+_POSITIONAL: Final = argparse.SUPPRESS
+"""The help text of an ``ActionParser``'s positional arguments, which each action describes separately."""
+_JSON: Final = "JSON text, @file, or - for stdin"
+_KIND: Final = "execution kind, which is the handler's name"
+_PAGE: Final = ("--limit", "--cursor")
+_PRIORITY: Final = f"priority from 0 to {constants.PRIORITY_MAX}; higher is claimed first"
+_REASON: Final = "reason to record in the operator log"
+
+
 class Parser(argparse.ArgumentParser):
-    """A parser that says what is wrong in one line, and takes no empty text for a value."""
+    """An argument parser that reports errors in one line and rejects empty values."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self.register("type", None, values.filled)
 
-    def add(self, usage: str, meaning: str, read: Any = None, **options: Any) -> argparse.Action:
-        """Add an argument as a usage line spells it. ``read`` turns its text into a value.
+    def add(
+        self, usage: str, text: str, convert: Any = None, *, shown: object = None, **options: Any
+    ) -> argparse.Action:
+        """Add an argument, spelled as in a usage line.
 
-        Options are ``--flag``, ``--option VALUE`` or ``--repeated VALUE...``; positional arguments are
-        ``NAME``, ``[OPTIONAL]`` or ``[ANY...]``.
+        Args:
+            usage: ``--flag``, ``--option VALUE`` or ``--repeated VALUE...`` for an option; ``NAME``,
+                ``[OPTIONAL]``, ``SEVERAL...`` or ``[ANY...]`` for a positional argument.
+            text: the argument's help text.
+            convert: the function that parses the argument's value.
+            shown: the default value as the help text should show it.
+            options: further keyword arguments for ``add_argument``.
         """
+        if shown is not None:
+            text = f"{text} (default: {shown})"
         flag, _, value = usage.rpartition(" ")
         if value.startswith("--"):
             if "action" not in options:
                 options = {"action": CheckedOption, "nargs": 0, "const": True, "default": False, **options}
-            return self.add_argument(value, help=meaning, **options)
+            return self.add_argument(value, help=text, **options)
         if flag:
             options.setdefault("action", CheckedOption)
         if value.startswith("["):
             options["nargs"] = "*" if "..." in value else "?"
         elif "..." in value:
-            options.update(default=[])
+            options.update({"default": []} if flag else {"nargs": "+"})
         value = value.strip("[].")
         name = flag or options.pop("dest", value.lower())
-        return self.add_argument(name, metavar=value, type=read, help=meaning, **options)
+        return self.add_argument(name, metavar=value, type=convert, help=text, **options)
 
     def error(self, message: str) -> NoReturn:
         """Say what is wrong and where to read more, and leave."""
@@ -67,6 +86,76 @@ class Parser(argparse.ArgumentParser):
 
         print(f"error: {escape_line(message)}. See '{self.prog} --help'. [usage]", file=sys.stderr)
         raise SystemExit(USAGE)
+
+
+class ActionParser(Parser):
+    """The parser of a subcommand that has actions, such as ``schedule create`` and ``schedule list``.
+
+    One flat parser reads the arguments of all actions, because an option may precede the action, which
+    argparse's subparsers do not allow. Help is rendered from the nested parsers of ``help_parser``.
+    """
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(add_help=False, **options)
+        self.specs: dict[str, ActionSpec] = {}
+        self.set_defaults(action_specs=self.specs)
+        self.add_argument("-h", "--help", action=_ActionHelp, nargs=0, default=argparse.SUPPRESS)
+        self.add_argument("action", metavar="ACTION", choices=self.specs)
+
+    def add_action(
+        self,
+        name: str,
+        summary: str,
+        *options: str,
+        takes: Mapping[str, str] | None = None,
+        strict: bool = True,
+    ) -> None:
+        """Declare an action, and which of this parser's arguments it uses.
+
+        Args:
+            name: the action's name.
+            summary: the action's one-line help text.
+            options: flags that were added with ``add``.
+            takes: help texts, keyed by the usage spelling of a positional argument, or by a further flag
+                whose general help text does not fit this action.
+            strict: whether to reject the options of other actions.
+        """
+        texts = takes or {}
+        flags = {flag: text for flag, text in texts.items() if flag.startswith("--")}
+        positionals = {usage: text for usage, text in texts.items() if usage not in flags}
+        self.specs[name] = ActionSpec(summary, positionals, {**flags, **dict.fromkeys(options)}, strict)
+
+    def help_parser(self, action: str | None = None) -> Parser:
+        """Build a parser that only renders help: for one action, or for the subcommand as a whole."""
+        if action is None:
+            epilog = f"Run '{self.prog} ACTION --help' for the arguments of an action."
+            parser = Parser(
+                prog=self.prog, description=self.description, epilog=epilog, parents=[_common_options()]
+            )
+            actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
+            for name, spec in self.specs.items():
+                actions.add_parser(name, help=spec.summary)
+            return parser
+        spec = self.specs[action]
+        parser = Parser(
+            prog=f"{self.prog} {action}", description=_sentence(spec.summary), parents=[_common_options()]
+        )
+        for usage, text in spec.positionals.items():
+            parser.add(usage, text)
+        for flag, own_text in spec.options.items():
+            option = copy.copy(self._option_string_actions[flag])
+            option.help = own_text or option.help
+            parser._add_action(option)  # noqa: SLF001 - argparse has no public way to add a built argument
+        return parser
+
+
+class _ActionHelp(argparse.Action):
+    """``--help`` of an ``ActionParser``: the help of the preceding action, or else the list of actions."""
+
+    def __call__(self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, *_: Any) -> NoReturn:  # type: ignore[override]
+        assert isinstance(parser, ActionParser)
+        parser.help_parser(namespace.action).print_help()
+        raise SystemExit(0)
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
@@ -105,15 +194,24 @@ def build_parser() -> Parser:
     )
     parser.add_argument("--version", action=_Version, help="show the version and leave")
     verbs = parser.add_subparsers(
-        title="verbs", dest="verb", metavar="VERB", required=True, parser_class=Parser
+        title="verbs",
+        dest="verb",
+        metavar="VERB",
+        required=True,
+        parser_class=cast("type[Parser]", _verb_parser),
     )
     verbs.type = str  # it also gets what follows the verb, which its own parser judges
     _running_verbs(verbs)
     _reading_verbs(verbs)
     _operating_verbs(verbs)
     _signal_verbs(verbs)
-    _limit_verbs(verbs)
-    _resource_verbs(verbs)
+    _budget_verb(verbs)
+    _quota_verb(verbs)
+    _flow_verb(verbs)
+    _lane_verb(verbs)
+    _workers_verb(verbs)
+    _declarations_verb(verbs)
+    _schedule_verb(verbs)
     _store_verbs(verbs)
     return parser
 
@@ -278,11 +376,11 @@ def _signal_verbs(verbs: Any) -> None:
 
     verb = _verb(verbs, "approvals", "list the approvals that wait for answers", "signals:list_approvals")
     verb.add("--of PERSON", "only those that wait for this person")
-    acts = verb.add_subparsers(
-        metavar="[ACT]", parser_class=Parser, help="revoke ID NAME PERSON [--reason TEXT]"
+    actions = verb.add_subparsers(
+        title="actions", metavar="[ACTION]", parser_class=cast("type[Parser]", _verb_parser)
     )
     summary = "take a person out of an approval, with answer and link"
-    verb = _verb(acts, "revoke", summary, "signals:revoke")
+    verb = _verb(actions, "revoke", summary, "signals:revoke")
     _id(verb)
     verb.add("NAME", "the approval")
     verb.add("PERSON", "who has no more say in it")
@@ -323,111 +421,217 @@ def _signal_verbs(verbs: Any) -> None:
     verb.add("--public-url URL", "where outsiders reach the server (FF_PUBLIC_URL)")
 
 
-def _limit_verbs(verbs: Any) -> None:
-    summary = "create, list, show, limit or reset budgets; see who spends"
-    verb = _verb(verbs, "budget", summary, "budgets:manage_budget")
-    _actions(verb, "create", "list", "show", "top", "limit", "remove-overrides", "reset")
-    # As [NAME], a name behind an option would be refused.
-    verb.add("NAME", "the budget's name or id; none for list").required = False
-    verb.add("--reason TEXT", "limit, remove-overrides: why, for the record", str, default="")
-    verb.add("--setting NAME...", "remove-overrides: only this one, such as hard.tokens; may be repeated")
-    verb.add("--dimension NAME", "top: what to rank by (the one nearest to its hard limit)")
-    verb.add("--limit N", "top: how many spenders (10)", values.positive, default=10)
-    for kind, meaning in (("hard", "may not be passed"), ("soft", "is told of when passed")):
-        verb.add(
-            f"--{kind} NAME=NUMBER...", f"a limit that {meaning}; 0 for none; may be repeated", values.amount
-        )
+def _budget_verb(verbs: Any) -> None:
+    verb = _verb_with_actions(verbs, "budget", "manage budgets and show their usage", "budgets:manage_budget")
+    # Not [NAME]: argparse would then reject a name that follows an option.
+    verb.add("NAME", _POSITIONAL).required = False
+    verb.add("--reason TEXT", _REASON, str, default="")
+    verb.add("--setting NAME...", "remove only the override of this setting, such as hard.tokens; repeatable")
+    verb.add("--dimension NAME", "dimension to rank by", shown="the dimension closest to its hard limit")
+    verb.add("--limit N", "number of spenders to list", values.positive, default=10, shown=10)
+    for flag, effect in (("--hard", "usage above it is rejected"), ("--soft", "usage above it is flagged")):
+        text = f"{flag[2:]} limit of a dimension, such as tokens=1000: {effect}; 0 for no limit; repeatable"
+        verb.add(f"{flag} NAME=NUMBER...", text, values.amount)
     verb.add(
-        "--on-hard-limit WORD",
-        "what a refused report does to attached work: deny, pause or cancel (deny)",
+        "--on-hard-limit POLICY",
+        "when a usage report would exceed a hard limit: deny only that report, "
+        "or also pause or cancel the budget's executions",
         choices=constants.HARD_LIMIT_POLICIES,
         default="deny",
+        shown="deny",
     )
-    verb.add("--advisory", "count and tell, refuse nothing")
-    verb.add("--reset-every TIME", "how long a period is (for ever)", values.duration_ms)
+    verb.add("--advisory", "count usage and report breaches, but do not enforce the limits")
+    verb.add("--reset-every TIME", "reset usage to zero at this interval", values.duration_ms, shown="never")
 
-    verb = _verb(verbs, "quota", "create, list, show or limit quota policies", "budgets:manage_quota")
-    _actions(verb, "create", "list", "show", "limit", "remove-overrides")
-    verb.add("NAME", "the quota policy's name or id; none for list").required = False
-    verb.add("--per TIME", "the sliding window (create: 1m)", values.duration_ms, default=60_000)
-    verb.add("--requests N", "claims in one window; 0 for no limit (create: 0)", values.whole, default=0)
-    verb.add("--concurrent N", "how many run at once; 0 for no limit (create: 0)", values.whole, default=0)
-    verb.add("--setting NAME...", "remove-overrides: only window_seconds, max_requests or max_concurrent")
-    verb.add("--reason TEXT", "limit, remove-overrides: why, for the record", str, default="")
+    name, limits = {"NAME": "the budget's name or id"}, ("--hard", "--soft")
+    options = (*limits, "--on-hard-limit", "--advisory", "--reset-every")
+    verb.add_action("create", "create a budget", *options, takes={"NAME": "name of the new budget"})
+    verb.add_action("list", "list budgets with their usage and limits")
+    verb.add_action("show", "show a budget's usage, limits and overrides", takes=name)
+    verb.add_action("top", "list a budget's biggest spenders", "--dimension", "--limit", takes=name)
+    verb.add_action("limit", "override a budget's limits", *limits, "--reason", takes=name)
+    summary = "restore a budget's declared limits"
+    verb.add_action("remove-overrides", summary, "--setting", "--reason", takes=name)
+    verb.add_action("reset", "reset a budget's usage to zero", takes=name, strict=False)
 
 
-def _resource_verbs(verbs: Any) -> None:
-    verb = _verb(verbs, "flow", "submit, list, show or cancel flows", "flows:manage_flows")
-    _actions(verb, "submit", "list", "show", "members", "cancel")
-    verb.add("[SUBJECT]", "the file to submit (- for standard input), or the id")
-    verb.add("--idempotency-key KEY", "submitting again with this key finds the first flow")
+def _quota_verb(verbs: Any) -> None:
+    summary = "manage quota policies, which limit rate and concurrency"
+    verb = _verb_with_actions(verbs, "quota", summary, "budgets:manage_quota")
+    verb.add("NAME", _POSITIONAL).required = False
+    limits = {
+        "--per": "length of the rate limit's sliding window",
+        "--requests": "maximum number of claims per window; 0 for no limit",
+        "--concurrent": "maximum number of executions running at once; 0 for no limit",
+    }
+    verb.add("--per TIME", limits["--per"], values.duration_ms, default=60_000, shown="1m")
+    verb.add("--requests N", limits["--requests"], values.whole, default=0, shown=0)
+    verb.add("--concurrent N", limits["--concurrent"], values.whole, default=0, shown=0)
+    text = "remove only the override of window_seconds, max_requests or max_concurrent; repeatable"
+    verb.add("--setting NAME...", text)
+    verb.add("--reason TEXT", _REASON, str, default="")
+
+    name = {"NAME": "the quota policy's name or id"}
+    verb.add_action("create", "create a quota policy", *limits, takes={"NAME": "name of the new policy"})
+    verb.add_action("list", "list quota policies with their limits")
+    verb.add_action("show", "show a quota policy's limits, overrides and busiest keys", takes=name)
+    summary = "override a quota policy's limits; omitted limits stay unchanged"
+    verb.add_action("limit", summary, "--reason", takes=name | limits)
+    summary = "restore a quota policy's declared limits"
+    verb.add_action("remove-overrides", summary, "--setting", "--reason", takes=name)
+
+
+def _flow_verb(verbs: Any) -> None:
+    verb = _verb_with_actions(verbs, "flow", "submit, inspect and cancel flows", "flows:manage_flows")
+    verb.add("[SUBJECT]", _POSITIONAL)
+    verb.add("--idempotency-key KEY", "submitting again with the same key returns the existing flow")
     _page_options(verb)
-    verb.add("--reason TEXT", "why, for the record", default="cancelled by an operator")
+    verb.add("--reason TEXT", "reason to record with the cancellation", default="cancelled by an operator")
     verb.add(
         "--policy POLICY",
-        "which members to cancel: cancel_all, cancel_pending or cancel_flow_only (cancel_all)",
+        f"which members to cancel along with the flow: {_either(constants.FLOW_CANCELLATION_POLICIES)}",
         choices=constants.FLOW_CANCELLATION_POLICIES,
         default="cancel_all",
+        shown="cancel_all",
     )
 
-    summary = "list lanes, pause, resume, drain or disable some, or say which share a partition"
-    verb = _verb(verbs, "lane", summary, "lanes:manage_lanes")
-    verb.add(
-        "ACTION",
-        "list; pause: give no work to workers; drain: take no new work; disable: neither; "
-        "resume: both again; collisions: say which share a partition when ids are minted beside their lane",
-        choices=("list", "pause", "resume", "drain", "disable", "collisions"),
-    )
-    verb.add("[NAME...]", "the lanes to act on; collisions: all that there are", dest="lanes")
-    verb.add("--reason TEXT", "why, for the record and for those who wait", str, default="")
-    verb.add("--limit N", "how many to list at most (100)", values.positive, default=100)
-    verb.add("--cursor NAME", "list the lanes behind this one")
-    verb.add(
-        "--partitions N",
-        "collisions: among how many partitions (256)",
-        values.positive,
-        default=constants.FLOW_PARTITIONS,
-    )
+    flow_id, file = {"ID": "the flow's id"}, {"FILE": "JSON file that describes the flow, or - for stdin"}
+    verb.add_action("submit", "submit a flow from a JSON file", "--idempotency-key", takes=file)
+    verb.add_action("list", "list flows", *_PAGE)
+    verb.add_action("show", "show a flow's state and its graph of members", takes=flow_id)
+    verb.add_action("members", "list a flow's members", *_PAGE, takes=flow_id)
+    verb.add_action("cancel", "cancel a flow", "--reason", "--policy", takes=flow_id)
 
-    summary = "list workers, or take the work of a dead one away"
-    verb = _verb(verbs, "workers", summary, "workers:manage_workers")
-    verb.add("ACTION", "list, or dead to mark one as dead", choices=("list", "dead"))
-    verb.add("[INSTANCE]", "the instance id of the dead worker, as list shows it")
-    verb.add("--lane NAME", "list only workers that claim from this lane")
+
+def _lane_verb(verbs: Any) -> None:
+    verb = _verb_with_actions(verbs, "lane", "list lanes and change their state", "lanes:manage_lanes")
+    verb.add("[NAME...]", _POSITIONAL, dest="lanes")
+    verb.add("--reason TEXT", "reason to record, and to show for waiting executions", str, default="")
+    verb.add("--limit N", "maximum number of lanes to list", values.positive, default=100, shown=100)
+    verb.add("--cursor NAME", "start the list after this lane")
+    count = constants.FLOW_PARTITIONS
+    verb.add("--partitions N", "number of partitions to assume", values.positive, default=count, shown=count)
+
+    verb.add_action("list", "list lanes with their states", *_PAGE)
+    for action, summary in {
+        "pause": "stop workers from claiming from lanes; submissions are still accepted",
+        "resume": "let lanes accept submissions and claims again",
+        "drain": "reject new submissions to lanes; workers still claim from them",
+        "disable": "reject new submissions to lanes, and stop workers from claiming from them",
+    }.items():
+        verb.add_action(action, summary, "--reason", takes={"NAME...": f"the lanes to {action}"})
+    summary = "show which lanes share a partition when execution ids are partitioned by lane"
+    lanes = {"[NAME...]": "the lanes to compare (default: all lanes in the store)"}
+    verb.add_action("collisions", summary, "--partitions", takes=lanes)
+
+
+def _workers_verb(verbs: Any) -> None:
+    summary = "list workers, or mark a worker as dead"
+    verb = _verb_with_actions(verbs, "workers", summary, "workers:manage_workers")
+    verb.add("[INSTANCE]", _POSITIONAL)
+    verb.add("--lane NAME", "only workers that claim from this lane")
     _page_options(verb)
-    verb.add("--reason TEXT", "why it is dead, for the record", default="marked by an operator")
+    verb.add("--reason TEXT", _REASON, default="marked by an operator")
 
-    summary = "list or show what workers have published about their handlers, or delete that for a kind"
-    verb = _verb(verbs, "declarations", summary, "declarations:manage_declarations")
-    _actions(verb, "list", "show", "delete")
-    verb.add("[KIND]", "the execution kind: a handler's name")
-    verb.add("--reason TEXT", "delete: why, for the record", str, default="")
+    verb.add_action("list", "list registered workers", "--lane", *_PAGE)
+    instance = {"INSTANCE": "the worker's instance id, as shown by 'workers list'"}
+    verb.add_action("dead", "mark a worker as dead and revoke its leases", "--reason", takes=instance)
 
-    summary = "create, show and operate schedules, or say when a cron expression runs"
-    verb = _verb(verbs, "schedule", summary, "schedules:manage_schedules")
-    changes = ("create", "change", "remove-overrides", "pause", "resume", "trigger", "backfill", "delete")
-    _actions(verb, "list", "show", *changes, "next")
-    verb.add("[NAME]", "the schedule; next: a cron expression, which needs no store")
-    verb.add("[KIND/START]", "create: what to submit; backfill: from when (ISO 8601)", dest="first")
-    verb.add("[INPUT/END]", "create: JSON, @file or - (null); backfill: until (now)", dest="second")
-    verb.add("--cron EXPRESSION", "when it runs: five fields, or a word such as @daily")
-    verb.add("--tz ZONE", "the zone of the expression (UTC; change: as it is)")
-    verb.add("--every TIME", "when it runs: a period", values.duration_ms)
-    verb.add("--overlap WORD", "skip, queue, cancel or allow (skip; change: as it is)", default="skip")
-    verb.add(
-        "--catch-up WORD", "missed times: latest, none or all (latest; change: as it is)", default="latest"
+
+def _declarations_verb(verbs: Any) -> None:
+    summary = "inspect or delete the handler declarations that workers have published"
+    verb = _verb_with_actions(verbs, "declarations", summary, "declarations:manage_declarations")
+    verb.add("[KIND]", _POSITIONAL)
+    verb.add("--reason TEXT", _REASON, str, default="")
+
+    # Not strict: manage_declarations checks --reason itself, and accepts an empty reason with any action.
+    kind, only_kind = {"KIND": _KIND}, {"[KIND]": "only the declarations of this execution kind"}
+    verb.add_action("list", "list handler declarations", takes=only_kind, strict=False)
+    verb.add_action("show", "show a kind's declarations with their schemas", takes=kind, strict=False)
+    verb.add_action("delete", "delete a kind's declarations", "--reason", takes=kind)
+
+
+def _schedule_verb(verbs: Any) -> None:
+    summary = "manage schedules, or preview a cron expression"
+    verb = _verb_with_actions(verbs, "schedule", summary, "schedules:manage_schedules")
+    verb.add("[NAME]", _POSITIONAL)
+    verb.add("[ARGUMENT]", _POSITIONAL, dest="first")
+    verb.add("[ARGUMENT]", _POSITIONAL, dest="second")
+    timing = {
+        "--cron": "run at the times of this cron expression: five fields, or a macro such as @daily",
+        "--tz": "IANA time zone of the cron expression",
+        "--every": "run at this fixed interval instead of by a cron expression",
+        "--overlap": f"policy if the previous run has not ended: {_either(constants.OVERLAP_POLICIES)}",
+        "--catch-up": f"which missed times to run: {_either(constants.CATCH_UP_POLICIES)}",
+        "--jitter": "start each run up to this much later than scheduled",
+    }
+    verb.add("--cron EXPRESSION", timing["--cron"])
+    verb.add("--tz ZONE", timing["--tz"], shown="UTC")
+    verb.add("--every TIME", timing["--every"], values.duration_ms)
+    verb.add("--overlap POLICY", timing["--overlap"], default="skip", shown="skip")
+    verb.add("--catch-up POLICY", timing["--catch-up"], default="latest", shown="latest")
+    verb.add("--jitter TIME", timing["--jitter"], values.duration_ms, default=0, shown=0)
+    text = "remove only the override of this setting: when, overlap, catch_up or jitter_ms; repeatable"
+    verb.add("--setting NAME...", text)
+    verb.add("--lane NAME", "lane of the scheduled executions", shown="the handler's lane")
+    verb.add("--priority N", _PRIORITY, int, shown="the handler's priority")
+    verb.add("--quota-key KEY", "quota key of the scheduled executions")
+    verb.add("--tag KEY=VALUE...", "tag for the scheduled executions; repeatable", values.tag)
+    verb.add("--reason TEXT", _REASON, str, default="")
+    verb.add("--after INSTANT", "list times after this ISO 8601 time with a UTC offset", shown="now")
+    verb.add("--count N", "number of times to list", values.positive, default=5, shown=5)
+
+    name = {"NAME": "the schedule's name"}
+    verb.add_action("list", "list schedules")
+    verb.add_action("show", "show a schedule's timing, upcoming times and missed runs", takes=name)
+    verb.add_action(
+        "create",
+        "create a schedule; needs --cron or --every",
+        *timing,
+        *("--lane", "--priority", "--quota-key", "--tag"),
+        takes=name | {"KIND": _KIND, "[INPUT]": f"input of each execution: {_JSON} (default: null)"},
     )
-    verb.add(
-        "--jitter TIME", "begin up to so much later (0; change: as it is)", values.duration_ms, default=0
+    summary = "override a schedule's timing; omitted options stay unchanged"
+    verb.add_action("change", summary, "--reason", takes=name | timing)
+    summary = "restore a schedule's declared timing"
+    verb.add_action("remove-overrides", summary, "--setting", "--reason", takes=name)
+    verb.add_action("pause", "stop a schedule from submitting executions", "--reason", takes=name)
+    verb.add_action("resume", "resume a paused schedule at its next time", "--reason", takes=name)
+    verb.add_action("trigger", "submit one execution of a schedule now", "--reason", takes=name)
+    period = {
+        "START": "start of the period, as an ISO 8601 time with a UTC offset",
+        "[END]": "end of the period, exclusive (default: now)",
+    }
+    summary = "run a schedule for the times in a past period that have not run"
+    verb.add_action("backfill", summary, "--reason", takes=name | period)
+    verb.add_action("delete", "delete a schedule", "--reason", takes=name)
+    verb.add_action(
+        "next",
+        "print the next times of a cron expression; needs no store",
+        *("--tz", "--after", "--count"),
+        takes={
+            "EXPRESSION": "a cron expression, in quotes",
+            "--jitter": "validated, but not added to the times",
+        },
     )
-    verb.add("--setting NAME...", "remove-overrides: only when, overlap, catch_up or jitter_ms")
-    verb.add("--lane NAME", "where its runs wait for a worker (the handler's lane)")
-    verb.add("--priority N", "of its runs, 0 to 9000 (the handler's)", int)
-    verb.add("--quota-key KEY", "the quota key of its runs")
-    verb.add("--tag KEY=VALUE...", "a label of its runs", values.tag)
-    verb.add("--reason TEXT", "why, for the record", str, default="")
-    verb.add("--after INSTANT", "next: from when on, in ISO 8601 with a zone (now)")
-    verb.add("--count N", "next: how many times (5)", values.positive, default=5)
+
+
+def _keys_verb(verbs: Any) -> None:
+    summary = "manage the keys that sign waitpoint tokens"
+    verb = _verb_with_actions(verbs, "keys", summary, "keyring:manage_keys")
+    verb.add("--kid NAME", "id of the new key", shown="a random id")
+    verb.add(
+        "--grace TIME",
+        "how long tokens signed with the previous key stay valid",
+        values.duration_ms,
+        default=constants.DEFAULT_HMAC_GRACE_MS,
+        shown=f"{constants.DEFAULT_HMAC_GRACE_MS // 3_600_000}h",
+    )
+
+    verb.add_action("list", "list the signing keys, without their secrets")
+    kid = {"--kid": "id of the key (default: k1)"}
+    verb.add_action("seed", "install the first signing key, unless one exists", takes=kid)
+    verb.add_action("rotate", "replace the current signing key with a new key", "--kid", "--grace")
 
 
 def _store_verbs(verbs: Any) -> None:
@@ -449,16 +653,7 @@ def _store_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "backup", "copy a SQLite store that is in use into a new file", "maintenance:back_up")
     verb.add("FILE", "the copy; it appears once it is complete and checked")
 
-    summary = "list, seed or rotate the keys that sign waitpoint tokens"
-    verb = _verb(verbs, "keys", summary, "keyring:manage_keys")
-    _actions(verb, "list", "seed", "rotate")
-    verb.add("--kid NAME", "the new key's id (k1 for the first, else a new name)")
-    verb.add(
-        "--grace TIME",
-        "old tokens stay valid so long (1d)",
-        values.duration_ms,
-        default=constants.DEFAULT_HMAC_GRACE_MS,
-    )
+    _keys_verb(verbs)
 
     verb = _verb(verbs, "server", "serve the store over HTTP", "server:serve")
     verb.add("--listen ADDRESS", f"where to listen ({constants.DEFAULT_LISTEN_ADDRESS})")
@@ -485,16 +680,38 @@ def _store_verbs(verbs: Any) -> None:
 # What verbs share
 
 
-def _verb(verbs: Any, name: str, summary: str, carried_out_by: str) -> Parser:
+def _verb(
+    verbs: Any, name: str, summary: str, implementation: str, parser_class: type[Parser] = Parser
+) -> Parser:
     parser: Parser = verbs.add_parser(
         name,
         help=summary,
-        description=summary[:1].upper() + summary[1:] + ".",
+        description=_sentence(summary),
+        parser_class=parser_class,
         parents=[_common_options()],
         allow_abbrev=False,
     )
-    parser.set_defaults(carried_out_by=f"flowfabric.cli.verbs.{carried_out_by}")
+    parser.set_defaults(implementation=f"flowfabric.cli.verbs.{implementation}")
     return parser
+
+
+def _verb_with_actions(verbs: Any, name: str, summary: str, implementation: str) -> ActionParser:
+    parser = _verb(verbs, name, summary, implementation, parser_class=ActionParser)
+    assert isinstance(parser, ActionParser)
+    return parser
+
+
+def _verb_parser(parser_class: type[Parser], **options: Any) -> Parser:
+    """Create a subcommand's parser. argparse takes a single class for all subcommands, so this dispatches."""
+    return parser_class(**options)
+
+
+def _either(choices: Sequence[str]) -> str:
+    return f"{', '.join(choices[:-1])} or {choices[-1]}"
+
+
+def _sentence(summary: str) -> str:
+    return f"{summary[:1].upper()}{summary[1:]}."
 
 
 def _id(verb: Parser) -> None:
@@ -545,10 +762,6 @@ def _event_options(verb: Parser) -> None:
     verb.add("--cursor CURSOR", "continue behind the event that had this cursor")
     verb.add("--execution ID", "only this execution", values.execution_id)
     verb.add("--everywhere", "all namespaces, not only this one")
-
-
-def _actions(verb: Parser, *actions: str) -> None:
-    verb.add("ACTION", f"{', '.join(actions[:-1])} or {actions[-1]}", choices=actions)
 
 
 def _page_options(verb: Parser) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterable, Mapping
+from typing import Any, cast
 
 from flowfabric.cli.exits import EXIT_CODES
-from flowfabric.cli.parser import ENVIRONMENT, PROGRAM, build_parser
+from flowfabric.cli.parser import ENVIRONMENT, ActionParser, build_parser
 
 INTRODUCTION = """\
 # Command line
@@ -27,39 +27,65 @@ Durations are numbers with units: `500ms`, `30s`, `5m`, `2h`, `1d`, `1h30m`.
 
 
 def render_cli_reference() -> str:
-    """The page as Markdown. It does not depend on the terminal or the Python version."""
+    """Render the reference page as Markdown, independently of the terminal and the Python version."""
     parser = build_parser()
-    common = {action.dest: action for action in parser._actions}  # noqa: SLF001 - the only way to ask
-    options = {f"`{_spelled(one)}`": one.help for one in common.values() if one.option_strings}
-    parts = [INTRODUCTION, "## Everywhere\n", _table("option", options)]
+    common = [argument for argument in _arguments(parser) if argument.option_strings]
+    parts = [INTRODUCTION, "## Global options\n", _table("option", _help_texts(common))]
     parts += ["## Environment\n", _table("variable", ENVIRONMENT)]
     parts += ["## Exit codes\n", _table("code", EXIT_CODES)]
-    for name, verb in verb_parsers(parser).items():
-        actions = verb._actions  # noqa: SLF001 - as above
-        own = [one for one in actions if one.dest not in common or one.dest == "version"]  # a filter, there
-        words = (
-            f"[{_spelled(one)}]" if one.option_strings or one.nargs == "?" else _spelled(one) for one in own
-        )
-        usage = " ".join([PROGRAM, name, *words])
-        parts += [f"## {PROGRAM} {name}\n", f"{verb.description}\n", f"```text\n{usage}\n```\n"]
-        parts.append(_table("argument", {f"`{_spelled(one)}`": one.help for one in own}))
+    # --version is also a filter of some subcommands.
+    common_names = {argument.dest for argument in common} - {"version"}
+    for verb in verb_parsers(parser).values():
+        actions = verb_parsers(verb)
+        if isinstance(verb, ActionParser):
+            actions = {name: verb.help_parser(name) for name in verb.specs}
+            parts += _section("##", verb.help_parser(), common_names)
+            parts.append(_table("action", {f"`{name}`": spec.summary for name, spec in verb.specs.items()}))
+        else:
+            parts += _section("##", verb, common_names)
+        for action in actions.values():
+            parts += _section("###", action, common_names)
     return "\n".join(parts)
 
 
 def verb_parsers(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
-    """The parser of each verb, by its name."""
-    [verbs] = [
-        action
-        for action in parser._actions  # noqa: SLF001 - argparse has no other way to ask
-        if isinstance(action, argparse._SubParsersAction)  # noqa: SLF001 - as above
-    ]
-    return dict(verbs.choices)
+    """Return the subparsers of ``parser``, keyed by name."""
+    return {
+        name: subparser
+        for argument in _arguments(parser)
+        if argument.nargs == argparse.PARSER
+        for name, subparser in cast("dict[str, argparse.ArgumentParser]", argument.choices).items()
+    }
 
 
-def _spelled(action: argparse.Action) -> str:
-    return " ".join([*action.option_strings[-1:], str(action.metavar or "")]).strip()
+def _section(level: str, parser: argparse.ArgumentParser, common_names: set[str]) -> list[str]:
+    """Render the heading, usage line and argument table of a subcommand or action, without global options."""
+    own = [argument for argument in _arguments(parser) if argument.dest not in common_names]
+    words = (
+        f"[{_spelling(argument)}]"
+        if argument.option_strings or argument.nargs in ("?", "*")
+        else _spelling(argument)
+        for argument in own
+    )
+    usage = " ".join([parser.prog, *words])
+    parts = [f"{level} {parser.prog}\n", f"{parser.description}\n", f"```text\n{usage}\n```\n"]
+    texts = _help_texts(argument for argument in own if argument.nargs != argparse.PARSER)
+    return [*parts, _table("argument", texts)] if texts else parts
 
 
-def _table(what: str, meanings: Mapping[Any, object]) -> str:
-    rows = [(what, "meaning"), ("---", "---"), *meanings.items()]
+def _arguments(parser: argparse.ArgumentParser) -> list[argparse.Action]:
+    return parser._actions  # noqa: SLF001 - argparse has no public accessor
+
+
+def _help_texts(arguments: Iterable[argparse.Action]) -> dict[str, str | None]:
+    return {f"`{_spelling(argument)}`": argument.help for argument in arguments}
+
+
+def _spelling(argument: argparse.Action) -> str:
+    words = [*argument.option_strings[-1:], str(argument.metavar or "")]
+    return " ".join(words).strip() + ("..." if argument.nargs in ("*", "+") else "")
+
+
+def _table(heading: str, meanings: Mapping[Any, object]) -> str:
+    rows = [(heading, "meaning"), ("---", "---"), *meanings.items()]
     return "".join("| {} | {} |\n".format(name, str(text).replace("|", r"\|")) for name, text in rows)
