@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from flowfabric.client.cron import Cron, Every
     from flowfabric.client.declarations import Declaration
     from flowfabric.client.flows import Flow, FlowRun, Member, all_of, any_of, quorum
+    from flowfabric.client.registry import HandlerOptions
     from flowfabric.client.runs import Run
     from flowfabric.client.schedules import Schedule
     from flowfabric.client.submissions import SubmitOptions
@@ -49,6 +50,7 @@ __all__ = [
     "FlowFabricError",
     "FlowRun",
     "Handler",
+    "HandlerOptions",
     "Member",
     "OpenApproval",
     "PublishedWaitpoint",
@@ -92,6 +94,7 @@ if not TYPE_CHECKING:  # or every name would seem to be there
         "client.cron",
         "client.schedules",
         "client.declarations",
+        "client.registry",
         "app",
         "task",
         "client.transactions",

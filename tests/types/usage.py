@@ -88,6 +88,7 @@ async def submits() -> None:
     await ff.submit(bare, lanes="x")  # type: ignore[call-overload]
     await ff.submit(bare, priority="high")  # type: ignore[call-overload]
     ff.handler(retry=3)  # type: ignore[call-overload]
+    ff.handler(priority="high")  # type: ignore[call-overload]
 
 
 async def within(

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import timedelta
-from typing import Any, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 from uuid import UUID
 
 from flowfabric.client.cron import Cron, Every, timing_of
@@ -13,14 +14,99 @@ from flowfabric.contracts.ids import LaneId, Name, Version
 from flowfabric.contracts.limits import LANE_BYTES_MAX, NAME_CHARS_MAX
 from flowfabric.contracts.policy import Backoff
 from flowfabric.handlers import Handler, handler_policy, retry_conditions
-from flowfabric.util.arguments import refusal, require
+from flowfabric.util.arguments import refusal, require, require_known
+from flowfabric.util.constants import DEFAULT_LANE
 
+F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
+class HandlerOptions(TypedDict, total=False):
+    """The keyword arguments of ``@ff.handler(...)``."""
+
+    name: str | None
+    """The execution kind. Defaults to the function's name."""
+    lane: str
+    """The lane in which the handler's executions wait for a worker. Defaults to ``"default"``."""
+    priority: int
+    """The priority, from 0 (the default) to 9000. Executions with a higher priority are claimed first."""
+    retries: int | None
+    """How many times a failed attempt is retried; ``retries=3`` allows 4 attempts."""
+    backoff: Backoff | None
+    """The policy for the delay between attempts."""
+    retry_on: Iterable[str | type[Exception]]
+    """The exception classes (including subclasses) and failure categories to retry.
+
+    If empty, every retryable failure is retried.
+    """
+    timeout: timedelta | float | None
+    """The maximum total time, in seconds or as a timedelta, for which one attempt may hold its lease."""
+    deadline: timedelta | float | None
+    """The maximum time, in seconds or as a timedelta, from submission to the end of the execution."""
+    capabilities: Iterable[str]
+    """The capabilities that a worker must have to run the handler."""
+    signals: Mapping[str, Any] | Iterable[str] | None
+    """The names of the signals that the handler accepts, optionally mapped to their payload types.
+
+    From submission onwards, a payload of another type is rejected. So is a signal with another name,
+    unless the execution is waiting for that name.
+    """
+    budgets: Iterable[str]
+    """The names of the budgets that must have headroom before an execution can run."""
+    limits: Mapping[str, int] | None
+    """The maximum usage of each execution together with its children, by dimension."""
+    quota: str | None
+    """The name of the quota policy that must admit each claim."""
+    quota_key: Callable[[Any], str | int | UUID | None] | None
+    """A function that returns the quota key of an input, such as its customer id.
+
+    The quota's limits apply to each key separately. The function is called in the submitting process.
+    """
+    max_frames: int | None
+    """How many of an attempt's most recent stream frames to keep: 10,000 by default, or 0 for all.
+
+    Readers of the stream receive the number of frames that were removed.
+    """
+    version: int | None
+    """The handler's version, which you increase when you change its steps.
+
+    ``task.version`` is the version with which an execution started. An execution whose journal does not
+    match the code is held back.
+    """
+    schedule: Cron | Every | None
+    """A schedule on which executions are submitted, once a worker with this handler has started."""
+    process: bool
+    """Whether to run the handler in the worker's process pool.
+
+    Such a handler must be importable, and cannot take a ``Task``.
+    """
+
+
+_DEFAULTS: Final[Mapping[str, Any]] = {
+    **dict.fromkeys(HandlerOptions.__annotations__),
+    "lane": DEFAULT_LANE,
+    "priority": 0,
+    "process": False,
+    **dict.fromkeys(("retry_on", "capabilities", "budgets"), ()),
+}
+"""The default of every handler option."""
+
+
+def _with_explicit_options(method: F) -> F:
+    """Make ``inspect.signature`` and ``help`` list each handler option instead of ``**options``."""
+    signature = inspect.signature(method)
+    *positional, _ = signature.parameters.values()
+    options = (
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default)
+        for name, default in _DEFAULTS.items()
+    )
+    vars(method)["__signature__"] = signature.replace(parameters=[*positional, *options])
+    return method
+
+
 class Registration(Protocol):
-    """What ``FlowFabric.handler(...)`` with options gives: the decorator itself."""
+    """The decorator that ``FlowFabric.handler(...)`` returns when it is called with options."""
 
     @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Handler[P, R]: ...
@@ -46,87 +132,30 @@ class Registering:
     def handler(self, function: Callable[P, R], /) -> Handler[P, R]: ...
 
     @overload
-    def handler(
-        self,
-        /,
-        *,
-        name: str | None = None,
-        lane: str = "default",
-        priority: int = 0,
-        retries: int | None = None,
-        backoff: Backoff | None = None,
-        retry_on: Iterable[str | type[Exception]] = (),
-        timeout: timedelta | float | None = None,
-        deadline: timedelta | float | None = None,
-        capabilities: Iterable[str] = (),
-        signals: Mapping[str, Any] | Iterable[str] | None = None,
-        budgets: Iterable[str] = (),
-        limits: Mapping[str, int] | None = None,
-        quota: str | None = None,
-        quota_key: Callable[[Any], str | int | UUID | None] | None = None,
-        max_frames: int | None = None,
-        version: int | None = None,
-        schedule: Cron | Every | None = None,
-        process: bool = False,
-    ) -> Registration: ...
+    def handler(self, /, **options: Unpack[HandlerOptions]) -> Registration: ...
 
+    @_with_explicit_options
     def handler(
-        self,
-        function: Callable[..., Any] | None = None,
-        /,
-        *,
-        name: str | None = None,
-        lane: str = "default",
-        priority: int = 0,
-        retries: int | None = None,
-        backoff: Backoff | None = None,
-        retry_on: Iterable[str | type[Exception]] = (),
-        timeout: timedelta | float | None = None,
-        deadline: timedelta | float | None = None,
-        capabilities: Iterable[str] = (),
-        signals: Mapping[str, Any] | Iterable[str] | None = None,
-        budgets: Iterable[str] = (),
-        limits: Mapping[str, int] | None = None,
-        quota: str | None = None,
-        quota_key: Callable[[Any], str | int | UUID | None] | None = None,
-        max_frames: int | None = None,
-        version: int | None = None,
-        schedule: Cron | Every | None = None,
-        process: bool = False,
+        self, function: Callable[..., Any] | None = None, /, **options: Unpack[HandlerOptions]
     ) -> Any:
         """Register a function as the handler of an execution kind.
 
+        Use it as a decorator, either bare (``@ff.handler``) or with options (``@ff.handler(retries=3)``).
+
         Args:
-            function: ``async def`` or ``def``; takes a ``Task``, an input, both, or nothing,
-                and any number of ``Depends``.
-            name: the execution kind; the function's name when absent.
-            lane: where its executions wait.
-            priority: 0 to 9000; higher is claimed first.
-            retries: how often a failed attempt is made again; ``retries=3`` means 4 attempts.
-            backoff: how long to wait between attempts.
-            retry_on: the exception classes, subclasses included, and the failure categories that are retried;
-                empty retries all that may be.
-            timeout: seconds or timedelta that one attempt may hold its lease in all.
-            deadline: seconds or timedelta from submission to the latest end.
-            capabilities: what a worker must offer to run it.
-            signals: the signals that it takes, each with the type of its payload. From the submission on,
-                senders are refused another type, and another name unless it is being waited for.
-            budgets: names of the budgets that must have headroom before it runs.
-            limits: how much each run may spend together with its children, by dimension.
-            quota: the name of the quota policy that must admit each claim.
-            quota_key: gives the key of an input, such as its customer. Each key has the quota's limits for
-                itself. Whoever submits calls it.
-            max_frames: how many frames of an attempt are kept, the newest; 0 keeps all, and 10,000 are
-                kept unless you say so. Readers are told how many were removed.
-            version: raise it when you change the handler's steps. ``task.version`` says with which version
-                an execution began, and one whose journal does not fit the code is held back.
-            schedule: when it is submitted by itself, once a worker with this handler has started.
-            process: run it in a process of the worker's pool. It holds no task, and can be imported.
+            function: an async or sync function. It may take a ``Task``, an input, both or neither, and any
+                number of ``Depends`` parameters.
+            options: the handler's lane, retries, timeouts and other options; see ``HandlerOptions``.
 
         Raises:
-            TypeError: the function cannot be a handler; the message says what to change.
-            ValueError: another handler has this name, or a value breaks a rule.
+            TypeError: an option is unknown, or the function cannot be a handler. The message explains why.
+            ValueError: another handler has the same name, or the value of an option is invalid.
         """
+        require_known(options, _DEFAULTS)
+        values = {**_DEFAULTS, **options}
+        name, lane, priority, version, quota_key, schedule, process = map(
+            values.pop, ("name", "lane", "priority", "version", "quota_key", "schedule", "process")
+        )
         require(lane, LaneId, "lane", f"a name of 1 to {LANE_BYTES_MAX} printable ASCII characters")
         require(process, bool, "process", "True or False")
         require(priority, int, "priority", "a whole number")
@@ -137,20 +166,8 @@ class Registering:
                 "quota_key", quota_key, "a function of the input, such as lambda order: order.customer"
             )
         timing = None if schedule is None else timing_of(schedule, "schedule")
-        retry_on = retry_conditions(retry_on)
-        policy = handler_policy(
-            retries=retries,
-            backoff=backoff,
-            retry_on=retry_on,
-            timeout=timeout,
-            deadline=deadline,
-            capabilities=capabilities,
-            signals=signals,
-            budgets=budgets,
-            limits=limits,
-            quota=quota,
-            max_frames=max_frames,
-        )
+        retry_on = retry_conditions(values.pop("retry_on"))
+        policy = handler_policy(retry_on=retry_on, **values)
 
         def register(target: Callable[..., Any]) -> Handler[..., Any]:
             if isinstance(target, Handler):  # of another app: both run the same function
