@@ -196,7 +196,7 @@ LOST: list[tuple[Any, Any, str]] = [
     (Model(name="a", secret=SecretStr("hunter2")), Model, "value.secret cannot be stored: a secret"),
     ([Model(name="a", secret=SecretStr("hunter2"))], Any, "value[0].secret cannot be stored: a secret"),
     (Row(userName="a", cached=5), Row, "value.cached would be lost"),
-    ([Left("a", "b")], list[Joined], "value[0].why would be lost, for it is not read back as list["),
+    ([Left("a", "b")], list[Joined], "value[0].why would be lost, because it is not read back as list["),
     ({"to": Left("a", "b")}, dict[str, Joined], "value['to'].why would be lost"),
     ([date(2026, 1, 2)], list[str | date], "a date would come back as a str"),
     ({1: "a", "1": "b"}, dict[str, str], "value would be lost"),

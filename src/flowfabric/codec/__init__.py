@@ -1,11 +1,13 @@
-"""Between Python values and the opaque bytes that the engine keeps.
+"""Conversion between Python values and the opaque bytes that the engine stores.
 
-Values travel as JSON, and ``bytes`` as they are. The encoding is kept beside the bytes, so a reader
-knows which of the two it holds. Clients of the contracts may name it as they like: then the type that
-is wanted decides.
+Values are stored as JSON, and ``bytes`` unchanged. The name of the encoding is stored with the data, so that
+a
+reader can distinguish the two. Other clients of the contracts may use any encoding name; the expected type
+then determines how the data is decoded.
 
-A value is read back once before it is stored. An input that would not arrive as it was sent is refused. A
-result is stored even if it fails validation, because the work that made it is done.
+Each value is decoded once before it is stored, as a round-trip check. An input that would not arrive intact
+is rejected. A result is stored even if it fails validation, because the work that produced it is already
+done.
 """
 
 from __future__ import annotations
@@ -58,25 +60,25 @@ from flowfabric.core.payload_marks import (
 JSON: Final = "json"
 BYTES: Final = "bytes"
 UNEXPECTED_BYTES: Final = "unexpected-bytes"
-"""The encoding of a result that is ``bytes`` although its annotation says otherwise."""
+"""The encoding of a result that is ``bytes`` although its return annotation does not allow bytes."""
 
 _MASK: Final = b"**********"
-"""What pydantic writes in the place of a secret."""
+"""The placeholder that Pydantic writes instead of a secret."""
 _STAR: Final = ord("*")
 
 _TIME: Final = re.compile(rb":\d\d:\d\d")
 
 _BUILTIN: Final = (str, int, float, bool, dict, list)
-"""Types that JSON has: a value of exactly this type is read back as one."""
+"""The types native to JSON. A value of exactly such a type is decoded as the same type."""
 _SCALARS: Final = frozenset({str, int, float, bool, NoneType})
 _CONTAINERS: Final = frozenset({dict, list, tuple, set, frozenset})
 _RAW: Final = (bytes, bytearray, memoryview)
-_NO_FORM: Final = (TypeError, ValueError, ArithmeticError, RecursionError)
-_MISFIT: Final = (TypeError, ValueError, RecursionError, NameError, LookupError)
+_ENCODE_ERRORS: Final = (TypeError, ValueError, ArithmeticError, RecursionError)
+_DECODE_ERRORS: Final = (TypeError, ValueError, RecursionError, NameError, LookupError)
 
 _ALL: Final = Checks.ALL
 
-_KEPT: Final = "the result of %s is kept as it was returned, without validation: %s"
+_UNVALIDATED_WARNING: Final = "the result of %s is kept as it was returned, without validation: %s"
 
 _write_text: Final = msgspec.json.Encoder().encode
 
@@ -84,61 +86,61 @@ log = logging.getLogger("flowfabric.worker")
 
 
 class Undecodable(ValueError):
-    """A payload is not what the types of its reader say it is."""
+    """A payload does not match the type that its reader expects."""
 
 
 class Unencodable(TypeError):
-    """A value cannot be stored: it has no JSON form, a part of it would be lost, or it is too large."""
+    """A value cannot be stored: it is not JSON-serialisable, part of it would be lost, or it is too large."""
 
 
 def encode_value(value: Any, expected: Any = Any) -> tuple[bytes, str]:
-    """The bytes of a value, and the name of their encoding.
+    """Encode a value, and return the bytes with the name of their encoding.
 
     Args:
-        value: what is to be kept.
-        expected: the type that it will be read as; ``Any`` for plain data.
+        value: the value to store.
+        expected: the type that the value will be decoded as; ``Any`` for plain data.
 
     Raises:
-        Unencodable: the value has no JSON form, or a part of it would not come back.
-        Undecodable: it is not of the expected type.
+        Unencodable: the value is not JSON-serialisable, or part of it would not survive decoding.
+        Undecodable: the value is not of the expected type.
     """
     if isinstance(value, _RAW):
         if _bytes_class(expected) is None:
             raise Undecodable(f"expected {name_of(expected)}, got raw bytes")
         return bytes(value), BYTES
     if expected is not Any and not type(value) is expected in _BUILTIN:
-        return _first_faithful(value, expected, result_of=None), JSON
+        return _encode_lossless(value, expected, result_of=None), JSON
     try:
         data = _write_text(value) if type(value) is str else write_json(value)
-    except _NO_FORM as error:
-        raise _no_form(value, error) from error
-    if _STAR in data and _MASK in data and (loss := _loss(value, parse_json(data), data, expected)):
+    except _ENCODE_ERRORS as error:
+        raise _encode_error(value, error) from error
+    if _STAR in data and _MASK in data and (loss := _loss_error(value, parse_json(data), data, expected)):
         raise loss
     return data, JSON
 
 
 def encode_message(value: Any) -> tuple[bytes, str]:
-    """Encode a value whose reader has a type that the sender does not know, such as a signal's payload.
+    """Encode a value without knowing the type that its reader expects, as for a signal's payload.
 
     Raises:
-        Unencodable: the value has no JSON form, or a part of it would not come back.
+        Unencodable: the value is not JSON-serialisable, or part of it would not survive decoding.
     """
     if isinstance(value, _RAW):
         return encode_value(value)
     try:
         data = write_without_models(value)
-    except _NO_FORM:
+    except _ENCODE_ERRORS:
         data = None
     if data is None:
         data = add_marks(encode_value(value)[0], value)
     if _has_private_part(value):
-        with suppress(*_NO_FORM):
+        with suppress(*_ENCODE_ERRORS):
             data = add_marks(write_json(expanded(value)), value)
     return (_with_zones(data, value) if _TIME.search(data) and has_zone(value) else data), JSON
 
 
 def _has_private_part(value: Any) -> bool:
-    """Whether a value may contain private fields of an attrs class. A record is judged by its class."""
+    """Return whether a value may contain private attrs fields. For a record, only its class is inspected."""
     parts = [value]
     for part in parts:
         kind: Any = type(part)
@@ -152,94 +154,96 @@ def _has_private_part(value: Any) -> bool:
 
 @functools.lru_cache(1_024)
 def _names_private_fields(kind: Any) -> bool:
-    return any(has_private_fields(one) for one in cast("frozenset[Any]", shape_of(kind).records))
+    return any(has_private_fields(record) for record in cast("frozenset[Any]", shape_of(kind).records))
 
 
 def encode_result(value: Any, expected: Any, owner: str) -> tuple[bytes, str]:
-    """Encode what a step or a handler has returned, even if it fails the validation of its annotation.
+    """Encode the return value of a step or handler, even if it fails validation against its annotation.
 
     Args:
-        value: the result.
+        value: the return value.
         expected: the return annotation.
-        owner: the name of the step or the id of the execution, for a warning.
+        owner: the step's name or the execution's id, for use in warnings.
 
     Raises:
-        Unencodable: the value has no JSON form, or a part of it would not come back.
+        Unencodable: the value is not JSON-serialisable, or part of it would not survive decoding.
     """
     if expected is Any or type(value) is expected in _BUILTIN:
         return encode_value(value)
     if value is None and expected in (None, NoneType):
         return b"null", JSON
     if not isinstance(value, _RAW):
-        return _first_faithful(value, expected, result_of=owner), JSON
+        return _encode_lossless(value, expected, result_of=owner), JSON
     if _bytes_class(expected) is None:
-        log.warning(_KEPT, owner, f"expected {name_of(expected)}, got raw bytes")
+        log.warning(_UNVALIDATED_WARNING, owner, f"expected {name_of(expected)}, got raw bytes")
         return bytes(value), UNEXPECTED_BYTES
     return bytes(value), BYTES
 
 
-def _first_faithful(value: Any, expected: Any, *, result_of: str | None) -> bytes:
-    """Return the first form that is read back with all its parts and classes; else with all its parts."""
+def _encode_lossless(value: Any, expected: Any, *, result_of: str | None) -> bytes:
+    """Return the first encoding that round-trips with all data and classes, or else with all data."""
     is_result = result_of is not None
-    misfits = (Exception,) if is_result else _MISFIT  # a validator may raise anything
-    refusal: Exception | None = None
+    errors = (Exception,) if is_result else _DECODE_ERRORS  # a validator may raise any exception
+    failure: Exception | None = None
     inexact: tuple[bytes, tuple[Any, Any]] | None = None
     try:
         reader = reader_of(expected)
     except NameError as error:
-        raise _misfit(expected, error) from None
-    for form in _forms(value, reader, is_result=is_result):
+        raise _decode_error(expected, error) from None
+    for form in _candidate_encodings(value, reader, is_result=is_result):
         is_unvalidated = form.endswith(UNVALIDATED)
         try:
-            read = reader(form, Checks.NONE) if is_unvalidated else reader(form)
-        except misfits as error:
-            refusal = refusal or _misfit(expected, error)
+            decoded = reader(form, Checks.NONE) if is_unvalidated else reader(form)
+        except errors as error:
+            failure = failure or _decode_error(expected, error)
             continue
-        if isinstance(value, str) and isinstance(read, _RAW):
-            refusal = refusal or Undecodable(f"expected {name_of(expected)}, got str")
+        if isinstance(value, str) and isinstance(decoded, _RAW):
+            failure = failure or Undecodable(f"expected {name_of(expected)}, got str")
             continue
-        # The reader of an input may take less of plain data, so that senders can be deployed first.
-        is_same = is_equal(value, read) or (not is_result and is_equal(value, parse_json(form)))
+        # An input's reader may ignore parts of plain data, so that senders can be deployed before handlers.
+        is_same = is_equal(value, decoded) or (not is_result and is_equal(value, parse_json(form)))
         data, changed = form, None
         if is_same and not (is_result and reader.shape.has_equal_members):
             data = _with_zones(form, value) if reader.may_have_times() and has_zone(value) else form
         elif is_unvalidated or _may_need_labels(value, reader, is_result=is_result):
             with suppress(RecursionError):
-                data, read, changed = _labelled(form, value, read, reader.shape, is_result=is_result)
-            is_same = is_same or is_equal(value, read)
+                data, decoded, changed = _labelled(form, value, decoded, reader.shape, is_result=is_result)
+            is_same = is_same or is_equal(value, decoded)
         if not is_same:
-            if loss := _loss(value, read, data, expected):
-                refusal = loss if is_result else refusal or loss
+            if loss := _loss_error(value, decoded, data, expected):
+                failure = loss if is_result else failure or loss
                 continue
-            if parts := changed or changed_class(value, read, reader.union_classes):
+            if parts := changed or changed_class(value, decoded, reader.union_classes):
                 inexact = inexact or (data, parts)
                 continue
         if is_unvalidated:
-            log.warning(_KEPT, result_of, refusal or "it does not come back from its usual JSON")
+            log.warning(
+                _UNVALIDATED_WARNING, result_of, failure or "its usual JSON does not decode to the same value"
+            )
         return data
     if inexact is None:
-        assert refusal is not None
-        raise refusal
-    data, (sent, read) = inexact
-    _report_change(sent, read, reader, result_of)
+        assert failure is not None
+        raise failure
+    data, (sent, decoded) = inexact
+    _report_change(sent, decoded, reader, result_of)
     return data
 
 
 def _report_change(sent: Any, read: Any, reader: Reader, result_of: str | None) -> None:
-    """Warn of a part of a result that changes its class, and refuse such an input."""
+    """Report a part that changes its class when decoded: warn for a result, and raise for an input."""
     change = f"a {type(sent).__name__} would come back as a {type(read).__name__}"
     named = reader.shape.records
     if result_of is not None:
         log.warning("in the result of %s, %s", result_of, change)
     elif type(sent) in named and isinstance(read, type(sent)) and type(read) not in named:
         raise Undecodable(f"{change}: it does not pass its own validation, only that of this subclass")
-    # A record whose tag did not help is of a class that the reader does not name.
+    # A record that changed despite its class tag has a class that the reader's type does not name.
     elif fields_of(sent) is None or isinstance(read, str):
         raise Unencodable(f"{change}, which is written the same way; name only one of them in the type")
 
 
 def _with_zones(data: bytes, value: Any) -> bytes:
-    """Label the times that have a zone."""
+    """Add a time zone label for each time in the value that has a ``ZoneInfo``."""
     with suppress(RecursionError):
         parts = parts_in(value, parse_json(without_class_tags(data)), shape_of(Any))
         return with_labels(data, [zone_label(part.value) for part in parts])
@@ -247,48 +251,59 @@ def _with_zones(data: bytes, value: Any) -> bytes:
 
 
 def _may_need_labels(value: Any, reader: Reader, *, is_result: bool) -> bool:
-    """Rule out most values by their type, because comparing every part takes long."""
+    """Return whether a value may need class or time zone labels.
+
+    Most are ruled out by type, since comparing every part is slow.
+    """
     if reader.shape.has_lookalikes or reader.has_subclasses() or (reader.shape.has_times and has_zone(value)):
         return True
-    return not is_result and write_without_models(value) is None  # its keys may have become text
+    return not is_result and write_without_models(value) is None  # its keys may have become strings
 
 
 def _labelled(
     data: bytes, value: Any, read: Any, shape: Shape, *, is_result: bool
 ) -> tuple[bytes, Any, tuple[Any, Any] | None]:
-    """Label the parts that have lost their zone or, in a result, their class.
+    """Label the parts that lose their time zone when decoded or, in a result, their class.
 
     Returns:
-        The document, what is read from it, and a part that still changes its class, before and after.
+        The labelled document, the value decoded from it, and the sent and decoded versions of a part that
+        still changes its class, if there is any.
     """
     parsed = parse_json(without_class_tags(data))
     sent, plain = parts_in(value, parsed, shape), parts_in(read, parsed, shape)
     zones = [zone_label(part.value) for part in sent]
     classes = [
-        class_label(part, came.value) if is_result else "" for part, came in zip(sent, plain, strict=True)
+        class_label(part, decoded.value) if is_result else ""
+        for part, decoded in zip(sent, plain, strict=True)
     ]
     for _ in range(2):
         labels = [name + zone for name, zone in zip(classes, zones, strict=True)]
-        again = restored(read, parsed, shape, labels, _read_part) if any(labels) else read
-        pairs = list(zip(sent, plain if again is read else parts_in(again, parsed, shape), strict=True))
-        # A label must give the value that was sent: Pydantic writes bytes as text, which is not base64.
+        relabelled = restored(read, parsed, shape, labels, _read_part) if any(labels) else read
+        pairs = list(
+            zip(sent, plain if relabelled is read else parts_in(relabelled, parsed, shape), strict=True)
+        )
+        # Keep a label only if it restores the sent value. Pydantic, for example, writes bytes as text, not as
+        # base64.
         fitting = [
-            name if name and is_equal(part.value, came.value) else ""
-            for name, (part, came) in zip(classes, pairs, strict=True)
+            name if name and is_equal(part.value, decoded.value) else ""
+            for name, (part, decoded) in zip(classes, pairs, strict=True)
         ]
         if fitting == classes:
             break
         classes = fitting
     changes = (
-        (part.value, came.value)
-        for part, came in pairs
-        if class_label(part, came.value) and not is_equal(part.value, came.value)
+        (part.value, decoded.value)
+        for part, decoded in pairs
+        if class_label(part, decoded.value) and not is_equal(part.value, decoded.value)
     )
-    return (data if again is read else with_labels(data, labels)), again, next(changes, None)
+    return (data if relabelled is read else with_labels(data, labels)), relabelled, next(changes, None)
 
 
 def _read(reader: Reader, data: bytes, checks: Checks = Checks.ALL, *, is_result: bool = False) -> Any:
-    """Read a document and apply its labels. Only a result may name classes, for they bypass validators."""
+    """Decode a document and apply its labels.
+
+    Class labels bypass validators, so only results may use them.
+    """
     if not data.endswith(LABELLED_ENDS):
         return reader(data, checks)
     data, labels = split_labels(data)
@@ -300,44 +315,44 @@ def _read_part(shape: Shape, part: Part) -> Any:
     return read_key(shape, part.parsed) if part.is_key else reader_of(shape.bare)(write_json(part.parsed))
 
 
-def _forms(value: Any, reader: Reader, *, is_result: bool) -> Iterator[bytes]:
-    """Yield the ways to write a value. The first is that of earlier releases, if they accepted the type."""
+def _candidate_encodings(value: Any, reader: Reader, *, is_result: bool) -> Iterator[bytes]:
+    """Yield a value's possible encodings. If earlier releases supported the type, their encoding is first."""
     if reader.adapter is not None:
         data = None
-        with suppress(*_NO_FORM):
+        with suppress(*_ENCODE_ERRORS):
             data = add_marks(reader.adapter.write(value), value)
         if data is not None:
             yield data
     try:
         data = write_without_models(value) or add_marks(write_json(value), value)
-    except _NO_FORM:
-        pass  # it is reported below, unless the expanded form can be written
+    except _ENCODE_ERRORS:
+        pass  # reported below, unless the expanded form can be written
     else:
         yield data
     written = value
-    with suppress(*_NO_FORM):
+    with suppress(*_ENCODE_ERRORS):
         written = expanded(value)
     try:
         plain = write_json(written)
-    except _NO_FORM as error:
+    except _ENCODE_ERRORS as error:
         if is_result:
-            with suppress(*_NO_FORM):
+            with suppress(*_ENCODE_ERRORS):
                 yield _with_tags(write_fieldwise(written), value, reader) + FIELDWISE
-        raise _no_form(value, error) from error
+        raise _encode_error(value, error) from error
     if written is not value:
         yield add_marks(plain, value)
     tagged = [_with_tags(plain, value, reader)]
-    with suppress(*_NO_FORM):
+    with suppress(*_ENCODE_ERRORS):
         tagged.append(_with_tags(write_json(written, with_subclasses=True), value, reader))
     yield from dict.fromkeys(tagged)
     if is_result:
         yield from (data + UNVALIDATED for data in dict.fromkeys(tagged))
-        with suppress(*_NO_FORM):
+        with suppress(*_ENCODE_ERRORS):
             yield _with_tags(write_fieldwise(written), value, reader) + FIELDWISE
 
 
 def _with_tags(data: bytes, value: Any, reader: Reader) -> bytes:
-    """Put a class tag on every record that the type has a place for."""
+    """Add a class tag to every record whose class, or a base of it, occurs in the reader's type."""
     classes = set(reader.shape.records)
 
     def is_tagged(record: Any) -> bool:
@@ -348,120 +363,123 @@ def _with_tags(data: bytes, value: Any, reader: Reader) -> bytes:
     return add_marks(data, value, is_tagged)
 
 
-def _loss(value: Any, read: Any, data: bytes, expected: Any) -> Unencodable | None:
+def _loss_error(value: Any, read: Any, data: bytes, expected: Any) -> Unencodable | None:
     lost = lost_part(value, read)
     if lost and _MASK in data:
         return Unencodable(
             f"{lost} cannot be stored: a secret is written as asterisks. "
-            "Send what it hides or, better, say where that is kept"
+            "Send the secret's value or, better, a reference to where it is kept"
         )
     if lost:
         return Unencodable(
-            f"{lost} would be lost, for it is not read back as {name_of(expected)}; name a type that has it"
+            f"{lost} would be lost, because it is not read back as {name_of(expected)}; "
+            "use a type that includes it"
         )
     return None
 
 
-def _no_form(value: Any, error: Exception) -> Unencodable:
+def _encode_error(value: Any, error: Exception) -> Unencodable:
     reason = (
         "it contains itself, or its recursion is too deep" if isinstance(error, RecursionError) else error
     )
     return Unencodable(f"a {name_of(type(value))} cannot be stored: {reason}")
 
 
-def require_size(data: bytes, bytes_max: int, what: str) -> None:
-    """Refuse bytes that the engine would not keep.
+def require_size(data: bytes, bytes_max: int, label: str) -> None:
+    """Check that encoded data fits the engine's size limit. ``label`` names the data in the error message.
 
     Raises:
-        Unencodable: there are too many.
+        Unencodable: the data is larger than ``bytes_max``.
     """
     if len(data) > bytes_max:
         raise Unencodable(
-            f"{what} has {len(data)} bytes and the limit is {bytes_max}; "
+            f"{label} has {len(data)} bytes and the limit is {bytes_max}; "
             "store the value elsewhere and return a reference to it"
         )
 
 
-def require_type(kind: Any, what: str) -> None:
-    """Refuse a type that nothing can ever be read into, before anything rests on it.
+def require_type(kind: Any, label: str) -> None:
+    """Reject a type that can never be decoded, before any execution depends on it.
 
-    A class whose fields name what is not defined yet is let through.
+    A class whose annotations use names that are not yet defined is accepted.
 
     Raises:
-        Unencodable: it is one.
+        Unencodable: the type can never be decoded.
     """
     try:
         reader = reader_of(kind)
     except NameError as error:
-        raise _unusable(kind, what, error) from None
+        raise _unusable_type_error(kind, label, error) from None
     with suppress(NameError):
         if reader.obstacle:
-            raise _unusable(kind, what, reader.obstacle)
+            raise _unusable_type_error(kind, label, reader.obstacle)
 
 
-def require_result_type(kind: Any, what: str) -> None:
-    """Refuse the annotation of a function that is about to run, if its result could not be stored.
+def require_result_type(kind: Any, label: str) -> None:
+    """Reject the return annotation of a function that is about to run, if its result could not be stored.
 
     Raises:
-        Unencodable: the type can never be read, or one of its required fields can never be written.
+        Unencodable: the type can never be decoded, or one of its required fields is never encoded.
     """
     try:
         obstacle = reader_of(kind).result_obstacle
     except NameError as error:
-        raise _unusable(kind, what, error) from None
+        raise _unusable_type_error(kind, label, error) from None
     if obstacle:
-        raise _unusable(kind, what, obstacle)
+        raise _unusable_type_error(kind, label, obstacle)
 
 
-def _unusable(kind: Any, what: str, reason: object) -> Unencodable:
+def _unusable_type_error(kind: Any, label: str, reason: object) -> Unencodable:
     return Unencodable(
-        f"{what} cannot be {name_of(kind)}: {reason}. Values travel as JSON: use plain types, dataclasses, "
+        f"{label} cannot be {name_of(kind)}: {reason}. Values travel as JSON: use plain types, dataclasses, "
         "msgspec structs or pydantic models, and give the classes of a union different fields or tags"
     )
 
 
 def decode_value(data: bytes, encoding: str | None, expected: Any = Any) -> Any:
-    """The value that some bytes stand for.
+    """Decode stored bytes into a value of the expected type.
 
     Args:
-        data: the bytes.
-        encoding: what ``encode_value`` said, or the free text of another client; None is taken for
-            JSON, or for bytes where the expected type is ``bytes``.
+        data: the stored bytes.
+        encoding: the name returned by ``encode_value``, or any name chosen by another client. None means
+            JSON, or raw bytes if the expected type is ``bytes``.
         expected: the type that the value must have.
 
     Raises:
-        Undecodable: the bytes are not such a value.
+        Undecodable: the data is not a valid value of that type.
     """
     raw = None if encoding == JSON else _bytes_class(expected)
-    wanted = () if encoding == JSON else union_members(expected)
+    members = () if encoding == JSON else union_members(expected)
     is_json = encoding is None or JSON in encoding.lower()
-    if raw and (expected is bytes or encoding == BYTES or (encoding and not _is_untyped(wanted))):
+    if raw and (expected is bytes or encoding == BYTES or (encoding and not _is_untyped(members))):
         return raw(data)
     try:
-        return data.decode() if str in wanted and not is_json else _read(reader_of(expected), data)
-    except _MISFIT as error:
-        refusal = _misfit(expected, error, None if is_json else encoding)
-    # It is not the JSON of such a value, so the type decides. Of our own JSON, only a document can be bytes.
-    wanted = union_members(expected)
-    if (raw := _bytes_class(expected)) and not (is_json and _is_untyped(wanted)):
+        return data.decode() if str in members and not is_json else _read(reader_of(expected), data)
+    except _DECODE_ERRORS as error:
+        failure = _decode_error(expected, error, None if is_json else encoding)
+    # The data is not valid JSON for this type, so fall back to bytes or text if the type allows them. Data
+    # labelled as JSON becomes bytes only if the type explicitly allows bytes.
+    members = union_members(expected)
+    if (raw := _bytes_class(expected)) and not (is_json and _is_untyped(members)):
         return raw(data)
-    if str in wanted and not (encoding in (JSON, None) and (data.startswith(b'"') or _is_json(data))):
+    if str in members and not (encoding in (JSON, None) and (data.startswith(b'"') or _is_json(data))):
         with suppress(UnicodeError):
             return data.decode()
-    raise Undecodable(f"expected {name_of(expected)}, got raw bytes") if encoding == BYTES else refusal
+    raise Undecodable(f"expected {name_of(expected)}, got raw bytes") if encoding == BYTES else failure
 
 
 def decode_result(data: bytes, encoding: str | None, expected: Any, *, is_own_type: bool = True) -> Any:
-    """Decode what ``encode_result`` has encoded. Never use this for what others send: it skips validation.
+    """Decode the output of ``encode_result``. This skips validation, so never use it on untrusted data.
 
     Args:
-        data: the bytes.
-        encoding: their encoding.
+        data: the stored bytes.
+        encoding: the name of their encoding.
         expected: the type that the value must have.
-        is_own_type: whether that is the annotation of whoever returned it, and not the demand of a reader.
+        is_own_type: whether ``expected`` is the return annotation of the function that produced the value,
+            as opposed to a type that a reader has requested.
 
     Raises:
-        Undecodable: the type has changed so that the value no longer fits.
+        Undecodable: the type has changed, and the value no longer matches it.
     """
     if encoding != JSON:
         if encoding == UNEXPECTED_BYTES and is_own_type:
@@ -475,38 +493,38 @@ def decode_result(data: bytes, encoding: str | None, expected: Any, *, is_own_ty
         value = _read(reader, data, Checks.NONE if is_unvalidated else _ALL, is_result=True)
         if is_unvalidated and not (is_own_type or isinstance(value, tuple(reader.shape.records))):
             value = _read(reader, without_class_tags(data), is_result=True)
-    except Exception as error:  # noqa: BLE001 - a validator may raise anything
+    except Exception as error:  # noqa: BLE001 - a validator may raise any exception
         if is_own_type and not is_unvalidated:
-            return _without_validators(data, expected, _misfit(expected, error), is_result=True)
-        raise _misfit(expected, error) from None
+            return _without_validators(data, expected, _decode_error(expected, error), is_result=True)
+        raise _decode_error(expected, error) from None
     return value
 
 
 def decode_accepted(data: bytes, encoding: str | None, expected: Any) -> Any:
-    """Decode a value that passed validation before. A validator that refuses it by now is skipped.
+    """Decode a value that passed validation earlier, skipping any validators that now reject it.
 
     Raises:
-        Undecodable: the type has changed so that the value no longer fits.
+        Undecodable: the type has changed, and the value no longer matches it.
     """
     try:
         return decode_value(data, encoding, expected)
-    except Exception as error:  # noqa: BLE001 - a validator may raise anything
+    except Exception as error:  # noqa: BLE001 - a validator may raise any exception
         return _without_validators(data, expected, error)
 
 
-def _without_validators(data: bytes, expected: Any, refusal: Exception, *, is_result: bool = False) -> Any:
-    with suppress(*_MISFIT):
+def _without_validators(data: bytes, expected: Any, error: Exception, *, is_result: bool = False) -> Any:
+    with suppress(*_DECODE_ERRORS):
         return _read(reader_of(expected), data, Checks.TYPES, is_result=is_result)
-    raise refusal from None
+    raise error from None
 
 
-def _misfit(expected: Any, error: Exception, encoding: str | None = None) -> Undecodable:
-    called = "" if encoding is None else f" (its encoding is called {encoding!r})"
-    return Undecodable(f"not a valid {name_of(expected)}{called}: {why(error)}")
+def _decode_error(expected: Any, error: Exception, encoding: str | None = None) -> Undecodable:
+    hint = "" if encoding is None else f" (its encoding is called {encoding!r})"
+    return Undecodable(f"not a valid {name_of(expected)}{hint}: {why(error)}")
 
 
 def _bytes_class(expected: Any) -> type[Any] | None:
-    """The class in which a type takes raw bytes; None if it takes none."""
+    """Return the class in which a type accepts raw bytes, such as ``bytearray``, or None if it has none."""
     if expected is bytes or _is_untyped(members := union_members(expected)):
         return bytes
     with suppress(NameError):

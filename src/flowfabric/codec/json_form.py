@@ -1,7 +1,8 @@
-"""The JSON form of Python values: writing any value, and parsing JSON without a type.
+"""Encoding any Python value as JSON, and parsing JSON without a target type.
 
-JSON cannot express NaN and the infinities. A value that contains one is written and parsed as Python's own
-``json`` module does it.
+JSON cannot express NaN or infinity. A value that contains them is encoded and parsed in the same way as by
+the
+standard ``json`` module.
 """
 
 from __future__ import annotations
@@ -29,28 +30,28 @@ _CONSTANTS: Final = re.compile(rb"NaN|Infinity")
 _STRING_OR_CONSTANT: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"|(NaN|-?Infinity)')
 _QUOTED_CONSTANT: Final = re.compile(rb'\[\t"(NaN|-?Infinity)"\t\]')
 _FLOAT: Final = 0xCB
-"""The byte before a float in msgpack. A search for one byte costs next to nothing."""
+"""The byte that precedes a float in msgpack. Searching for a single byte is very cheap."""
 _NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
-"""The beginning of a float in msgpack whose exponent is all ones: of NaN and the infinities."""
+"""The start of a msgpack float whose exponent bits are all set, which means NaN or infinity."""
 
 _ATOMS: Final = frozenset({str, int, float, bool, type(None)})
 _TIMES: Final = (datetime, time)
-_FEW: Final = 8
+_SHORT_LIST_MAX: Final = 8
 
 _encode: Final = msgspec.json.Encoder().encode
 _decode: Final = msgspec.json.Decoder().decode
 
 
 def write_json(value: Any, *, with_subclasses: bool = False) -> bytes:
-    """Write any value.
+    """Encode any value as JSON.
 
     Args:
-        value: what is to be written.
-        with_subclasses: write all fields of a model inside a Pydantic model. By default Pydantic writes only
-            those of the class that the outer model's annotation names.
+        value: the value to encode.
+        with_subclasses: whether to write all fields of a model that is nested in a Pydantic model. By
+            default, Pydantic writes only the fields of the class that the outer model's annotation names.
 
     Raises:
-        TypeError, ValueError, ArithmeticError, RecursionError: it has no JSON form.
+        TypeError, ValueError, ArithmeticError, RecursionError: the value is not JSON-serialisable.
     """
     hook = functools.partial(_write_inner, with_subclasses=True) if with_subclasses else _write_inner
     if is_model(value):
@@ -61,27 +62,27 @@ def write_json(value: Any, *, with_subclasses: bool = False) -> bytes:
 
 
 def write_fieldwise(value: Any) -> bytes:
-    """Write a value with its Pydantic models as if they were dataclasses: their bytes become base64.
+    """Encode a value, writing its Pydantic models field by field like dataclasses, with bytes as base64.
 
     Raises:
-        TypeError, ValueError, ArithmeticError, RecursionError: it has no JSON form.
+        TypeError, ValueError, ArithmeticError, RecursionError: the value is not JSON-serialisable.
     """
 
     def hook(part: Any) -> Any:
         kind: Any = type(part)
-        if not is_model(part) or has_serializers(kind):  # they may hide what must not be stored
+        if not is_model(part) or has_serializers(kind):  # serializers may hide data that must not be stored
             return _write_inner(part)
         if is_root_model(kind):
             return part.root
         keys = (field_keys(kind) or {}).items()
-        written = (one for one in keys if one[0] in vars(part) and not kind.model_fields[one[0]].exclude)
+        written = (item for item in keys if item[0] in vars(part) and not kind.model_fields[item[0]].exclude)
         return {key: vars(part)[name] for name, key in written} | (part.model_extra or {})
 
     return _with_constants(msgspec.json.encode(value, enc_hook=hook), value, hook)
 
 
 def write_without_models(value: Any) -> bytes | None:
-    """Write a value that msgspec knows entirely, and so contains no Pydantic model; None for any other."""
+    """Encode a value with msgspec alone. Return None if that fails, as it does for Pydantic models."""
     try:
         data = _encode(value)
     except TypeError:
@@ -90,13 +91,13 @@ def write_without_models(value: Any) -> bytes | None:
 
 
 def expanded(value: Any) -> Any:
-    """Return a copy in which msgspec and Pydantic can write every part; the value itself if they can already.
+    """Return a copy of a value that msgspec and Pydantic can fully encode, or the value if they already can.
 
-    A key that is ``None``, a tuple, a set or a record becomes its JSON as text. An attrs instance with
-    private fields, which msgspec leaves out, becomes a dict.
+    A key that is ``None``, a tuple, a set or a record is replaced by its JSON text. An attrs instance with
+    private fields, which msgspec would omit, is replaced by a dict.
 
     Raises:
-        TypeError, ValueError, ArithmeticError, RecursionError: a key has no JSON form.
+        TypeError, ValueError, ArithmeticError, RecursionError: a key is not JSON-serialisable.
     """
     kind: Any = type(value)
     if kind in _ATOMS:
@@ -104,7 +105,7 @@ def expanded(value: Any) -> Any:
     if (fields := fields_of(value)) is not None:
         parts = {name: expanded(part) for name, part in fields.items()}
         if has_private_fields(kind):
-            return {name: part for name, part in parts.items() if name[0] != "_" or _has_form(part)}
+            return {name: part for name, part in parts.items() if name[0] != "_" or _is_serialisable(part)}
         return with_fields(value, {name: part for name, part in parts.items() if part is not fields[name]})
     if isinstance(value, Mapping):
         old = [part for item in value.items() for part in item]
@@ -115,24 +116,27 @@ def expanded(value: Any) -> Any:
         new = list(map(expanded, old))
     else:
         return value
-    if all(one is other for one, other in zip(old, new, strict=True)):
+    if all(before is after for before, after in zip(old, new, strict=True)):
         return value
     return dict(zip(new[::2], new[1::2], strict=True)) if isinstance(value, Mapping) else new
 
 
 def is_json_key(key: Any) -> bool:
-    """Whether a key has no text of its own, so that its JSON is its text."""
+    """Return whether a mapping key has no natural string form, and is therefore written as its JSON text."""
     return key is None or isinstance(key, (bool, tuple, frozenset)) or fields_of(key) is not None
 
 
-def _has_form(value: Any) -> bool:
+def _is_serialisable(value: Any) -> bool:
     with suppress(TypeError, ValueError):
         return bool(write_json(value))
     return False
 
 
 def _with_constants(data: bytes, value: Any, hook: Callable[[Any], Any] | None) -> bytes:
-    """Write a value again if a ``null`` stands for a float. Looking at every part in Python takes longer."""
+    """Re-encode a value if a ``null`` in ``data`` stands for NaN or infinity.
+
+    The check searches the value's msgpack encoding, which is faster than inspecting every part in Python.
+    """
     try:
         packed = msgspec.msgpack.encode(value, enc_hook=hook)
         if _FLOAT not in packed or _NOT_FINITE.search(packed) is None:
@@ -143,7 +147,7 @@ def _with_constants(data: bytes, value: Any, hook: Callable[[Any], Any] | None) 
 
 
 def _write_inner(value: Any, *, with_subclasses: bool = False) -> Any:
-    """Convert what msgspec does not know into something that it does."""
+    """Convert a value that msgspec does not support into a value that it can encode."""
     if is_model(value):
         return value.model_dump(mode="json", **_dump_options(with_subclasses=with_subclasses))
     if (plain := plain_scalar(value)) is not NotImplemented:
@@ -161,7 +165,10 @@ def _write_inner(value: Any, *, with_subclasses: bool = False) -> Any:
 
 
 def _dump_options(*, with_subclasses: bool) -> dict[str, Any]:
-    """Pydantic warns of a model that was built without validation. Reading it back is the better test."""
+    """Return Pydantic's dump options.
+
+    Warnings about unvalidated models are off: decoding is the better check.
+    """
     options = {"warnings": False, "fallback": _write_inner}
     return {**options, "serialize_as_any": True} if with_subclasses else options
 
@@ -174,7 +181,7 @@ def parse_json(data: bytes) -> Any:
     """Parse JSON into plain data.
 
     Raises:
-        ValueError, RecursionError: it is not JSON.
+        ValueError, RecursionError: the data is not valid JSON.
     """
     try:
         return _decode(data)
@@ -183,17 +190,17 @@ def parse_json(data: bytes) -> Any:
 
 
 def parse_constants(data: bytes, error: msgspec.DecodeError) -> Any:
-    """Parse a document that msgspec refused because it contains NaN or an infinity; else raise the error."""
+    """Parse a document that msgspec rejected for containing NaN or infinity; otherwise raise ``error``."""
     if isinstance(error, msgspec.ValidationError) or _CONSTANTS.search(data) is None:
         raise error
     return json.loads(data)
 
 
 def split_object(data: bytes) -> dict[str, bytes]:
-    """Return the members of a JSON object, each still as JSON.
+    """Split a JSON object into its members, leaving each value as unparsed JSON.
 
     Raises:
-        ValueError: it is not an object.
+        ValueError: the data is not a JSON object.
     """
     try:
         members = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
@@ -204,10 +211,10 @@ def split_object(data: bytes) -> dict[str, bytes]:
 
 
 def split_array(data: bytes) -> list[bytes]:
-    """Return the items of a JSON array, each still as JSON.
+    """Split a JSON array into its items, leaving each item as unparsed JSON.
 
     Raises:
-        ValueError: it is not an array.
+        ValueError: the data is not a JSON array.
     """
     try:
         return list(map(bytes, msgspec.json.decode(data, type=list[msgspec.Raw])))
@@ -217,21 +224,21 @@ def split_array(data: bytes) -> list[bytes]:
 
 
 def _quote_constants(data: bytes) -> bytes:
-    """Hide NaN and the infinities from msgspec. Parsing and writing the parts would drop their marks."""
+    """Quote NaN and infinity so that msgspec accepts them. Parsing and re-encoding would lose the marks."""
     if data.lstrip()[:1] not in (b"[", b"{"):
         return data
-    return _STRING_OR_CONSTANT.sub(lambda found: b'[\t"%s"\t]' % found[1] if found[1] else found[0], data)
+    return _STRING_OR_CONSTANT.sub(lambda token: b'[\t"%s"\t]' % token[1] if token[1] else token[0], data)
 
 
 def is_pydantic(kind: Any) -> bool:
-    """Whether this is a Pydantic model class."""
+    """Return whether ``kind`` is a Pydantic model class."""
     return isinstance(kind, type) and hasattr(kind, "model_validate_json")
 
 
 def has_serializers(kind: Any) -> bool:
-    """Whether a Pydantic model class writes any of its fields in a way of its own."""
+    """Return whether a Pydantic model class has a custom serializer for itself or any of its fields."""
     methods = kind.__pydantic_decorators__
-    metadata = (type(one).__name__ for field in kind.model_fields.values() for one in field.metadata)
+    metadata = (type(item).__name__ for field in kind.model_fields.values() for item in field.metadata)
     is_annotated = any(name.endswith("Serializer") for name in metadata)
     return bool(
         methods.field_serializers
@@ -242,19 +249,19 @@ def has_serializers(kind: Any) -> bool:
 
 
 def is_model(value: Any) -> bool:
-    """Whether this is an instance of a Pydantic model."""
+    """Return whether a value is an instance of a Pydantic model."""
     return hasattr(value, "__pydantic_fields_set__") and is_pydantic(type(value))
 
 
 @functools.lru_cache(1_024)
 def is_root_model(kind: Any) -> bool:
-    """Whether this is a Pydantic model class that is written as its only field, ``root``."""
+    """Return whether ``kind`` is a Pydantic root model, which is encoded as its only field, ``root``."""
     return bool(getattr(kind, "__pydantic_root_model__", False))
 
 
 @functools.lru_cache(1_024)
 def field_keys(kind: Any) -> dict[str, str] | None:
-    """Return the JSON key of each field of a record class by the field's name; None for any other class.
+    """Return a record class's JSON keys by field name, or None for any other class.
 
     Record classes are Pydantic models, msgspec structs, dataclasses and attrs classes.
     """
@@ -272,18 +279,18 @@ def field_keys(kind: Any) -> dict[str, str] | None:
 
 
 def fields_of(value: Any) -> dict[str, Any] | None:
-    """Return the fields of a record by name; None for a value that is not written field by field."""
+    """Return a record's field values by name, or None if the value is not a record."""
     kind: Any = type(value)
     if (keys := field_keys(kind)) is None:
         return None
     if is_model(value):
-        own = vars(value)  # reading a deprecated field as an attribute would warn
-        return {name: own.get(name) for name in keys} | (value.model_extra or {})
+        attributes = vars(value)  # reading a deprecated field as an attribute would warn
+        return {name: attributes.get(name) for name in keys} | (value.model_extra or {})
     return {name: getattr(value, name, None) for name in keys}
 
 
 def with_fields(record: Any, fields: dict[str, Any]) -> Any:
-    """Return a copy of a record with other values in these fields, without running its validators."""
+    """Return a copy of a record with the given fields replaced, without running its validators."""
     if not fields:
         return record
     record = copy.copy(record)
@@ -298,17 +305,17 @@ def with_fields(record: Any, fields: dict[str, Any]) -> Any:
 
 @functools.lru_cache(1_024)
 def has_private_fields(kind: Any) -> bool:
-    """Whether this is an attrs class with fields that msgspec does not write."""
+    """Return whether ``kind`` is an attrs class with private fields, which msgspec does not encode."""
     return any(field.name.startswith("_") for field in getattr(kind, "__attrs_attrs__", ()))
 
 
 def zone_class() -> Any:
-    """Return ``ZoneInfo``, or None if the program has not imported it. The import takes long."""
+    """Return ``ZoneInfo``, or None if the program has not imported it. This avoids the slow import."""
     return getattr(sys.modules.get("zoneinfo"), "ZoneInfo", None)
 
 
 def has_zone(value: Any) -> bool:
-    """Whether a value contains a time with a ``ZoneInfo``, of which JSON keeps only the offset."""
+    """Return whether a value contains a time with a ``ZoneInfo``, of which JSON keeps only the offset."""
     if (zone := zone_class()) is None:
         return False
     parts, seen = [value], set()
@@ -319,11 +326,11 @@ def has_zone(value: Any) -> bool:
         if isinstance(part, _TIMES):
             if type(part.tzinfo) is zone:
                 return True
-        elif id(part) not in seen:  # a field that is not written may refer back
+        elif id(part) not in seen:  # a field that is not encoded may form a cycle
             seen.add(id(part))
             if (read_fields := _field_getter(kind)) is not None:
                 parts += read_fields(part)
-            elif kind is list and len(part) > _FEW:
+            elif kind is list and len(part) > _SHORT_LIST_MAX:
                 parts += _possibly_zoned(part)
             elif kind is list or is_sequence(part) or isinstance(part, AbstractSet):
                 parts += part
@@ -333,26 +340,26 @@ def has_zone(value: Any) -> bool:
 
 
 def _possibly_zoned(items: list[Any]) -> list[Any]:
-    """The parts of a long list that may contain a zone. Rows of one class are examined column by column."""
+    """Return the parts of a long list that may contain a time zone, checking uniform records by column."""
     kinds: set[Any] = set(map(type, items))
     names = field_keys(kinds.pop()) if len(kinds) == 1 and not is_model(items[0]) else None
     try:
         columns = [list(map(attrgetter(name), items)) for name in names] if names else [items]
     except AttributeError:  # a field was never set
         return items
-    found = []
+    candidates = []
     for column in columns:
         kinds = set(map(type, column))
         zones = map(type, map(attrgetter("tzinfo"), column))
         is_plain = kinds == {datetime} and zone_class() not in set(zones)
         if not (is_plain or kinds <= _ATOMS):
-            found += column
-    return found
+            candidates += column
+    return candidates
 
 
 @functools.lru_cache(1_024)
 def _field_getter(kind: Any) -> Callable[[Any], Iterable[Any]] | None:
-    """The fastest way to the values of a record's fields; None for any other class."""
+    """Return the fastest function for reading a record class's field values, or None for any other class."""
     if field_keys(kind) is None:
         return None
     if issubclass(kind, msgspec.Struct):
@@ -363,7 +370,7 @@ def _field_getter(kind: Any) -> Callable[[Any], Iterable[Any]] | None:
 
 
 def records_in(value: Any) -> Iterator[Any]:
-    """Yield every record in a value."""
+    """Yield every record (model, struct, dataclass or attrs instance) in a value."""
     parts = [value]
     for part in parts:
         kind: Any = type(part)
@@ -379,14 +386,16 @@ def records_in(value: Any) -> Iterator[Any]:
 
 
 def is_sequence(value: Any) -> bool:
-    """Whether a value is written as a JSON array, and read back in the same order."""
+    """Return whether a value is encoded as a JSON array, and decoded in the same order."""
     return isinstance(value, Sequence) and not isinstance(value, (str, bytes, bytearray, memoryview))
 
 
 def why(error: Exception) -> str:
-    """Say what is wrong, without the values that were wrong: they may be secret."""
+    """Describe a validation error without quoting the invalid values, which may be secret."""
     details = getattr(error, "errors", None)
     if not callable(details):
         return str(error)
-    found = details(include_input=False, include_url=False, include_context=False)
-    return "; ".join(f"{'.'.join(map(str, one['loc'])) or 'value'}: {one['msg']}" for one in found)
+    problems = details(include_input=False, include_url=False, include_context=False)
+    return "; ".join(
+        f"{'.'.join(map(str, problem['loc'])) or 'value'}: {problem['msg']}" for problem in problems
+    )

@@ -1,4 +1,4 @@
-"""Adding marks to the JSON of a value, and applying them to the value that was read.
+"""Adding marks for unset fields and classes to a value's JSON, and applying them after decoding.
 
 ``core.payload_marks`` defines the marks.
 """
@@ -25,28 +25,29 @@ from flowfabric.codec.json_form import (
 from flowfabric.core.payload_marks import CLASS_KEY, UNSET, without_class_tags
 
 _TOKENS: Final = re.compile(rb'("[^"\\]*+(?:\\.[^"\\]*+)*+")(:?)|\{(\})?|\}')
-"""A string, with its colon if it is a key; or the beginning or end of an object."""
+"""A pattern for a JSON string (with its colon, if it is a key), or the start or end of an object."""
 
 
 def add_marks(data: bytes, value: Any, is_tagged: Callable[[Any], bool] | None = None) -> bytes:
-    """Mark the unset fields of every Pydantic model in a value. All other bytes stay as they are.
+    """Mark the unset fields of every Pydantic model in a value's JSON, leaving all other bytes unchanged.
 
     Args:
-        data: the JSON of the value.
-        value: the value.
-        is_tagged: says which records get a key that names their class; called for outer records first.
+        data: the value's JSON.
+        value: the value that ``data`` encodes.
+        is_tagged: a predicate that selects the records that get a class tag. It is called for outer records
+            first.
     """
     if is_tagged is None and not any(map(_unset_keys, records_in(value))):
         return data
     repeats = []
 
     def members(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        found = dict(pairs)
-        repeats.append(len(found) < len(pairs))
-        return found
+        unique = dict(pairs)
+        repeats.append(len(unique) < len(pairs))
+        return unique
 
     parsed = json.loads(data, object_pairs_hook=members)
-    if any(repeats):  # objects are counted below, and parsing has dropped some
+    if any(repeats):  # duplicate keys hid some objects, and marking relies on counting them
         return data
     records = (record for record, _ in _objects(value, parsed, in_sets=True))
     unset_keys: list[set[str]] = []
@@ -71,7 +72,7 @@ def add_marks(data: bytes, value: Any, is_tagged: Callable[[Any], bool] | None =
 
 def restore_unset(value: Any, data: bytes) -> None:
     """Remove the fields that a document marks as unset from ``model_fields_set`` of its models."""
-    # A parser drops whitespace, so the mark is moved into the key.
+    # The parser ignores the mark, which is whitespace, so move the mark into the key.
     parsed = parse_json(without_class_tags(data).replace(b'"' + UNSET + b":", rb'\u0000":'))
     for record, members in _objects(value, parsed, in_sets=False):
         if is_model(record):
@@ -82,8 +83,8 @@ def restore_unset(value: Any, data: bytes) -> None:
 def _unset_keys(record: Any) -> set[str]:
     if not is_model(record):
         return set()
-    given = record.model_fields_set
-    return {key for name, key in _model_keys(record).items() if name not in given}
+    set_fields = record.model_fields_set
+    return {key for name, key in _model_keys(record).items() if name not in set_fields}
 
 
 def _model_keys(model: Any) -> dict[str, str]:
@@ -92,9 +93,10 @@ def _model_keys(model: Any) -> dict[str, str]:
 
 
 def _objects(value: Any, parsed: Any, *, in_sets: bool) -> Iterator[tuple[Any, dict[str, Any]]]:
-    """Yield every object of a parsed document in order, with the record that it stands for or None.
+    """Yield every object of a parsed document in order, paired with the record that it encodes, or None.
 
-    A set has the order of its JSON only in the process that wrote it, so ``in_sets`` is for writing.
+    A set iterates in the order of its JSON only in the process that encoded it, so use ``in_sets`` only for
+    encoding.
     """
     kind: Any = type(value)
     if is_root_model(kind):

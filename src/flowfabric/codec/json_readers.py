@@ -1,12 +1,12 @@
-"""Reading JSON into a type.
+"""Decoding JSON into a given type.
 
-msgspec or Pydantic reads the whole document whenever one of them can. The document is taken apart here for
-what they cannot do:
+msgspec or Pydantic decodes the whole document whenever it can. This module splits the document into parts for
+the cases that they cannot handle:
 
-- A union of several classes, or a class with subclasses. JSON names no classes, so each candidate is tried
-  and the one that keeps most of what was written wins. A class tag, where there is one, decides instead.
+- A union of several classes, or a class with subclasses. JSON has no class names, so each candidate is tried,
+  and the candidate that preserves most of the document wins. A class tag, if present, decides instead.
 - Types that msgspec does not support, such as recursive aliases and ``Iterable``.
-- Reading a result without running validators again.
+- Decoding a result without running its validators again.
 """
 
 from __future__ import annotations
@@ -48,40 +48,43 @@ from flowfabric.core.payload_marks import CLASS_KEY, CLASS_TAG, FIELDWISE, UNSET
 
 Read: TypeAlias = "Callable[[bytes], Any]"
 
-_MISFIT: Final = (TypeError, ValueError)
+_DECODE_ERRORS: Final = (TypeError, ValueError)
 _CLOCK_BOUND: Final = {
     "FutureDate": date,
     "PastDate": date,
     "FutureDatetime": datetime,
     "PastDatetime": datetime,
 }
-"""Pydantic's types that are validators themselves, with the plain types of their values."""
+"""Pydantic's types that validate against the current time, mapped to the plain types of their values."""
 
 
 class Checks(Enum):
-    """What a value must pass when it is read."""
+    """The level of validation to apply when decoding a value."""
 
     ALL = auto()
     TYPES = auto()
-    """Its types, but no validators or constraints: it passed them once, and they may depend on the time."""
+    """Check types, but not validators or constraints, which passed once and may depend on the time."""
     NONE = auto()
-    """Nothing: every record in it has a class tag, and a part of another type stays plain data."""
+    """Check nothing.
+
+    Every record has a class tag, and a part that does not match its type stays plain data.
+    """
 
 
 _ALL: Final = Checks.ALL
 
 
 class Reader:
-    """Reads JSON into one type."""
+    """A decoder of JSON into one type."""
 
     def __init__(self, shape: Shape) -> None:
         self.shape = shape
 
     def __call__(self, data: bytes, checks: Checks = Checks.ALL) -> Any:
-        """Read a document.
+        """Decode a JSON document.
 
         Raises:
-            TypeError, ValueError, RecursionError: it does not fit.
+            TypeError, ValueError, RecursionError: the document does not match the type.
             NameError: an annotation uses an undefined name.
         """
         direct = self.direct if checks is _ALL and data.find(CLASS_KEY) < 0 else None
@@ -93,7 +96,7 @@ class Reader:
             raise TypeError(self.obstacle)
         else:
             is_fieldwise = checks is Checks.NONE and data.endswith(FIELDWISE)
-            value = _Reading(self.shape, checks, is_fieldwise=is_fieldwise).read(
+            value = _DocumentReader(self.shape, checks, is_fieldwise=is_fieldwise).read(
                 self.shape, data.strip(), "$"
             )
         if data.find(UNSET) > 0:
@@ -102,10 +105,10 @@ class Reader:
 
     @cached_property
     def obstacle(self) -> str:
-        """Why nothing can ever be read into this type; empty if something can.
+        """The reason why this type can never be decoded, or an empty string if it can be.
 
         Raises:
-            NameError: an annotation uses a name that is not defined, or not yet. Nothing is cached then.
+            NameError: an annotation uses a name that is not defined, or not yet. The error is not cached.
         """
         try:
             obstacle = self.shape.obstacle()
@@ -117,14 +120,14 @@ class Reader:
 
     @cached_property
     def result_obstacle(self) -> str:
-        """Why no value of this type can be written whole and read back; empty if one may be."""
+        """The reason why no value of this type can survive a round trip; empty if a value may."""
         return self.obstacle or self.shape.unwritten_field()
 
     @cached_property
     def direct(self) -> Read | None:
-        """Reads the type with one call of msgspec or Pydantic; None if neither can."""
+        """A function that decodes the type in one call to msgspec or Pydantic, or None if neither can."""
         if is_pydantic(self.shape.bare) and not self.shape.metadata:
-            # Models are written with the names of their fields, so these are read besides the aliases.
+            # Models are encoded with their field names, so accept the names as well as the aliases.
             validate = self.shape.bare.model_validate_json
             names = inspect.signature(validate).parameters.keys() & {"by_alias", "by_name"}
             return functools.partial(validate, **dict.fromkeys(names, True))
@@ -132,7 +135,7 @@ class Reader:
 
     @cached_property
     def adapter(self) -> Adapter | None:
-        """Reads and writes a type that is annotated for Pydantic, if msgspec cannot read it."""
+        """The adapter for a type that has Pydantic annotations and that msgspec cannot decode, if any."""
         shape = self.shape
         if shape.form is Form.UNION and not shape.metadata:
             is_wanted = any(_reader(member).adapter for member in shape.arguments)
@@ -142,8 +145,8 @@ class Reader:
 
     @cached_property
     def any_adapter(self) -> Adapter | None:
-        """Reads and writes the type with Pydantic; None if Pydantic cannot."""
-        with suppress(Exception):  # whatever a type's own schema raises, it is then read without Pydantic
+        """The Pydantic adapter for this type, or None if Pydantic does not support the type."""
+        with suppress(Exception):  # if the type's schema raises any error, decode without Pydantic
             return Adapter(self.shape.kind)
         return None
 
@@ -156,7 +159,7 @@ class Reader:
             decode = msgspec.json.Decoder(kind, dec_hook=_read_inner).decode
         except (TypeError, NameError):
             return None
-        defaults = {one: found for one in self.shape.records if (found := _class_defaults(one))}
+        defaults = {record: values for record in self.shape.records if (values := _class_defaults(record))}
 
         def read(data: bytes) -> Any:
             try:
@@ -164,7 +167,7 @@ class Reader:
             except msgspec.DecodeError as error:
                 plain = parse_constants(data, error)
                 value = msgspec.convert(plain, kind, str_keys=True, dec_hook=_read_inner)
-            # msgspec leaves the defaults of a dataclass on the class, and writes only what the instance has.
+            # msgspec leaves a dataclass's defaults on the class, but encodes only instance attributes.
             for record in records_in(value) if defaults else ():
                 for name, default in defaults.get(type(record), ()):
                     record.__dict__.setdefault(name, default)
@@ -174,30 +177,30 @@ class Reader:
 
     @cached_property
     def union_classes(self) -> tuple[type[Any], ...]:
-        """The members of those unions in this type that are read by trying each member."""
+        """The member classes of the unions in this type that are decoded by trying each member."""
         shapes = () if self.direct else self.shape.reachable(into_models=False)
-        unions = (one for one in shapes if one.form is Form.UNION and _reader(one).direct is None)
-        members = (one for union in unions for one in union.arguments)
-        forms = (Form.ANY, Form.TYPED_DICT)  # `isinstance` does not take these
-        readable = (one for one in members if one.form not in forms and not _reader(one).obstacle)
-        return tuple(one.origin for one in readable if isinstance(one.origin, type))
+        unions = (shape for shape in shapes if shape.form is Form.UNION and _reader(shape).direct is None)
+        members = (member for union in unions for member in union.arguments)
+        forms = (Form.ANY, Form.TYPED_DICT)  # `isinstance` rejects these forms
+        readable = (member for member in members if member.form not in forms and not _reader(member).obstacle)
+        return tuple(member.origin for member in readable if isinstance(member.origin, type))
 
     def has_subclasses(self) -> bool:
-        """Whether a record in a value of this type may be an instance of a subclass."""
+        """Return whether a record in a value of this type may be an instance of a subclass."""
         for record in self.shape.records:
             if type.__subclasses__(record):
                 return self.adapter is None
         return False
 
     def may_have_times(self) -> bool:
-        """Whether a value of this type may contain a time. A subclass may have fields of any type."""
+        """Return whether a value of this type may contain a time. A subclass may add fields of any type."""
         return self.shape.has_times or self.has_subclasses()
 
 
 class Adapter:
-    """A Pydantic ``TypeAdapter`` that writes bytes as base64, as msgspec does.
+    """A Pydantic ``TypeAdapter`` that encodes bytes as base64, as msgspec does.
 
-    It is made for a list of the type, because Pydantic takes no settings for a bare dataclass.
+    The adapter wraps the type in a list, because Pydantic accepts no configuration for a bare dataclass.
     """
 
     def __init__(self, kind: Any) -> None:
@@ -206,25 +209,25 @@ class Adapter:
         self._adapter.rebuild()
 
     def read(self, data: bytes) -> Any:
-        """Validate a document."""
+        """Decode and validate a JSON document."""
         [value] = self._adapter.validate_json(b"[" + data + b"]")
         return value
 
     def write(self, value: Any) -> bytes:
-        """Write a value."""
+        """Encode a value as JSON."""
         data: bytes = self._adapter.dump_json([value], warnings=False)
         return data[1:-1]
 
 
 def reader_of(kind: Any) -> Reader:
-    """Return the reader of a type.
+    """Return the cached ``Reader`` for a type.
 
     Raises:
         NameError: the type contains a forward reference that cannot be resolved.
     """
     try:
         return _cached_reader(kind)
-    except TypeError:  # annotations may hold anything, hashable or not
+    except TypeError:  # annotations may contain unhashable values
         return _reader(shape_of(kind))
 
 
@@ -233,29 +236,29 @@ _cached_reader: Final = functools.lru_cache(4_096)(lambda kind: _reader(shape_of
 
 
 def read_key(shape: Shape, name: str) -> Any:
-    """Read the key of a JSON object as this type.
+    """Decode the key of a JSON object as the given type.
 
     Raises:
-        TypeError, ValueError: it does not fit.
+        TypeError, ValueError: the key does not match the type.
     """
-    refusals = []
-    for one in dict.fromkeys((shape, *shape.members)):
+    errors = []
+    for member in dict.fromkeys((shape, *shape.members)):
         try:
-            if one.is_json_key and (one.origin is not Literal or name in ("true", "false", "null")):
-                key = _reader(one)(name.encode())
+            if member.is_json_key and (member.origin is not Literal or name in ("true", "false", "null")):
+                key = _reader(member)(name.encode())
             else:
-                keyed = GenericAlias(dict, (Any if one.form is Form.ANY else one.bare, int))
+                keyed = GenericAlias(dict, (Any if member.form is Form.ANY else member.bare, int))
                 [key] = msgspec.json.decode(write_json({name: 0}), type=keyed, dec_hook=_read_inner)
             hash(key)
-        except _MISFIT as error:
-            refusals.append(error)
+        except _DECODE_ERRORS as error:
+            errors.append(error)
         else:
             return key
-    raise refusals[0]
+    raise errors[0]
 
 
 def _read_inner(kind: Any, value: Any) -> Any:
-    """Read what msgspec does not know, inside what it does."""
+    """Decode a nested value of a type that msgspec does not support. This is msgspec's ``dec_hook``."""
     if kind is object:
         return value
     try:
@@ -268,29 +271,29 @@ def _read_inner(kind: Any, value: Any) -> Any:
     raise TypeError(f"{name_of(kind)} cannot be read from JSON")
 
 
-class _Reading:
-    """One document that is being read. ``path`` is the position of a part, such as ``$.items[0]``."""
+class _DocumentReader:
+    """The state of decoding one document. In its methods, ``path`` locates a part, such as ``$.items[0]``."""
 
     def __init__(self, root: Shape, checks: Checks, *, is_fieldwise: bool = False) -> None:
         self._checks = checks
         self._is_fieldwise = is_fieldwise
         self._keeps_keys = root.is_beyond_msgspec
-        """Whether typed dicts keep undeclared keys, such as a provider's own in openai's messages."""
+        """Whether typed dicts keep undeclared keys, such as provider-specific keys in openai's messages."""
         self._classes = set(root.records)
-        """The classes whose descendants a tag may name."""
-        self._done: dict[tuple[Shape, str], Any] = {}
-        """Candidates share their parts; otherwise each level of a tree would multiply the work."""
+        """The classes whose subclasses a class tag may name."""
+        self._results: dict[tuple[Shape, str], Any] = {}
+        """A cache of decoded parts, shared by all candidates so that nesting does not multiply the work."""
 
     def read(self, shape: Shape, data: bytes, path: str) -> Any:
-        """Read a part as this type, or as the subclass that fits it best."""
-        if (shape, path) not in self._done:
+        """Decode a part as this type, or as the subclass that matches it best."""
+        if (shape, path) not in self._results:
             try:
-                self._done[shape, path] = self._read(shape, data, path), None
-            except Exception as error:  # noqa: BLE001 - it is raised below
-                self._done[shape, path] = None, error
-        value, refusal = self._done[shape, path]
-        if refusal is not None:
-            raise refusal
+                self._results[shape, path] = self._read(shape, data, path), None
+            except Exception as error:  # noqa: BLE001 - cached, and raised below
+                self._results[shape, path] = None, error
+        value, failure = self._results[shape, path]
+        if failure is not None:
+            raise failure
         return value
 
     def _read(self, shape: Shape, data: bytes, path: str) -> Any:
@@ -302,7 +305,7 @@ class _Reading:
         if self._checks is Checks.NONE:
             try:
                 return self._unvalidated(shape, data, path)
-            except _MISFIT:
+            except _DECODE_ERRORS:
                 if CLASS_KEY not in data:
                     return parse_json(data)
                 return self._parts(shape_of(list if data.startswith(b"[") else dict), data, path)
@@ -314,18 +317,21 @@ class _Reading:
             return reader.direct(data)
         try:
             value = reader.direct(data)
-        except _MISFIT as error:
-            with suppress(*_MISFIT):
+        except _DECODE_ERRORS as error:
+            with suppress(*_DECODE_ERRORS):
                 return self._parts(shape, data, path)
             raise error from None
         if self._write(value) != data.replace(UNSET, b"") or any(map(_has_narrower_subclass, shape.records)):
-            with suppress(*_MISFIT):
+            with suppress(*_DECODE_ERRORS):
                 if _has_subclass(closer := self._parts(shape, data, path), shape):
                     return closer
         return value
 
     def _unvalidated(self, shape: Shape, data: bytes, path: str) -> Any:
-        """Use the validated value if it is what was written: validators also decode, as in ``Base64Str``."""
+        """Decode a part without validation, but prefer the validated value if it re-encodes to the same JSON.
+
+        Validators may also decode a value, as those of ``Base64Str`` do.
+        """
         reader = _reader(shape)
         is_annotated = shape.metadata and "pydantic" in sys.modules and not self._is_fieldwise
         adapter = reader.any_adapter if is_annotated else None
@@ -342,13 +348,13 @@ class _Reading:
         return reader_of((is_pydantics and _CLOCK_BOUND.get(name_of(shape.bare))) or shape.bare)(data)
 
     def _parts(self, shape: Shape, data: bytes, path: str) -> Any:
-        """Take a document apart, and read each part."""
+        """Split a document into its parts, and decode each part."""
         match shape.form:
             case Form.UNION:
                 return self._best(list(shape.arguments), data, path, self.read)
             case Form.RECORD:
-                below = map(shape_of, subclasses_of(shape.origin))
-                return self._best([shape, *below], data, path, self._record)
+                subclasses = map(shape_of, subclasses_of(shape.origin))
+                return self._best([shape, *subclasses], data, path, self._record)
             case Form.TYPED_DICT:
                 members = split_object(data)
                 values = self._fields(shape, members, path)
@@ -361,12 +367,13 @@ class _Reading:
                 if len(items) > len(shape.fields):
                     raise ValueError(f"{path}: expected {len(shape.fields)} items, got {len(items)}")
                 members = {field.key: item for field, item in zip(shape.fields, items, strict=False)}
-                found = self._fields(shape, members, path).values()
-                return tuple(found) if shape.origin is tuple else shape.origin(*found)
+                item_values = self._fields(shape, members, path).values()
+                return tuple(item_values) if shape.origin is tuple else shape.origin(*item_values)
             case Form.ARRAY:
                 [item] = shape.arguments
                 parts: Any = [
-                    self.read(item, one, f"{path}[{at}]") for at, one in enumerate(split_array(data))
+                    self.read(item, element, f"{path}[{index}]")
+                    for index, element in enumerate(split_array(data))
                 ]
             case Form.MAPPING:
                 key, item = shape.arguments
@@ -377,7 +384,7 @@ class _Reading:
                 }
             case _:
                 raise TypeError(f"{path}: expected {name_of(shape.bare)}")
-        limits = [one for one in shape.metadata if isinstance(one, msgspec.Meta)]
+        limits = [meta for meta in shape.metadata if isinstance(meta, msgspec.Meta)]
         if limits and self._checks is Checks.ALL:
             msgspec.convert(parts, Annotated[type(parts), *limits])
         return collection_of(shape.origin, parts)
@@ -385,13 +392,13 @@ class _Reading:
     def _key(self, shape: Shape, name: str) -> Any:
         try:
             return read_key(shape, name)
-        except _MISFIT:
+        except _DECODE_ERRORS:
             if self._checks is not Checks.NONE:
                 raise
             return name
 
     def _fields(self, shape: Shape, members: dict[str, bytes], path: str) -> dict[str, Any]:
-        """Read the members that are fields, by field name."""
+        """Decode the members of an object that are declared fields, and return them by field name."""
         values = {}
         for field in shape.fields:
             if field.key in members:
@@ -401,31 +408,38 @@ class _Reading:
         return values
 
     def _tagged(self, shape: Shape, name: str) -> list[Shape]:
-        """The classes of this name that may stand here. A stored name never selects any other class."""
+        """Return the classes with this name that the type allows here.
+
+        A stored tag can select no other class.
+        """
         records = [member for member in shape.members if member.form is Form.RECORD]
-        if found := [one for one in records if one.origin.__qualname__ == name]:
-            return found
-        bases = [one.origin for one in records]
+        if matches := [record for record in records if record.origin.__qualname__ == name]:
+            return matches
+        bases = [record.origin for record in records]
         if self._checks is Checks.NONE:
-            below = [one for base in self._classes for one in (base, *subclasses_of(base, math.inf))]
+            candidates = [kind for base in self._classes for kind in (base, *subclasses_of(base, math.inf))]
         else:
-            below = [one for base in bases for one in subclasses_of(base)]
-        if found := [shape_of(one) for one in dict.fromkeys(below) if one.__qualname__ == name]:
-            return found
+            candidates = [kind for base in bases for kind in subclasses_of(base)]
+        if matches := [shape_of(kind) for kind in dict.fromkeys(candidates) if kind.__qualname__ == name]:
+            return matches
         raise _UnknownClass(f"expected {name_of(shape.bare)}, got the class {name!r}")
 
     def _best(self, shapes: list[Shape], data: bytes, path: str, read: Callable[..., Any]) -> Any:
-        """Choose the candidate that loses least, then has most literals, then adds least, then is first."""
+        """Decode with each candidate type, and return the best match.
+
+        The best candidate loses the fewest keys. Ties go to the most matching ``Literal`` fields, then to the
+        fewest added fields, then to the first candidate.
+        """
         if len(shapes) == 1:
             return read(shapes[0], data, path)
         written = parse_json(without_class_tags(data))
         best: tuple[tuple[int, ...], Any] | None = None
-        refusals = []
+        errors = []
         members = written if isinstance(written, dict) else {}
         unlikely = [
-            one
-            for one in shapes
-            if any(members.get(key, valid[0]) not in valid for key, valid in one.literals.items())
+            candidate
+            for candidate in shapes
+            if any(members.get(key, valid[0]) not in valid for key, valid in candidate.literals.items())
         ]
         for shape in sorted(shapes, key=unlikely.__contains__):
             if best is not None and not best[0][0] and shape in unlikely:
@@ -434,41 +448,41 @@ class _Reading:
                 if _reader(shape).obstacle:
                     continue
                 value = read(shape, data, path)
-                again = parse_json(self._write(value, with_subclasses=CLASS_KEY in data))
+                rewritten = parse_json(self._write(value, with_subclasses=CLASS_KEY in data))
             except (_UnknownClass, RecursionError):
                 raise
-            except Exception as error:  # noqa: BLE001 - a validator may raise anything at another class's data
-                refusals.append(why(error))
+            except Exception as error:  # noqa: BLE001 - a validator may raise any error on foreign data
+                errors.append(why(error))
                 continue
             fields, lost, added, literals = fields_of(value), 0, 0, 0
-            if isinstance(written, dict) and isinstance(again, dict):
-                kept = [one.key for one in shape.fields] if shape.form is Form.TYPED_DICT else again
+            if isinstance(written, dict) and isinstance(rewritten, dict):
+                kept = [field.key for field in shape.fields] if shape.form is Form.TYPED_DICT else rewritten
                 lost, added = len(written.keys() - kept), max(0, len(fields or ()) - len(written))
                 literals = sum(key in written for key in _literals(value))
-            is_changed = again != written or type(again) is not type(written)
+            is_changed = rewritten != written or type(rewritten) is not type(written)
             tags_used = len(list(records_in(value))) if self._checks is Checks.NONE else 0
             score = (lost, -tags_used, -literals, added, is_changed)
             if best is None or score < best[0]:
                 best = score, value
         if best is None:
-            raise ValueError("; or ".join(dict.fromkeys(refusals)))
+            raise ValueError("; or ".join(dict.fromkeys(errors)))
         return best[1]
 
     def _write(self, value: Any, *, with_subclasses: bool = False) -> bytes:
-        """Write a value that was read, to compare it with the document."""
+        """Re-encode a decoded value, for comparison with the original document."""
         write: Callable[[Any], bytes] = functools.partial(write_json, with_subclasses=with_subclasses)
         write = write_fieldwise if self._is_fieldwise else write
         try:
             return write(value)
-        except _MISFIT:
+        except _DECODE_ERRORS:
             return write(expanded(value))
 
     def _record(self, shape: Shape, data: bytes, path: str) -> Any:
-        """Read a record as exactly this class."""
+        """Decode a record as exactly this class, not as a subclass."""
         kind, direct = shape.origin, _reader(shape_of(shape.bare)).direct
         self._classes |= shape.records
         if not (is_root_model(kind) or data.startswith(b"{")) and direct:
-            return direct(data)  # it has a form of its own
+            return direct(data)  # the class has a custom, non-object JSON form
         members = {"root": data} if is_root_model(kind) else split_object(_without_own_tag(data))
         if self._checks is not Checks.ALL:
             return self._unvalidated_record(shape, members, data, path)
@@ -480,7 +494,7 @@ class _Reading:
             if part is not None and CLASS_KEY in part:
                 subclassed[field.key] = self.read(field.shape, part, f"{path}.{field.key}")
             elif part is not None and _reader(field.shape).has_subclasses():
-                with suppress(*_MISFIT):  # a validator of the record may accept it
+                with suppress(*_DECODE_ERRORS):  # one of the record's own validators may accept the part
                     if _has_subclass(
                         value := self.read(field.shape, part, f"{path}.{field.key}"), field.shape
                     ):
@@ -490,24 +504,25 @@ class _Reading:
         if not is_pydantic(kind):
             return _constructed(shape, self._fields(shape, members, path), members)
         values = {key: subclassed[key] if key in subclassed else parse_json(members[key]) for key in members}
-        given = values["root"] if is_root_model(kind) else values
-        return kind.model_validate(given, strict=False, by_alias=True, by_name=True)
+        content = values["root"] if is_root_model(kind) else values
+        return kind.model_validate(content, strict=False, by_alias=True, by_name=True)
 
     def _unvalidated_record(self, shape: Shape, members: dict[str, bytes], data: bytes, path: str) -> Any:
-        """Start from the validated record if there is one, and restore the fields that validation changed."""
+        """Decode a record without validation, restoring any fields that its validators would have changed."""
         kind, record, kept = shape.origin, None, set()
-        with suppress(Exception):  # a validator may raise anything
-            record = _Reading(shape, Checks.ALL)._record(shape, without_class_tags(data), path)  # noqa: SLF001
+        with suppress(Exception):  # a validator may raise any exception
+            record = _DocumentReader(shape, Checks.ALL)._record(shape, without_class_tags(data), path)  # noqa: SLF001
             written = self._write(record)
-            again = {"root": written} if is_root_model(kind) else split_object(written)
-            kept = {key for key, part in members.items() if again.get(key) == part}
+            rewritten = {"root": written} if is_root_model(kind) else split_object(written)
+            kept = {key for key, part in members.items() if rewritten.get(key) == part}
         if record is None:
             values = self._fields(shape, members, path)
             record = _constructed(shape, values, members, is_validated=False)
         else:
             changed = [field for field in shape.fields if field.key in members.keys() - kept]
             values = {
-                one.name: self.read(one.shape, members[one.key], f"{path}.{one.key}") for one in changed
+                field.name: self.read(field.shape, members[field.key], f"{path}.{field.key}")
+                for field in changed
             }
         setter = msgspec.structs.force_setattr if isinstance(record, msgspec.Struct) else object.__setattr__
         for name, value in values.items():
@@ -516,7 +531,7 @@ class _Reading:
 
 
 class _UnknownClass(LookupError):
-    """A tag names a class that is not there. No other candidate may take its place."""
+    """A class tag names an unknown class. No other candidate may be used instead."""
 
 
 def _without_own_tag(data: bytes) -> bytes:
@@ -526,7 +541,7 @@ def _without_own_tag(data: bytes) -> bytes:
 def _constructed(
     shape: Shape, values: dict[str, Any], members: dict[str, bytes], *, is_validated: bool = True
 ) -> Any:
-    """Make a record from the values of its fields."""
+    """Construct a record from its decoded field values."""
     kind = shape.origin
     unknown = members.keys() - {field.key for field in shape.fields}
     if is_pydantic(kind):
@@ -543,8 +558,8 @@ def _constructed(
     if dataclasses.is_dataclass(kind):
         parameters = {name: name for name in signature_of(shape.origin).parameters}
     else:
-        fields = (one for one in kind.__attrs_attrs__ if one.init)
-        parameters = {one.name: getattr(one, "alias", None) or one.name.lstrip("_") for one in fields}
+        fields = (field for field in kind.__attrs_attrs__ if field.init)
+        parameters = {field.name: getattr(field, "alias", None) or field.name.lstrip("_") for field in fields}
     try:
         record = kind(**{parameters[name]: value for name, value in values.items() if name in parameters})
     except Exception:
@@ -557,11 +572,13 @@ def _constructed(
 
 
 def _class_defaults(kind: type[Any]) -> list[tuple[str, Any]]:
-    """The defaults that an instance of a dataclass can leave to its class."""
+    """Return the defaults that a dataclass instance may inherit from its class instead of storing them."""
     if not dataclasses.is_dataclass(kind) or not kind.__dictoffset__:
         return []
-    fields = (one for one in dataclasses.fields(kind) if one.default is not dataclasses.MISSING)
-    return [(one.name, one.default) for one in fields if getattr(kind, one.name, None) is one.default]
+    fields = (field for field in dataclasses.fields(kind) if field.default is not dataclasses.MISSING)
+    return [
+        (field.name, field.default) for field in fields if getattr(kind, field.name, None) is field.default
+    ]
 
 
 def _literals(value: Any) -> dict[str, tuple[Any, ...]]:
@@ -569,9 +586,9 @@ def _literals(value: Any) -> dict[str, tuple[Any, ...]]:
 
 
 def _has_narrower_subclass(kind: type[Any]) -> bool:
-    """Whether a subclass adds a ``Literal`` field, as LangChain's ``HumanMessage`` does."""
-    below = subclasses_of(kind) if kind.__subclasses__() else ()
-    return any(len(shape_of(one).literals) > len(shape_of(kind).literals) for one in below)
+    """Return whether a subclass adds a ``Literal`` field, as LangChain's ``HumanMessage`` does."""
+    subclasses = subclasses_of(kind) if kind.__subclasses__() else ()
+    return any(len(shape_of(subclass).literals) > len(shape_of(kind).literals) for subclass in subclasses)
 
 
 def _has_subclass(value: Any, shape: Shape) -> bool:

@@ -1,8 +1,9 @@
-"""The JSON form of single values that msgspec does not know.
+"""The JSON form of scalar values that msgspec does not support.
 
 These are subclasses of plain types (Django's ``SafeString``, pandas' ``Timestamp``), paths, IP addresses,
-NumPy's scalars, and classes that describe themselves to Pydantic, such as ``HttpUrl``. No library is imported
-for this: whoever holds such a value has imported it already.
+NumPy scalars, and classes that define their own Pydantic schema, such as ``HttpUrl``. This module imports
+none
+of those libraries: if such a value exists, its library is already imported.
 """
 
 from __future__ import annotations
@@ -33,46 +34,46 @@ _COPIES: Final[dict[type[Any], Callable[[Any, Any], Any]]] = {
         days=value.days, seconds=value.seconds, microseconds=value.microseconds
     ),
 }
-"""For each plain type, how to copy a value into that type or into a subclass of it."""
+"""For each plain type, a function that copies a value into that type or into a subclass of it."""
 
 _NUMPY_BASES: Final = {"b": bool, "i": int, "u": int, "f": float, "M": str}
 """The plain type of a NumPy scalar, by the ``kind`` of its dtype."""
 
 
 def plain_scalar(value: Any) -> Any:
-    """Return the plain value that is written for a value; ``NotImplemented`` if there is none."""
+    """Return the plain value to encode instead of ``value``, or ``NotImplemented`` if there is none."""
     kind: Any = type(value)
-    if kind is bool:  # msgspec asks only for a key
+    if kind is bool:  # msgspec passes a bool here only if it is a mapping key
         return "true" if value else "false"
     if (base := _numpy_base(kind) or _text_base(kind)) is not None:
         return base(value)
     if (base := _plain_base(kind)) is not None:
         plain = _COPIES[base](base, value)
         return plain.replace(fold=1) if base is datetime and value.fold else plain
-    if _describes_itself(kind):
+    if _has_pydantic_schema(kind):
         return _adapter(kind).dump_python(value, mode="json")
     if (kind.__module__, kind.__name__) == ("django.utils.functional", "__proxy__"):
-        # A lazy text that still needs its number has a `__reduce__` of its own, and shows as "".
+        # A lazy plural string that still lacks its number has its own `__reduce__`, and renders as "".
         return str(value) if hasattr(kind, "casefold") and "__reduce__" not in vars(value) else NotImplemented
     return NotImplemented
 
 
 def is_scalar(kind: Any) -> bool:
-    """Whether ``read_scalar`` can make instances of this class."""
+    """Return whether ``read_scalar`` can create instances of this class."""
     kind = _concrete(kind)
     return inspect.isclass(kind) and bool(
-        _numpy_base(kind) or _text_base(kind) or _plain_base(kind) or _describes_itself(kind)
+        _numpy_base(kind) or _text_base(kind) or _plain_base(kind) or _has_pydantic_schema(kind)
     )
 
 
 def read_scalar(kind: Any, value: Any) -> Any:
-    """Make an instance of a class from parsed JSON.
+    """Create an instance of ``kind`` from parsed JSON.
 
     Raises:
-        ValueError, TypeError: the value does not fit.
+        ValueError, TypeError: the value is not valid for that class.
     """
     kind = _concrete(kind)
-    if _describes_itself(kind):
+    if _has_pydantic_schema(kind):
         return _adapter(kind).validate_json(msgspec.json.encode(value))
     if (base := _numpy_base(kind) or _text_base(kind)) is not None:
         try:
@@ -85,7 +86,7 @@ def read_scalar(kind: Any, value: Any) -> Any:
 
 
 def _concrete(kind: Any) -> Any:
-    """The class that is made for one of NumPy's abstract ones, such as the ``floating`` of ``mean``."""
+    """Return the concrete class for an abstract NumPy type, such as the ``floating`` from ``mean``."""
     numpy = sys.modules.get("numpy")
     if numpy is not None and kind is numpy.floating:
         return numpy.float64
@@ -107,8 +108,11 @@ def _numpy_base(kind: type[Any]) -> type[Any] | None:
     return _NUMPY_BASES.get(numpy.dtype(kind).kind)
 
 
-def _describes_itself(kind: type[Any]) -> bool:
-    """Secrets are left out, because Pydantic writes them as asterisks."""
+def _has_pydantic_schema(kind: type[Any]) -> bool:
+    """Return whether a class defines its own Pydantic schema.
+
+    Secrets do not count: they encode as asterisks.
+    """
     return (
         "pydantic" in sys.modules
         and hasattr(kind, "__get_pydantic_core_schema__")

@@ -1,7 +1,7 @@
-"""The JSON Schema of a Pydantic model, made so that it refuses nothing that the model accepts.
+"""JSON Schemas for Pydantic models, adjusted so that they never reject a value that the model accepts.
 
-Pydantic's schemas describe the usual form of a value, and its validators accept more. Each part for which
-that is so keeps its description, from which forms are made, and is marked so that only the handler checks it.
+Pydantic's schemas describe the usual form of a value, but its validators accept more. Each part where they
+differ keeps its description, from which forms are built, and is marked so that only the handler validates it.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ _LENIENT_TYPES: Final = (
     "named-tuple",
 )
 _MEASURED_LATER: Final = ("bytes", "set", "frozenset")
-"""Types whose length Pydantic measures after it has converted the value."""
+"""The types whose length Pydantic checks only after converting the value."""
 _LENGTHS: Final = ("minLength", "maxLength", "minItems", "maxItems")
 
 
 def model_schema(kind: Any) -> dict[str, Any]:
-    """Return the schema of a model. It has the names of the fields, and lists their aliases beside them."""
+    """Return a model's JSON Schema, keyed by field name, with the fields' aliases listed separately."""
     schema: dict[str, Any] = kind.model_json_schema(by_alias=False, schema_generator=_Generator)
     return {**schema, COERCING: True}
 
 
 class _Generator(GenerateJsonSchema):
     _omitted = 0
-    """How many parts ``SkipJsonSchema`` has left out so far."""
+    """The number of parts that ``SkipJsonSchema`` has omitted so far."""
 
     def generate_inner(self, schema: Any) -> dict[str, Any]:
         omitted = self._omitted
         try:
-            made = super().generate_inner(schema)
+            generated = super().generate_inner(schema)
         except PydanticOmit:
             self._omitted += 1
             raise
@@ -52,24 +52,27 @@ class _Generator(GenerateJsonSchema):
             schema.get("strip_whitespace") or self._config.str_strip_whitespace
         )
         is_measured_later = is_stripped or schema["type"] in _MEASURED_LATER
-        if made and (
-            is_incomplete or _accepts_more(schema) or (is_measured_later and made.keys() & _LENGTHS)
+        if generated and (
+            is_incomplete or _accepts_more(schema) or (is_measured_later and generated.keys() & _LENGTHS)
         ):
-            return {**made, UNCHECKED: True}
+            return {**generated, UNCHECKED: True}
         if aliases := _aliases(schema):
-            return {**made, ALIASES: aliases}
-        return made
+            return {**generated, ALIASES: aliases}
+        return generated
 
     def decimal_schema(self, schema: Any) -> dict[str, Any]:
-        made = super().decimal_schema(schema)
-        for option in made.get("anyOf", ()):
+        generated = super().decimal_schema(schema)
+        for option in generated.get("anyOf", ()):
             if option.get("type") == "string":
                 option["format"] = "decimal"
-        return made
+        return generated
 
 
 def _aliases(schema: dict[str, Any]) -> dict[str, Any]:
-    """The validation aliases of the fields in a part of a core schema. Choices and paths are lists."""
+    """Return the validation aliases of the fields in a core schema node.
+
+    Alias choices and paths are lists.
+    """
     fields = schema.get("fields")
     if schema["type"] not in ("model-fields", "typed-dict", "dataclass-args") or not fields:
         return {}
@@ -82,7 +85,7 @@ def _aliases(schema: dict[str, Any]) -> dict[str, Any]:
 
 
 def _accepts_more(schema: dict[str, Any]) -> bool:
-    """Whether the validator of a part of a core schema accepts values that its JSON Schema does not."""
+    """Return whether a core schema node's validator accepts values that its JSON Schema rejects."""
     if (
         schema["type"] in _LENIENT_TYPES
         or schema.get("custom_init")
@@ -95,7 +98,9 @@ def _accepts_more(schema: dict[str, Any]) -> bool:
     if any(isinstance(alias, list) for alias in _aliases(schema).values()):
         return True
     metadata = schema.get("metadata") or {}
-    if metadata.get("pydantic_js_annotation_functions"):  # such as WithJsonSchema, which may say anything
+    if metadata.get(
+        "pydantic_js_annotation_functions"
+    ):  # such as WithJsonSchema, which can replace the schema
         return True
     extra = metadata.get("pydantic_js_extra")
     return callable(extra) or bool(extra and extra.keys() & CHECKED_KEYWORDS)

@@ -1,8 +1,8 @@
-"""What a value loses on its way to a store and back.
+"""Detecting and repairing the losses of a value that is encoded and then decoded.
 
-JSON has no classes, and the author of a class may keep fields out of it. So what was sent and what is
-read are compared part by part. A part that has merely come as another type is not lost: its reader has
-asked for that type. Where the type allows what was sent, a label restores it (``core.payload_marks``).
+JSON has no classes, and a class may exclude fields from its JSON. This module therefore compares the sent and
+the decoded value part by part. A part that only changed its type is not lost, because the reader asked for
+that type. If the reader's type also allows the sent type, a label restores it (see ``core.payload_marks``).
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ from flowfabric.codec.json_form import (
 from flowfabric.codec.type_shapes import Form, Shape, collection_of, shape_of
 
 _STANDARD_SUBCLASSES: Final = (datetime, bool, IPv4Interface, IPv6Interface)
-"""The classes of the standard library that are written differently from their bases."""
+"""The standard library classes that are encoded differently from their base classes."""
 
 _LEAVES: Final = frozenset({str, int, float, bool, type(None), datetime})
 
 _ABSENT: Final = object()
-"""In the place of a part of a document that the value does not have."""
+"""The placeholder for a part of a document that has no counterpart in the Python value."""
 
 
 class Part(NamedTuple):
-    """A value or a key of a document.
+    """A value or key in a JSON document.
 
     Attributes:
-        value: what it stands for in the Python value.
-        parsed: its JSON, parsed.
-        shapes: the types that the annotation allows here.
-        is_key: whether it is the key of a mapping.
+        value: the corresponding part of the Python value.
+        parsed: the part's parsed JSON.
+        shapes: the types that the annotation allows at this position.
+        is_key: whether the part is the key of a mapping.
     """
 
     value: Any
@@ -51,104 +51,109 @@ class Part(NamedTuple):
     is_key: bool = False
 
 
-def lost_part(sent: Any, read: Any, where: str = "value", *, is_exact: bool = False) -> str:
-    """Find a part of a value that did not come back.
+def lost_part(sent: Any, read: Any, path: str = "value", *, is_exact: bool = False) -> str:
+    """Find a part of a value that was lost in a round trip.
 
     Args:
-        sent: the value.
-        read: what has come back of it.
-        where: its name.
-        is_exact: whether it is a field of something that has come back as its own class, so that
-            nobody has asked for anything else.
+        sent: the original value.
+        read: the decoded value.
+        path: the path of ``sent``, which prefixes the result.
+        is_exact: whether ``sent`` is a field of a record that was decoded as its own class, in which case the
+            reader has asked for no conversion.
 
     Returns:
-        The path of the part, such as ``value.items[0].name``; empty if all is there.
+        The path of the lost part, such as ``value.items[0].name``, or an empty string if nothing was lost.
     """
     if is_equal(sent, read):
         return ""
     if _differs_in_size(sent, read):
-        return where
+        return path
     if hasattr(sent, "get_secret_value"):
-        return "" if is_equal(sent.get_secret_value(), read) else where
-    fields, found = fields_of(sent), fields_of(read)
+        return "" if is_equal(sent.get_secret_value(), read) else path
+    fields, read_fields = fields_of(sent), fields_of(read)
     parts: list[tuple[str, Any, Any]] = []
-    if fields is not None and (found is not None or isinstance(read, Mapping)):
+    if fields is not None and (read_fields is not None or isinstance(read, Mapping)):
         is_exact = type(sent) is type(read)
-        came = read if found is None else found
+        decoded = read if read_fields is None else read_fields
         for name, part in fields.items():
-            if name in came:
-                parts.append((f"{where}.{name}", part, came[name]))
-            elif found is not None and part is not None:
-                return f"{where}.{name}"
-    elif isinstance(sent, Mapping) and found is not None:
-        parts = [(f"{where}.{name}", part, found[name]) for name, part in sent.items() if name in found]
+            if name in decoded:
+                parts.append((f"{path}.{name}", part, decoded[name]))
+            elif read_fields is not None and part is not None:
+                return f"{path}.{name}"
+    elif isinstance(sent, Mapping) and read_fields is not None:
+        parts = [
+            (f"{path}.{name}", part, read_fields[name]) for name, part in sent.items() if name in read_fields
+        ]
     elif isinstance(sent, Mapping) and isinstance(read, Mapping):
-        parts = [(f"{where}[{key!r}]", part, came) for key, part, came in _items(sent, read)]
+        parts = [(f"{path}[{key!r}]", part, decoded) for key, part, decoded in _items(sent, read)]
     elif is_sequence(sent) and is_sequence(read):
         pairs = zip(sent, read, strict=False)
-        parts = [(f"{where}[{place}]", part, came) for place, (part, came) in enumerate(pairs)]
+        parts = [(f"{path}[{index}]", part, decoded) for index, (part, decoded) in enumerate(pairs)]
     elif is_exact and (read is None or type(sent) is type(read)):
         compare: Any = type(sent).__eq__
-        return "" if compare is object.__eq__ else where  # most classes know no equals
-    losses = (lost_part(part, came, name, is_exact=is_exact) for name, part, came in parts)
+        return "" if compare is object.__eq__ else path  # most classes do not define __eq__
+    losses = (lost_part(part, decoded, name, is_exact=is_exact) for name, part, decoded in parts)
     return next(filter(None, losses), "")
 
 
 def changed_class(sent: Any, read: Any, members: tuple[type[Any], ...]) -> tuple[Any, Any] | None:
-    """Find a part of a value that has come back as another class without its reader asking for that.
+    """Find a part of a value that was decoded as another class, although the reader did not ask for that.
 
     Args:
-        sent: the value.
-        read: what has come back of it.
-        members: the classes in the unions of the reader's type, which JSON may not tell apart.
+        sent: the original value.
+        read: the decoded value.
+        members: the classes in the unions of the reader's type, which JSON may not distinguish.
 
     Returns:
-        The part, and what has come back of it; None if there is none.
+        The original and the decoded part, or None if no part changed its class.
     """
-    fields, found = fields_of(sent), fields_of(read)
-    are_records = fields is not None and found is not None
+    fields, read_fields = fields_of(sent), fields_of(read)
+    are_records = fields is not None and read_fields is not None
     is_other_member = any(isinstance(sent, kind) and not isinstance(read, kind) for kind in members)
     if is_other_member or (are_records and type(sent) is not type(read)):
         return sent, read
     if are_records:
-        sent, read = fields, found
+        sent, read = fields, read_fields
     pairs: Iterable[tuple[Any, Any]] = ()
     if isinstance(sent, Mapping) and isinstance(read, Mapping):
-        pairs = ((part, came) for _, part, came in _items(sent, read))
+        pairs = ((part, decoded) for _, part, decoded in _items(sent, read))
     elif is_sequence(sent) and is_sequence(read):
         pairs = zip(sent, read, strict=False)
     elif isinstance(sent, AbstractSet) and isinstance(read, AbstractSet):
         pairs = zip(sent - read, read - sent, strict=False)
-    return next(filter(None, (changed_class(part, came, members) for part, came in pairs)), None)
+    return next(filter(None, (changed_class(part, decoded, members) for part, decoded in pairs)), None)
 
 
 def parts_in(value: Any, parsed: Any, shape: Shape) -> list[Part]:
-    """List every value and key of a parsed document, in the order of its labels."""
-    found: list[Part] = []
+    """List every value and key of a parsed document, in the order in which their labels are stored."""
+    parts: list[Part] = []
 
     def collect(part: Part) -> Any:
-        found.append(part)
+        parts.append(part)
         return part.value
 
     _replace_parts(Part(value, parsed, shape.members), collect)
-    return found
+    return parts
 
 
 def zone_label(value: Any) -> str:
-    """The label of a time with a ``ZoneInfo``; empty for any other value."""
+    """Return the label for a time that has a ``ZoneInfo``, or an empty string for any other value."""
     zone: Any = value.tzinfo if isinstance(value, (datetime, time)) else None
     return f"@{zone.key}" if isinstance(zone, zone_class() or ()) and zone.key else ""
 
 
 def class_label(sent: Part, read: Any) -> str:
-    """Name the class of a part that its annotation allows, but that has come back as another; else empty."""
+    """Return the class label for a part that was decoded as another class, or an empty string.
+
+    The label names a class that the part's annotation allows.
+    """
     value = sent.value
     if type(value) is type(read) or read is _ABSENT:
         return ""
     allowed = _classes(sent.shapes)
     kind = next((base for base in type(value).__mro__ if base in allowed), None)
     if kind is None:
-        is_typed = bool(sent.shapes) and all(one.form is not Form.ANY for one in sent.shapes)
+        is_typed = bool(sent.shapes) and all(shape.form is not Form.ANY for shape in sent.shapes)
         is_changed = sent.is_key and is_typed and is_json_key(value) and type(read) is str
         return type(value).__qualname__ if is_changed else ""
     is_kept = type(read) is kind or (type(value) is not kind and is_equal(value, read))
@@ -158,14 +163,14 @@ def class_label(sent: Part, read: Any) -> str:
 def restored(
     value: Any, parsed: Any, shape: Shape, labels: list[str], read: Callable[[Shape, Part], Any] | None
 ) -> Any:
-    """Return a value with the classes and zones that its labels name. One that does not fit is ignored.
+    """Restore the classes and time zones that a document's labels name, ignoring labels that do not apply.
 
     Args:
-        value: what was read.
-        parsed: its document.
-        shape: its type. A label selects only among the classes that this allows.
-        labels: those of the document.
-        read: reads a part as a type; None to restore only zones.
+        value: the decoded value.
+        parsed: the parsed document that ``value`` was decoded from.
+        shape: the value's type. A label can select only a class that this type allows.
+        labels: the document's labels.
+        read: a function that decodes a part as a given type, or None to restore only time zones.
     """
     remaining = iter(labels)
 
@@ -173,30 +178,38 @@ def restored(
         if not (label := next(remaining, "")):
             return part.value
         name, _, zone = label.partition("@")
-        found = part.value
-        if name and read is not None and found is not _ABSENT:
+        result = part.value
+        if name and read is not None and result is not _ABSENT:
             for kind, member in _classes(part.shapes).items():
                 if kind.__qualname__ == name:
                     with suppress(TypeError, ValueError, LookupError):
-                        found = read(member, part)
+                        result = read(member, part)
                         break
-        return _in_zone(found, zone) if zone and isinstance(found, (datetime, time)) else found
+        return _in_zone(result, zone) if zone and isinstance(result, (datetime, time)) else result
 
-    with suppress(Exception):  # a class may refuse to be copied; its value is still better than none
+    with suppress(Exception):  # a class may not support copying; the unrestored value is still usable
         return _replace_parts(Part(value, parsed, shape.members), restore)
     return value
 
 
 def _classes(shapes: tuple[Shape, ...]) -> dict[type[Any], Shape]:
-    """The classes that a label may name, each with the type that reads it. Records have class tags."""
+    """Return the classes that a label may name, with their shapes.
+
+    Records use class tags instead of labels.
+    """
     forms = (Form.SCALAR, Form.ARRAY, Form.TUPLE, Form.MAPPING)
-    named = {one.origin: one for one in shapes if one.form in forms and isinstance(one.origin, type)}
+    named = {
+        shape.origin: shape for shape in shapes if shape.form in forms and isinstance(shape.origin, type)
+    }
     return {kind: shape_of(kind) for kind in _STANDARD_SUBCLASSES if kind.__base__ in named} | named
 
 
 def _in_zone(value: datetime | time, name: str) -> datetime | time:
-    """The instant never changes: if the zone is unknown, or its rules have changed, the offset stays."""
-    from zoneinfo import ZoneInfo  # noqa: PLC0415 - few programs need it
+    """Attach a time zone without changing the instant.
+
+    If the zone is unknown, or its rules have changed, the value keeps its fixed offset.
+    """
+    from zoneinfo import ZoneInfo  # noqa: PLC0415 - slow to import, and rarely needed
 
     with suppress(LookupError, ValueError, OSError):
         for fold in (0, 1):
@@ -207,9 +220,9 @@ def _in_zone(value: datetime | time, name: str) -> datetime | time:
 
 
 def _replace_parts(whole: Part, replace: Callable[[Part], Any]) -> Any:
-    """Call a function for every part, outer ones first, and return the value with its results.
+    """Call ``replace`` on every part, outermost first, and return the value with the parts replaced.
 
-    The number and order of the calls depend only on the document. What contains a replaced part is copied.
+    The number and order of the calls depend only on the document. A container of a replaced part is copied.
     """
     kind: Any = type(whole.value)
     if kind in _LEAVES and not isinstance(whole.parsed, (dict, list)):
@@ -230,31 +243,33 @@ def _replace_parts(whole: Part, replace: Callable[[Part], Any]) -> Any:
         is_whole = isinstance(parsed, dict) or len(parsed) == len(fields)  # a struct may be an array
         names = [by_key.get(key) or key for key in parsed] if isinstance(parsed, dict) else list(fields)
         shapes = _field_shapes(whole.shapes, kind)
-        found = [(fields.get(name, _ABSENT), shapes.get(name, ())) for name in names] if is_whole else []
+        children = [(fields.get(name, _ABSENT), shapes.get(name, ())) for name in names] if is_whole else []
     else:
-        found = _members(value, parsed, whole.shapes)
-    is_matched = len(found) == len(parsed)
+        children = _members(value, parsed, whole.shapes)
+    is_matched = len(children) == len(parsed)
     if not is_matched:
-        found = [(_ABSENT, ())] * len(parsed)
+        children = [(_ABSENT, ())] * len(parsed)
 
     is_mapping = is_matched and fields is None and isinstance(parsed, dict) and isinstance(value, Mapping)
     old_keys = _keys(value, parsed) if is_mapping else [_ABSENT] * len(parsed)
     key_shapes = tuple(
-        key for one in whole.shapes if one.form is Form.MAPPING for key in one.arguments[0].members
+        key for shape in whole.shapes if shape.form is Form.MAPPING for key in shape.arguments[0].members
     )
     keys, items = [], []
-    for old_key, entry, (item, item_shapes) in zip(old_keys, parsed, found, strict=True):
+    for old_key, entry, (item, item_shapes) in zip(old_keys, parsed, children, strict=True):
         is_member = isinstance(parsed, dict)
         keys.append(replace(Part(old_key, entry, key_shapes, is_key=True)) if is_member else old_key)
         items.append(_replace_parts(Part(item, parsed[entry] if is_member else entry, item_shapes), replace))
 
     changed = [
-        at for at, (item, _) in enumerate(found) if items[at] is not item or keys[at] is not old_keys[at]
+        index
+        for index, (item, _) in enumerate(children)
+        if items[index] is not item or keys[index] is not old_keys[index]
     ]
     if not changed:
         return value
     if fields is not None:
-        return with_fields(value, {names[at]: items[at] for at in changed})
+        return with_fields(value, {names[index]: items[index] for index in changed})
     if is_mapping:
         return collection_of(
             kind, {key: item for key, item in zip(keys, items, strict=True) if item is not _ABSENT}
@@ -263,7 +278,7 @@ def _replace_parts(whole: Part, replace: Callable[[Part], Any]) -> Any:
 
 
 def _members(value: Any, parsed: Any, shapes: tuple[Shape, ...]) -> list[tuple[Any, tuple[Shape, ...]]]:
-    """The values of a mapping or the items of a collection in the order of its JSON, each with its types."""
+    """Return a mapping's values or a collection's items in JSON order, each with its allowed types."""
     if isinstance(parsed, dict) and isinstance(value, Mapping):
         items, keys, form = (
             [value.get(key, _ABSENT) for key in _keys(value, parsed)],
@@ -275,37 +290,42 @@ def _members(value: Any, parsed: Any, shapes: tuple[Shape, ...]) -> list[tuple[A
     elif isinstance(parsed, list) and isinstance(value, AbstractSet):
         with suppress(
             TypeError, ValueError, KeyError
-        ):  # a set has the order of its JSON only where it was written
+        ):  # a set has its JSON order only in the process that encoded it
             by_text = {write_json(item): item for item in value}
             return _members([by_text[write_json(item)] for item in parsed], parsed, shapes)
         return []
     else:
         return []
-    common = tuple(member for one in shapes if one.form is form for member in one.arguments[-1].members)
-    own: dict[str, tuple[Shape, ...]] = {}
+    common = tuple(
+        member for parent in shapes if parent.form is form for member in parent.arguments[-1].members
+    )
+    field_shapes: dict[str, tuple[Shape, ...]] = {}
     for shape in shapes:
         if shape.form is (Form.TUPLE if form is Form.ARRAY else Form.TYPED_DICT):
-            for at, field in enumerate(shape.fields):
-                key = str(at) if form is Form.ARRAY else field.key
-                own[key] = own.get(key, ()) + field.shape.members
+            for index, field in enumerate(shape.fields):
+                key = str(index) if form is Form.ARRAY else field.key
+                field_shapes[key] = field_shapes.get(key, ()) + field.shape.members
     return (
-        [(item, common + own.get(key, ())) for item, key in zip(items, keys, strict=False)]
+        [(item, common + field_shapes.get(key, ())) for item, key in zip(items, keys, strict=False)]
         if len(items) == len(keys)
         else []
     )
 
 
 def _keys(mapping: Mapping[Any, Any], parsed: Iterable[str]) -> list[Any]:
-    """The keys in the order of the JSON. A typed dict may be read in another, and without undeclared keys."""
+    """Return a mapping's keys in JSON order.
+
+    A decoded typed dict may be reordered, or lack undeclared keys.
+    """
     return list(parsed if all(type(key) is str and key in parsed for key in mapping) else mapping)
 
 
 def _field_shapes(shapes: tuple[Shape, ...], kind: type[Any]) -> dict[str, tuple[Shape, ...]]:
-    """The types of a record's fields; none where the annotation names no record, so that it is plain data."""
-    records = [one for one in shapes if one.form is Form.RECORD]
+    """Return the types of a record's fields, or ``{}`` if the annotation names no record class."""
+    records = [member for member in shapes if member.form is Form.RECORD]
     with suppress(NameError):
         if records:
-            shape = next((one for one in records if one.origin is kind), None) or shape_of(kind)
+            shape = next((member for member in records if member.origin is kind), None) or shape_of(kind)
             return {field.name: field.shape.members for field in shape.fields}
     return {}
 
@@ -317,15 +337,18 @@ def _differs_in_size(sent: Any, read: Any) -> bool:
 
 
 def _items(sent: Mapping[Any, Any], read: Mapping[Any, Any]) -> list[tuple[Any, Any, Any]]:
-    """Each key with its value before and after. Keys that have changed their type are matched by order."""
+    """Return each key with its sent and decoded value.
+
+    Keys that changed their type are matched by position.
+    """
     if all(key in read for key in sent):
         return [(key, part, read[key]) for key, part in sent.items()]
-    return [(key, part, came) for (key, part), came in zip(sent.items(), read.values(), strict=False)]
+    return [(key, part, decoded) for (key, part), decoded in zip(sent.items(), read.values(), strict=False)]
 
 
 def is_equal(sent: Any, read: Any) -> bool:
-    """Whether two values are the same, as far as that can be told. NaN is NaN."""
+    """Return whether two values are equal. NaN equals NaN, and a comparison that raises is unequal."""
     try:
         return bool(sent == read) or (sent != sent and read != read)  # noqa: PLR0124
-    except Exception:  # noqa: BLE001 - whatever a class does when it is compared, it is no fault of the value
+    except Exception:  # noqa: BLE001 - __eq__ may raise any exception, which does not make the value invalid
         return False

@@ -1,4 +1,4 @@
-"""The types of signals' payloads, as the JSON Schemas that their senders are held to."""
+"""The JSON Schemas of signal payload types, against which the engine validates incoming signals."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ log = logging.getLogger("flowfabric.worker")
 
 
 def payload_schema(payload_type: Any) -> str:
-    """What senders are told of the type that a wait asks for; empty if they cannot be told."""
+    """Return the JSON Schema of a wait's payload type, or ``""`` if there is none or it is too large."""
     schema = schema_of(payload_type)
     return schema if len(schema) <= PAYLOAD_SCHEMA_CHARS_MAX else ""
 
 
 def stated_schema(schema: Mapping[str, Any]) -> str:
-    """Encode the schema that a wait was given, and warn once of keywords that no sender is held to."""
+    """Encode a wait's explicit ``schema``, warning once about keywords that the engine does not enforce."""
     text = msgspec.json.encode(schema).decode()
     _warn_of_unchecked(text)
     return text
@@ -41,10 +41,10 @@ def _warn_of_unchecked(schema: str) -> None:
 
 
 def declared_schemas(signals: Mapping[str, Any] | Iterable[str] | None) -> dict[str, str] | None:
-    """The schemas of the signals that a handler declares; a name alone takes any payload.
+    """Return the schema of each signal that a handler declares. A name without a type accepts any payload.
 
     Raises:
-        Unencodable: no payload can ever have one of the types.
+        Unencodable: a payload type can never be decoded.
     """
     if signals is None:
         return None

@@ -1,7 +1,7 @@
 """Resolving annotations to types.
 
-Unlike ``typing.get_type_hints``, this evaluates only the annotations that are asked for, finds names that a
-module imports under ``TYPE_CHECKING``, and accepts aliases that refer to themselves.
+Unlike ``typing.get_type_hints``, this module evaluates only the requested annotations, finds names that a
+module imports under ``TYPE_CHECKING``, and accepts recursive aliases.
 """
 
 from __future__ import annotations
@@ -19,18 +19,19 @@ from typing import Annotated, Any, ForwardRef, Literal, TypeVar, Union
 
 
 class RecursiveAlias:
-    """The base of the placeholders that stand for an alias inside its own definition."""
+    """The base class of the placeholders that represent a recursive alias inside its own definition."""
 
     target: Any
 
 
 class Scope(dict[str, Any]):
-    """The names that an annotation may use: local names, then those of its module, then built-in ones.
+    """The namespace in which an annotation is evaluated: local names, then module globals, then builtins.
 
     Args:
-        module: the globals of the module.
+        module: the globals of the annotation's module.
         names: the local names.
-        may_import: whether to run the module's ``TYPE_CHECKING`` import of a name that is found nowhere else.
+        may_import: whether to run the module's ``TYPE_CHECKING`` import of a name that is otherwise
+            undefined.
     """
 
     def __init__(
@@ -49,14 +50,14 @@ class Scope(dict[str, Any]):
         imported = {key: self._module.get(key) for key in ("__name__", "__package__", "__spec__")}
         for statement in _type_checking_imports(self._module.get("__name__", "")).get(name, ()):
             with suppress(Exception):  # a stub-only or circular import leaves the name undefined
-                exec(statement, imported)  # noqa: S102 - one import statement of the program's own source
+                exec(statement, imported)  # noqa: S102 - a single import statement from the program's own source
         return imported[name]
 
 
 def function_scope(function: Callable[..., Any], *, may_import: bool = True) -> Scope:
     """Return the names that are visible where a function was defined."""
     function = inspect.unwrap(function)
-    names = {one.__name__: one for one in getattr(function, "__type_params__", ())}
+    names = {parameter.__name__: parameter for parameter in getattr(function, "__type_params__", ())}
     for closed in (function, getattr(function, "__annotate__", None)):
         for index, cell in enumerate(getattr(closed, "__closure__", None) or ()):
             with suppress(ValueError):  # the variable has no value yet
@@ -67,14 +68,14 @@ def function_scope(function: Callable[..., Any], *, may_import: bool = True) -> 
 
 
 def annotations_of(owner: Any) -> Mapping[str, Any]:
-    """Return the unresolved annotations of a function, or those that a class itself declares."""
+    """Return the unresolved annotations of a function, or a class's own (not inherited) annotations."""
     try:
         return inspect.get_annotations(owner) if isinstance(owner, type) else owner.__annotations__
     except AttributeError:
         return {}
     except NameError:
-        found: Mapping[str, Any] = inspect.get_annotations(owner, **_as_source("format"))
-        return found
+        annotations: Mapping[str, Any] = inspect.get_annotations(owner, **_as_source("format"))
+        return annotations
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
@@ -94,8 +95,8 @@ def field_type(kind: type[Any], name: str) -> Any:
     for owner in kind.__mro__:
         if name in (annotations := annotations_of(owner)):
             hint = resolve(annotations[name], class_scope(owner))
-            for below in reversed(kind.__mro__[: kind.__mro__.index(owner)]):
-                for base in vars(below).get("__orig_bases__", ()):
+            for subclass in reversed(kind.__mro__[: kind.__mro__.index(owner)]):
+                for base in vars(subclass).get("__orig_bases__", ()):
                     hint = substitute(hint, type_arguments(base))
             return hint
     return Any
@@ -104,7 +105,7 @@ def field_type(kind: type[Any], name: str) -> Any:
 def class_scope(kind: type[Any]) -> Scope:
     """Return the names that are visible in the body of a class."""
     names = {name: value for name, value in vars(kind).items() if inspect.isclass(value)}
-    names |= {one.__name__: one for one in (kind, *getattr(kind, "__type_params__", ()))}
+    names |= {value.__name__: value for value in (kind, *getattr(kind, "__type_params__", ()))}
     return Scope(globals_of(kind.__module__), names)
 
 
@@ -113,8 +114,8 @@ def resolve(hint: Any, scope: Scope | None, aliases: Mapping[str, type[Recursive
 
     Args:
         hint: the annotation.
-        scope: where it was written; None for a type that was passed as a value.
-        aliases: the references that are being resolved further up.
+        scope: the namespace in which the annotation was written, or None for a type passed as a value.
+        aliases: the placeholders of the references that enclosing calls are still resolving.
 
     Raises:
         NameError: the annotation uses an undefined name, or cannot be evaluated.
@@ -129,7 +130,7 @@ def resolve(hint: Any, scope: Scope | None, aliases: Mapping[str, type[Recursive
     if module := getattr(hint, "__forward_module__", None):
         scope = Scope(globals_of(module), scope)
     try:
-        value = eval(text, {}, Scope({}) if scope is None else scope)  # noqa: S307 - as typing does
+        value = eval(text, {}, Scope({}) if scope is None else scope)  # noqa: S307 - typing.get_type_hints also uses eval
     except NameError:
         if (value := _recursive_alias_named(text)) is None:
             raise
@@ -160,12 +161,12 @@ def substitute(hint: Any, values: Mapping[Any, Any]) -> Any:
     if isinstance(hint, TypeVar) or hint is typing.Self:
         return values.get(hint, hint)
     if variables := model_variables(hint):
-        return hint[tuple(values.get(one, one) for one in variables)]
+        return hint[tuple(values.get(variable, variable) for variable in variables)]
     return map_arguments(hint, lambda part: substitute(part, values))
 
 
 def model_variables(hint: Any) -> tuple[Any, ...]:
-    """Return the open type variables of a generic Pydantic model, which ``typing`` does not see."""
+    """Return the unbound type variables of a generic Pydantic model, which ``typing`` does not report."""
     generic = getattr(hint, "__pydantic_generic_metadata__", None) if inspect.isclass(hint) else None
     return tuple(generic["parameters"]) if generic else ()
 
@@ -176,7 +177,9 @@ def map_arguments(hint: Any, change: Callable[[Any], Any]) -> Any:
     if origin is None or origin is Literal:
         return hint
     types = arguments[:1] if origin is Annotated else arguments
-    changed = tuple(one if one is ... or isinstance(one, list) else change(one) for one in types)
+    changed = tuple(
+        argument if argument is ... or isinstance(argument, list) else change(argument) for argument in types
+    )
     if all(new is old for new, old in zip(changed, types, strict=True)):
         return hint
     if origin in (Union, UnionType):
@@ -196,7 +199,7 @@ def parts_of(hint: Any) -> Iterator[Any]:
 
 
 def union_members(hint: Any) -> tuple[Any, ...]:
-    """Return the members of a union, or any other type alone."""
+    """Return the members of a union, or a one-element tuple for any other type."""
     origin = typing.get_origin(hint)
     if origin is Annotated:
         return union_members(hint.__origin__)
@@ -204,43 +207,45 @@ def union_members(hint: Any) -> tuple[Any, ...]:
 
 
 def name_of(hint: Any) -> str:
-    """Return a type as its author writes it."""
+    """Return a type's name as it would appear in an annotation."""
     return str(hint) if typing.get_args(hint) else getattr(hint, "__name__", str(hint))
 
 
 def globals_of(module: str) -> Mapping[str, Any]:
-    """Return the globals of a module that is imported; none of any other."""
+    """Return the globals of the named module, or an empty mapping if it is not imported."""
     return getattr(sys.modules.get(module), "__dict__", {})
 
 
 def _as_source(parameter: str) -> dict[str, Any]:
-    """Python 3.14 evaluates annotations when they are read. This argument asks for their text instead."""
+    """Return the keyword argument that makes Python 3.14 return annotations as unevaluated text."""
     return {parameter: __import__("annotationlib").Format.STRING}
 
 
 def _recursive_alias_named(name: str) -> Any:
-    """Find an alias that refers to itself by this name. An alias does not know the module that defines it."""
+    """Search all modules for a recursive alias with this name, since an alias does not record its module."""
     for module in list(sys.modules):
         alias = globals_of(module).get(name)
-        references = (one for one in parts_of(alias) if one is not alias)
-        if any(getattr(one, "__forward_arg__", one) == name for one in references):
+        references = (part for part in parts_of(alias) if part is not alias)
+        if any(getattr(part, "__forward_arg__", part) == name for part in references):
             return alias
     return None
 
 
 @functools.lru_cache(256)
 def _type_checking_imports(module: str) -> dict[str, list[str]]:
-    """The import statements in a module's ``if TYPE_CHECKING:`` blocks, by the name that each binds."""
+    """Return the imports in a module's ``if TYPE_CHECKING:`` blocks, keyed by the name that each binds."""
     try:
         tree = ast.parse(inspect.getsource(sys.modules[module]))
     except (KeyError, OSError, TypeError, SyntaxError):
         return {}
-    blocks = (one for one in tree.body if isinstance(one, ast.If))
-    guarded = (one.body for one in blocks if ast.unparse(one.test).rpartition(".")[2] == "TYPE_CHECKING")
-    found: dict[str, list[str]] = {}
+    blocks = (block for block in tree.body if isinstance(block, ast.If))
+    guarded = (
+        block.body for block in blocks if ast.unparse(block.test).rpartition(".")[2] == "TYPE_CHECKING"
+    )
+    imports: dict[str, list[str]] = {}
     for node in (node for body in guarded for statement in body for node in ast.walk(statement)):
         if isinstance(node, (ast.Import, ast.ImportFrom)):
             for alias in list(node.names):
                 node.names = [alias]
-                found.setdefault(alias.asname or alias.name.partition(".")[0], []).append(ast.unparse(node))
-    return found
+                imports.setdefault(alias.asname or alias.name.partition(".")[0], []).append(ast.unparse(node))
+    return imports

@@ -1,7 +1,8 @@
-"""The JSON Schema of a Python type, which lets the engine check a value without that type.
+"""JSON Schemas for Python types, which let the engine validate a value without importing its type.
 
-A schema describes its type as closely as it can, for forms and documentation. Keywords mark where the type's
-reader differs from it: ``x-unchecked`` where it may accept more, ``x-validated`` if it may accept less.
+A schema describes its type as closely as possible, for forms and documentation. Two keywords mark where the
+type's decoder differs from the schema: ``x-unchecked`` where it may accept more, and ``x-validated`` where it
+may accept less.
 """
 
 from __future__ import annotations
@@ -27,27 +28,27 @@ from flowfabric.core.payload_schemas import COERCING, UNCHECKED, VALIDATED, unch
 _CHECKED_SCALARS: Final = (
     str, int, float, bool, None, NoneType, Literal, date, datetime, time, timedelta, Decimal, UUID,
 )  # fmt: skip
-"""Types for which the engine's check is as strict as their reader."""
+"""The types that the engine's schema check validates as strictly as their decoder does."""
 _TIME_FORMATS: Final = {datetime: "date-time", time: "time"}
 _JSON_TYPES: Final = {Form.ARRAY: "array", Form.TUPLE: "array", Form.MAPPING: "object", Form.SCALAR: "string"}
 
 
 def schema_of(kind: Any) -> str:
-    """Return a type's JSON Schema; empty if it accepts any value, or has no schema."""
+    """Return a type's JSON Schema, or an empty string if the type accepts any value or has no schema."""
     try:
         hash(kind)
-    except TypeError:  # annotations may hold anything
+    except TypeError:  # annotations may contain unhashable values
         return _make_schema(kind)
     return _cached_schema(kind)
 
 
 def input_schema(kind: Any) -> str:
-    """The schema of a handler's input. It refuses nothing that the type or one of its subclasses reads."""
+    """Return a handler's input schema, which accepts every value that the type or a subclass accepts."""
     if not (text := schema_of(kind)):
         return ""
     try:
         is_certain = not _reads_more(shape_of(kind), forbids_fields='"additionalProperties":false' in text)
-    except Exception:  # noqa: BLE001 - such as a name that is not defined yet; the worker still checks
+    except Exception:  # noqa: BLE001 - such as a name that is not defined yet; the worker still validates
         is_certain = False
     if not is_certain:
         text = msgspec.json.encode({**msgspec.json.decode(text), UNCHECKED: True}).decode()
@@ -62,7 +63,7 @@ def _make_schema(kind: Any) -> str:
         if _may_refuse_more(shape_of(kind), schema):
             schema[VALIDATED] = True
         return msgspec.json.encode(schema).decode()
-    except Exception:  # noqa: BLE001 - whatever a model's own schema raises, it is checked when it is read
+    except Exception:  # noqa: BLE001 - a model's schema may raise any error; decoding still validates
         return ""
 
 
@@ -70,47 +71,49 @@ _cached_schema = functools.lru_cache(1_024)(_make_schema)
 
 
 def _model_schema(kind: Any) -> dict[str, Any]:
-    from flowfabric.codec.model_schemas import model_schema  # noqa: PLC0415 - it imports Pydantic
+    from flowfabric.codec.model_schemas import model_schema  # noqa: PLC0415 - imports Pydantic, which is optional
 
     return model_schema(kind)
 
 
 def _msgspec_schema(kind: Any) -> dict[str, Any]:
-    """The schema that msgspec makes, with the Pydantic models in it, and corrected where it is inexact."""
+    """Return msgspec's schema for a type, with nested Pydantic models added and inexact parts corrected."""
     definitions: dict[str, Any] = {}
     top: dict[str, Any] = {}
 
     def describe(inner: Any) -> dict[str, Any]:
         if not is_pydantic(inner):
             return {"title": name_of(inner)}
-        made = _model_schema(inner)
-        top[COERCING] = made.pop(COERCING)
-        for name, part in made.pop("$defs", {}).items():
+        model = _model_schema(inner)
+        top[COERCING] = model.pop(COERCING)
+        for name, part in model.pop("$defs", {}).items():
             if definitions.setdefault(name, part) != part:
-                top[UNCHECKED] = True  # two classes have one name
-        return made
+                top[UNCHECKED] = True  # two classes have the same name
+        return model
 
-    # A union is described member by member, since msgspec refuses one of several classes without tags.
+    # msgspec rejects a union of several untagged classes, so describe each of its members separately.
     members = shape_of(kind).members
-    is_mixed = sum(one.form in (Form.RECORD, Form.TYPED_DICT) for one in members) > 1
-    is_mixed = is_mixed and not all(_tag_field(one) for one in members if one.form is Form.RECORD)
+    is_mixed = sum(member.form in (Form.RECORD, Form.TYPED_DICT) for member in members) > 1
+    is_mixed = is_mixed and not all(_tag_field(member) for member in members if member.form is Form.RECORD)
     shapes = members if is_mixed else (shape_of(kind),)
-    options, own = msgspec.json.schema_components([one.kind for one in shapes], schema_hook=describe)
+    options, components = msgspec.json.schema_components(
+        [member.kind for member in shapes], schema_hook=describe
+    )
     for shape, option in zip(shapes, options, strict=True):
-        _correct(shape, option, own, set())
-    if any(definitions.setdefault(name, part) != part for name, part in own.items()):
+        _correct(shape, option, components, set())
+    if any(definitions.setdefault(name, part) != part for name, part in components.items()):
         top[UNCHECKED] = True
     schema = {"anyOf": list(options)} if is_mixed else options[0]
     return {**schema, **({"$defs": definitions} if definitions else {}), **top}
 
 
 def _correct(shape: Shape, part: Any, definitions: dict[str, Any], seen: set[str]) -> None:
-    """Name the format of times without a required zone, and let a tag be absent outside of a union."""
+    """Correct a schema in place: add the format of times, and make a struct's tag optional outside unions."""
     if not isinstance(part, dict) or is_pydantic(shape.origin) or "discriminator" in part:
         return
     if shape.form is Form.UNION:
         for option in part.get("anyOf", (part,)):
-            for member in _members_meant(shape, option, definitions):
+            for member in _members_for_option(shape, option, definitions):
                 _correct(member, option, definitions, seen)
     elif "$ref" in part:
         if (name := part["$ref"].rpartition("/")[2]) not in seen:
@@ -130,8 +133,11 @@ def _correct(shape: Shape, part: Any, definitions: dict[str, Any], seen: set[str
             _correct(field.shape, part.get("properties", {}).get(field.key), definitions, seen)
 
 
-def _members_meant(union: Shape, option: dict[str, Any], definitions: dict[str, Any]) -> list[Shape]:
-    """The members that one option of a union's schema describes. msgspec allows one for each JSON type."""
+def _members_for_option(union: Shape, option: dict[str, Any], definitions: dict[str, Any]) -> list[Shape]:
+    """Return the union members that one ``anyOf`` option describes.
+
+    msgspec allows one member per JSON type.
+    """
     title = definitions.get(option.get("$ref", "").rpartition("/")[2], {}).get("title")
     return [
         member
@@ -145,7 +151,7 @@ def _tag_field(shape: Shape) -> str | None:
 
 
 def _may_refuse_more(shape: Shape, schema: dict[str, Any]) -> bool:
-    """Whether the type has validators, or rules that the engine does not check."""
+    """Return whether the type has validators, or constraints that the engine's check does not enforce."""
     for part in shape.reachable(into_models=False):
         kind = part.origin
         if part.form is Form.SCALAR and kind not in _CHECKED_SCALARS and not _is_enum(kind):
@@ -162,14 +168,16 @@ def _is_enum(kind: Any) -> bool:
 
 
 def _reads_more(shape: Shape, *, forbids_fields: bool) -> bool:
-    """Whether the reader of a type may accept a value that its schema refuses."""
+    """Return whether a type's decoder may accept a value that its schema rejects."""
     if any(member.bare in (bytearray, memoryview) for member in shape.members):
         return True
     for part in shape.reachable(into_models=False):
         kind = part.origin
-        if _is_enum(kind) and any("_missing_" in vars(one) for one in kind.__mro__ if one is not Enum):
+        if _is_enum(kind) and any("_missing_" in vars(base) for base in kind.__mro__ if base is not Enum):
             return True
-        if reader_of(part.kind).adapter is not None:  # Pydantic reads it, and msgspec has described it
+        if (
+            reader_of(part.kind).adapter is not None
+        ):  # Pydantic decodes the part, but msgspec generated its schema
             return True
     return any(
         forbids_fields or _loosens(subclass, record)
@@ -179,7 +187,7 @@ def _reads_more(shape: Shape, *, forbids_fields: bool) -> bool:
 
 
 def _loosens(subclass: type[Any], base: type[Any]) -> bool:
-    """Whether a subclass, which the reader also tries, may accept a value that its base refuses."""
+    """Return whether a subclass, which the decoder also tries, may accept a value that its base rejects."""
 
     def fields(kind: type[Any]) -> list[tuple[str, Any, bool]]:
         return [(field.key, field.shape.kind, field.is_required) for field in shape_of(kind).fields]
@@ -190,10 +198,10 @@ def _loosens(subclass: type[Any], base: type[Any]) -> bool:
             return (config.tag, config.array_like) if config else ()
         decorators = kind.__pydantic_decorators__
         validators = (*decorators.field_validators.values(), *decorators.model_validators.values())
-        own = [getattr(one.func, "__func__", one.func) for one in validators]
+        functions = [getattr(validator.func, "__func__", validator.func) for validator in validators]
         return (
             kind.model_config,
-            own,
+            functions,
             [kind.model_fields[name].validation_alias for name in base.model_fields],
         )
 

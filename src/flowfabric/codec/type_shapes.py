@@ -1,4 +1,4 @@
-"""The structure of a type: its members, items and fields, and whether JSON can be read into it at all."""
+"""The structure of a type: its members, items and fields, and whether it can be decoded from JSON at all."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ from flowfabric.codec.type_hints import (
 )
 
 SUBCLASSES_MAX: Final = 50
-"""Of a class with more descendants than this, such as ``BaseModel``, none is tried."""
+"""The maximum number of subclasses to try when decoding.
+
+If a class, like ``BaseModel``, has more, none is.
+"""
 
 UNTYPED: Final = (Any, object, typing.NoReturn, typing.Never)
 
@@ -47,7 +50,7 @@ _MSGSPEC_COLLECTIONS: Final = (
 
 
 class Form(Enum):
-    """How the JSON of a type is taken apart."""
+    """The structural category of a type, which determines how its JSON is split into parts."""
 
     ANY = auto()
     UNION = auto()
@@ -77,18 +80,18 @@ def shape_of(kind: Any) -> Shape:
     """
     try:
         return _cached_shape(kind)
-    except TypeError:  # annotations may hold anything, hashable or not
+    except TypeError:  # annotations may contain unhashable values
         return Shape(kind)
 
 
 class Shape:
-    """One type. Its parts are examined when they are first needed, so a type may refer to itself.
+    """The structure of one type. Its parts are inspected lazily, so a type may refer to itself.
 
     Attributes:
-        kind: the type as msgspec and Pydantic take it: resolved, and without qualifiers such as ``Required``.
+        kind: the type to pass to msgspec and Pydantic: resolved, and without qualifiers such as ``Required``.
         bare: the type without aliases, qualifiers and ``Annotated``.
         origin: the class of ``bare``, such as ``list`` for ``list[int]``.
-        metadata: what ``Annotated`` said.
+        metadata: the type's ``Annotated`` metadata.
     """
 
     def __init__(self, kind: Any) -> None:
@@ -111,36 +114,46 @@ class Shape:
             return tuple(map(shape_of, union_members(self.bare)))
         count = {Form.ARRAY: 1, Form.MAPPING: 2}.get(self.form, 0)
         bases = getattr(self.origin, "__orig_bases__", ()) if count else ()
-        given = next(filter(None, map(typing.get_args, (self.bare, *bases))), ())
-        return tuple(map(shape_of, (*given, Any, Any)[:count]))
+        declared = next(filter(None, map(typing.get_args, (self.bare, *bases))), ())
+        return tuple(map(shape_of, (*declared, Any, Any)[:count]))
 
     @cached_property
     def members(self) -> tuple[Shape, ...]:
-        """The members of a union and of the unions in it; for any other type, the type itself."""
-        found = [self]
-        for shape in found:
-            found += [one for one in shape.arguments if one not in found] if shape.form is Form.UNION else ()
-        return tuple(one for one in found if one.form is not Form.UNION)
+        """The members of a union, with nested unions flattened. Any other type is its own only member."""
+        shapes = [self]
+        for shape in shapes:
+            shapes += (
+                [member for member in shape.arguments if member not in shapes]
+                if shape.form is Form.UNION
+                else ()
+            )
+        return tuple(member for member in shapes if member.form is not Form.UNION)
 
     @cached_property
     def is_json_key(self) -> bool:
-        """Whether a key of this type has no text of its own, so that its JSON is its text."""
+        """Whether a mapping key of this type has no natural string form, and is written as its JSON text."""
         if self.origin is Literal:
-            return any(one is None or type(one) is bool for one in typing.get_args(self.bare))
+            return any(value is None or type(value) is bool for value in typing.get_args(self.bare))
         return self.bare in (bool, None, NoneType) or self.form in (Form.ARRAY, Form.TUPLE, Form.RECORD)
 
     @cached_property
     def has_times(self) -> bool:
-        """Whether a part of this type is a date or a time, whose value may have a zone."""
-        origins = (one.origin for one in self.reachable(into_models=True) if inspect.isclass(one.origin))
-        return any(issubclass(one, (date, time)) or one.__name__.endswith("Datetime") for one in origins)
+        """Whether this type contains a date or time type, whose values may have a time zone."""
+        origins = (
+            shape.origin for shape in self.reachable(into_models=True) if inspect.isclass(shape.origin)
+        )
+        return any(
+            issubclass(origin, (date, time)) or origin.__name__.endswith("Datetime") for origin in origins
+        )
 
     @cached_property
     def has_lookalikes(self) -> bool:
-        """Whether JSON may confuse the members of a union in this type, other than records."""
+        """Whether this type contains a union of non-record members that may look the same in JSON."""
         for shape in self.reachable(into_models=True):
             members = [
-                one for one in shape.members if one.form is not Form.RECORD and one.bare is not NoneType
+                member
+                for member in shape.members
+                if member.form is not Form.RECORD and member.bare is not NoneType
             ]
             if len(members) > 1 or (shape.form is Form.MAPPING and len(shape.arguments[0].members) > 1):
                 return True
@@ -148,9 +161,9 @@ class Shape:
 
     @cached_property
     def has_equal_members(self) -> bool:
-        """Whether a union in this type names a scalar class and its base, such as ``int | Priority``."""
+        """Whether a union in this type has both a scalar class and its base, as in ``int | Priority``."""
         for shape in self.reachable(into_models=True):
-            kinds = [one.origin for one in shape.members if one.form is Form.SCALAR]
+            kinds = [member.origin for member in shape.members if member.form is Form.SCALAR]
             if any(base in kinds for kind in kinds for base in getattr(kind, "__mro__", ())[1:]):
                 return True
         return False
@@ -167,9 +180,11 @@ class Shape:
             return ()
         if kind is tuple:
             items = enumerate(typing.get_args(self.bare))
-            return tuple(Field(str(at), str(at), shape_of(item), is_required=True) for at, item in items)
+            return tuple(
+                Field(str(index), str(index), shape_of(item), is_required=True) for index, item in items
+            )
         keys = field_keys(kind) or {name: name for name in _names_of(kind, self.form)}
-        found = []
+        fields = []
         for name, key in keys.items():
             if is_pydantic(kind):
                 info = kind.model_fields[name]
@@ -177,22 +192,25 @@ class Shape:
                 hint = Annotated[hint, *info.metadata] if info.metadata else hint
             else:
                 hint = substitute(field_type(kind, name), type_arguments(self.bare))
-            found.append(Field(name, key, shape_of(hint), _is_required(kind, name, hint)))
-        return tuple(found)
+            fields.append(Field(name, key, shape_of(hint), _is_required(kind, name, hint)))
+        return tuple(fields)
 
     def reachable(self, *, into_models: bool) -> Iterator[Shape]:
         """Yield this shape and all shapes inside it, except fields whose annotations cannot be resolved."""
-        found, seen = [self], set()
-        for shape in found:
+        shapes, seen = [self], set()
+        for shape in shapes:
             yield shape
             if shape.identity not in seen and (into_models or not is_pydantic(shape.origin)):
                 seen.add(shape.identity)
                 with suppress(NameError):
-                    found += (*shape.arguments, *(field.shape for field in shape.fields))
+                    shapes += (*shape.arguments, *(field.shape for field in shape.fields))
 
     @cached_property
     def identity(self) -> object:
-        """Equal for shapes with the same parts. Shapes of unhashable types are not cached, but made anew."""
+        """A key that is equal for shapes of the same type.
+
+        Unhashable types get a new ``Shape`` on every use.
+        """
         try:
             hash(self.bare)
         except TypeError:
@@ -202,63 +220,70 @@ class Shape:
     @cached_property
     def records(self) -> frozenset[type[Any]]:
         """The record classes that this type names, at any depth."""
-        return frozenset(one.origin for one in self.reachable(into_models=True) if one.form is Form.RECORD)
+        return frozenset(
+            shape.origin for shape in self.reachable(into_models=True) if shape.form is Form.RECORD
+        )
 
     @cached_property
     def literals(self) -> dict[str, tuple[Any, ...]]:
-        """The values that each field with a ``Literal`` type allows, by key. They identify a class."""
+        """The allowed values of each ``Literal`` field, by JSON key.
+
+        These values help to identify a class.
+        """
         with suppress(NameError):
             return {
-                one.key: typing.get_args(one.shape.bare) for one in self.fields if one.shape.origin is Literal
+                field.key: typing.get_args(field.shape.bare)
+                for field in self.fields
+                if field.shape.origin is Literal
             }
         return {}
 
     def needs_pydantic(self) -> bool:
-        """Whether a part other than a model is annotated for Pydantic, like Pydantic AI's dataclasses."""
+        """Return whether a non-model part has Pydantic annotations, as Pydantic AI's dataclasses do."""
         return any(
-            any(type(one).__module__.startswith("pydantic") for one in shape.metadata)
+            any(type(item).__module__.startswith("pydantic") for item in shape.metadata)
             or (hasattr(shape.origin, "__pydantic_validator__") and not is_pydantic(shape.origin))
             for shape in self.reachable(into_models=False)
         )
 
     @cached_property
     def is_beyond_msgspec(self) -> bool:
-        """Whether it has a part that msgspec accepts as a type, but cannot read."""
+        """Whether this type has a part that msgspec accepts as a type, but cannot decode."""
         return any(shape._is_beyond_msgspec() for shape in self.reachable(into_models=False))  # noqa: SLF001
 
     def _is_beyond_msgspec(self) -> bool:
-        if self.is_alias:  # it may be recursive
+        if self.is_alias:  # an alias may be recursive
             return True
         if self.form is Form.MAPPING and _is_custom(self.arguments[0].bare):  # `convert` skips such keys
             return True
-        if self.form is Form.MAPPING and any(one.is_json_key for one in self.arguments[0].members):
+        if self.form is Form.MAPPING and any(key.is_json_key for key in self.arguments[0].members):
             return True
         is_collection = self.form in (Form.ARRAY, Form.MAPPING)
         return is_collection and self.origin not in _MSGSPEC_COLLECTIONS
 
-    def obstacle(self, above: tuple[object, ...] = ()) -> str:
-        """Say why JSON can never be read into this type; empty if it can.
+    def obstacle(self, ancestors: tuple[object, ...] = ()) -> str:
+        """Return the reason why this type can never be decoded from JSON, or an empty string if it can be.
 
         Raises:
             NameError: an annotation uses a name that is not defined, or not yet.
         """
-        if self.identity in above or is_pydantic(self.origin):
+        if self.identity in ancestors or is_pydantic(self.origin):
             return ""
-        above = (*above, self.identity)
+        ancestors = (*ancestors, self.identity)
         if self.form is Form.SCALAR:
             is_readable = not _is_custom(self.bare) or is_scalar(self.origin)
             return "" if is_readable else f"{name_of(self.origin)} cannot be read from JSON"
         if self.form is Form.UNION:
-            obstacles = [member.obstacle(above) for member in self.arguments]
+            obstacles = [member.obstacle(ancestors) for member in self.arguments]
             return obstacles[0] if all(obstacles) else self._ambiguity()
         parts = (*self.arguments, *(field.shape for field in self.fields if field.is_required))
-        return next(filter(None, (part.obstacle(above) for part in parts)), "")
+        return next(filter(None, (part.obstacle(ancestors) for part in parts)), "")
 
     def unwritten_field(self) -> str:
-        """Name a required field of a Pydantic model that is never written; empty if there is none."""
+        """Describe a required Pydantic model field that is never encoded, or return an empty string."""
         if self.form is Form.UNION:
-            found = [member.unwritten_field() for member in self.arguments if member.bare is not NoneType]
-            return found[0] if all(found) else ""
+            reasons = [member.unwritten_field() for member in self.arguments if member.bare is not NoneType]
+            return reasons[0] if all(reasons) else ""
         if self.form is Form.ARRAY:
             return self.arguments[0].unwritten_field() if not self.arguments[0].is_alias else ""
         kind = self.origin
@@ -281,7 +306,10 @@ class Shape:
         return ""
 
     def _ambiguity(self) -> str:
-        """Name two members of a union that a sender in another language could not tell apart."""
+        """Describe two union members that have identical JSON forms, or return an empty string.
+
+        A sender in another language, which writes no class tags, could not distinguish such members.
+        """
         seen: list[tuple[object, Any]] = []
         for member in self.arguments:
             if member.form is Form.RECORD:
@@ -298,17 +326,17 @@ _cached_shape: Final = functools.lru_cache(4_096)(Shape)
 
 
 def subclasses_of(kind: type[Any], limit: float = SUBCLASSES_MAX) -> list[type[Any]]:
-    """Return all descendants of a class, the nearest first; none if there are more than the limit."""
-    found = [kind]
-    for one in found:
-        found += [below for below in one.__subclasses__() if below not in found]
-        if len(found) > limit:
+    """Return all subclasses of a class, breadth first, or an empty list if there are more than ``limit``."""
+    classes = [kind]
+    for base in classes:
+        classes += [subclass for subclass in base.__subclasses__() if subclass not in classes]
+        if len(classes) > limit:
             return []
-    return found[1:]
+    return classes[1:]
 
 
 def _unwrapped(hint: Any) -> Any:
-    """Remove one layer that does not change how a value is written."""
+    """Remove one wrapper, such as ``Annotated`` or an alias, that does not affect how a value is encoded."""
     origin = typing.get_origin(hint)
     if origin is Annotated or getattr(origin, "_name", None) in _QUALIFIERS:
         return typing.get_args(hint)[0]
@@ -329,14 +357,14 @@ def _in_module(hint: Any, owner: Any) -> Any:
 
 
 def _is_alias(hint: Any) -> bool:
-    """Whether this is an alias that may refer to itself: a placeholder, or one of a ``type`` statement."""
+    """Return whether a hint is a possibly recursive alias: a placeholder, or made by a ``type`` statement."""
     if inspect.isclass(hint):
         return issubclass(hint, RecursiveAlias)
     return type(typing.get_origin(hint) or hint).__name__ == "TypeAliasType"
 
 
 def _form_of(bare: Any, origin: Any) -> Form:
-    if any(bare is one for one in UNTYPED):
+    if any(bare is untyped for untyped in UNTYPED):
         return Form.ANY
     if len(union_members(bare)) > 1:
         return Form.UNION
@@ -359,7 +387,7 @@ def _form_of(bare: Any, origin: Any) -> Form:
 
 
 def collection_of(origin: Any, items: Any) -> Any:
-    """Make the collection that an annotation names from a list of items, or from a dict."""
+    """Build the collection that an annotation names, from a list of items or from a dict."""
     if origin in (abc.Set, abc.MutableSet):
         return set(items)
     if origin.__module__ == abc.Iterable.__module__:
@@ -379,8 +407,8 @@ def _is_required(kind: Any, name: str, hint: Any) -> bool:
         return bool(kind.model_fields[name].is_required())
     if issubclass(kind, msgspec.Struct):
         optional = len(kind.__struct_defaults__)
-        at = kind.__struct_fields__.index(name) - len(kind.__struct_fields__)
-        return -at > optional or kind.__struct_defaults__[at] is msgspec.NODEFAULT
+        index = kind.__struct_fields__.index(name) - len(kind.__struct_fields__)
+        return -index > optional or kind.__struct_defaults__[index] is msgspec.NODEFAULT
     if dataclasses.is_dataclass(kind):
         field = kind.__dataclass_fields__[name]
         return field.init and field.default is field.default_factory is dataclasses.MISSING
@@ -394,7 +422,7 @@ def _is_required(kind: Any, name: str, hint: Any) -> bool:
 
 
 def _is_custom(kind: Any) -> bool:
-    """Whether msgspec does not know a type."""
+    """Return whether msgspec has no built-in support for a type."""
     try:
         return isinstance(msgspec.inspect.type_info(kind), msgspec.inspect.CustomType)
     except TypeError:
@@ -402,5 +430,5 @@ def _is_custom(kind: Any) -> bool:
 
 
 def _is_standard(kind: Any) -> bool:
-    """Whether a type is from the standard library, most of which Pydantic can write."""
+    """Return whether a type is from the standard library, most of whose types Pydantic can encode."""
     return str(getattr(kind, "__module__", "")).partition(".")[0] in sys.stdlib_module_names
