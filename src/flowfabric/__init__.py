@@ -1,9 +1,9 @@
 """FlowFabric: durable execution for Python.
 
-Long-running, interruptible work that survives crashes, waits for people, streams what it does,
-and never does the same thing twice by accident.
+Long-running, interruptible work that survives crashes, waits for people, streams its output, and never
+repeats a recorded step by accident.
 
-What is offered here is loaded when it is asked for first, so that the command line answers quickly.
+The names in this package are imported on first use, so that the command line starts quickly.
 """
 
 from typing import TYPE_CHECKING, Final
@@ -77,7 +77,7 @@ __all__ = [
 
 install_aliases()
 
-if not TYPE_CHECKING:  # or every name would seem to be there
+if not TYPE_CHECKING:  # type checkers would accept any name if they saw __getattr__
     _HOMES: Final = (
         "handlers.exceptions",
         "errors",
@@ -101,9 +101,9 @@ if not TYPE_CHECKING:  # or every name would seem to be there
     )
 
     def __getattr__(name: str) -> object:
-        found = load_name(__name__, name, _HOMES if name in __all__ else ())
-        globals()[name] = found
-        return found
+        value = load_name(__name__, name, _HOMES if name in __all__ else ())
+        globals()[name] = value
+        return value
 
     def __dir__() -> list[str]:
         return sorted({*globals(), *__all__})

@@ -1,4 +1,4 @@
-"""``python -m flowfabric`` is the ``flowfabric`` command."""
+"""The entry point of ``python -m flowfabric``, which is equivalent to the ``flowfabric`` command."""
 
 from __future__ import annotations
 

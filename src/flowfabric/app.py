@@ -1,4 +1,4 @@
-"""``FlowFabric``: handlers, submitting, and running a worker, over one store."""
+"""The ``FlowFabric`` app, which registers handlers, submits executions and runs workers on one store."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from flowfabric.client.declarations import Declaration, declaration_view, read_d
 from flowfabric.client.declared_settings import StartDeclarations, inside_on_start
 from flowfabric.client.engines import Engines
 from flowfabric.client.flows import Flow, FlowRun, require_flow
-from flowfabric.client.registry import Registering
+from flowfabric.client.registry import HandlerRegistry
 from flowfabric.client.run_calls import Sender, handler_calls, journalled, send
 from flowfabric.client.runs import Run
 from flowfabric.client.schedules import Schedule, Schedules, schedule_creation
@@ -40,7 +40,7 @@ from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import FAILED_RETENTION_MS, RETENTION_MS, SAFE_INTEGER_MAX
 from flowfabric.contracts.states import LaneState
 from flowfabric.handlers import Handler
-from flowfabric.settings import DEFAULT_URL, says_nothing, variable
+from flowfabric.settings import DEFAULT_URL, empty_setting_error, variable
 from flowfabric.util import constants
 from flowfabric.util.arguments import milliseconds, require
 
@@ -62,29 +62,31 @@ R = TypeVar("R")
 log = logging.getLogger("flowfabric")
 
 
-class FlowFabric(Registering):
-    """Your handlers and the store that remembers their work.
+class FlowFabric(HandlerRegistry):
+    """An application: a set of handlers, and the store that holds their executions.
 
     Args:
-        url: the store, such as ``sqlite:///work.db``, or a server, such as
-            ``https://flows.example``. ``FF_URL`` is used when it is absent, and a file
-            ``flowfabric.db`` in the current folder when that is absent too.
-        namespace: the tenant that everything submitted and claimed here belongs to.
-            ``FF_NAMESPACE`` is used when it is absent, and ``default`` when that is absent too.
-        reclaim_grace: seconds or timedelta after a lapsed lease before others may reclaim the work.
-        retention: seconds or timedelta that ended executions and flows, and the log of events, are
-            kept; ``math.inf`` keeps them for ever. ``FF_RETENTION`` (such as ``7d``, or ``off``) is used
-            when it is absent, and a day when that is absent too.
-        failed_retention: the same for what has failed or expired. ``FF_FAILED_RETENTION`` is used when it
-            is absent; when that is absent too, 30 days, or as long as the rest if that was said.
-        layers: what wraps the engine's entry point, the innermost first; see ``flowfabric.engine.layers``.
-        token: what a server knows us by; ``FF_TOKEN`` is used when it is absent.
-        metrics: counts what this process does; see ``flowfabric.observability.metrics``.
-        tracing: opens spans for it; see ``flowfabric.observability.tracing``.
-        store: a store to use instead of a URL, for tests.
+        url: the URL of a store, such as ``sqlite:///work.db``, or of a server, such as
+            ``https://flows.example``. Defaults to ``FF_URL``, or else to the file ``flowfabric.db`` in the
+            current folder.
+        namespace: the namespace (tenant) in which this app submits and claims executions. Defaults to
+            ``FF_NAMESPACE``, or else to ``default``.
+        reclaim_grace: how long to wait after a lease expires before another worker may reclaim the
+            execution, in seconds or as a timedelta.
+        retention: how long to keep finished executions and flows, and the event log, in seconds or as a
+            timedelta; ``math.inf`` keeps them for ever. Defaults to ``FF_RETENTION`` (such as ``7d``, or
+            ``off``), or else to one day.
+        failed_retention: how long to keep failed and expired executions and flows. Defaults to
+            ``FF_FAILED_RETENTION``, then to an explicitly configured retention, then to 30 days.
+        layers: middleware around the engine, innermost first; see ``flowfabric.engine.layers``.
+        token: the API token, used when the URL points to a server. Defaults to ``FF_TOKEN``.
+        metrics: the collector of this process's metrics; see ``flowfabric.observability.metrics``.
+        tracing: the tracer of this process's operations; see ``flowfabric.observability.tracing``.
+        store: a store object to use instead of a URL, for tests.
 
     Attributes:
-        dependency_overrides: providers that take the place of others: ``overrides[database] = fake``.
+        dependency_overrides: replacements for ``Depends`` providers, as in
+            ``ff.dependency_overrides[database] = fake``.
     """
 
     def __init__(
@@ -101,13 +103,13 @@ class FlowFabric(Registering):
         tracing: Tracing | None = None,
         store: Store | None = None,
     ) -> None:
-        for name, given in (("url", url), ("namespace", namespace)):
-            if given is not None and not given.strip():
-                raise says_nothing(name)
+        for name, value in (("url", url), ("namespace", namespace)):
+            if value is not None and not value.strip():
+                raise empty_setting_error(name)
         self.url = url or variable("FF_URL") or DEFAULT_URL
         self.namespace = namespace or variable("FF_NAMESPACE") or DEFAULT_NAMESPACE
         super().__init__()
-        self._submissions = Submissions(self.handlers, self.namespace, self._carried)
+        self._submissions = Submissions(self.handlers, self.namespace, self._trace_tags)
         self._reclaim_grace_ms = milliseconds(reclaim_grace, "reclaim_grace") or 0
         self._retention_ms = retention_ms_of(retention)
         self._failed_retention_ms = failed_retention_ms_of(failed_retention, retention)
@@ -124,50 +126,53 @@ class FlowFabric(Registering):
             self._started_engine, self._scanners_of, self._is_opened_once, self._run_on_start
         )
         self._engine_of_runs: Callable[[], AnyEngine] = self._engines.now
-        """There are many runs, so it is one for all of them."""
+        """The engine getter that all ``Run`` objects share, to avoid creating a bound method for each."""
 
     @property
     def engine(self) -> AnyEngine:
-        """The engine, which offers every operation of the contracts.
+        """The engine, which executes any command in ``flowfabric.contracts``.
 
-        It is that of the running event loop, if this object was started there. Else it is another
-        one, which carries out in its own loop what it is asked for.
+        If the app was started in the running event loop, this is that loop's engine. Otherwise it is the
+        engine of another loop, which executes the commands in its own loop.
 
         Raises:
-            RuntimeError: this object was not started; use ``async with``.
+            RuntimeError: the app is not started; use ``async with``.
         """
-        found = self._engines.find()
-        if found is None:
+        engine = self._engines.find()
+        if engine is None:
             raise RuntimeError(
                 "FlowFabric is not started: use `async with ff:` or call `await ff.start()` first"
             )
-        return found
+        return engine
 
     async def start(self, *, scanners: bool = True) -> None:
-        """Open the store and begin the background duties. Starting twice is harmless.
+        """Open the store and start the background duties. Starting twice is harmless.
 
-        A store without a key that signs waitpoint tokens gets one: the 64 hexadecimal digits in
-        ``FF_WAITPOINT_HMAC_SECRET``, or a random one.
+        If the store has no key for signing waitpoint tokens, a key is created from the 64 hexadecimal digits
+        in ``FF_WAITPOINT_HMAC_SECRET``, or at random.
 
         Args:
-            scanners: whether this process also expires leases, ends delays, and so on.
+            scanners: whether this process runs the background duties, such as expiring leases and ending
+                delays.
 
         Raises:
             InvalidInput: the URL names no store, or the secret is malformed.
-            StoreError: the store cannot be used.
+            StoreError: the store is unusable.
         """
         await self._engines.start(scanners=scanners)
 
     def on_start(self, function: Callable[[], R]) -> Callable[[], R]:
-        """Register a function that runs whenever the app opens its store: declare quotas and budgets there.
+        """Register a function that runs whenever the app opens its store, to declare budgets and quotas.
 
-        There, ``create_budget``, ``create_quota`` and ``create_schedule`` apply changed values instead of
-        raising a conflict, and leave operators' overrides in force.
-        Such functions run in the order of their registration, before anything is submitted or claimed;
-        plain ones in a thread. What one of them raises is raised by ``start``, and the store is closed.
+        Inside such a function, ``create_budget``, ``create_quota`` and ``create_schedule`` apply changed
+        values
+        instead of raising a conflict, and keep operators' overrides in force.
+
+        The functions run in order of registration, before anything is submitted or claimed. Sync functions
+        run in a thread. If a function raises, the store is closed and ``start`` raises the same exception.
 
         Raises:
-            TypeError: it cannot be called without arguments.
+            TypeError: the function cannot be called without arguments.
         """
         try:
             inspect.signature(function).bind()
@@ -204,7 +209,9 @@ class FlowFabric(Registering):
         from flowfabric.stores.urls import is_server
 
         if self._has_retention and self._store is None and is_server(self.url):
-            log.warning("how long work is kept is the server's matter: set FF_RETENTION there, not here")
+            log.warning(
+                "retention is ignored when the URL points to a server: set FF_RETENTION there instead"
+            )
         return await open_engine(
             self.url,
             self._store,
@@ -215,12 +222,12 @@ class FlowFabric(Registering):
             tracing=self.tracing,
         )
 
-    def _carried(self) -> dict[str, str]:
-        """What travels with every submission besides what the submitter says."""
+    def _trace_tags(self) -> dict[str, str]:
+        """Return the trace context tags to add to every submission."""
         return {} if self.tracing is None else self.tracing.carried()
 
     async def stop(self) -> None:
-        """Finish what is in flight and close the store, once everyone who started it has stopped."""
+        """Finish the commands in flight and close the store, once every ``start`` has had its ``stop``."""
         await self._engines.stop()
 
     async def __aenter__(self) -> Self:
@@ -241,21 +248,23 @@ class FlowFabric(Registering):
     async def submit(
         self,
         handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the word users know
+        input: Any = None,  # noqa: A002 - the natural name for users
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
-        """Submit one execution. A handler with a ``task`` does so once, however often it runs.
+        """Submit one execution, and return its ``Run``.
+
+        In a handler that takes a ``Task``, the call is journalled, so a re-run does not submit again.
 
         Args:
-            handler: a registered handler, or the name of a kind. A kind that this app has no handler for gets
-                the input check and the options that workers have published for it.
-            input: what the handler gets; anything with a JSON form, or bytes.
+            handler: a registered handler, or the name of an execution kind. For a kind that this app has no
+                handler for, the input schema and options come from the declaration that workers published.
+            input: the handler's input: any JSON-serialisable value, or bytes.
             **options: see ``SubmitOptions``.
 
         Raises:
-            IdempotencyConflict: the key is bound to a submission with other content.
-            InvalidInput: a value breaks a rule; nothing was submitted.
-            Unencodable: the input cannot be stored; nothing was submitted.
+            IdempotencyConflict: the idempotency key was already used for a different submission.
+            InvalidInput: the input or an option is invalid; nothing was submitted.
+            Unencodable: the input cannot be serialised; nothing was submitted.
         """
         engine = self.engine
         if (calls := handler_calls()) is not None:
@@ -279,15 +288,17 @@ class FlowFabric(Registering):
     async def submit_many(
         self, handler: Handler[..., Any] | str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]:
-        """Submit many executions of one kind in one call; see ``submit``.
+        """Submit one execution per input, all of the same kind, in one call; see ``submit``.
 
-        After a failure, the same call on this object within 15 minutes submits only what is missing. With
-        an ``idempotency_key`` that holds from any process: the inputs get the keys ``key/0``, ``key/1``, ...
+        If the call fails, repeating it on this app within 15 minutes submits only the missing executions.
+        With
+        an ``idempotency_key``, any process can repeat it safely: the inputs get the keys ``key/0``, ``key/1``
+        and so on.
 
         Raises:
-            FlowFabricError: the first refusal or fault. Its ``runs`` are those that were stored, and its
-                ``unconfirmed`` has the positions of the other inputs.
-            TypeError: ``execution_id`` is given, which names one execution.
+            FlowFabricError: the first error. Its ``runs`` attribute lists the runs that were stored, and
+                ``unconfirmed`` lists the indexes of the other inputs.
+            TypeError: ``execution_id`` was given, which can only name a single execution.
         """
         require_options_for_many(options)
         _, engine = self.engine, self._engine_of_runs
@@ -296,38 +307,37 @@ class FlowFabric(Registering):
         return await self._submissions.submit_many(engine, handler, inputs, options)
 
     def subscribe(self, *families: Family | str, **options: Unpack[FeedOptions]) -> Feed[AnyEvent]:
-        """Events of this namespace as they happen: ``async for event in ff.subscribe("completion")``.
+        """Follow this namespace's events as they happen: ``async for event in ff.subscribe("completion")``.
 
         Args:
-            families: ``completion``, ``lease``, ``signal``, ``tag``, ``execution``, ``operator``,
-                ``budget``; all of them when there is none.
-            options: see ``FeedOptions``. Keep ``event.cursor`` and pass it as ``after`` to go on
-                where you left.
+            families: any of ``completion``, ``lease``, ``signal``, ``tag``, ``execution``, ``operator`` and
+                ``budget``. Defaults to all families.
+            options: see ``FeedOptions``. To resume later, save ``event.cursor`` and pass it as ``after``.
 
         Raises:
-            ValueError: there is no such family.
+            ValueError: a family is unknown.
         """
         return self.engine.subscribe(*families, namespace=self.namespace, **options)
 
     async def submit_flow(self, flow: Flow, *, idempotency_key: str | None = None) -> FlowRun:
-        """Submit a flow as a whole: all its members with their joins, or nothing.
+        """Submit a flow atomically: either all its members and joins are stored, or none.
 
         Args:
-            flow: what was built. It may be submitted again, which makes another flow.
-            idempotency_key: submitting the same with this key again gives the same flow.
+            flow: a flow built with ``ff.flow``. Submitting the same object again creates another flow.
+            idempotency_key: a key that makes a repeated submission return the existing flow.
 
         Raises:
-            IdempotencyConflict: the key was used for a flow with other content.
-            InvalidInput: a value breaks a rule, or there are no members, or too many.
-            Unencodable: an input cannot be stored.
+            IdempotencyConflict: the idempotency key was already used for a different flow.
+            InvalidInput: a value is invalid, or the flow has no members or too many.
+            Unencodable: an input cannot be serialised.
         """
         require_flow(flow)
         _ = self.engine
         return await flow.submit(self._engine_of_runs, self._submissions, idempotency_key)
 
     def flow_run(self, flow_id: str) -> FlowRun:
-        """The run of a flow that was submitted before, here or elsewhere."""
-        require(flow_id, str, "flow_id", "the id of a flow, which its run has as run.flow_id")
+        """Return a handle to a flow that this or another process has submitted."""
+        require(flow_id, str, "flow_id", "the id of a flow, such as run.flow_id")
         _ = self.engine
         return FlowRun(self._engine_of_runs, self.namespace, flow_id)
 
@@ -338,21 +348,20 @@ class FlowFabric(Registering):
     def within(self, connection: PlainConnection) -> SyncTransaction: ...
 
     def within(self, connection: AsyncConnection | PlainConnection) -> Transaction | SyncTransaction:
-        """Submit and signal as a part of a transaction of yours on the store's database.
+        """Submit and signal inside your own transaction on the store's database.
 
-        If the transaction commits, the execution exists and workers learn of it; if it rolls back,
-        nothing has happened. The connection stays yours: it is neither committed nor closed here.
-        This object need not be started for it.
+        If the transaction commits, the execution exists and workers are notified. If it rolls back, nothing
+        has happened. FlowFabric neither commits nor closes the connection. The app need not be started.
 
         Args:
-            connection: one of asyncpg or psycopg to a PostgreSQL database, or one of sqlite3 or
-                apsw to a SQLite file, with an open transaction.
+            connection: a connection with an open transaction: asyncpg or psycopg for PostgreSQL, sqlite3 or
+                apsw for SQLite.
 
         Returns:
-            A ``Transaction`` over a connection that is awaited, else a ``SyncTransaction``.
+            A ``Transaction`` for an async connection, or a ``SyncTransaction`` for a sync connection.
 
         Raises:
-            UnusableConnection: this store cannot be reached through such a connection.
+            UnusableConnection: this kind of connection cannot be used with the app's store.
         """
         from flowfabric.client.transactions import SyncTransaction, Transaction, TransactionCore
         from flowfabric.engine.engine import Engine
@@ -361,19 +370,19 @@ class FlowFabric(Registering):
         engine = self._engines.find()
         open_store = engine.store if isinstance(engine, Engine) else None
         store = open_store or self._store or store_for(self.url)
-        inside = TransactionCore(borrow_store(store, connection), self._submissions, lambda: self.engine)
-        return Transaction(inside) if inside.is_awaited else SyncTransaction(inside)
+        core = TransactionCore(borrow_store(store, connection), self._submissions, lambda: self.engine)
+        return Transaction(core) if core.is_awaited else SyncTransaction(core)
 
     def run(
         self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: Any = Any
     ) -> Run[Any]:
-        """The run of an execution that was submitted before, here or elsewhere, by its id or by its key.
+        """Return a handle to an execution that any process has submitted, by id or idempotency key.
 
-        A key is looked up at the first call of the run, which raises ``ExecutionNotFound`` until something
-        was submitted with it.
+        A key is looked up when the handle is first used. Until an execution has been submitted with that key,
+        the handle's methods raise ``ExecutionNotFound``.
 
         Raises:
-            TypeError: both are given, or neither.
+            TypeError: both ``execution_id`` and ``idempotency_key`` were given, or neither.
         """
         if (execution_id is None) == (idempotency_key is None):
             raise TypeError("name the run by one of execution_id and idempotency_key")
@@ -381,7 +390,7 @@ class FlowFabric(Registering):
             execution_id,
             str | None,
             "execution_id",
-            "the id of an execution, which a run has as run.execution_id",
+            "the id of an execution, such as run.execution_id",
         )
         require(idempotency_key, Name | None, "idempotency_key", "the key that the run was submitted with")
         _ = self.engine
@@ -394,25 +403,25 @@ class FlowFabric(Registering):
         )
 
     def approvals(self, *, of: str | None = None) -> AsyncIterator[OpenApproval]:
-        """The open approvals, the earliest deadline first: ``async for approval in ff.approvals()``.
+        """Iterate over the open approvals, earliest deadline first: ``async for approval in ff.approvals()``.
 
         Args:
-            of: only those that this person may answer now and has not answered.
+            of: a person's name, to list only the approvals that this person can answer and has not answered.
         """
         _ = self.engine
         sender = Sender(self._engine_of_runs, self.namespace)
         return open_approvals(partial(send, sender, ("approvals",)), of)
 
     async def declarations(self, kind: str | None = None) -> list[Declaration]:
-        """List the handlers' published declarations by kind, the newest of each kind first.
+        """List the published handler declarations, ordered by kind and then newest first.
 
         Args:
-            kind: only the declarations of this kind; none if no worker has published it.
+            kind: list only this kind's declarations. The list is empty if no worker has published the kind.
         """
         _ = self.engine
         sender, read = Sender(self._engine_of_runs, self.namespace), partial(read_declarations, kind=kind)
-        found = await journalled(sender, ("declarations",), read, list[DeclarationInfo], (kind,))
-        return list(map(declaration_view, found))
+        declarations = await journalled(sender, ("declarations",), read, list[DeclarationInfo], (kind,))
+        return list(map(declaration_view, declarations))
 
     def runs(
         self,
@@ -426,23 +435,23 @@ class FlowFabric(Registering):
         version: int | None = None,
         lane: str | None = None,
     ) -> Runs:
-        """The runs that fit all conditions: to go through with ``async for``, count, replay or cancel.
+        """Select the runs that match all conditions, for ``async for``, counting, replaying or cancelling.
 
         Args:
-            kind: the name of the handler.
-            state: a public state, such as ``failed``; or ``open`` for what has not ended, or ``retrying``.
-            reason: a part of the reason why it failed, is retried or was cancelled, in upper or lower case.
-            tags: tags that it has, with these values.
-            since: a time, or seconds or a timedelta before now. It counts from the end of a run, or from its
-                submission while it has none.
-            schedule: the name of the schedule that submitted it.
-            version: the version of the handler that began it.
-            lane: the lane it was submitted to.
+            kind: the execution kind, which is the handler's name.
+            state: a public state such as ``failed``, or ``open`` for all unfinished runs, or ``retrying``.
+            reason: a case-insensitive substring of the reason for the run's failure, retry or cancellation.
+            tags: tags that the run must have, with these values.
+            since: the earliest time at which the run ended or, if it is unfinished, was submitted. Either a
+                datetime, or an age in seconds or as a timedelta.
+            schedule: the name of the schedule that submitted the run.
+            version: the handler version with which the run started.
+            lane: the lane that the run was submitted to.
 
         Raises:
-            InvalidInput: there is no such state, or a time has no zone.
+            InvalidInput: the state is unknown, or ``since`` is a naive datetime.
         """
-        wanted = execution_filter(
+        selection = execution_filter(
             kind=kind,
             state=state,
             reason=reason,
@@ -453,7 +462,7 @@ class FlowFabric(Registering):
             lane=lane,
         )
         run_of = partial(self._submissions.run_of, self._engine_of_runs)
-        return Runs(lambda: self.engine, self.namespace, wanted, run_of)
+        return Runs(lambda: self.engine, self.namespace, selection, run_of)
 
     async def create_budget(
         self,
@@ -465,21 +474,23 @@ class FlowFabric(Registering):
         reset_every: timedelta | float | None = None,
         **options: Any,
     ) -> Budget:
-        """Create a budget, unless there is the same one already.
+        """Create a budget, unless an identical budget already exists.
 
         Args:
-            name: unique in the namespace.
-            hard: the limit of each dimension that reports may not pass.
-            soft: the limit of each dimension that is told of when it is passed.
-            on_hard_limit: ``deny`` refuses the report; ``pause`` also holds all attached work back
-                until there is headroom; ``cancel`` cancels it.
-            reset_every: seconds or timedelta after which usage is zero again.
-            options: ``enforcement_mode`` (``strict`` or ``advisory``), ``on_soft_limit`` (``warn``
-                or ``ignore``), ``scope`` (a type and an id, for those who look at it).
+            name: the budget's name, which is unique in the namespace.
+            hard: the limits, by dimension, that usage reports may not exceed.
+            soft: the limits, by dimension, above which usage is still accepted but flagged as a breach.
+            on_hard_limit: the response to a report that would exceed a hard limit. ``deny`` rejects the
+                report;
+                ``pause`` also holds back the budget's executions until there is headroom; ``cancel`` cancels
+                them.
+            reset_every: the interval at which usage is reset to zero, in seconds or as a timedelta.
+            options: ``enforcement_mode`` (``strict`` or ``advisory``), ``on_soft_limit`` (``warn`` or
+                ``ignore``) and ``scope`` (an informational pair of a type and an id).
 
         Raises:
-            BudgetConflict: outside ``on_start``, there is one with this name and other declared values.
-            InvalidInput: a word or a number breaks a rule.
+            BudgetConflict: outside ``on_start``, a budget with this name has different declared values.
+            InvalidInput: an option or a limit is invalid.
         """
         creation = budget_creation(
             name,
@@ -494,7 +505,7 @@ class FlowFabric(Registering):
         return self.budget(name)
 
     def budget(self, name: str) -> Budget:
-        """The budget of this name: its status, reports, releases, resets and limits."""
+        """Return a handle to the named budget, to read its status, report usage or change its limits."""
         _ = self.engine
         return Budget(self._engines, self.namespace, name)
 
@@ -506,17 +517,17 @@ class FlowFabric(Registering):
         max_requests: int = 0,
         max_concurrent: int = 0,
     ) -> Quota:
-        """Create a quota policy, unless there is the same one already.
+        """Create a quota policy, unless an identical policy already exists.
 
         Args:
-            name: unique in the namespace.
-            per: the length of the sliding window, in seconds or as a timedelta.
-            max_requests: how many claims there may be in one window; 0 for any number.
-            max_concurrent: how many executions may run at the same time; 0 for any number.
+            name: the policy's name, which is unique in the namespace.
+            per: the length of the rate limit's sliding window, in seconds or as a timedelta.
+            max_requests: the maximum number of claims per window; 0 for no limit.
+            max_concurrent: the maximum number of executions running at once; 0 for no limit.
 
         Raises:
-            QuotaPolicyConflict: outside ``on_start``, there is one with this name and other declared limits.
-            InvalidQuotaSpec: a number breaks a rule.
+            QuotaPolicyConflict: outside ``on_start``, a policy with this name has different declared limits.
+            InvalidQuotaSpec: a limit or the window is invalid.
         """
         creation = quota_creation(
             name,
@@ -529,7 +540,7 @@ class FlowFabric(Registering):
         return self.quota(name)
 
     def quota(self, name: str) -> Quota:
-        """The quota policy of this name."""
+        """Return a handle to the named quota policy."""
         _ = self.engine
         return Quota(self._engines, self.namespace, name)
 
@@ -538,21 +549,22 @@ class FlowFabric(Registering):
         name: str,
         when: Cron | Every,
         handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the word users know
+        input: Any = None,  # noqa: A002 - the natural name for users
         **options: Unpack[SubmitOptions],
     ) -> Schedule:
-        """Submit an execution at each of some times from now on, unless the same schedule exists.
+        """Create a schedule that submits an execution at recurring times, unless it already exists.
 
         Args:
-            name: unique in the namespace.
-            when: the times.
-            handler: a registered handler, or the name of a kind that some worker handles.
-            input: what the handler gets each time.
-            **options: those of ``submit``, except ``execution_id``, ``idempotency_key`` and ``deadline``.
+            name: the schedule's name, which is unique in the namespace.
+            when: the times at which to submit, as a ``Cron`` or an ``Every``.
+            handler: a registered handler, or the name of an execution kind that a worker handles.
+            input: the input of each scheduled execution.
+            **options: the options of ``submit``, except ``execution_id``, ``idempotency_key`` and
+                ``deadline``.
 
         Raises:
-            ScheduleConflict: outside ``on_start``, there is one with this name and other declared values.
-            InvalidInput: a value breaks a rule.
+            ScheduleConflict: outside ``on_start``, a schedule with this name has different declared values.
+            InvalidInput: the input or an option is invalid.
         """
         if isinstance(handler, str):
             handler = self.handlers.get(handler, handler)
@@ -563,27 +575,33 @@ class FlowFabric(Registering):
         return self.schedule(name)
 
     def schedule(self, name: str) -> Schedule:
-        """The schedule of this name. One that a handler declares is named like the handler."""
+        """Return a handle to the named schedule. A schedule declared by a handler has the handler's name."""
         return Schedule(self._engine_of_runs, self._submissions, name)
 
     def schedules(self) -> Schedules:
-        """All schedules of the namespace: ``async for schedule in ff.schedules()``, or ``await`` a list."""
+        """Return the namespace's schedules, to iterate over with ``async for`` or to ``await`` as a list."""
         return Schedules(self._engine_of_runs, self._submissions)
 
     async def pause_lane(self, lane: str, *, reason: str = "") -> None:
-        """Give none of a lane's work to workers. What runs goes on, and submissions are taken."""
+        """Stop workers from claiming from a lane.
+
+        Running executions continue, and submissions are accepted.
+        """
         await self._set_lane_state(lane, LaneState.PAUSED, reason)
 
     async def drain_lane(self, lane: str, *, reason: str = "") -> None:
-        """Take no submissions to a lane (``LaneClosed``), and finish what is in it."""
+        """Reject new submissions to a lane with ``LaneClosed``, while workers finish its executions."""
         await self._set_lane_state(lane, LaneState.DRAINING, reason)
 
     async def disable_lane(self, lane: str, *, reason: str = "") -> None:
-        """Take no submissions to a lane and give none of its work to workers. What runs goes on."""
+        """Reject new submissions to a lane, and stop workers from claiming from it.
+
+        Running executions continue.
+        """
         await self._set_lane_state(lane, LaneState.DISABLED, reason)
 
     async def resume_lane(self, lane: str, *, reason: str = "") -> None:
-        """Let a lane take and give work again."""
+        """Let a lane accept submissions and claims again."""
         await self._set_lane_state(lane, LaneState.ACTIVE, reason)
 
     async def _set_lane_state(self, lane: str, state: LaneState, reason: str) -> None:
@@ -592,11 +610,12 @@ class FlowFabric(Registering):
         )
 
     async def run_worker(self, *, handle_signals: bool = False, **options: Any) -> None:
-        """Run a worker in this process until it is cancelled.
+        """Run a worker in this process until the calling task is cancelled.
 
         Args:
-            handle_signals: drain and return on SIGTERM or SIGINT; at the second one stop at once.
-            options: see ``WorkerOptions``; ``lanes`` defaults to those of the handlers.
+            handle_signals: whether to drain and return on SIGTERM or SIGINT. A second signal stops the worker
+                immediately.
+            options: see ``WorkerOptions``. ``lanes`` defaults to the handlers' lanes.
         """
         from flowfabric.worker import stopped_by_signals
 
@@ -609,7 +628,7 @@ class FlowFabric(Registering):
             await self.stop()
 
     def worker(self, **options: Any) -> Worker:
-        """Make a worker for the handlers registered here."""
+        """Create a worker for this app's handlers. The options are the fields of ``WorkerOptions``."""
         from flowfabric.worker import Worker, WorkerOptions
 
         lanes = tuple(sorted({handler.lane for handler in self.handlers.values()})) or (
@@ -624,12 +643,14 @@ class FlowFabric(Registering):
             tracing=self.tracing,
             dependency_overrides=self.dependency_overrides,
             declarations=self._declarations,
-            open_engine=self._open_anew if self._store is None and self._engines.simulated is None else None,
+            open_engine=self._open_second_engine
+            if self._store is None and self._engines.simulated is None
+            else None,
         )
 
     @asynccontextmanager
-    async def _open_anew(self) -> AsyncIterator[AnyEngine]:
-        """Another engine over the same store, for another event loop."""
+    async def _open_second_engine(self) -> AsyncIterator[AnyEngine]:
+        """Open a second engine on the same store, for use in another event loop."""
         twin = FlowFabric(self.url, namespace=self.namespace, token=self._token)
         await twin.start(scanners=False)
         try:
@@ -638,14 +659,17 @@ class FlowFabric(Registering):
             await twin.stop()
 
 
-def retention_ms_of(given: timedelta | float | None) -> int | None:
-    """How long to keep what has ended: as given, else as ``FF_RETENTION`` says; None for ever.
+def retention_ms_of(retention: timedelta | float | None) -> int | None:
+    """Return the retention of finished executions in milliseconds, or None to keep them for ever.
+
+    Args:
+        retention: the configured retention. Defaults to ``FF_RETENTION``, or else to one day.
 
     Raises:
         ValueError: ``FF_RETENTION`` is neither a duration nor ``off``.
     """
-    if given is not None:
-        return None if given == math.inf else milliseconds(given, "retention")
+    if retention is not None:
+        return None if retention == math.inf else milliseconds(retention, "retention")
     text = variable("FF_RETENTION")
     if not text:
         return RETENTION_MS
@@ -653,20 +677,22 @@ def retention_ms_of(given: timedelta | float | None) -> int | None:
 
 
 def failed_retention_ms_of(
-    given: timedelta | float | None = None, retention: timedelta | float | None = None
+    failed_retention: timedelta | float | None = None, retention: timedelta | float | None = None
 ) -> int:
-    """How long to keep what has failed or expired, so that somebody can still look at it.
+    """Return the retention of failed and expired executions in milliseconds.
+
+    By default they are kept longer than other executions, so that they can be investigated.
 
     Args:
-        given: as given, else as ``FF_FAILED_RETENTION`` says.
-        retention: what was given for the rest; it counts here, too, as ``FF_RETENTION`` does.
+        failed_retention: the configured retention of failures. Defaults to ``FF_FAILED_RETENTION``.
+        retention: the general retention. If it or ``FF_RETENTION`` is set, it is the fallback for failures.
 
     Raises:
-        ValueError: a variable is neither a duration nor ``off``.
+        ValueError: an environment variable is neither a duration nor ``off``.
     """
     text = variable("FF_FAILED_RETENTION")
-    if given is not None:
-        kept_ms = None if given == math.inf else milliseconds(given, "failed_retention")
+    if failed_retention is not None:
+        kept_ms = None if failed_retention == math.inf else milliseconds(failed_retention, "failed_retention")
     elif text:
         kept_ms = None if text == "off" else parse_duration_ms(text)
     elif retention is not None or variable("FF_RETENTION"):

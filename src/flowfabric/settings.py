@@ -1,8 +1,8 @@
-"""Everything that servers and workers can be told: by flag, by variable, or in a file; in this order.
+"""The settings of servers and workers, read from flags, environment variables or a file, in that order.
 
-The settings are data. The command line, the reference page and the checks are made from them. One
-file may serve all processes of a deployment: each takes from it what concerns it, and refuses what
-concerns none.
+Settings are declared as data, from which the validation and the reference page are derived. One file can
+serve every process of a deployment: each process reads the settings that apply to it, and rejects keys that
+are not settings at all.
 """
 
 from __future__ import annotations
@@ -26,49 +26,49 @@ DEFAULT_URL: Final = constants.DEFAULT_URL
 PORT_MAX: Final = 65_535
 DIGITS_MAX: Final = 15
 UNSET: Final = msgspec.UNSET
-"""The value of what was not set, where None means something."""
+"""The marker of an unset value, for settings in which None has a meaning."""
 INTERVAL_MS_MIN: Final = 100
 """The shortest interval of a background duty."""
 
 
 class Setting(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing that can be set."""
+    """The declaration of one setting."""
 
     name: str
-    """In the file; with hyphens it is the flag, if it has one."""
+    """The key in the settings file. With hyphens for underscores, it is also the flag, if there is a flag."""
     variable: str
     summary: str
     read: Callable[[str], Any]
-    """Makes a value of a text, or raises ``ValueError`` that says what it must be."""
+    """The function that parses the setting's text, or raises ``ValueError`` with the expected format."""
     default: Any = None
     default_shown: str | None = None
-    """What the reference page says where the default is no plain value."""
+    """The default as the reference page shows it, if that differs from ``default``."""
     alias: str | None = None
-    """Another variable of the same meaning; the first one wins."""
+    """An alternative environment variable. ``variable`` takes precedence over it."""
     has_flag: bool = False
     may_be_empty: bool = False
-    """Whether an empty text is a value, and not the same as none."""
+    """Whether an empty string is a valid value, instead of meaning unset."""
     rejects_empty: bool = False
-    """Whether an empty text is a mistake. Taken for none, it would let others in, or lose or move data."""
+    """Whether an empty string is an error, because ignoring it could open access, or lose or move data."""
 
     @property
     def flag(self) -> str:
-        """How it is given on the command line."""
+        """The setting's command-line flag."""
         return f"--{self.name.replace('_', '-')}"
 
 
-# Readers
+# Parsers
 
 
 def whole_number(text: str) -> int:
-    """A whole number above 0."""
+    """Parse a positive integer."""
     if not (text.isascii() and text.isdigit()) or len(text) > DIGITS_MAX or int(text) == 0:
         raise ValueError("a whole number above 0")
     return int(text)
 
 
 def switch(text: str) -> bool:
-    """On or off."""
+    """Parse a boolean: on, true or 1; off, false or 0."""
     words = {"1": True, "true": True, "on": True, "0": False, "false": False, "off": False}
     if text.lower() not in words:
         raise ValueError("on or off")
@@ -76,7 +76,7 @@ def switch(text: str) -> bool:
 
 
 def address(text: str) -> str:
-    """A host and a port."""
+    """Validate a ``host:port`` address."""
     host, colon, port = text.rpartition(":")
     if not (host and colon and port.isascii() and port.isdigit() and 0 <= int(port) <= PORT_MAX):
         raise ValueError("an address such as 127.0.0.1:9090")
@@ -84,15 +84,15 @@ def address(text: str) -> str:
 
 
 def names(text: str) -> tuple[str, ...]:
-    """Names with commas between them."""
-    found = tuple(part.strip() for part in text.split(",") if part.strip())
-    if not found:
+    """Parse a comma-separated list of names."""
+    parsed = tuple(part.strip() for part in text.split(",") if part.strip())
+    if not parsed:
         raise ValueError("at least one name; separate several with commas")
-    return found
+    return parsed
 
 
 def duration_ms(text: str) -> int:
-    """A length of time, such as 30s."""
+    """Parse a duration, such as 30s, into milliseconds."""
     try:
         return parse_duration_ms(text)
     except ValueError:
@@ -100,19 +100,19 @@ def duration_ms(text: str) -> int:
 
 
 def retention_ms(text: str) -> int | None:
-    """A length of time, or off."""
+    """Parse a duration into milliseconds, or ``off`` into None."""
     return None if text == "off" else duration_ms(text)
 
 
 def secret_hex(text: str) -> str:
-    """An even number of hexadecimal digits. The message does not repeat them."""
+    """Validate a secret made of an even number of hexadecimal digits. The error message omits the secret."""
     if len(text) % 2 or set(text.lower()) - set("0123456789abcdef"):
-        raise ValueError("an even number of hexadecimal digits, best 64: `openssl rand -hex 32` makes them")
+        raise ValueError("an even number of hexadecimal digits, ideally 64, as from `openssl rand -hex 32`")
     return text
 
 
 def one_of(*words: str) -> Callable[[str], str]:
-    """One of some words."""
+    """Return a parser that accepts only the given words, ignoring case."""
 
     def read(text: str) -> str:
         if text.lower() not in words:
@@ -123,7 +123,10 @@ def one_of(*words: str) -> Callable[[str], str]:
 
 
 def interval_ms(unit_ms: int) -> Callable[[str], int | None]:
-    """The interval of a background duty in a unit; 0 turns the duty off."""
+    """Return a parser for a duty's interval, given in units of ``unit_ms``.
+
+    An interval of 0 disables the duty.
+    """
 
     def read(text: str) -> int | None:
         if not (text.isascii() and text.isdigit()) or len(text) > DIGITS_MAX:
@@ -133,7 +136,7 @@ def interval_ms(unit_ms: int) -> Callable[[str], int | None]:
     return read
 
 
-# What can be set
+# Settings
 
 
 COMMON: Final = (
@@ -143,8 +146,8 @@ COMMON: Final = (
         rejects_empty=True,
         read=str,
         default_shown=DEFAULT_URL,
-        summary="the store, such as `sqlite:///work.db`, `postgresql://user@host/database` or "
-        "`valkey://host:6379/0`; for workers and clients also a server, such as `https://flows.example`",
+        summary="URL of the store, such as `sqlite:///work.db`, `postgresql://user@host/database` or "
+        "`valkey://host:6379/0`; workers and clients may also use a server, such as `https://flows.example`",
         has_flag=True,
     ),
     Setting(
@@ -153,21 +156,21 @@ COMMON: Final = (
         rejects_empty=True,
         read=str,
         default_shown=constants.DEFAULT_NAMESPACE,
-        summary="the namespace of workers and of the command line",
+        summary="namespace that workers and the command line work in",
         has_flag=True,
     ),
     Setting(
         name="token",
         variable="FF_TOKEN",
         read=str,
-        summary="what a server knows workers and clients by, when the URL names one",
+        summary="API token of workers and clients, used when the URL points to a server",
     ),
     Setting(
         name="public_url",
         variable="FF_PUBLIC_URL",
         read=str,
-        summary="where outsiders reach the server, for links that answer waitpoints; its path is the prefix "
-        "of the web page behind a proxy",
+        summary="the server's public URL, used in links that answer waitpoints; behind a proxy, its path is "
+        "the web page's path prefix",
     ),
     Setting(
         name="retention",
@@ -175,7 +178,7 @@ COMMON: Final = (
         rejects_empty=True,
         read=retention_ms,
         default_shown=f"{constants.DEFAULT_RETENTION_DAYS}d",
-        summary="how long ended executions and flows, and the log of events, are kept; `7d`, or `off`",
+        summary="how long to keep finished executions and flows, and the event log, such as `7d`, or `off`",
     ),
     Setting(
         name="failed_retention",
@@ -183,21 +186,21 @@ COMMON: Final = (
         rejects_empty=True,
         read=retention_ms,
         default_shown=f"{constants.DEFAULT_FAILED_RETENTION_DAYS}d, or `FF_RETENTION` if that is set",
-        summary="how long executions and flows that failed or expired are kept; `90d`, or `off`",
+        summary="how long to keep failed and expired executions and flows, such as `90d`, or `off`",
     ),
     Setting(
         name="waitpoint_hmac_secret",
         variable="FF_WAITPOINT_HMAC_SECRET",
         read=secret_hex,
         default_shown="a random one, kept in the store",
-        summary="the first key that signs waitpoint tokens, 64 hexadecimal digits",
+        summary="secret of the first key that signs waitpoint tokens, as 64 hexadecimal digits",
     ),
     Setting(
         name="log_format",
         variable="FF_LOG_FORMAT",
         read=one_of(*constants.LOG_FORMATS),
         default=constants.DEFAULT_LOG_FORMAT,
-        summary="how lines are logged: `text` or `json`",
+        summary="log format: `text` or `json`",
         has_flag=True,
     ),
     Setting(
@@ -205,7 +208,7 @@ COMMON: Final = (
         variable="FF_LOG_LEVEL",
         read=one_of(*constants.LOG_LEVELS),
         default=constants.DEFAULT_LOG_LEVEL,
-        summary="the least severe lines that are logged: `debug`, `info`, `warning` or `error`",
+        summary="minimum log level: `debug`, `info`, `warning` or `error`",
         has_flag=True,
     ),
     Setting(
@@ -213,18 +216,18 @@ COMMON: Final = (
         variable="FF_TRACES",
         read=switch,
         default=False,
-        summary="send OpenTelemetry traces, to where `OTEL_EXPORTER_OTLP_ENDPOINT` says",
+        summary="export OpenTelemetry traces to `OTEL_EXPORTER_OTLP_ENDPOINT`",
     ),
     Setting(
         name="metrics_listen",
         variable="FF_METRICS_LISTEN_ADDR",
         read=address,
-        default_shown="nowhere",
-        summary="answer `GET /metrics` at an address of its own, such as `127.0.0.1:9464`",
+        default_shown="disabled",
+        summary="serve `GET /metrics` on this separate address, such as `127.0.0.1:9464`",
         has_flag=True,
     ),
 )
-"""What servers and workers both can be told."""
+"""The settings shared by servers and workers."""
 
 SERVER: Final = (
     Setting(
@@ -232,7 +235,7 @@ SERVER: Final = (
         variable="FF_LISTEN_ADDR",
         default=constants.DEFAULT_LISTEN_ADDRESS,
         read=address,
-        summary="where to listen",
+        summary="host and port to listen on",
         has_flag=True,
     ),
     Setting(
@@ -240,7 +243,7 @@ SERVER: Final = (
         variable="FF_TOKENS_FILE",
         rejects_empty=True,
         read=str,
-        summary="a file with the tokens that are let in; it is reloaded when it changes, and on SIGHUP",
+        summary="TOML file of accepted API tokens; reloaded when it changes, and on SIGHUP",
         has_flag=True,
     ),
     Setting(
@@ -248,14 +251,14 @@ SERVER: Final = (
         variable="FF_API_TOKEN",
         rejects_empty=True,
         read=str,
-        summary="one more token, for everything; better in the environment than on a command line",
+        summary="an additional API token with full access; set it in the environment, not on a command line",
     ),
     Setting(
         name="insecure",
         variable="FF_INSECURE",
         default=False,
         read=switch,
-        summary="listen to other machines although no token is set",
+        summary="accept connections from other machines even if no API token is configured",
         has_flag=True,
     ),
     Setting(
@@ -263,7 +266,7 @@ SERVER: Final = (
         variable="FF_ALLOWED_HOSTS",
         default=(),
         read=names,
-        summary="further host names under which a server without tokens answers, separated by commas; "
+        summary="comma-separated additional host names that a server without API tokens accepts; "
         "`*.example.com` allows subdomains, and `*` every name",
     ),
     Setting(
@@ -271,7 +274,7 @@ SERVER: Final = (
         variable="FF_CORS_ORIGINS",
         default=(),
         read=names,
-        summary="web pages that may call the server, separated by commas",
+        summary="comma-separated origins of web pages that may call the server (CORS)",
         may_be_empty=True,
     ),
     Setting(
@@ -280,56 +283,57 @@ SERVER: Final = (
         alias="FF_MAX_CONCURRENT_TAIL",
         default=64,
         read=whole_number,
-        summary="stream reads and tails at once",
+        summary="maximum number of concurrent stream reads and tails",
     ),
     Setting(
         name="live_max",
         variable="FF_MAX_LIVE_STREAMS",
         default=256,
         read=whole_number,
-        summary="clients that follow what happens at once",
+        summary="maximum number of clients following live streams at once",
     ),
     Setting(
         name="requests_per_namespace_max",
         variable="FF_MAX_REQUESTS_PER_NAMESPACE",
         default=256,
         read=whole_number,
-        summary="requests of one namespace, or of one token that is bound to none, at once",
+        summary="maximum number of concurrent requests per namespace, or per token that has no namespace",
     ),
     Setting(
         name="waits_per_namespace_max",
         variable="FF_MAX_WAITS_PER_NAMESPACE",
         default=512,
         read=whole_number,
-        summary="requests of one such tenant that wait or follow what happens at once",
+        summary="maximum number of concurrent waiting requests and live streams per namespace, "
+        "or per token that has no namespace",
     ),
     Setting(
         name="heartbeat_ms",
         variable="FF_HEARTBEAT_MS",
         default=15_000,
         read=whole_number,
-        summary="how long such a client hears nothing at most",
+        summary="maximum silence on a live stream before the server sends a heartbeat",
     ),
     Setting(
         name="send_timeout_ms",
         variable="FF_SEND_TIMEOUT_MS",
         default=30_000,
         read=whole_number,
-        summary="how long such a client may take to receive a message",
+        summary="how long the client of a live stream may take to receive a message",
     ),
     Setting(
         name="connections_max",
         variable="FF_MAX_CONNECTIONS",
         default=1_000,
         read=whole_number,
-        summary="connections and requests at once",
+        summary="maximum number of concurrent connections and requests",
     ),
     Setting(
         name="metrics",
         variable="FF_METRICS",
         default=False,
         read=switch,
-        summary="answer `GET /metrics`, to everybody who reaches the server",
+        summary="serve `GET /metrics` without authentication on the server's own address",
     ),
     Setting(
         name="access_log",
@@ -343,7 +347,7 @@ SERVER: Final = (
         variable="FF_HEAD_TIMEOUT_MS",
         default=10_000,
         read=whole_number,
-        summary="how long a request's head may take to arrive",
+        summary="how long a request's headers may take to arrive",
     ),
     Setting(
         name="body_timeout_ms",
@@ -364,7 +368,7 @@ SERVER: Final = (
         variable="FF_SHUTDOWN_TIMEOUT_MS",
         default=15_000,
         read=whole_number,
-        summary="how long requests may take to end when the server stops",
+        summary="how long requests may take to finish when the server shuts down",
     ),
     Setting(
         name="hmac_grace_ms",
@@ -374,15 +378,15 @@ SERVER: Final = (
         summary="how long a signing key that was rotated out still verifies tokens",
     ),
 )
-"""What only servers can be told."""
+"""The settings that apply only to servers."""
 
 WORKER: Final = (
     Setting(
         name="lanes",
         variable="FF_WORKER_LANES",
         read=names,
-        default_shown="those of the handlers",
-        summary="lanes to claim from, separated by commas",
+        default_shown="the handlers' lanes",
+        summary="comma-separated lanes to claim from",
         has_flag=True,
     ),
     Setting(
@@ -390,22 +394,22 @@ WORKER: Final = (
         variable="FF_WORKER_CONCURRENCY",
         read=whole_number,
         default_shown=str(constants.DEFAULT_CONCURRENCY),
-        summary="handlers that run at the same time",
+        summary="maximum number of handlers running at once",
         has_flag=True,
     ),
     Setting(
         name="processes",
         variable="FF_WORKER_PROCESSES",
         read=whole_number,
-        default_shown="one for each core",
-        summary="processes for handlers and steps with `process=True`",
+        default_shown="one per CPU core",
+        summary="size of the process pool for handlers and steps with `process=True`",
         has_flag=True,
     ),
     Setting(
         name="capabilities",
         variable="FF_WORKER_CAPABILITIES",
         read=names,
-        summary="what this worker offers, separated by commas",
+        summary="comma-separated capabilities that this worker has",
         has_flag=True,
     ),
     Setting(
@@ -413,7 +417,7 @@ WORKER: Final = (
         variable="FF_WORKER_ID",
         read=str,
         default_shown=constants.DEFAULT_WORKER_ID,
-        summary="the logical name, shared by workers that are alike",
+        summary="logical name, shared by interchangeable workers",
         has_flag=True,
     ),
     Setting(
@@ -421,7 +425,7 @@ WORKER: Final = (
         variable="FF_LEASE_TTL",
         read=duration_ms,
         default_shown=f"{constants.DEFAULT_LEASE_TTL_S}s",
-        summary="how long a silent worker keeps its work",
+        summary="how long a lease lasts if the worker stops renewing it",
         has_flag=True,
     ),
     Setting(
@@ -429,11 +433,11 @@ WORKER: Final = (
         variable="FF_DRAIN_TIMEOUT",
         read=duration_ms,
         default_shown=f"{constants.DEFAULT_DRAIN_TIMEOUT_S}s",
-        summary="how long handlers may take to finish when the worker is told to stop",
+        summary="how long running handlers may take to finish when the worker shuts down",
         has_flag=True,
     ),
 )
-"""What only workers can be told."""
+"""The settings that apply only to workers."""
 
 MS: Final = 1
 SECOND: Final = 1_000
@@ -455,7 +459,7 @@ INTERVALS: Final = {
     "FF_DEPENDENCY_RECONCILER_INTERVAL_S": (SECOND, ("message_delivery",)),
     "FF_CANCEL_RECONCILER_INTERVAL_S": (SECOND, ("flow_cancellation",)),
 }
-"""The longest pause of background duties: the variable, its unit, and the duties it sets."""
+"""The variables that set maximum intervals between duty runs, each with its unit and its duties."""
 
 
 DUTIES: Final = tuple(
@@ -465,31 +469,33 @@ DUTIES: Final = tuple(
         read=interval_ms(unit_ms),
         default=UNSET,
         default_shown="see below",
-        summary=f"the longest pause of {', '.join(f'`{duty}`' for duty in duties)}; 0 turns it off",
+        summary=f"maximum interval between runs of {', '.join(f'`{duty}`' for duty in duties)}; 0 disables",
     )
     for variable, (unit_ms, duties) in INTERVALS.items()
 )
-"""How often servers look at what is due."""
+"""The settings for the intervals of a server's background duties."""
 
 EVERYTHING: Final = (*COMMON, *SERVER, *WORKER, *DUTIES)
 
-MUST_SAY: Final = frozenset({"FF_CONFIG", *(one.variable for one in EVERYTHING if one.rejects_empty)})
-"""Variables that must not be empty."""
+MUST_SAY: Final = frozenset(
+    {"FF_CONFIG", *(setting.variable for setting in EVERYTHING if setting.rejects_empty)}
+)
+"""The environment variables that must not be empty if they are set."""
 
 OTHERS: Final = {
-    "FF_CONFIG": "The file with settings, unless `--config` names it.",
-    "FF_DEBUG": "`1` shows a traceback with every error of the command line.",
-    "FF_BENCH_DIR": "Where benchmarks make their databases. Default: the folder for temporary files.",
-    "FF_BENCH_HISTORY": "How many executions wait, and have ended, in `bench growth`. Default: 1000000.",
+    "FF_CONFIG": "The settings file. `--config` overrides it.",
+    "FF_DEBUG": "If set, the command line prints a traceback with every error.",
+    "FF_BENCH_DIR": "The folder in which benchmarks create their databases. Default: the temporary folder.",
+    "FF_BENCH_HISTORY": "The number of waiting and of ended executions in `bench growth`. Default: 1000000.",
 }
-"""Variables that are no settings of servers and workers."""
+"""The environment variables that are read, but are not server or worker settings."""
 
-_ONE_URL: Final = "Say it in `FF_URL`, which names every store in one line."
+_ONE_URL: Final = "Use `FF_URL`, which describes any store in a single URL."
 _NO_DRIFT: Final = (
-    "Not needed: it is derived from the records in the commit that changes them, so it cannot drift."
+    "Not needed: the data is derived from the records in the commit that changes them, so it cannot drift."
 )
 
-_BY_MESSAGE: Final = "Cancelling is a message; see `FF_DEPENDENCY_RECONCILER_INTERVAL_S`."
+_BY_MESSAGE: Final = "Cancellation is delivered as a message; see `FF_DEPENDENCY_RECONCILER_INTERVAL_S`."
 
 REPLACED: Final = {
     "FF_BACKEND": _ONE_URL,
@@ -501,8 +507,8 @@ REPLACED: Final = {
     "FF_POSTGRES_POOL_SIZE": "Write `?connections=10` in `FF_URL`.",
     "FF_SQLITE_PATH": _ONE_URL,
     "FF_SQLITE_POOL_SIZE": "Not needed: one connection writes, and commands share its commits.",
-    "FF_DEV_MODE": "Not needed: SQLite keeps every promise that the other stores keep.",
-    "FF_LANES": "Not needed: duties look after every lane. `FF_WORKER_LANES` says what a worker claims.",
+    "FF_DEV_MODE": "Not needed: SQLite gives the same guarantees as the other stores.",
+    "FF_LANES": "Not needed: duties cover every lane. `FF_WORKER_LANES` sets the lanes that a worker uses.",
     "FF_FLOW_PARTITIONS": "Fixed at 256: ids carry their partition, and only Valkey uses it.",
     "FF_BUDGET_PARTITIONS": "Fixed: a budget's partition follows from its id.",
     "FF_QUOTA_PARTITIONS": "Fixed: a quota policy's partition follows from its id.",
@@ -512,20 +518,20 @@ REPLACED: Final = {
     "FF_SENTRY_RELEASE": "See `FF_SENTRY_DSN`.",
     "FF_BACKEND_ACCEPT_UNREADY": "Not offered: a server that cannot reach its store does not start.",
     "FF_ENV": "Not needed: nothing depends on it.",
-    "RUST_LOG": "Say it in `FF_LOG_LEVEL`.",
+    "RUST_LOG": "Use `FF_LOG_LEVEL`.",
     "FF_INDEX_RECONCILER_INTERVAL_S": _NO_DRIFT,
     "FF_BUDGET_RECONCILER_INTERVAL_S": _NO_DRIFT,
     "FF_FLOW_PROJECTOR_INTERVAL_S": _NO_DRIFT,
     "FF_EDGE_CANCEL_DISPATCHER_INTERVAL_S": _BY_MESSAGE,
     "FF_EDGE_CANCEL_RECONCILER_INTERVAL_S": _BY_MESSAGE,
 }
-"""Variables of engines like this one that are not read here, and what to do instead."""
+"""The environment variables of similar engines that FlowFabric ignores, each with advice on a replacement."""
 
 CHOOSES_THE_STORE: Final = ("FF_BACKEND", "FF_HOST", "FF_POSTGRES_URL", "FF_SQLITE_PATH")
-"""Whoever sets one of these and no URL means another store than the default one."""
+"""The ignored variables that, if set without a URL, show that the user does not mean the default store."""
 
 
-# Reading
+# Loading settings
 
 
 def read_values(
@@ -534,18 +540,18 @@ def read_values(
     environment: Mapping[str, str],
     file: Mapping[str, str],
 ) -> dict[str, Any]:
-    """The value of every setting: its flag, else its variable, else the file, else its default."""
+    """Return each setting's value from the first source that has it: flag, variable, file or default."""
     return {setting.name: _value_of(setting, flags, environment, file) for setting in settings}
 
 
 def _value_of(
     setting: Setting, flags: Mapping[str, Any], environment: Mapping[str, str], file: Mapping[str, str]
 ) -> Any:
-    given = flags.get(setting.name)
-    if given is not None and not isinstance(given, str):
-        return given
+    flag_value = flags.get(setting.name)
+    if flag_value is not None and not isinstance(flag_value, str):
+        return flag_value
     for source, text, rejects_empty in (
-        (setting.flag, given, True),
+        (setting.flag, flag_value, True),
         (setting.variable, environment.get(setting.variable), setting.rejects_empty),
         (setting.alias or "", environment.get(setting.alias or ""), setting.rejects_empty),
         (f"{setting.name} in the settings file", file.get(setting.name), setting.rejects_empty),
@@ -559,40 +565,44 @@ def _value_of(
                 shown = None if setting.read is secret_hex else repr(text.strip())
                 raise InvalidInput(field=source, value=shown, rule=f"must be {error}") from error
         if rejects_empty:
-            raise says_nothing(source)
+            raise empty_setting_error(source)
     return setting.default
 
 
-def says_nothing(source: str) -> InvalidInput:
-    """The refusal of a setting that is there and empty."""
-    message = f"{source} is there and empty. Give it a value, or take it away."
+def empty_setting_error(source: str) -> InvalidInput:
+    """Return the error for a setting that is set but empty."""
+    message = f"{source} is set but empty. Give it a value, or remove it."
     return InvalidInput(message, field=source, rule="not empty")
 
 
 def variable(name: str) -> str | None:
-    """An environment variable, or None. Those in ``MUST_SAY`` raise ``InvalidInput`` when empty."""
+    """Return an environment variable without surrounding whitespace, or None if it is unset or blank.
+
+    Raises:
+        InvalidInput: the variable is blank, and is listed in ``MUST_SAY``.
+    """
     text = os.environ.get(name)
     if text is not None and not text.strip() and name in MUST_SAY:
-        raise says_nothing(name)
+        raise empty_setting_error(name)
     return None if text is None else text.strip() or None
 
 
 def read_file(path: Path | None) -> dict[str, str]:
-    """What a TOML file says, as texts, by the names of settings; nothing without a file.
+    """Return a TOML settings file's values as strings by setting name, or ``{}`` if ``path`` is None.
 
     Raises:
-        InvalidInput: it is not there, is no TOML, or has a key that is no setting.
+        InvalidInput: the file is missing, is not valid TOML, or has a key that is not a setting.
     """
     if path is None:
         return {}
-    from flowfabric.util.textfiles import read_toml  # noqa: PLC0415 - few programs have such a file
+    from flowfabric.util.textfiles import read_toml  # noqa: PLC0415 - few programs use a settings file
 
     file = read_toml(path)
     known = {setting.name for setting in EVERYTHING}
     unknown = sorted(file.keys() - known)
     if unknown:
-        meant = difflib.get_close_matches(unknown[0], known, n=1)
-        hint = f"; did you mean {meant[0]}?" if meant else "; see docs/reference/configuration.md"
+        similar = difflib.get_close_matches(unknown[0], known, n=1)
+        hint = f"; did you mean {similar[0]}?" if similar else "; see docs/reference/configuration.md"
         raise InvalidInput(field=f"config {path}", value=unknown[0], rule=f"a setting that exists{hint}")
     for name, value in file.items():
         if any(isinstance(part, (dict, list)) for part in (value if isinstance(value, list) else [value])):
@@ -614,28 +624,31 @@ def fill_environment(file: Mapping[str, str], environment: MutableMapping[str, s
 
 
 def require_chosen_store(environment: Mapping[str, str], url: str | None) -> None:
-    """Refuse variables that mean another store than the default one, where nothing names a store."""
+    """Raise ``InvalidInput`` if there is no URL, but an ignored variable like ``FF_HOST`` names a store."""
     for name in CHOOSES_THE_STORE:
         if environment.get(name) and not url:
             raise InvalidInput(field=name, rule=f"a variable that is read. {REPLACED[name]}")
 
 
 def unread_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """The variables that look like settings and are none, each with what to do about it."""
+    """Return the environment variables that look like settings but are not read, each with advice."""
     known = {setting.variable for setting in EVERYTHING} | OTHERS.keys()
     known |= {setting.alias for setting in EVERYTHING if setting.alias is not None}
-    found = {}
+    advice = {}
     for name in sorted(environment):
         if name in REPLACED:
-            found[name] = REPLACED[name]
+            advice[name] = REPLACED[name]
         elif name.startswith("FF_") and name not in known:
-            meant = difflib.get_close_matches(name, known, n=1)
-            found[name] = f"Did you mean {meant[0]}?" if meant else "There is no such setting."
-    return found
+            similar = difflib.get_close_matches(name, known, n=1)
+            advice[name] = f"Did you mean {similar[0]}?" if similar else "There is no such setting."
+    return advice
 
 
 def intervals_of(values: Mapping[str, Any]) -> dict[str, int | None]:
-    """The intervals that were set, by the names of duties; None for a duty that is turned off."""
+    """Return the configured intervals in milliseconds, keyed by duty name.
+
+    None means that a duty is disabled.
+    """
     return {
         duty: value
         for variable, (_, duties) in INTERVALS.items()

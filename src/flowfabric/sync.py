@@ -1,4 +1,4 @@
-"""The same app for code that does not use ``asyncio``: every name, and every call blocks.
+"""The synchronous API, for code that does not use ``asyncio``: the same names, with blocking calls.
 
 ```python
 from flowfabric.sync import FlowFabric
@@ -19,7 +19,7 @@ from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
 from flowfabric.app import FlowFabric as AsyncFlowFabric
-from flowfabric.client.registry import Registering
+from flowfabric.client.registry import HandlerRegistry
 from flowfabric.client.sync.engine import Engine, Feed
 from flowfabric.client.sync.portal import NOT_STARTED, Each, Portal, blocking, blocking_twin
 from flowfabric.client.sync.runs import Budget, FlowRun, Quota, Run, Runs
@@ -50,12 +50,12 @@ R = TypeVar("R")
 log = logging.getLogger("flowfabric.worker")
 
 
-class FlowFabric(Registering):
-    """Your handlers and the store that remembers their work; every call blocks.
+class FlowFabric(HandlerRegistry):
+    """An application with a synchronous API: a set of handlers, and the store that holds their executions.
 
     Args:
-        url: the store or the server, as for ``flowfabric.FlowFabric``.
-        options: what ``flowfabric.FlowFabric`` takes besides, such as ``namespace`` and ``token``.
+        url: the URL of a store or server, as for ``flowfabric.FlowFabric``.
+        options: the other arguments of ``flowfabric.FlowFabric``, such as ``namespace`` and ``token``.
     """
 
     def __init__(self, url: str | None = None, **options: Any) -> None:
@@ -69,7 +69,7 @@ class FlowFabric(Registering):
         self.tracing = self._app.tracing
 
     submit_flow = blocking_twin(FlowRun, AsyncFlowFabric.submit_flow, is_journalled=True)
-    # To mypy, one of its ``**options`` might be named ``self``.
+    # mypy objects that a key of the method's ``**options`` could be named ``self``.
     create_budget = blocking_twin(Budget, AsyncFlowFabric.create_budget)  # type: ignore[arg-type]
     create_quota = blocking_twin(Quota, AsyncFlowFabric.create_quota)
     create_schedule = blocking_twin(Schedule, AsyncFlowFabric.create_schedule)
@@ -80,21 +80,21 @@ class FlowFabric(Registering):
 
     @property
     def engine(self) -> Engine:
-        """The engine, which offers every operation of the contracts.
+        """The engine, which executes any command in ``flowfabric.contracts``.
 
         Raises:
-            RuntimeError: this object was not started; use ``with``.
+            RuntimeError: the app is not started; use ``with``.
         """
         if not self._portal.is_open:
             raise RuntimeError(NOT_STARTED)
         return Engine(self._portal, lambda: self._app.engine)
 
     def start(self, *, scanners: bool = True) -> None:
-        """Open the store and begin the background duties. Starting twice is harmless.
+        """Open the store and start the background duties. Starting twice is harmless.
 
         Raises:
-            InvalidInput: the URL names no store, or the secret is malformed.
-            StoreError: the store cannot be used.
+            InvalidInput: the URL names no store, or ``FF_WAITPOINT_HMAC_SECRET`` is malformed.
+            StoreError: the store is unusable.
         """
         self._portal.open()
         try:
@@ -108,7 +108,7 @@ class FlowFabric(Registering):
         return self._app.on_start(function)
 
     def stop(self) -> None:
-        """Finish what is in flight and close the store, once everyone who started it has stopped."""
+        """Finish the commands in flight and close the store, once every ``start`` has had its ``stop``."""
         self._portal.require_outside()
         try:
             if self._portal.is_running:
@@ -134,7 +134,7 @@ class FlowFabric(Registering):
     def submit(
         self,
         handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the word users know
+        input: Any = None,  # noqa: A002 - the natural name for users
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
         """Submit one execution; see ``flowfabric.FlowFabric.submit``."""
@@ -163,41 +163,41 @@ class FlowFabric(Registering):
         return [Run(self._portal, run) for run in runs]
 
     def subscribe(self, *families: Family | str, **options: Unpack[FeedOptions]) -> Feed[AnyEvent]:
-        """Events of this namespace as they happen: ``for event in ff.subscribe("completion")``."""
+        """Follow this namespace's events as they happen: ``for event in ff.subscribe("completion")``."""
 
-        async def begun() -> AsyncFeed[AnyEvent]:  # in the loop, whose engine it reads from
+        async def create_feed() -> AsyncFeed[AnyEvent]:  # run in the portal's loop, to use that loop's engine
             return self._app.subscribe(*families, **options)
 
-        return Feed(self._portal, self._portal.call(begun))
+        return Feed(self._portal, self._portal.call(create_feed))
 
     def flow_run(self, flow_id: str) -> FlowRun:
-        """The run of a flow that was submitted before, here or elsewhere."""
+        """Return a handle to a flow that this or another process has submitted."""
         return FlowRun(self._portal, self._app.flow_run(flow_id))
 
     def within(self, connection: PlainConnection) -> SyncTransaction:
-        """Submit and signal as a part of a transaction of yours on the store's database.
+        """Submit and signal inside your own transaction on the store's database.
 
-        The runs that it gives are the async app's; ``ff.run(run.execution_id)`` gives the one here.
+        The transaction returns async runs. Use ``ff.run(run.execution_id)`` to get a synchronous ``Run``.
 
         Raises:
-            UnusableConnection: this store cannot be reached through such a connection.
+            UnusableConnection: the connection is async, or cannot be used with the app's store.
         """
-        made: object = self._app.within(connection)
-        if not isinstance(made, SyncTransaction):
-            raise UnusableConnection("This connection is awaited. Give a plain one.")
-        return made
+        transaction: object = self._app.within(connection)
+        if not isinstance(transaction, SyncTransaction):
+            raise UnusableConnection("flowfabric.sync needs a synchronous connection, but got an async one.")
+        return transaction
 
     def run(
         self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: Any = Any
     ) -> Run[Any]:
-        """The run of an execution that was submitted before, here or elsewhere."""
+        """Return a handle to an execution that any process has submitted, by id or idempotency key."""
         return Run(
             self._portal,
             self._app.run(execution_id, idempotency_key=idempotency_key, result_type=result_type),
         )
 
     def approvals(self, *, of: str | None = None) -> Each[OpenApproval]:
-        """The open approvals, or those that wait for one person, the earliest deadline first."""
+        """Iterate over the open approvals, earliest deadline first; with ``of``, only for that person."""
         return Each(self._portal, self._app.approvals(of=of), is_journalled=True)
 
     def declarations(self, kind: str | None = None) -> list[Declaration]:
@@ -216,8 +216,8 @@ class FlowFabric(Registering):
         version: int | None = None,
         lane: str | None = None,
     ) -> Runs:
-        """The runs that fit all conditions; see ``flowfabric.FlowFabric.runs``."""
-        found = self._app.runs(
+        """Select the runs that match all conditions; see ``flowfabric.FlowFabric.runs``."""
+        selection = self._app.runs(
             kind=kind,
             state=state,
             reason=reason,
@@ -227,22 +227,22 @@ class FlowFabric(Registering):
             version=version,
             lane=lane,
         )
-        return Runs(self._portal, found)
+        return Runs(self._portal, selection)
 
     def budget(self, name: str) -> Budget:
-        """The budget of this name: its status, reports, releases, resets and limits."""
+        """Return a handle to the named budget, to read its status, report usage or change its limits."""
         return Budget(self._portal, self._app.budget(name))
 
     def quota(self, name: str) -> Quota:
-        """The quota policy of this name."""
+        """Return a handle to the named quota policy."""
         return Quota(self._portal, self._app.quota(name))
 
     def schedule(self, name: str) -> Schedule:
-        """The schedule of this name. One that a handler declares is named like the handler."""
+        """Return a handle to the named schedule. A schedule declared by a handler has the handler's name."""
         return Schedule(self._portal, self._app.schedule(name))
 
     def schedules(self) -> list[Schedule]:
-        """All schedules of the namespace."""
+        """Return all schedules of the namespace."""
 
         async def listed() -> list[Schedule]:
             return [Schedule(self._portal, schedule) async for schedule in self._app.schedules()]
@@ -253,9 +253,9 @@ class FlowFabric(Registering):
         """Run a worker in this process until it is interrupted.
 
         Args:
-            handle_signals: drain and return on SIGTERM or SIGINT, which only the main thread may
-                ask for; at the second one stop at once.
-            options: see ``WorkerOptions``; ``lanes`` defaults to those of the handlers.
+            handle_signals: whether to drain and return on SIGTERM or SIGINT; allowed only in the main thread.
+                A second signal stops the worker immediately.
+            options: see ``WorkerOptions``. ``lanes`` defaults to the handlers' lanes.
         """
         self.start()
         try:
@@ -266,16 +266,16 @@ class FlowFabric(Registering):
             self.stop()
 
     def worker(self, **options: Any) -> Worker:
-        """Make a worker for the handlers registered here. ``run_worker`` runs one."""
+        """Create a worker for this app's handlers. To run a worker, use ``run_worker``."""
 
-        async def made() -> Worker:
+        async def create() -> Worker:
             return self._app.worker(**options)
 
-        return self._portal.call(made)
+        return self._portal.call(create)
 
     @contextmanager
     def _stopped_by_signals(self, worker: Worker) -> Iterator[None]:
-        """Drain at the first signal; stop at once at the second."""
+        """Drain the worker on the first SIGTERM or SIGINT, and stop it immediately on the second."""
         received: list[int] = []
 
         def on_signal(number: int, frame: FrameType | None) -> None:
@@ -284,15 +284,18 @@ class FlowFabric(Registering):
             log.info("signal %d received: %s", number, "stopping at once" if at_once else "draining")
             self._portal.tell(lambda: worker.stop(at_once=at_once))
 
-        before = {number: signal.signal(number, on_signal) for number in SIGNALS}
+        previous_handlers = {number: signal.signal(number, on_signal) for number in SIGNALS}
         try:
             yield
         finally:
-            for number, handler in before.items():
+            for number, handler in previous_handlers.items():
                 signal.signal(number, handler)
 
 
 def async_app_of(ff: FlowFabric) -> AsyncFlowFabric:
-    """The app inside, for a command that runs it. While that is started, handlers can call ``ff``."""
-    ff._portal.open()  # noqa: SLF001 - of this module's own class
+    """Return the async app that ``ff`` wraps, for a command that runs it.
+
+    While the async app is started, handlers can call ``ff``.
+    """
+    ff._portal.open()  # noqa: SLF001 - the class belongs to this module
     return ff._app  # noqa: SLF001

@@ -35,7 +35,7 @@ def test_an_empty_variable_that_names_the_store_is_refused(
 ) -> None:
     monkeypatch.setenv("FF_URL", "")
     assert main(["list"]) == 2
-    assert "FF_URL is there and empty. Give it a value, or take it away. See" in capsys.readouterr().err
+    assert "FF_URL is set but empty. Give it a value, or remove it. See" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

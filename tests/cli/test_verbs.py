@@ -161,7 +161,7 @@ def test_workers_of_a_store_without_any_are_an_empty_list(shell: Shell) -> None:
 def test_a_worker_that_is_not_on_record_cannot_be_marked_as_dead(shell: Shell) -> None:
     shell.submit("greet", "ada")
     assert shell.run("workers", "dead", "nobody") == (1, "")
-    assert "no worker nobody is on record" in shell.err
+    assert "no worker nobody is registered" in shell.err
     assert shell.json("workers", "dead", "nobody") == "NotRegistered"
 
 
@@ -220,7 +220,7 @@ def test_a_signal_may_come_before_the_wait_and_is_recognised_when_it_comes_again
     assert shell.out(*words) == signal_id
     assert "received before" in shell.err
     assert [kept["signal_name"] for kept in shell.json("show", execution_id)["mailbox"]] == ["paid"]
-    assert "signals that nothing has waited for" in shell.out("show", execution_id)
+    assert "buffered signals" in shell.out("show", execution_id)
 
 
 def test_waiting_longer_than_the_timeout_ends_with_code_4(shell: Shell) -> None:

@@ -97,4 +97,4 @@ def test_a_link_answers_who_asks_for_the_name_then_by_key_then_what_is_waited_fo
 def test_a_link_that_could_be_meant_for_several_is_refused_with_their_keys(entries):
     with pytest.raises(errors.InvalidInput) as caught:
         _waitpoint_for("go", entries)
-    assert f"one waitpoint's key of: {entries[0].waitpoint_key}, e" in str(caught.value)
+    assert f"one of the waitpoint keys: {entries[0].waitpoint_key}, e" in str(caught.value)

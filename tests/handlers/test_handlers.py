@@ -202,7 +202,7 @@ async def gives_unreadable() -> list[Callables]: ...  # type: ignore[empty-body]
         (unresolved, "import them at module level"),
         (takes_unreadable, "the input of handler 'takes_unreadable' cannot be Callables"),
         (gives_unreadable, "the result of handler 'gives_unreadable' cannot be list"),
-        (5, "5 is no function"),
+        (5, "5 is not a function"),
     ],
 )
 def test_what_cannot_be_a_handler_is_refused_when_it_is_registered(function: Any, words: str) -> None:

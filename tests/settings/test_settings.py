@@ -53,16 +53,16 @@ def test_an_empty_variable_is_none(file: Path) -> None:
 def test_nothing_is_not_taken_for_absent_where_that_would_let_others_in_or_move_data(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(InvalidInput, match=f"{name} is there and empty"):
+    with pytest.raises(InvalidInput, match=f"{name} is set but empty"):
         read_values(EVERYTHING, {}, {name: " \n"}, {})
     monkeypatch.setenv(name, "")
-    with pytest.raises(InvalidInput, match=f"{name} is there and empty"):
+    with pytest.raises(InvalidInput, match=f"{name} is set but empty"):
         variable(name)
 
 
 def test_an_app_is_given_no_empty_names() -> None:
     for empty in ({"url": ""}, {"url": "memory://", "namespace": " "}):
-        with pytest.raises(InvalidInput, match="is there and empty"):
+        with pytest.raises(InvalidInput, match="is set but empty"):
             FlowFabric(**empty)
 
 

@@ -73,7 +73,7 @@ async def test_what_is_no_handler_is_refused_by_its_name(app: FlowFabric) -> Non
 
 
 async def test_a_flow_and_its_key_are_looked_at_before_anything_is_submitted(app: FlowFabric) -> None:
-    with pytest.raises(TypeError, match=r"None is no flow; begin one with `ff.flow\(kind\)`"):
+    with pytest.raises(TypeError, match=r"None is not a flow; create one with `ff.flow\(kind\)`"):
         await app.submit_flow(None)  # type: ignore[arg-type]
     with pytest.raises(InvalidInput, match="kind: 1 to 256 characters"):
         app.flow("")
@@ -88,7 +88,7 @@ async def test_a_flow_and_its_key_are_looked_at_before_anything_is_submitted(app
 async def test_names_ids_and_amounts_are_told_from_other_things(app: FlowFabric) -> None:
     run = await app.submit("greet")
     refused: list[tuple[Callable[[], Any], str]] = [
-        (lambda: app.run(run), "execution_id: the id of an execution, which a run has as run.execution_id"),  # type: ignore[arg-type]
+        (lambda: app.run(run), "execution_id: the id of an execution, such as run.execution_id"),  # type: ignore[arg-type]
         (lambda: app.flow_run(None), "flow_id: the id of a flow"),  # type: ignore[arg-type]
         (lambda: app.budget(None), "name: the name or id of a budget, got None"),  # type: ignore[arg-type]
         (lambda: budget_creation("team", "default", hard=5), "hard: amounts by their dimension, such as"),  # type: ignore[arg-type]
@@ -124,7 +124,7 @@ def test_members_may_be_given_one_by_one_or_in_a_list() -> None:
     assert all_of([one], two) == all_of(one, two)
     assert quorum(1, one) == quorum(1, [one])
     for wrong in ("number", None, [5]):
-        with pytest.raises(TypeError, match=r"is no member of a flow; give what `flow.add` has returned"):
+        with pytest.raises(TypeError, match=r"is not a flow member; pass a value returned by `flow.add`"):
             flow.add("total", after=wrong)  # type: ignore[arg-type]
     for impossible in (lambda: quorum(0, [one]), lambda: quorum(3, [one, two]), any_of):
         with pytest.raises(InvalidInput):

@@ -1,9 +1,9 @@
-"""The ``flowfabric`` command: run workers, submit work, look at it, and operate it.
+"""The ``flowfabric`` command, which runs workers and submits, inspects and manages executions.
 
-``parser`` states the whole surface: every verb with its options. Each verb is carried out by a
-function in the module of its group, which is imported only when its verb is asked for. It returns
-the exit code, and may be async. Results go to standard output, everything else to standard error,
-so that output can be piped.
+``parser`` declares every subcommand and its options. Each subcommand is implemented by a function in
+``verbs``, whose module is imported only when that subcommand runs. The function may be async, and returns
+the exit code. Results go to standard output and everything else to standard error, so that output can be
+piped.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ __all__ = ["main", "render_cli_reference"]
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Carry out one command line and return the exit code.
+    """Run a command line and return its exit code.
 
     Args:
-        argv: the words after ``flowfabric``; those of the process when absent.
+        argv: the arguments after ``flowfabric``. Defaults to ``sys.argv[1:]``.
     """
     try:
         arguments = parse_arguments(argv)
@@ -34,9 +34,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         return int(stop.code or 0)
     module, _, name = arguments.implementation.partition(":")
 
-    def carry_out() -> int:
+    def run_verb() -> int:
         verb = getattr(import_module(module), name)
-        if argv is None:  # the process is ours: no collection, nor the one at exit, need look at our modules
+        if argv is None:  # we own the process: exempt the loaded modules from garbage collection
             gc.freeze()
         code = verb(arguments)
         if isinstance(code, int):
@@ -45,4 +45,4 @@ def main(argv: Sequence[str] | None = None) -> int:
 
         return int(run(code))
 
-    return run_guarded(carry_out)
+    return run_guarded(run_verb)

@@ -1,7 +1,7 @@
-"""From what went wrong to one line on standard error and an exit code.
+"""Exit codes, and the conversion of exceptions to one-line error messages.
 
-The rule this module keeps: no traceback reaches a user unless ``FF_DEBUG`` is set, and every
-failure says what happened, its code, and what to do.
+Users see no traceback unless ``FF_DEBUG`` is set. Every error message gives the cause, an error code and
+a remedy.
 """
 
 from __future__ import annotations
@@ -23,22 +23,23 @@ TIMED_OUT: Final = 4
 INTERRUPTED: Final = 130
 
 EXIT_CODES: Final = {
-    OK: "done",
-    REFUSED: "refused, an execution did not complete, migrations are pending, or an invariant is violated",
-    USAGE: "the command line is wrong",
-    STORE: "the store cannot be reached, is corrupt, is full, or was written by a newer version",
-    TIMED_OUT: "the time given by --timeout was over first",
+    OK: "success",
+    REFUSED: "the operation was rejected, an execution did not complete, migrations are pending, "
+    "or an invariant is violated",
+    USAGE: "invalid command line",
+    STORE: "the store is unreachable, corrupt or full, or was written by a newer version",
+    TIMED_OUT: "--timeout expired",
     INTERRUPTED: "interrupted from the keyboard",
 }
 
 
 class UsageError(Exception):
-    """The command line asks for something that cannot be. The message says what to write instead."""
+    """An invalid command line. The message explains how to correct it."""
 
 
 @contextmanager
 def invalid_as_usage() -> Iterator[None]:
-    """Blame the command line for a value that is refused in here."""
+    """Convert an ``InvalidInput`` raised inside the block to a ``UsageError``."""
     from flowfabric.errors import InvalidInput
 
     try:
@@ -49,29 +50,29 @@ def invalid_as_usage() -> Iterator[None]:
 
 @contextmanager
 def needing_extra(extra: str) -> Iterator[None]:
-    """Say what to install if an import in here fails."""
+    """Convert a failed import inside the block to a ``UsageError`` that names the extra to install."""
     try:
         yield
     except ModuleNotFoundError as missing:
         raise UsageError(f"{missing.name} is not installed. Install flowfabric[{extra}].") from missing
 
 
-def run_guarded(carry_out: Callable[[], int]) -> int:
-    """Run a verb and turn whatever it raises into a line and an exit code."""
+def run_guarded(run_verb: Callable[[], int]) -> int:
+    """Run a subcommand, converting any exception to an error message and an exit code."""
     for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, TextIOWrapper):  # a terminal may not know every character
+        if isinstance(stream, TextIOWrapper):  # the terminal's encoding may lack some characters
             stream.reconfigure(errors="backslashreplace")
     try:
-        code = carry_out()
+        code = run_verb()
         sys.stdout.flush()
-    except BrokenPipeError:  # the reader has had enough, which is no failure; nothing more can be written
-        nowhere = os.open(os.devnull, os.O_WRONLY)
-        os.dup2(nowhere, sys.stdout.fileno())
-        os.close(nowhere)
+    except BrokenPipeError:  # the reader closed the pipe, which is not an error; discard further output
+        devnull = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(devnull, sys.stdout.fileno())
+        os.close(devnull)
         return OK
     except KeyboardInterrupt:
         return INTERRUPTED
-    except Exception as error:  # noqa: BLE001 - the last place that can say it in words
+    except Exception as error:  # noqa: BLE001 - top-level handler, which reports every error as a message
         if os.environ.get("FF_DEBUG"):
             sys.__excepthook__(type(error), error, error.__traceback__)
         print_failure(error)
@@ -80,29 +81,31 @@ def run_guarded(carry_out: Callable[[], int]) -> int:
 
 
 def print_failure(error: Exception, *, subject: str = "") -> None:
-    """Say on standard error what went wrong, in one line, and with what where there are several."""
+    """Print an error as one line on standard error, prefixed with ``subject`` if given."""
     from flowfabric.util.escapes import escape_line
 
-    named = f"{subject}: " if subject else ""
+    prefix = f"{subject}: " if subject else ""
     code, text = _codes_of(error)[0], str(error)
     if code == "internal_error":
         text = f"unexpected {type(error).__name__}: {text}. Set FF_DEBUG=1 to see where it comes from."
-    print(escape_line(f"error: {named}{' '.join(text.split())} [{code}]"), file=sys.stderr)
+    print(escape_line(f"error: {prefix}{' '.join(text.split())} [{code}]"), file=sys.stderr)
 
 
 def _codes_of(error: Exception) -> tuple[str, int]:
-    """The wire code of an error, or a word of our own for what is not the engine's; and the exit code."""
+    """Return an exception's error code and exit code. Non-engine errors get a code of the command line."""
     from flowfabric.errors import FlowFabricError, StoreError
 
     if isinstance(error, UsageError):
         return "usage", USAGE
-    word, code = ("timeout", TIMED_OUT) if isinstance(error, TimeoutError) else ("internal_error", REFUSED)
+    error_code, exit_code = (
+        ("timeout", TIMED_OUT) if isinstance(error, TimeoutError) else ("internal_error", REFUSED)
+    )
     if isinstance(error, FlowFabricError):
-        return error.code, STORE if isinstance(error, StoreError) else code
-    return word, code
+        return error.code, STORE if isinstance(error, StoreError) else exit_code
+    return error_code, exit_code
 
 
 def failure_to_wire(error: Exception) -> dict[str, Any]:
-    """An error as ``--json`` shows it in place of an outcome."""
+    """Return the object that ``--json`` prints for an error in place of a result."""
     details = getattr(error, "details", {})
     return {"error": {"code": _codes_of(error)[0], "message": str(error), "details": details}}

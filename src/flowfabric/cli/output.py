@@ -1,7 +1,7 @@
-"""Writing results: JSON for programs, aligned text for people.
+"""Command output: JSON for programs, aligned text for people.
 
-What comes from the store is shown with its control characters escaped, so that a payload cannot
-move the cursor or colour the terminal of whoever looks at it.
+Control characters in stored data are escaped, so that a payload cannot move the cursor or change the
+colours of the user's terminal.
 """
 
 from __future__ import annotations
@@ -29,12 +29,15 @@ COLUMN_WIDTH_MIN: Final = 8
 
 
 def print_result(arguments: Namespace, outcome: Any, *lines: str, note: str = "") -> int:
-    """Print an outcome as JSON, or as these lines with a note on standard error. Returns the exit code."""
+    """Print ``outcome`` as JSON with ``--json``, or else print ``lines`` and ``note``; return exit code 0."""
     return print_each(arguments, [outcome], *lines, note=note)
 
 
 def print_each(arguments: Namespace, outcomes: Iterable[Any], *lines: str, note: str = "") -> int:
-    """The same for many outcomes, of which each is a line of JSON."""
+    """Print one line of JSON per outcome with ``--json``, or else print ``lines`` and ``note``.
+
+    The note goes to standard error. Returns exit code 0.
+    """
     if arguments.json:
         for outcome in outcomes:
             print_json(outcome)
@@ -47,16 +50,16 @@ def print_each(arguments: Namespace, outcomes: Iterable[Any], *lines: str, note:
 
 
 def print_page(arguments: Namespace, page: Any, lines: list[str], cursor: object) -> int:
-    """The same for a page of a list, and how to get the next one."""
-    note = "" if cursor is None else f"there is more: add --cursor {str(cursor)!r}"
+    """Print one page of a list, with a note on how to fetch the next page; return exit code 0."""
+    note = "" if cursor is None else f"for more results, add --cursor {str(cursor)!r}"
     return print_result(arguments, page, *lines, note=note)
 
 
 def print_refusal(arguments: Namespace, refusal: Exception, subject: str = "") -> int:
-    """Print why one of many commands was refused. Returns the exit code.
+    """Print the error of one command in a batch, and return the exit code.
 
     Raises:
-        StoreError: it is a fault of the store, which ends the whole verb.
+        StoreError: ``refusal`` is a store error, which aborts the whole subcommand.
     """
     if isinstance(refusal, StoreError):
         raise refusal
@@ -67,16 +70,16 @@ def print_refusal(arguments: Namespace, refusal: Exception, subject: str = "") -
 
 
 def print_json(value: Any) -> None:
-    """Print one JSON document in one line, and let a reader have it at once."""
+    """Print a JSON document on one line, and flush standard output."""
     text = msgspec.json.encode(to_wire(value)).decode()
     if not text.isascii() and codecs.lookup(sys.stdout.encoding or "ascii").name != "utf-8":
-        text = json.dumps(json.loads(text), separators=(",", ":"))  # it escapes what is not ASCII
+        text = json.dumps(json.loads(text), separators=(",", ":"))  # escapes non-ASCII characters
     sys.stdout.write(escape_json(text) + "\n")
     sys.stdout.flush()
 
 
 def table(headers: Sequence[str], rows: Iterable[Sequence[object]], *, flexible: int = -1) -> list[str]:
-    """Aligned columns; the flexible one is cut where the terminal is too narrow."""
+    """Format rows as aligned columns, truncating the column at index ``flexible`` to fit the terminal."""
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
     return table_lines(headers, ([str(cell) for cell in row] for row in rows), flexible=flexible, width=width)
 
@@ -84,7 +87,7 @@ def table(headers: Sequence[str], rows: Iterable[Sequence[object]], *, flexible:
 def table_lines(
     headers: Sequence[str], rows: Iterable[Sequence[str]], *, flexible: int, width: int | None
 ) -> list[str]:
-    """Aligned columns as lines.
+    """Format rows as aligned columns, truncating the column at index ``flexible`` to fit ``width``.
 
     >>> table_lines(["ID", "KIND"], [["1", "a long kind name"]], flexible=1, width=13)
     ['ID  KIND', '1   a long k…']
@@ -102,31 +105,31 @@ def _line(row: Sequence[str], widths: Sequence[int]) -> str:
 
 
 def field_lines(fields: Iterable[tuple[str, object]]) -> list[str]:
-    """Names and values, one pair a line, with the values aligned. Empty values are left out."""
+    """Format name-value pairs as aligned lines, omitting empty values."""
     pairs = [(name, printable(str(value))) for name, value in fields if value not in (None, "")]
     size = max((len(name) for name, _ in pairs), default=0)
     return [f"{name.ljust(size)}{GAP}{value}".rstrip() for name, value in pairs]
 
 
 def print_note(text: str) -> None:
-    """Say something beside the result, on standard error."""
+    """Print a remark on standard error, where it does not mix with the result."""
     print(escape_lines(text), file=sys.stderr, flush=True)
 
 
 def print_progress(text: str) -> None:
-    """Replace the last line on standard error, if it is a terminal; else say nothing."""
+    """Overwrite the progress line on standard error. Does nothing unless that is a terminal."""
     if sys.stderr.isatty():
         print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 
 
 def end_progress() -> None:
-    """Leave the line that ``print_progress`` wrote."""
+    """Terminate the line written by ``print_progress``."""
     if sys.stderr.isatty():
         print(file=sys.stderr, flush=True)
 
 
 def shorten(text: str, size: int) -> str:
-    """Cut a text to so many characters.
+    """Truncate text to ``size`` characters, ending it with an ellipsis.
 
     >>> shorten("a long text", 6)
     'a lon…'
@@ -135,7 +138,7 @@ def shorten(text: str, size: int) -> str:
 
 
 def printable(text: str) -> str:
-    r"""A text with every control character escaped.
+    r"""Escape every control character in ``text``.
 
     >>> printable("red \x1b[31m\n")
     'red \\x1b[31m\\n'
@@ -149,7 +152,7 @@ def printable(text: str) -> str:
 
 
 def shown_payload(data: bytes | None, size: int | None = None) -> str:
-    r"""Bytes as people read them: text if it is text, else how many there are.
+    r"""Format a payload for display: as text if it is valid UTF-8, or else as a byte count.
 
     >>> shown_payload(b'{"wait"\t \t:300}')
     '{"wait":300}'
@@ -168,7 +171,7 @@ def shown_payload(data: bytes | None, size: int | None = None) -> str:
 
 
 def shown_age(at_ms: int | None, now_ms: int) -> str:
-    """How far an instant lies in the past or in the future."""
+    """Format a timestamp relative to now, such as ``5m ago`` or ``in 2h``."""
     if at_ms is None:
         return ""
     if at_ms <= now_ms:
@@ -177,5 +180,5 @@ def shown_age(at_ms: int | None, now_ms: int) -> str:
 
 
 def iso_times(row: object, *names: str) -> dict[str, str | None]:
-    """Some instants of a row in ISO 8601, for ``--json``."""
+    """Return the named timestamp attributes of ``row`` in ISO 8601 format, for ``--json``."""
     return {name: shown_time(getattr(row, name)).replace(" ", "T") or None for name in names}

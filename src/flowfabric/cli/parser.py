@@ -1,6 +1,6 @@
-"""The whole command line: every verb, its arguments, and the function that carries it out.
+"""The argument parser: every subcommand (or verb), its arguments, and the function that implements it.
 
-Nothing heavy is imported here, so ``--help`` is quick.
+This module imports nothing heavy, so that ``--help`` stays fast.
 """
 
 from __future__ import annotations
@@ -21,21 +21,23 @@ if TYPE_CHECKING:
 PROGRAM: Final = "flowfabric"
 
 ENVIRONMENT: Final = {
-    "FF_URL": "the store, unless --url names it",
-    "FF_TOKEN": "what a server knows you by, when the URL names one",
-    "FF_NAMESPACE": "the namespace, unless --namespace names it",
-    "FF_RETENTION": "how long workers and `retention` keep what has ended, such as 7d (1d), or off",
-    "FF_FAILED_RETENTION": "the same for what has failed or expired (30d, or FF_RETENTION if that is set)",
-    "FF_WAITPOINT_HMAC_SECRET": "64 hexadecimal digits: the secret that the first worker, `keys seed` and "
-    "`keys rotate` install; a random one when it is unset",
-    "FF_PUBLIC_URL": "where outsiders reach the server, for links that answer waitpoints",
-    "FF_CONFIG": "a TOML file with settings of servers and workers, unless --config names it",
-    "FF_DEBUG": "set it to see the traceback of a failure",
+    "FF_URL": "URL of the store or server; --url overrides it",
+    "FF_TOKEN": "API token, used when the URL points to a server",
+    "FF_NAMESPACE": "namespace to work in; --namespace overrides it",
+    "FF_RETENTION": "how long workers and `retention` keep finished executions, such as 7d, or off "
+    f"(default: {constants.DEFAULT_RETENTION_DAYS}d)",
+    "FF_FAILED_RETENTION": "how long to keep failed and expired executions "
+    f"(default: FF_RETENTION if set, else {constants.DEFAULT_FAILED_RETENTION_DAYS}d)",
+    "FF_WAITPOINT_HMAC_SECRET": "signing secret of 64 hexadecimal digits that the first worker, `keys seed` "
+    "and `keys rotate` install (default: random)",
+    "FF_PUBLIC_URL": "the server's public URL, used in links that answer waitpoints",
+    "FF_CONFIG": "TOML file of server and worker settings; --config overrides it",
+    "FF_DEBUG": "if set, print a traceback with every error",
 }
-
 
 _POSITIONAL: Final = argparse.SUPPRESS
 """The help text of an ``ActionParser``'s positional arguments, which each action describes separately."""
+_APP: Final = "the FlowFabric app as module:attribute, such as app:ff"
 _JSON: Final = "JSON text, @file, or - for stdin"
 _KIND: Final = "execution kind, which is the handler's name"
 _PAGE: Final = ("--limit", "--cursor")
@@ -81,7 +83,7 @@ class Parser(argparse.ArgumentParser):
         return self.add_argument(name, metavar=value, type=convert, help=text, **options)
 
     def error(self, message: str) -> NoReturn:
-        """Say what is wrong and where to read more, and leave."""
+        """Print a one-line usage error that points to ``--help``, and exit."""
         from flowfabric.util.escapes import escape_line
 
         print(f"error: {escape_line(message)}. See '{self.prog} --help'. [usage]", file=sys.stderr)
@@ -159,48 +161,50 @@ class _ActionHelp(argparse.Action):
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
-    """Read a command line.
+    """Parse a command line, and fill in the URL and namespace from the environment.
 
     Raises:
-        SystemExit: the command line is wrong, or help was asked for.
+        SystemExit: the command line is invalid, or asks for help or the version.
     """
     parser = build_parser()
-    found = parser.parse_args(argv)
-    if complaint := misplaced_option(found):
-        parser.error(complaint)
+    arguments = parser.parse_args(argv)
+    if message := misplaced_option(arguments):
+        parser.error(message)
     from flowfabric.errors import InvalidInput
     from flowfabric.settings import variable
 
-    given = vars(found)
-    found.url_given, found.namespace_given = given.get("url"), given.get("namespace")
+    parsed = vars(arguments)
+    arguments.url_given, arguments.namespace_given = parsed.get("url"), parsed.get("namespace")
     try:
-        found.url = found.url_given or variable("FF_URL") or constants.DEFAULT_URL
-        found.namespace = found.namespace_given or variable("FF_NAMESPACE") or constants.DEFAULT_NAMESPACE
-    except InvalidInput as refusal:
-        parser.error(str(refusal).rstrip("."))
-    found.json = given.get("json", False)
-    return found
+        arguments.url = arguments.url_given or variable("FF_URL") or constants.DEFAULT_URL
+        arguments.namespace = (
+            arguments.namespace_given or variable("FF_NAMESPACE") or constants.DEFAULT_NAMESPACE
+        )
+    except InvalidInput as error:
+        parser.error(str(error).rstrip("."))
+    arguments.json = parsed.get("json", False)
+    return arguments
 
 
 def build_parser() -> Parser:
-    """Make the parser of everything."""
+    """Build the parser of the whole command line."""
     parser = Parser(
         prog=PROGRAM,
-        description="Durable execution: run workers, submit work, look at it, and operate it.",
+        description="Durable execution: run workers, and submit, inspect and manage executions.",
         epilog=_epilog(),
         formatter_class=argparse.RawDescriptionHelpFormatter,
         parents=[_common_options()],
         allow_abbrev=False,
     )
-    parser.add_argument("--version", action=_Version, help="show the version and leave")
+    parser.add_argument("--version", action=_Version, help="show the version and exit")
     verbs = parser.add_subparsers(
-        title="verbs",
+        title="commands",
         dest="verb",
-        metavar="VERB",
+        metavar="COMMAND",
         required=True,
         parser_class=cast("type[Parser]", _verb_parser),
     )
-    verbs.type = str  # it also gets what follows the verb, which its own parser judges
+    verbs.type = str  # this converter also sees the subcommand's arguments; allow empty values here
     _running_verbs(verbs)
     _reading_verbs(verbs)
     _operating_verbs(verbs)
@@ -217,7 +221,7 @@ def build_parser() -> Parser:
 
 
 class _Version(argparse.Action):
-    """Prints the installed version."""
+    """The ``--version`` option, which prints the installed version."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(nargs=0, **options)
@@ -236,189 +240,181 @@ def _epilog() -> str:
 
 
 def _common_options() -> argparse.ArgumentParser:
-    """Options that may stand before and after the verb."""
+    """Build the global options, which may precede or follow the subcommand."""
     common = argparse.ArgumentParser(add_help=False, argument_default=argparse.SUPPRESS)
-    group = common.add_argument_group("everywhere")
-    group.add_argument("--url", metavar="URL", help=f"the store (FF_URL, else {constants.DEFAULT_URL})")
+    group = common.add_argument_group("global options")
+    group.add_argument(
+        "--url", metavar="URL", help=f"store or server URL (default: FF_URL, else {constants.DEFAULT_URL})"
+    )
     group.add_argument(
         "--namespace",
         metavar="NAME",
-        help=f"the namespace (FF_NAMESPACE, else {constants.DEFAULT_NAMESPACE})",
+        help=f"namespace to work in (default: FF_NAMESPACE, else {constants.DEFAULT_NAMESPACE})",
     )
-    group.add_argument("--json", action="store_true", help="print JSON: one document, or one in each line")
+    group.add_argument(
+        "--json", action="store_true", help="print JSON: one document, or one per line for multiple results"
+    )
     return common
 
 
 def _running_verbs(verbs: Any) -> None:
-    verb = _verb(verbs, "init", "write a small app to begin with", "dev:init")
-    verb.add("[FILE]", "the new file (app.py)", default="app.py")
+    verb = _verb(verbs, "init", "create a starter app", "dev:init")
+    verb.add("[FILE]", "the Python file to create", default="app.py", shown="app.py")
 
     summary = "run an app with the web page and a worker that reloads when code changes"
     verb = _verb(verbs, "dev", summary, "dev:dev")
-    verb.add("[APP]", "a file, or module:attribute (app.py)", default="app.py")
-    verb.add(
-        "--listen ADDRESS", f"where the page is ({constants.DEFAULT_LISTEN_ADDRESS}, or the next free port)"
-    )
+    verb.add("[APP]", "the app, as a Python file or as module:attribute", default="app.py", shown="app.py")
+    address = f"{constants.DEFAULT_LISTEN_ADDRESS}, or the next free port"
+    verb.add("--listen ADDRESS", "host and port of the web page", shown=address)
     verb.set_defaults(config=None)
 
-    summary = "run the handlers of an app until SIGTERM or SIGINT, then drain"
+    summary = "run an app's handlers until SIGTERM or SIGINT, then shut down gracefully"
     verb = _verb(verbs, "worker", summary, "worker:work")
-    verb.add("APP", "module:attribute of a FlowFabric, such as app:ff")
-    verb.add("--lanes NAMES", "lanes to claim from (those of the handlers)", values.names)
+    verb.add("APP", _APP)
     verb.add(
-        "--concurrency N",
-        f"handlers that run at the same time ({constants.DEFAULT_CONCURRENCY})",
-        values.positive,
+        "--lanes NAMES", "comma-separated lanes to claim from", values.names, shown="the handlers' lanes"
     )
-    verb.add("--processes N", "processes for process=True (one a core)", values.positive)
-    verb.add("--capabilities NAMES", "what this worker offers", values.names)
-    verb.add(
-        "--lease-ttl TIME",
-        f"how long a silent worker keeps its work ({constants.DEFAULT_LEASE_TTL_S}s)",
-        values.duration_ms,
-    )
-    verb.add(
-        "--drain-timeout TIME",
-        f"time to finish when told to stop ({constants.DEFAULT_DRAIN_TIMEOUT_S}s)",
-        values.duration_ms,
-    )
-    verb.add(
-        "--worker-id NAME",
-        f"the logical name, shared by workers that are alike ({constants.DEFAULT_WORKER_ID})",
-    )
+    text = "maximum number of handlers running at once"
+    verb.add("--concurrency N", text, values.positive, shown=constants.DEFAULT_CONCURRENCY)
+    text = "size of the process pool for handlers and steps with process=True"
+    verb.add("--processes N", text, values.positive, shown="one per CPU core")
+    verb.add("--capabilities NAMES", "comma-separated capabilities that this worker has", values.names)
+    text = "how long a lease lasts if the worker stops renewing it"
+    verb.add("--lease-ttl TIME", text, values.duration_ms, shown=f"{constants.DEFAULT_LEASE_TTL_S}s")
+    text = "how long running handlers may take to finish at shutdown"
+    verb.add("--drain-timeout TIME", text, values.duration_ms, shown=f"{constants.DEFAULT_DRAIN_TIMEOUT_S}s")
+    text = "logical name, shared by interchangeable workers"
+    verb.add("--worker-id NAME", text, shown=constants.DEFAULT_WORKER_ID)
     _process_options(verb)
 
-    summary = "list the open executions that an app would hold back, and write nothing"
+    summary = "list the unfinished executions that an app's code could not continue; writes nothing"
     verb = _verb(verbs, "check", summary, "check:check")
-    verb.add("APP", "module:attribute of a FlowFabric, such as app:ff")
+    verb.add("APP", _APP)
     verb.add("--kind KIND", "only executions of this kind")
 
-    verb = _verb(verbs, "submit", "submit work, and wait for its result if asked to", "submissions:submit")
-    verb.add("KIND", "the execution kind: a handler's name")
-    verb.add("[INPUT]", "JSON text, @file, or - for standard input (null)")
-    verb.add("--many FILE", "submit one execution for each line of JSON in FILE (- for standard input)")
-    verb.add(
-        "--lane NAME", "where it waits for a worker (the handler's lane)", default=constants.DEFAULT_LANE
-    )
-    verb.add("--priority N", "0 to 9000, higher is claimed first (the handler's)", int, default=0)
-    verb.add("--idempotency-key KEY", "submitting again with this key finds the first submission")
-    verb.add("--key-window TIME", "for so long after its end (1d)", values.duration_ms)
-    verb.add("--quota-key KEY", "each key has the limits of the handler's quota for itself")
-    verb.add("--delay TIME", "how long it may not be claimed yet", values.duration_ms)
-    verb.add("--tag KEY=VALUE...", "a label; may be repeated", values.tag)
-    verb.add("--wait", "wait for the end, print the result, and fail if it did not complete")
-    verb.add("--timeout TIME", "how long --wait waits at most", values.duration_ms)
+    summary = "submit an execution, and optionally wait for its result"
+    verb = _verb(verbs, "submit", summary, "submissions:submit")
+    verb.add("KIND", _KIND)
+    verb.add("[INPUT]", f"the execution's input: {_JSON}", shown="null")
+    verb.add("--many FILE", "submit one execution per line of JSON in FILE (- for stdin)")
+    verb.add("--lane NAME", "lane to submit to", default=constants.DEFAULT_LANE, shown="the handler's lane")
+    verb.add("--priority N", _PRIORITY, int, default=0, shown="the handler's priority")
+    verb.add("--idempotency-key KEY", "submitting again with the same key returns the existing execution")
+    text = "how long the idempotency key stays in effect after the execution ends"
+    verb.add("--key-window TIME", text, values.duration_ms, shown=f"{constants.DEFAULT_KEY_WINDOW_DAYS}d")
+    verb.add("--quota-key KEY", "quota key, such as a customer id; the quota's limits apply per key")
+    verb.add("--delay TIME", "how long to wait before a worker may claim the execution", values.duration_ms)
+    verb.add("--tag KEY=VALUE...", "tag for the execution; repeatable", values.tag)
+    verb.add("--wait", "wait for the execution and print its result; exit with 1 if it does not complete")
+    verb.add("--timeout TIME", "maximum time to wait with --wait", values.duration_ms)
 
 
 def _reading_verbs(verbs: Any) -> None:
-    verb = _verb(verbs, "list", "list executions, the newest first", "lists:list_executions")
+    verb = _verb(verbs, "list", "list executions, newest first", "lists:list_executions")
     _filter_options(verb, by_reason=True)
     _page_options(verb)
 
-    summary = "show one execution: state, attempts, waitpoints, timeline, result"
+    summary = "show an execution's state, attempts, waitpoints, timeline and result"
     verb = _verb(verbs, "show", summary, "show:show")
     _id(verb)
 
-    summary = "say why one execution does not run, and what would change it"
+    summary = "explain why an execution is not running, and how to unblock it"
     verb = _verb(verbs, "explain", summary, "show:explain")
     _id(verb)
 
-    summary = "print frames as they are written, until the execution ends"
+    summary = "print an execution's stream frames as they are written, until it ends"
     verb = _verb(verbs, "tail", summary, "events:tail")
     _id(verb)
     either = verb.add_mutually_exclusive_group()
-    either.add_argument("--attempt", type=int, metavar="N", help="only this attempt, counted from 0")
-    either.add_argument("--all", action="store_true", help="also the state, the progress and the notes")
+    either.add_argument("--attempt", type=int, metavar="N", help="only this attempt's frames, counted from 0")
+    either.add_argument("--all", action="store_true", help="also print state changes, progress and notes")
 
-    verb = _verb(verbs, "events", "print what happened, in order, and what happens", "events:events")
-    verb.add(
-        "--family NAMES", f"only these: {', '.join(constants.EVENT_FAMILIES)} (all)", values.names, default=()
-    )
-    verb.add("--tag KEY=VALUE", "only executions that had this tag", values.tag)
+    verb = _verb(verbs, "events", "print or follow the event log", "events:events")
+    text = f"only these comma-separated event families: {', '.join(constants.EVENT_FAMILIES)}"
+    verb.add("--family NAMES", text, values.names, default=(), shown="all")
+    verb.add("--tag KEY=VALUE", "only events of executions that had this tag", values.tag)
     _event_options(verb)
 
-    verb = _verb(verbs, "log", "print what operators did, who it was, and why", "events:log")
+    summary = "print the operator log: each operator action with its actor and reason"
+    verb = _verb(verbs, "log", summary, "events:log")
     _event_options(verb)
 
 
 def _operating_verbs(verbs: Any) -> None:
-    verb = _verb(verbs, "cancel", "cancel executions that have not ended", "executions:operate")
+    verb = _verb(verbs, "cancel", "cancel unfinished executions", "executions:operate")
     _ids_or_filter(verb)
-    verb.add("--reason TEXT", "why, for the record", default="cancelled by an operator")
-    verb.add("--no-rollback", "end at once, and run no compensations")
+    verb.add("--reason TEXT", "reason to record with the cancellation", default="cancelled by an operator")
+    verb.add("--no-rollback", "cancel immediately, without running compensations")
 
-    verb = _verb(verbs, "replay", "run ended executions again", "executions:operate")
+    verb = _verb(verbs, "replay", "run finished executions again", "executions:operate")
     _ids_or_filter(verb, by_reason=True)
-    verb.add("--keep-journal", "do not run again what was recorded")
+    verb.add("--keep-journal", "reuse the recorded results of steps instead of running the steps again")
 
-    verb = _verb(verbs, "fork", "submit a copy of an execution that goes on from a step", "executions:fork")
+    summary = "submit a copy of an execution that continues from a given step"
+    verb = _verb(verbs, "fork", summary, "executions:fork")
     _id(verb)
-    verb.add("STEP", "the first step that runs again")
-    verb.add("--input INPUT", "JSON text, @file, or - (that of the original)")
+    verb.add("STEP", "name of the first step to run again")
+    verb.add("--input INPUT", f"the copy's input: {_JSON}", shown="the original input")
 
-    verb = _verb(verbs, "pause", "keep executions from being claimed until unpaused", "executions:operate")
+    summary = "prevent workers from claiming executions until they are unpaused"
+    verb = _verb(verbs, "pause", summary, "executions:operate")
     _ids_or_filter(verb)
-    verb.add("--reason TEXT", "why, for the record", default="paused by an operator")
+    verb.add("--reason TEXT", "reason to record with the pause", default="paused by an operator")
 
-    verb = _verb(verbs, "unpause", "end the pause of executions", "executions:operate")
+    verb = _verb(verbs, "unpause", "let workers claim paused executions again", "executions:operate")
     _ids_or_filter(verb)
 
 
 def _signal_verbs(verbs: Any) -> None:
     for name, approved in (("approve", True), ("refuse", False)):
-        verb = _verb(verbs, name, f"{name} what an execution waits for", "signals:approve")
+        verb = _verb(verbs, name, f"{name} an execution's pending approval request", "signals:approve")
         verb.set_defaults(approved=approved)
         _id(verb)
-        verb.add("--signal NAME", "the approval or signal (approval)", default="approval")
-        plain = '{"approved": true}' if approved else '{"approved": false}'
-        verb.add("--payload JSON", f"the answer: JSON text, @file or - ({plain})", default=plain)
-        verb.add("--as WHO", "who decides (the token's name, else the user's)", dest="identity")
+        verb.add("--signal NAME", "name of the approval or signal", default="approval", shown="approval")
+        payload = '{"approved": true}' if approved else '{"approved": false}'
+        verb.add("--payload JSON", f"the answer: {_JSON}", default=payload, shown=payload)
+        identity = "the API token's name, else your user name"
+        verb.add("--as PERSON", "name to record with the answer", dest="identity", shown=identity)
 
-    verb = _verb(verbs, "approvals", "list the approvals that wait for answers", "signals:list_approvals")
-    verb.add("--of PERSON", "only those that wait for this person")
+    verb = _verb(verbs, "approvals", "list pending approval requests", "signals:list_approvals")
+    verb.add("--of PERSON", "only requests that are waiting for this person's answer")
     actions = verb.add_subparsers(
         title="actions", metavar="[ACTION]", parser_class=cast("type[Parser]", _verb_parser)
     )
-    summary = "take a person out of an approval, with answer and link"
+    summary = "remove a person from an approval, invalidating their answer and link"
     verb = _verb(actions, "revoke", summary, "signals:revoke")
     _id(verb)
-    verb.add("NAME", "the approval")
-    verb.add("PERSON", "who has no more say in it")
-    verb.add("--reason TEXT", "why, for the record")
+    verb.add("NAME", "the approval's name")
+    verb.add("PERSON", "the person to remove")
+    verb.add("--reason TEXT", _REASON)
 
     verb = _verb(verbs, "signal", "send a signal to an execution", "signals:send_signal")
-    verb.add("ID", "the execution's full id; left out with --key", dest="execution_id")
-    # Not [ID]: argparse would then take the id for the name whenever an option follows it.
+    verb.add("ID", "the execution's full id; omit it with --key", dest="execution_id")
+    # NAME is the optional argument here. With [ID], argparse would parse an id that precedes an option as
+    # the name.
     verb.add("NAME", "the signal's name").required = False
-    verb.add("--key KEY", "name the execution by the idempotency key it was submitted with")
-    verb.add("--payload JSON", "JSON text, @file, or - for standard input")
-    verb.add(
-        "--waitpoint ID",
-        "only to this waitpoint; without it, to what waits for NAME, now or later",
-        values.uuid,
-    )
-    verb.add("--token TOKEN", "present this token instead of looking one up; needs --waitpoint")
-    verb.add("--idempotency-key KEY", "a signal with the same key counts once")
-    verb.add("--as WHO", "who sends it, for the record", dest="identity")
+    verb.add("--key KEY", "identify the execution by the idempotency key it was submitted with")
+    verb.add("--payload JSON", f"the signal's payload: {_JSON}")
+    text = "deliver only to this waitpoint; by default the signal goes to a current or future wait for NAME"
+    verb.add("--waitpoint ID", text, values.uuid)
+    verb.add("--token TOKEN", "use this waitpoint token instead of looking it up; needs --waitpoint")
+    verb.add("--idempotency-key KEY", "signals with the same key are delivered only once")
+    verb.add("--as PERSON", "name to record as the sender", dest="identity", shown="your user name")
 
-    summary = "print the token of an open waitpoint; whoever has it may signal"
+    summary = "print an open waitpoint's token, which lets its holder send a signal"
     verb = _verb(verbs, "token", summary, "signals:token")
     _id(verb)
-    verb.add("[WAITPOINT]", "its id (the only one)", values.uuid)
+    verb.add("[WAITPOINT]", "the waitpoint's id; optional if only one waitpoint is open", values.uuid)
 
-    summary = "print the link that answers a waitpoint in a browser, once"
+    summary = "print a single-use link for answering a waitpoint in a browser"
     verb = _verb(verbs, "link", summary, "signals:link")
     _id(verb)
-    verb.add("NAME", "the signal that it sends")
-    verb.add("--question TEXT", "what is asked, as the page shows it", str, default="")
-    verb.add(
-        "--choice LABEL=JSON...",
-        "something to choose, with what it sends; may be repeated (a text is asked for)",
-        values.choice,
-        dest="choices",
-    )
-    verb.add("--person WHO", "the only name under which the link answers")
-    verb.add("--public-url URL", "where outsiders reach the server (FF_PUBLIC_URL)")
+    verb.add("NAME", "name of the signal that the link sends")
+    verb.add("--question TEXT", "question to show on the link's page", str, default="")
+    text = "an answer to offer, and the payload that it sends; repeatable"
+    verb.add("--choice LABEL=JSON...", text, values.choice, dest="choices", shown="a text field")
+    verb.add("--person PERSON", "record the link's answer under this name only")
+    verb.add("--public-url URL", "the server's public URL", shown="FF_PUBLIC_URL")
 
 
 def _budget_verb(verbs: Any) -> None:
@@ -489,7 +485,8 @@ def _flow_verb(verbs: Any) -> None:
     verb.add("--reason TEXT", "reason to record with the cancellation", default="cancelled by an operator")
     verb.add(
         "--policy POLICY",
-        f"which members to cancel along with the flow: {_either(constants.FLOW_CANCELLATION_POLICIES)}",
+        "which members to cancel: cancel_all (all unfinished members), cancel_pending (members that have "
+        "not started) or cancel_flow_only (no members)",
         choices=constants.FLOW_CANCELLATION_POLICIES,
         default="cancel_all",
         shown="cancel_all",
@@ -635,49 +632,47 @@ def _keys_verb(verbs: Any) -> None:
 
 
 def _store_verbs(verbs: Any) -> None:
-    verb = _verb(verbs, "audit", "check the invariants of everything stored", "maintenance:run_audit")
-    verb.add("--everywhere", "all namespaces, not only this one")
+    verb = _verb(verbs, "audit", "check the stored data for violated invariants", "maintenance:run_audit")
+    verb.add("--everywhere", "check all namespaces, not only the current namespace")
 
-    summary = "remove what ended long ago, in all namespaces, in one pass"
+    summary = "delete finished executions past their retention period, in all namespaces, in one pass"
     verb = _verb(verbs, "retention", summary, "maintenance:trim")
     verb.add(
         "--older-than TIME",
-        "what ended longer ago (FF_RETENTION, else 1d; for failures FF_FAILED_RETENTION, else 30d)",
+        "delete executions that ended longer ago than this",
         values.duration_ms,
+        shown=f"FF_RETENTION, else {constants.DEFAULT_RETENTION_DAYS}d; for failed executions "
+        f"FF_FAILED_RETENTION, else {constants.DEFAULT_FAILED_RETENTION_DAYS}d",
     )
-    verb.add("--limit N", "how many at most, up to 1000", values.positive, default=constants.PAGE_ROWS_MAX)
+    most = constants.PAGE_ROWS_MAX
+    verb.add(
+        "--limit N", f"maximum number to delete, up to {most}", values.positive, default=most, shown=most
+    )
 
     verb = _verb(verbs, "migrate", "bring the store's schema up to date", "maintenance:migrate")
-    verb.add("--check", "only say what is pending, and fail if something is")
+    verb.add("--check", "only list pending migrations, and exit with 1 if there are any")
 
-    verb = _verb(verbs, "backup", "copy a SQLite store that is in use into a new file", "maintenance:back_up")
-    verb.add("FILE", "the copy; it appears once it is complete and checked")
+    verb = _verb(verbs, "backup", "copy a live SQLite store to a new file", "maintenance:back_up")
+    verb.add("FILE", "the file to create; it appears only once the copy is complete and verified")
 
     _keys_verb(verbs)
 
     verb = _verb(verbs, "server", "serve the store over HTTP", "server:serve")
-    verb.add("--listen ADDRESS", f"where to listen ({constants.DEFAULT_LISTEN_ADDRESS})")
-    verb.add("--tokens FILE", "the tokens that are let in; see `new-token`")
-    verb.add(
-        "--insecure", "listen to other machines although no token is set", action="store_const", const="on"
-    )
+    verb.add("--listen ADDRESS", "host and port to listen on", shown=constants.DEFAULT_LISTEN_ADDRESS)
+    verb.add("--tokens FILE", "TOML file of accepted API tokens; see `new-token`")
+    text = "accept connections from other machines even if no API token is configured"
+    verb.add("--insecure", text, action="store_const", const="on")
     _process_options(verb)
 
-    summary = "make a token for the server; it is shown only this once"
+    summary = "create an API token for the server; the token is shown only once"
     verb = _verb(verbs, "new-token", summary, "server:make_token")
-    verb.add("NAME", "whose it is, for the record")
-    verb.add(
-        "--role ROLE",
-        f"what it may do; may be repeated: {', '.join(constants.ROLES)}",
-        dest="roles",
-        action="append",
-        choices=constants.ROLES,
-        required=True,
-    )
-    verb.add("--everywhere", "for all namespaces, not only this one")
+    verb.add("NAME", "name of the token's owner, recorded with its actions")
+    text = f"role to grant: {_either(constants.ROLES)}; repeatable"
+    verb.add("--role ROLE", text, dest="roles", action="append", choices=constants.ROLES, required=True)
+    verb.add("--everywhere", "make the token valid in all namespaces, not only the current namespace")
 
 
-# What verbs share
+# Helpers shared by the subcommands
 
 
 def _verb(
@@ -719,51 +714,54 @@ def _id(verb: Parser) -> None:
 
 
 def _process_options(verb: Parser) -> None:
-    """What every process that stays can be told."""
-    verb.add("--config FILE", "a TOML file with settings; flags and environment win over it")
-    verb.add("--log-format FORMAT", "text or json (text)", choices=constants.LOG_FORMATS)
-    verb.add("--log-level LEVEL", "debug, info, warning or error (info)")
-    verb.add(
-        "--metrics-listen ADDRESS",
-        "answer GET /metrics there, such as 127.0.0.1:9464 (FF_METRICS_LISTEN_ADDR)",
-    )
+    """Add the options that servers and workers share."""
+    verb.add("--config FILE", "TOML file of settings; flags and environment variables override it")
+    text = f"log format: {_either(constants.LOG_FORMATS)}"
+    verb.add("--log-format FORMAT", text, choices=constants.LOG_FORMATS, shown=constants.DEFAULT_LOG_FORMAT)
+    text = f"minimum log level: {_either(constants.LOG_LEVELS)}"
+    verb.add("--log-level LEVEL", text, shown=constants.DEFAULT_LOG_LEVEL)
+    text = "serve GET /metrics on this address, such as 127.0.0.1:9464"
+    verb.add("--metrics-listen ADDRESS", text, shown="FF_METRICS_LISTEN_ADDR")
 
 
 def _filter_options(verb: Parser, *, by_reason: bool) -> None:
-    """The conditions that choose executions; ``listing.filter_of`` reads them."""
-    verb.add("--kind KIND", "only this kind")
-    verb.add("--state STATE", f"only this state: {', '.join(constants.STATES)}", choices=constants.STATES)
-    verb.add("--lane NAME", "only this lane")
+    """Add the options that select executions; ``verbs.lists.filter_of`` reads them."""
+    verb.add("--kind KIND", "only executions of this kind")
+    text = f"only executions in this state: {_either(constants.STATES)}"
+    verb.add("--state STATE", text, choices=constants.STATES)
+    verb.add("--lane NAME", "only executions in this lane")
     verb.set_defaults(failure_reason=None)
     if by_reason:
-        verb.add("--reason TEXT", "only with this text in the reason", dest="failure_reason")
-    verb.add("--tag KEY=VALUE...", "only with this tag", values.tag)
+        text = "only executions whose failure or cancellation reason contains this text"
+        verb.add("--reason TEXT", text, dest="failure_reason")
+    verb.add("--tag KEY=VALUE...", "only executions with this tag; repeatable", values.tag)
     verb.add(
         "--since TIME",
-        "only what ended, or else was submitted, since then: 3d, or ISO 8601 with a zone",
+        "only executions that ended (or, if unfinished, were submitted) since this time: "
+        "a duration such as 3d, or an ISO 8601 time with a UTC offset",
         values.since,
     )
-    verb.add("--version N", "only what began with this version of its handler", values.whole)
+    verb.add("--version N", "only executions that started with this handler version", values.whole)
     verb.add("--parent ID", "only the children of this execution", values.execution_id)
-    verb.add("--schedule NAME", "only what this schedule has submitted")
-    verb.add("--open", "only what has not ended")
-    verb.add("--retrying", "only what has failed an attempt and tries again")
+    verb.add("--schedule NAME", "only executions submitted by this schedule")
+    verb.add("--open", "only unfinished executions")
+    verb.add("--retrying", "only executions that are being retried after a failed attempt")
 
 
 def _ids_or_filter(verb: Parser, *, by_reason: bool = False) -> None:
-    verb.add("[ID...]", "ids, unless there is a filter", values.execution_id, dest="execution_ids")
+    verb.add("[ID...]", "execution ids; omit them to use a filter", values.execution_id, dest="execution_ids")
     _filter_options(verb, by_reason=by_reason)
-    verb.add("--yes", "act on all that fit the filter without asking")
+    verb.add("--yes", "act on all matching executions without asking for confirmation")
 
 
 def _event_options(verb: Parser) -> None:
-    """Which part of the log of events is printed."""
-    verb.add("--follow", "go on until interrupted; without a cursor, from now on")
-    verb.add("--cursor CURSOR", "continue behind the event that had this cursor")
-    verb.add("--execution ID", "only this execution", values.execution_id)
-    verb.add("--everywhere", "all namespaces, not only this one")
+    """Add the options that select which part of the event log is printed."""
+    verb.add("--follow", "print new events until interrupted; starts now unless --cursor is given")
+    verb.add("--cursor CURSOR", "start after the event with this cursor")
+    verb.add("--execution ID", "only events of this execution", values.execution_id)
+    verb.add("--everywhere", "print events of all namespaces, not only the current namespace")
 
 
 def _page_options(verb: Parser) -> None:
-    verb.add("--limit N", "how many at most (50)", values.positive, default=50)
-    verb.add("--cursor CURSOR", "continue behind a list that said there is more")
+    verb.add("--limit N", "maximum number of rows to list", values.positive, default=50, shown=50)
+    verb.add("--cursor CURSOR", "fetch the next page, using the cursor printed after the previous page")

@@ -1,4 +1,4 @@
-"""The reference page of the command line, made from the parser itself."""
+"""The command reference page, generated from the argument parser."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from flowfabric.cli.parser import ENVIRONMENT, ActionParser, build_parser
 INTRODUCTION = """\
 # Command line
 
-`flowfabric` runs workers, submits work, looks at it and operates it.
+`flowfabric` runs workers, and submits, inspects and manages executions.
 `python -m flowfabric` is the same command.
 
-Results go to standard output, everything else to standard error.
-A failure is one line there: `error: <what happened and what to do> [<code>]`.
-With `--json` every verb prints one JSON document.
-The verbs with many answers print one in each line: `submit --many`, `tail`, `cancel`, `replay` and `worker`.
-The fields have the names of the contracts; `result_json` beside `result` is the decoded result.
+Results go to standard output, and everything else to standard error.
+An error is printed as one line: `error: <message> [<code>]`.
+With `--json`, a command prints one JSON document.
+`submit --many`, `tail`, `cancel`, `replay` and `worker` print one document per line.
+Field names are those of the contracts; `result_json` is the decoded form of `result`.
 
-Execution ids are written whole, and in quotes because of their braces: `'{fp:7}:01997b3e-…'`.
+Write execution ids in full, and quote them because they contain braces: `'{fp:7}:01997b3e-…'`.
 Durations are numbers with units: `500ms`, `30s`, `5m`, `2h`, `1d`, `1h30m`.
 """
 

@@ -1,7 +1,7 @@
-"""The worker of ``flowfabric dev``: a child process that is replaced whenever a Python file changes.
+"""The worker of ``flowfabric dev``: a child process that is restarted whenever a Python file changes.
 
-The child has a session of its own, so Ctrl-C reaches only the parent. It drains when a pipe from the
-parent closes, which also happens when the parent is killed: no worker with old code is left behind.
+The child runs in its own session, so Ctrl-C reaches only the parent. The child drains when its pipe from
+the parent closes. That also happens if the parent is killed, so no worker with old code is left running.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.3
 DRAIN_S: Final = 2
-"""How long handlers may go on before their work is handed back, for the next worker to continue."""
+"""How long handlers may keep running at a reload before their executions are released to the next worker."""
 KILL_AFTER_S: Final = 15
 FOLDERS_MAX: Final = 2_000
-"""Folders beyond these are not watched."""
+"""The maximum number of folders to watch for changes."""
 NOT_WATCHED: Final = frozenset({"__pycache__", "node_modules", "site-packages"})
 
 
 class ReloadingWorker:
-    """Runs ``flowfabric worker`` for an app, always with the code that is in its folder now."""
+    """A supervisor that runs ``flowfabric worker`` for an app, and restarts it when the code changes."""
 
     def __init__(self, folder: Path, app: str, options: list[str], environment: dict[str, str]) -> None:
         self.app = app
@@ -47,45 +47,45 @@ class ReloadingWorker:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Keep a worker running; it has drained when the block is left."""
+        """Keep a worker running during the block, and drain it on exit."""
         async with asyncio.TaskGroup() as group:
             reloading = group.create_task(self._reload_for_ever())
             yield
             reloading.cancel()
 
     async def _reload_for_ever(self) -> None:
-        known = await asyncio.to_thread(source_files, self._folder)
+        watched = await asyncio.to_thread(source_files, self._folder)
         while True:
             async with self._child() as child:
                 is_alive = True
-                while (found := await asyncio.to_thread(source_files, self._folder)) == known:
+                while (current := await asyncio.to_thread(source_files, self._folder)) == watched:
                     if is_alive and child.returncode is not None:
                         is_alive = False
                         print(
                             "The worker has stopped. It starts again when you save a file.", file=sys.stderr
                         )
                     await asyncio.sleep(POLL_S)
-                changed = sorted({path for path, _ in found.items() ^ known.items()})
+                changed = sorted({path for path, _ in current.items() ^ watched.items()})
                 print(f"{changed[0].relative_to(self._folder)} changed: reloading", file=sys.stderr)
-            for path in changed:  # bytecode looks fresh after an edit of equal length within a second
+            for path in changed:  # cached bytecode looks current after a same-length edit within a second
                 with suppress(OSError):
                     await asyncio.to_thread(os.unlink, cache_from_source(str(path)))
-            known = found
+            watched = current
 
     @asynccontextmanager
     async def _child(self) -> AsyncIterator[asyncio.subprocess.Process]:
-        theirs, ours = os.pipe()
-        command = [sys.executable, "-m", __name__, str(theirs)]
+        read_end, write_end = os.pipe()
+        command = [sys.executable, "-m", __name__, str(read_end)]
         child = await asyncio.create_subprocess_exec(
-            *command, env=self._environment, pass_fds=[theirs], start_new_session=True
+            *command, env=self._environment, pass_fds=[read_end], start_new_session=True
         )
         try:
-            # Not on the command line, where everybody on the machine would see a password in the URL.
-            os.write(ours, json.dumps([str(self._folder), self.app, *self._options]).encode() + b"\n")
+            # Pass the arguments by pipe: on the command line, other users could see a password in the URL.
+            os.write(write_end, json.dumps([str(self._folder), self.app, *self._options]).encode() + b"\n")
             yield child
         finally:
-            os.close(theirs)
-            os.close(ours)
+            os.close(read_end)
+            os.close(write_end)
             try:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(child.wait(), KILL_AFTER_S)
@@ -96,14 +96,14 @@ class ReloadingWorker:
 
 
 def source_files(folder: Path) -> dict[Path, int]:
-    """The Python files below a folder, each with the instant of its last change."""
-    found = {}
+    """Return the modification time of each Python file under ``folder``."""
+    mtimes = {}
     for parent, folders, names in islice(os.walk(folder), FOLDERS_MAX):
         folders[:] = sorted(name for name in folders if name[0] != "." and name not in NOT_WATCHED)
         for path in (Path(parent, name) for name in names if name.endswith(".py")):
-            with suppress(OSError):  # an editor may be replacing it
-                found[path] = path.stat().st_mtime_ns
-    return found
+            with suppress(OSError):  # an editor may be replacing the file
+                mtimes[path] = path.stat().st_mtime_ns
+    return mtimes
 
 
 def import_app_module(folder: Path, name: str) -> ModuleType | None:
@@ -120,7 +120,7 @@ def import_app_module(folder: Path, name: str) -> ModuleType | None:
 
 
 def _work(descriptor: int) -> int:
-    """Be the child: work until the pipe from the parent closes."""
+    """Run the worker in the child process until the pipe from the parent closes."""
     pipe = os.fdopen(descriptor, "rb", buffering=0)
     folder, app, *options = json.loads(pipe.readline())
 

@@ -1,4 +1,4 @@
-"""One command's event loop, and its connection to the store."""
+"""The event loop and the store connection of a subcommand."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 def run(work: Coroutine[Any, Any, T]) -> T:
-    """Run one verb on an event loop, on uvloop where that is installed."""
+    """Run a subcommand's coroutine on a new event loop, using uvloop if it is installed."""
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
         return runner.run(work)
 
@@ -37,13 +37,13 @@ def run(work: Coroutine[Any, Any, T]) -> T:
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     try:
         import uvloop
-    except ImportError:  # nothing may run in here, or each of its errors would carry this one along
+    except ImportError:  # only return here: errors raised in this block would chain the ImportError
         return None
     return uvloop.new_event_loop
 
 
 def run_until_stopped(work: Coroutine[Any, Any, None]) -> int:
-    """Run a verb that uses ``stop_on_signals``. Returns the exit code."""
+    """Run a subcommand that uses ``stop_on_signals``, and return its exit code."""
     try:
         run(work)
     except asyncio.CancelledError:
@@ -55,18 +55,18 @@ def run_until_stopped(work: Coroutine[Any, Any, None]) -> int:
 async def open_engine(
     arguments: Namespace, *, create: bool = False, everywhere: bool = False
 ) -> AsyncIterator[AnyEngine]:
-    """The engine over the store, or behind the server, that the command line names.
+    """Open an engine for the store or server that the command line names.
 
     Args:
-        arguments: the command line.
-        create: whether a store that is not there yet is made. Looking must not make one, because
-            the reason is nearly always a wrong path.
-        everywhere: whether all namespaces are seen, not only the one that the command line names.
+        arguments: the parsed command line.
+        create: whether to create the store if it does not exist. Read-only subcommands must not, because
+            a missing store nearly always means a wrong path.
+        everywhere: whether the engine sees all namespaces instead of only the selected namespace.
 
     Raises:
-        UsageError: the URL names no store, or the token cannot be one.
-        Unauthorized: the server does not know the token in ``FF_TOKEN``.
-        StoreError: the store cannot be used, or the server not reached.
+        UsageError: the URL names no store, or the API token is malformed.
+        Unauthorized: the server rejects the token in ``FF_TOKEN``.
+        StoreError: the store is unusable, or the server is unreachable.
     """
     namespace = None if everywhere else arguments.namespace
     with invalid_as_usage():
@@ -84,19 +84,19 @@ async def open_engine(
 
 
 async def execute(arguments: Namespace, command: Command[T], **options: bool) -> T:
-    """Carry out the only command of a verb. The options are those of ``open_engine``."""
+    """Open an engine, execute a single command and return its result. ``options`` go to ``open_engine``."""
     async with open_engine(arguments, **options) as engine:
         return await engine.execute(command)
 
 
 async def read_with_time(arguments: Namespace, command: Command[T]) -> tuple[T, int]:
-    """The same for a read whose instants are shown as ages: its outcome, and the store's clock."""
+    """Execute a query, and return its result with the store's current time, for displaying ages."""
     async with open_engine(arguments) as engine:
         return await engine.execute(command), await engine.now()
 
 
 async def pages(engine: AnyEngine, command: Command[T], field: str = "cursor") -> AsyncIterator[T]:
-    """Every page of a list. The command's ``field`` takes the ``next_<field>`` of the page before."""
+    """Yield every page of a paginated query, passing each page's ``next_<field>`` as the next ``field``."""
     while True:
         yield (page := await engine.execute(command))
         if (cursor := getattr(page, f"next_{field}")) is None:
@@ -105,7 +105,7 @@ async def pages(engine: AnyEngine, command: Command[T], field: str = "cursor") -
 
 
 def user_name() -> str:
-    """Who sits at this machine, for the operator log; nobody where the system does not say."""
+    """Return the current user's login name for the operator log, or an empty string if it is unknown."""
     try:
         name = getpass.getuser()
     except (KeyError, OSError, ImportError):
@@ -114,13 +114,13 @@ def user_name() -> str:
 
 
 def stop_on_signals(stop: Callable[[], None]) -> list[signal.Signals]:
-    """Drain at the first SIGTERM or SIGINT; at the second one leave at once, by cancelling this task.
+    """Install signal handlers: the first SIGTERM or SIGINT calls ``stop``, the second cancels this task.
 
     Args:
-        stop: begins to drain.
+        stop: a function that starts a graceful shutdown.
 
     Returns:
-        What has been received, as it comes.
+        A list to which the signals are appended as they arrive.
     """
     received: list[signal.Signals] = []
     main = asyncio.current_task()
@@ -129,7 +129,7 @@ def stop_on_signals(stop: Callable[[], None]) -> list[signal.Signals]:
     def on_signal(number: signal.Signals) -> None:
         received.append(number)
         if len(received) == 1:
-            log.info("%s received: draining; once more to leave at once", number.name)
+            log.info("%s received: draining; send it again to exit immediately", number.name)
             stop()
         else:
             main.cancel()

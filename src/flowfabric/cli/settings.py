@@ -1,4 +1,4 @@
-"""What servers and workers are told, as the command line finds it."""
+"""Loading of server and worker settings from flags, the environment and the settings file."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ log = logging.getLogger("flowfabric.cli")
 
 
 def settings_file(arguments: Namespace) -> Path | None:
-    """The file that ``--config`` or ``FF_CONFIG`` names.
+    """Return the path of the settings file given by ``--config`` or ``FF_CONFIG``, if any.
 
     Raises:
-        UsageError: ``FF_CONFIG`` is there and empty.
+        UsageError: ``FF_CONFIG`` is set but empty.
     """
     with invalid_as_usage():
         name = arguments.config or variable("FF_CONFIG")
@@ -37,26 +37,26 @@ def settings_file(arguments: Namespace) -> Path | None:
 
 
 def settings_flags(arguments: Namespace) -> dict[str, Any]:
-    """What the command line says of settings."""
-    given = {**vars(arguments), "url": arguments.url_given, "namespace": arguments.namespace_given}
-    return {setting.name: given.get(setting.name) for setting in EVERYTHING if setting.has_flag}
+    """Return the value of each setting that has a flag, or None where the flag is absent."""
+    flags = {**vars(arguments), "url": arguments.url_given, "namespace": arguments.namespace_given}
+    return {setting.name: flags.get(setting.name) for setting in EVERYTHING if setting.has_flag}
 
 
 def worker_settings(arguments: Namespace) -> dict[str, Any]:
-    """The settings of a worker. What its file says, the app finds in the environment.
+    """Return a worker's settings, and copy the settings file into the environment for the app to read.
 
     Raises:
-        UsageError: a value breaks a rule.
+        UsageError: a value is invalid.
     """
     file = settings_file(arguments)
     with invalid_as_usage():
-        told = read_file(file)
-        found = read_values((*COMMON, *WORKER), settings_flags(arguments), os.environ, told)
-    fill_environment(told, os.environ)
-    return found
+        file_values = read_file(file)
+        settings = read_values((*COMMON, *WORKER), settings_flags(arguments), os.environ, file_values)
+    fill_environment(file_values, os.environ)
+    return settings
 
 
 def warn_of_unread_variables() -> None:
-    """Say which variables look like settings and are none; most are misspelled."""
+    """Warn about environment variables that look like settings but are not, usually because of a typo."""
     for name, advice in unread_variables(os.environ).items():
         log.warning("the variable %s is not read. %s", name, advice)

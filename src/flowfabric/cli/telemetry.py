@@ -1,4 +1,4 @@
-"""Metrics and traces of the processes that the command line starts: a server, a worker."""
+"""Metrics and tracing for the servers and workers that the command line starts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def make_metrics() -> Metrics:
-    """Make the metrics of this process, which is ours alone."""
+    """Create the metrics, including process metrics, since the command line owns the whole process."""
     with needing_extra("metrics"):
         from prometheus_client import disable_created_metrics
 
@@ -30,7 +30,7 @@ def make_metrics() -> Metrics:
 
 
 def make_tracing() -> Tracing:
-    """Send the traces of this process to where the variables of OpenTelemetry say."""
+    """Create a tracer that exports to the endpoint set by the OpenTelemetry environment variables."""
     with needing_extra("otel"):
         from flowfabric.observability.tracing import Tracing
 
@@ -41,12 +41,12 @@ def make_tracing() -> Tracing:
 def exposing(
     metrics: Metrics | None, engine: Engine | None, duties: Iterable[Duty], listen: str | None
 ) -> Iterator[Exposed | None]:
-    """Serve the metrics at an address of their own, if there are any and an address is given.
+    """Serve the metrics on the separate address ``listen``, if both are given.
 
-    Yields what a server may serve as well; None without metrics.
+    Yields the metrics exporter, which a server may also mount, or None if there are no metrics.
 
     Raises:
-        UsageError: nobody can listen there.
+        UsageError: the address cannot be bound.
     """
     if metrics is None:
         yield None
@@ -54,8 +54,8 @@ def exposing(
     from flowfabric.observability.exporter import Exposed, exposed_at
 
     exposed = Exposed(metrics, engine, duties)
-    with ExitStack() as open_until_the_end:
+    with ExitStack() as stack:
         if listen is not None:
             with invalid_as_usage():
-                open_until_the_end.enter_context(exposed_at(listen, exposed))
+                stack.enter_context(exposed_at(listen, exposed))
         yield exposed

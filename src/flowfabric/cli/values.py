@@ -1,4 +1,4 @@
-"""Reading the values of options: durations, tags, ids, lists and JSON."""
+"""Parsers for argument values: durations, tags, ids, lists and JSON."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from flowfabric.cli.exits import UsageError
 
 
 def filled(text: str) -> str:
-    """Read a text that says something. An empty one is mostly a variable that was not set.
+    """Reject a blank value, which usually comes from an unset shell variable.
 
     >>> filled("work")
     'work'
@@ -22,7 +22,7 @@ def filled(text: str) -> str:
 
 
 def duration_ms(text: str) -> int:
-    """Read a duration in milliseconds.
+    """Parse a duration into milliseconds.
 
     >>> duration_ms("1h30m"), duration_ms("250ms"), duration_ms("0.5s")
     (5400000, 250, 500)
@@ -36,11 +36,11 @@ def duration_ms(text: str) -> int:
 
 
 def since(text: str) -> str:
-    """Read a duration before now, or a time with its zone."""
+    """Validate a ``--since`` value: a duration before now, or a time with a UTC offset."""
     from flowfabric.contracts.filters import parse_since
     from flowfabric.errors import InvalidInput
 
-    if text.isdigit():  # somebody who has forgotten the unit does not mean 1970
+    if text.isdigit():  # a bare number is a forgotten unit, not a timestamp in 1970
         raise ArgumentTypeError(f"{text!r} has no unit; write {text}h or {text}d")
     try:
         parse_since(text, 0)
@@ -50,7 +50,7 @@ def since(text: str) -> str:
 
 
 def choice(text: str) -> tuple[str, Any]:
-    """Read a choice: a label, and the JSON value that it sends.
+    """Parse ``LABEL=JSON`` into a label and the value that the choice sends.
 
     >>> choice('Yes={"approved": true}')
     ('Yes', {'approved': True})
@@ -59,39 +59,39 @@ def choice(text: str) -> tuple[str, Any]:
 
     label, equals, value = text.partition("=")
     if not equals:
-        raise ArgumentTypeError(f"{text!r} is no choice; write Yes=true")
+        raise ArgumentTypeError(f"{text!r} is not a choice; write LABEL=JSON, such as Yes=true")
     data = value.encode("utf-8", "surrogateescape")
-    if (fault := _fault_of(data)) is not None:
-        raise ArgumentTypeError(f"what {label!r} sends {fault[1]}")
+    if (fault := _json_error(data)) is not None:
+        raise ArgumentTypeError(f"the value of {label!r} {fault[1]}")
     return label, msgspec.json.decode(data)
 
 
 def names(text: str) -> tuple[str, ...]:
-    """Read names with commas between them.
+    """Parse a comma-separated list of names.
 
     >>> names("mail, reports")
     ('mail', 'reports')
     """
-    found = tuple(name.strip() for name in text.split(",") if name.strip())
-    if not found:
-        raise ArgumentTypeError(f"{text!r} names nothing; write names with commas between them")
-    return found
+    parsed = tuple(name.strip() for name in text.split(",") if name.strip())
+    if not parsed:
+        raise ArgumentTypeError(f"{text!r} contains no names; separate names with commas")
+    return parsed
 
 
 def whole(text: str, least: int = 0) -> int:
-    """Read a whole number."""
+    """Parse an integer that is at least ``least``."""
     if not (text.isascii() and text.isdigit() and int(text) >= least):
-        raise ArgumentTypeError(f"{text!r} is not a whole number from {least}")
+        raise ArgumentTypeError(f"{text!r} is not a whole number of at least {least}")
     return int(text)
 
 
 def positive(text: str) -> int:
-    """Read a whole number from 1."""
+    """Parse a positive integer."""
     return whole(text, 1)
 
 
 def tag(text: str) -> tuple[str, str]:
-    """Read a tag.
+    """Parse a ``key=value`` tag.
 
     >>> tag("team.name=media")
     ('team.name', 'media')
@@ -103,7 +103,7 @@ def tag(text: str) -> tuple[str, str]:
 
 
 def amount(text: str) -> tuple[str, int]:
-    """Read an amount of one dimension.
+    """Parse ``name=number`` into a budget dimension and an amount.
 
     >>> amount("tokens=1200")
     ('tokens', 1200)
@@ -115,7 +115,7 @@ def amount(text: str) -> tuple[str, int]:
 
 
 def execution_id(text: str) -> str:
-    """Read a full execution id."""
+    """Parse a full execution id."""
     from flowfabric.contracts.ids import parse_any_execution_id
     from flowfabric.errors import InvalidInput
 
@@ -123,12 +123,12 @@ def execution_id(text: str) -> str:
         return parse_any_execution_id(text)
     except InvalidInput as error:
         raise ArgumentTypeError(
-            f"{text!r} is not an execution id ({error.rule}); write it whole, as in '{{fp:7}}:<uuid>'"
+            f"{text!r} is not an execution id ({error.rule}); write it in full, as in '{{fp:7}}:<uuid>'"
         ) from error
 
 
 def uuid(text: str) -> str:
-    """Read a waitpoint id."""
+    """Parse a UUID, such as a waitpoint id."""
     from flowfabric.contracts.ids import parse_uuid
     from flowfabric.errors import InvalidInput
 
@@ -138,17 +138,18 @@ def uuid(text: str) -> str:
         raise ArgumentTypeError(f"{text!r} is not a uuid") from error
 
 
-def json_payload(text: str, what: str, bytes_max: int | None = None) -> bytes:
-    """Read JSON that stands in the text itself, in ``@file``, or on standard input (``-``).
+def json_payload(text: str, label: str, bytes_max: int | None = None) -> bytes:
+    """Read and validate a JSON argument: literal text, ``@file``, or ``-`` for standard input.
 
     Args:
-        text: the argument.
-        what: its name in messages.
-        bytes_max: its limit; that of a payload when absent. Nothing larger is parsed, or read to its end.
+        text: the argument as given.
+        label: the name of the argument in error messages.
+        bytes_max: the size limit, by default the payload limit. Larger input is neither parsed nor read
+            in full.
 
     Raises:
-        InvalidInput: it is too large.
-        UsageError: the file cannot be read, this is not JSON, or an object has a name twice.
+        InvalidInput: the JSON is too large.
+        UsageError: the file is unreadable, the JSON is invalid, or an object has a duplicate key.
     """
     from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
     from flowfabric.errors import InvalidInput
@@ -161,34 +162,34 @@ def json_payload(text: str, what: str, bytes_max: int | None = None) -> bytes:
         data, source = text.encode("utf-8", "surrogateescape"), ""
     if len(data) > limit:
         rule = f"at most {limit} bytes"
-        message = f"{what} is too large: {rule}. Store the data elsewhere, and send a reference to it."
-        raise InvalidInput(message, field=what, rule=rule)
-    if (fault := _fault_of(data)) is not None:
-        line, why = fault
-        where = source and (f" ({source}, line {line})" if line else f" ({source})")
+        message = f"{label} is too large: {rule}. Store the data elsewhere, and send a reference to it."
+        raise InvalidInput(message, field=label, rule=rule)
+    if (fault := _json_error(data)) is not None:
+        line, problem = fault
+        location = source and (f" ({source}, line {line})" if line else f" ({source})")
         advice = "Write text in double quotes, as in '\"text\"'." if line else "Rename or remove one."
-        raise UsageError(f"{what}{where} {why}. {advice}")
+        raise UsageError(f"{label}{location} {problem}. {advice}")
     return data
 
 
 def json_lines(path: str) -> list[bytes]:
-    """Read a file, or standard input (``-``), with one JSON value in each line that is not blank.
+    """Read JSON Lines from a file or from standard input (``-``), skipping blank lines.
 
     Raises:
-        UsageError: the file cannot be read, or a line is not JSON.
+        UsageError: the file is unreadable, or a line is not valid JSON.
     """
     from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 
     lines = [line.strip() for line in _file_bytes(path).splitlines()]
     for number, line in enumerate(lines, 1):
-        # A line that is too large is refused alone, when it is submitted.
-        if 0 < len(line) <= PAYLOAD_BYTES_MAX and (fault := _fault_of(line)) is not None:
+        # An oversized line is rejected on submission, without affecting the other lines.
+        if 0 < len(line) <= PAYLOAD_BYTES_MAX and (fault := _json_error(line)) is not None:
             raise UsageError(f"{_source_of(path)}, line {number} {fault[1]}. Nothing was submitted.")
     return [line for line in lines if line]
 
 
-def _fault_of(data: bytes) -> tuple[int, str] | None:
-    """Return the line, or 0 if it is unknown, and the description of a fault in JSON; None without one."""
+def _json_error(data: bytes) -> tuple[int, str] | None:
+    """Return the line number (0 if unknown) and description of a JSON error, or None if ``data`` is valid."""
     import msgspec
 
     from flowfabric.util.json_members import repeated_member
@@ -196,8 +197,8 @@ def _fault_of(data: bytes) -> tuple[int, str] | None:
     try:
         name = repeated_member(data, msgspec.json.decode(data))
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        place = _BYTE.search(str(error))
-        return data.count(b"\n", 0, int(place[1]) if place else len(data)) + 1, f"is not JSON: {error}"
+        offset = _BYTE.search(str(error))
+        return data.count(b"\n", 0, int(offset[1]) if offset else len(data)) + 1, f"is not JSON: {error}"
     return None if name is None else (0, f"has the name {name[:64]!r} twice in one object")
 
 
@@ -209,26 +210,26 @@ def _source_of(path: str) -> str:
 
 
 def _file_bytes(path: str, bytes_max: int | None = None) -> bytes:
-    """What a file or standard input says, in UTF-8 and without a byte-order mark.
+    """Read a file or standard input, and return its text as UTF-8 without a byte-order mark.
 
-    Of one that is certainly above ``bytes_max``, only a beginning that is above it too is returned.
+    If the input certainly exceeds ``bytes_max``, return only a prefix that also exceeds it.
 
     Raises:
-        UsageError: it cannot be read, or is no text that says its encoding.
+        UsageError: the input is unreadable, or its text encoding cannot be determined.
     """
     from flowfabric.errors import InvalidInput
     from flowfabric.util.textfiles import decode_text, read_bytes
 
-    size = -1 if bytes_max is None else 4 * (bytes_max + 2)  # UTF-32 has four bytes for one, and a mark
+    size = -1 if bytes_max is None else 4 * (bytes_max + 2)  # UTF-32 needs 4 bytes per character, plus a BOM
     try:
         data = sys.stdin.buffer.read(size) if path == "-" else read_bytes(path, size)
         return data if len(data) == size else decode_text(data, _source_of(path)).encode()
-    except InvalidInput as refusal:
-        raise UsageError(str(refusal)) from refusal
+    except InvalidInput as error:
+        raise UsageError(str(error)) from error
 
 
 def decoded_json(data: bytes | None, encoding: str | None) -> Any:
-    """The value in a JSON payload; None for no payload and for bytes that are not JSON."""
+    """Decode a JSON payload. Return None if the payload is absent or is not JSON."""
     import msgspec
 
     if data is None or encoding == "bytes":

@@ -1,4 +1,4 @@
-"""Approvals as programs see them: what is asked, what is answered, and what is decided."""
+"""The public types of approvals: requests, answers and decisions."""
 
 from __future__ import annotations
 
@@ -17,21 +17,25 @@ if TYPE_CHECKING:
 
 
 class Approval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What a person answers, unless ``payload_type`` asks for something else."""
+    """The default payload of a person's answer, used unless the approval sets another ``payload_type``."""
 
     approved: bool
     comment: str = ""
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """Who said what. In a ``Decision`` the payload has its ``payload_type``; in the inbox it is a dict."""
+    """One person's answer to an approval.
+
+    In a ``Decision``, the payload is an instance of the approval's ``payload_type``. In an ``OpenApproval``
+    it is a dict.
+    """
 
     by: str
     payload: Any
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """How an approval ended, with each person's last answer in order of arrival. It is true if approved."""
+    """The outcome of an approval, with each person's last answer in order of arrival. Truthy if approved."""
 
     approved: bool
     answers: list[Answer]
@@ -41,42 +45,42 @@ class Decision(msgspec.Struct, frozen=True):
 
 
 class ApprovalRequest(msgspec.Struct, frozen=True):
-    """What ``notify`` passes on to one person."""
+    """The request to one person that an approval passes to its ``notify`` callback."""
 
     person: str
     question: str
     link: str
-    """A secret that answers once, in this person's name. Empty unless ``FF_PUBLIC_URL`` is set."""
+    """A secret, single-use link that answers in this person's name. Empty unless ``FF_PUBLIC_URL`` is set."""
     reminder: int
-    """0 when the person is first asked, then 1, 2 and so on."""
+    """The number of the reminder: 0 for the first request, then 1, 2 and so on."""
 
     def __repr__(self) -> str:
         return f"<ApprovalRequest to {self.person!r}: {self.question!r}, reminder {self.reminder}>"
 
 
 class OpenApproval(msgspec.Struct, frozen=True, kw_only=True):
-    """An approval that waits for answers."""
+    """An approval that is waiting for answers."""
 
     execution_id: str
     kind: str
     name: str
     waitpoint_id: str
-    """Stands in for the name, to answer this very question and no other of that name."""
+    """An id to use instead of ``name``, to answer exactly this approval and no other with the same name."""
     question: str
     of: list[str]
-    """Who is asked by now, those of an escalation included."""
+    """The people who have been asked so far, including people added by an escalation."""
     quorum: int
     answers: list[Answer]
     missing: list[str]
-    """Those of ``of`` who may answer and have not done so."""
+    """The people in ``of`` who can answer and have not yet answered."""
     asked_at: datetime
     deadline: datetime | None
     schema: dict[str, Any]
-    """The JSON Schema of an answer, to build a form from."""
+    """The JSON Schema of an answer, from which a form can be built."""
 
 
 def open_approval(info: QuestionInfo) -> OpenApproval:
-    """An entry of the inbox, with its instants and its JSON decoded."""
+    """Convert a stored question to an ``OpenApproval``, decoding its timestamps and JSON."""
     return OpenApproval(
         execution_id=info.execution_id,
         kind=info.execution_kind,
@@ -96,7 +100,7 @@ def open_approval(info: QuestionInfo) -> OpenApproval:
 async def open_approvals(
     execute: Callable[[ListQuestionsArgs], Awaitable[QuestionsPage]], of: str | None
 ) -> AsyncIterator[OpenApproval]:
-    """All open approvals, or those that wait for one person, page by page."""
+    """Yield the open approvals, fetching them page by page; with ``of``, only that person's approvals."""
     cursor = None
     while True:
         page = await execute(ListQuestionsArgs(of=of, approvals_only=True, cursor=cursor))
@@ -107,7 +111,7 @@ async def open_approvals(
 
 
 def _parsed(text: str) -> Any:
-    """One entry that another client has written badly must not close the inbox for everybody."""
+    """Parse JSON, or return ``{}`` if it is invalid, so that one bad entry cannot break the whole list."""
     try:
         return json.loads(text)
     except (ValueError, RecursionError):

@@ -1,7 +1,7 @@
-"""The ids of failed ``submit_many`` calls, which make repeating them safe.
+"""A cache of the execution ids of failed ``submit_many`` calls, which makes it safe to repeat them.
 
-The ids of a failed call are remembered for a while. The same call gets them again, so the engine finds the
-executions that were stored, also those whose reply was lost, and creates only the others.
+A repeated call reuses the ids of the failed call. The engine then recognises the executions that were
+already stored, even if their reply was lost, and creates only the missing executions.
 """
 
 from __future__ import annotations
@@ -20,29 +20,29 @@ if TYPE_CHECKING:
     from flowfabric.contracts.executions import CreateExecutionArgs
 
 REMEMBERED_S: Final = 900.0
-"""How long after its latest failure the same call counts as a repetition, and not as new work."""
+"""How long after a call's latest failure an identical call counts as a retry instead of a new submission."""
 REMEMBERED_MAX: Final = 64
-"""How many failed calls are remembered, the latest."""
+"""The maximum number of failed calls to remember. The oldest are dropped first."""
 
 
 class _FailedBatch(NamedTuple):
     digest: bytes
     rest_digest: bytes
-    """Of the submissions that were not confirmed."""
+    """The digest of the submissions that were not confirmed."""
     ids: list[str]
     rest_ids: list[str]
     failed_at: float
 
 
 class FailedBatches:
-    """The failed calls of one app. Any thread may use it."""
+    """The recently failed ``submit_many`` calls of one app. Thread-safe."""
 
     def __init__(self) -> None:
         self._batches: list[_FailedBatch] = []
         self._lock = threading.Lock()
 
     def remember(self, commands: Sequence[CreateExecutionArgs], rest: Sequence[CreateExecutionArgs]) -> None:
-        """Note a failed call, and those of its submissions that were not confirmed."""
+        """Record a failed call's ``commands``, and the subset ``rest`` that was not confirmed."""
         ids, rest_ids = ([command.execution_id for command in part] for part in (commands, rest))
         batch = _FailedBatch(_digest(commands), _digest(rest), ids, rest_ids, time.monotonic())
         with self._lock:
@@ -55,16 +55,21 @@ class FailedBatches:
         digest, oldest = _digest(commands), time.monotonic() - REMEMBERED_S
         with self._lock:
             self._batches = [batch for batch in self._batches if batch.failed_at > oldest]
-            found = next((one for one in self._batches if digest in (one.digest, one.rest_digest)), None)
-            if found is None:
+            failed = next(
+                (batch for batch in self._batches if digest in (batch.digest, batch.rest_digest)), None
+            )
+            if failed is None:
                 return commands
-            self._batches.remove(found)
-        ids = found.ids if digest == found.digest else found.rest_ids
-        return [replace(command, execution_id=own) for command, own in zip(commands, ids, strict=True)]
+            self._batches.remove(failed)
+        ids = failed.ids if digest == failed.digest else failed.rest_ids
+        return [
+            replace(command, execution_id=execution_id)
+            for command, execution_id in zip(commands, ids, strict=True)
+        ]
 
 
 def _digest(commands: Sequence[CreateExecutionArgs]) -> bytes:
-    from flowfabric.core.rules.submissions import request_digest  # noqa: PLC0415 - it loads all rules
+    from flowfabric.core.rules.submissions import request_digest  # noqa: PLC0415 - imports all rules
 
     try:
         return hashlib.sha256(b"".join(map(request_digest, commands))).digest()
@@ -72,5 +77,5 @@ def _digest(commands: Sequence[CreateExecutionArgs]) -> bytes:
         TypeError,
         ValueError,
         OverflowError,
-    ):  # an option that the engine refuses; it equals no other call
+    ):  # an invalid option, which the engine will reject; match no other call
         return os.urandom(32)

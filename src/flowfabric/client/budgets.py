@@ -1,4 +1,4 @@
-"""Budgets and quota policies as users of ``FlowFabric`` hold them: by name."""
+"""The client's handles to budgets and quota policies, and the commands that create them."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ W = TypeVar("W", bound=StrEnum)
 
 
 class Budget:
-    """A budget of one namespace, by its name or id. Making one asks the store nothing.
+    """A handle to a budget, by name or id. Creating the handle does not query the store.
 
     Attributes:
-        name: the name or id.
-        budget_id: the id that the contracts know it by.
+        name: the name or id that the handle was created with.
+        budget_id: the budget's id, as used in the commands of ``flowfabric.contracts``.
     """
 
     def __init__(self, engine: EntryPoint, namespace: str, name: str) -> None:
@@ -62,24 +62,24 @@ class Budget:
         return f"<Budget {self.name!r} in {self._namespace!r}>"
 
     async def status(self) -> BudgetStatus:
-        """Limits, overrides, usage, breaches and the next reset.
+        """Return the budget's limits, overrides, usage, breach counts and next reset.
 
         Raises:
-            BudgetNotFound: there is no such budget.
+            BudgetNotFound: the budget does not exist.
         """
         return await self._engine.execute(
             GetBudgetStatusArgs(budget_id=self.budget_id), namespace=self._namespace
         )
 
     async def report(self, amounts: Amounts, *, key: str | None = None) -> ReportUsageResult:
-        """Count what was spent outside of any execution; handlers use ``task.report_usage``.
+        """Report usage that belongs to no execution. Handlers use ``task.report_usage`` instead.
 
         Args:
-            amounts: how much of which dimension.
-            key: a report with the same key and content counts once in 24 hours.
+            amounts: the usage to add, by dimension.
+            key: a deduplication key. Reports with the same key and amounts count once within 24 hours.
 
         Returns:
-            What became of it. ``UsageHardBreach`` says that nothing was counted.
+            The outcome of the report. ``UsageHardBreach`` means that the usage was not counted.
         """
         return await self._engine.execute(
             ReportUsageAdminArgs(
@@ -92,38 +92,38 @@ class Budget:
         )
 
     async def release(self, execution_id: str) -> dict[str, int]:
-        """Take back what an execution has spent in this period. Returns how much that was."""
+        """Subtract an execution's usage in the current period from the budget, and return the amounts."""
         released = await self._engine.execute(
             ReleaseBudgetArgs(budget_id=self.budget_id, execution_id=execution_id), namespace=self._namespace
         )
         return released.released if isinstance(released, SpendReleased) else {}
 
     async def reset(self) -> None:
-        """Begin a new period now: usage is zero again. Scheduled resets stay where they are."""
+        """Reset the budget's usage to zero now. The times of scheduled resets do not change."""
         await self._engine.execute(ResetBudgetArgs(budget_id=self.budget_id), namespace=self._namespace)
 
     async def change_limits(
         self, *, hard: Amounts | None = None, soft: Amounts | None = None, reason: str = ""
     ) -> None:
-        """Override limits by dimension; 0 means none. Those that are not named stay. The reason is logged.
+        """Override limits by dimension; 0 means no limit. Other limits stay unchanged. The reason is logged.
 
         Raises:
-            BudgetNotFound: there is no such budget.
+            BudgetNotFound: the budget does not exist.
         """
         hard, soft = amounts(hard, "hard"), amounts(soft, "soft")
         change = limits_change(await self.status(), hard, soft, reason)
         await self._engine.execute(change, namespace=self._namespace)
 
     async def remove_overrides(self, *settings: str, reason: str = "") -> tuple[Override, ...]:
-        """Return to the declared limits, and return the overrides that were removed.
+        """Restore the declared limits, and return the removed overrides.
 
         Args:
-            settings: such as ``hard.tokens`` or ``soft.tokens``; all overrides when none is named.
-            reason: why, for the operators' log.
+            settings: the limits to restore, such as ``hard.tokens`` or ``soft.tokens``. Defaults to all.
+            reason: the reason to record in the operator log.
 
         Raises:
-            BudgetNotFound: there is no such budget.
-            InvalidInput: it has no such setting.
+            BudgetNotFound: the budget does not exist.
+            InvalidInput: a setting is unknown.
         """
         command = RemoveBudgetOverridesArgs(budget_id=self.budget_id, settings=settings, reason=reason)
         return (await self._engine.execute(command, namespace=self._namespace)).removed
@@ -141,10 +141,10 @@ def budget_creation(
     reset_interval_ms: int = 0,
     scope: tuple[str, str] = ("", ""),
 ) -> CreateBudgetArgs:
-    """The command that creates a budget of this name.
+    """Return the command that creates a budget.
 
     Raises:
-        InvalidInput: a word is none of those that there are, or a limit is no number.
+        InvalidInput: a policy or mode is unknown, or a limit is not a number.
     """
     require(name, str, "name", "the name of a budget")
     hard, soft = amounts(hard, "hard"), amounts(soft, "soft")
@@ -159,14 +159,14 @@ def budget_creation(
         dimensions=dimensions,
         hard_limits=_limits(dimensions, hard),
         soft_limits=_limits(dimensions, soft),
-        on_hard_limit=_word(OnHardLimit, "on_hard_limit", on_hard_limit),
-        on_soft_limit=_word(OnSoftLimit, "on_soft_limit", on_soft_limit),
-        enforcement_mode=_word(EnforcementMode, "enforcement_mode", enforcement_mode),
+        on_hard_limit=_parse_choice(OnHardLimit, "on_hard_limit", on_hard_limit),
+        on_soft_limit=_parse_choice(OnSoftLimit, "on_soft_limit", on_soft_limit),
+        enforcement_mode=_parse_choice(EnforcementMode, "enforcement_mode", enforcement_mode),
     )
 
 
 def limits_change(current: BudgetStatus, hard: Amounts, soft: Amounts, reason: str) -> ChangeBudgetLimitsArgs:
-    """The command that sets these limits. It needs both limits of a dimension, so the other one is kept."""
+    """Return the command that sets these limits, filling in each dimension's other limit from ``current``."""
     dimensions = tuple(dict.fromkeys((*hard, *soft)))
     return ChangeBudgetLimitsArgs(
         budget_id=current.budget_id,
@@ -177,10 +177,10 @@ def limits_change(current: BudgetStatus, hard: Amounts, soft: Amounts, reason: s
     )
 
 
-def _word(known: type[W], field: str, word: str) -> W:
-    if word not in tuple(known):
-        raise errors.InvalidInput(field=field, value=repr(word), rule=f"one of {', '.join(known)}")
-    return known(word)
+def _parse_choice(choices: type[W], field: str, word: str) -> W:
+    if word not in tuple(choices):
+        raise errors.InvalidInput(field=field, value=repr(word), rule=f"one of {', '.join(choices)}")
+    return choices(word)
 
 
 def _limits(dimensions: tuple[str, ...], limits: Amounts) -> tuple[int, ...]:
@@ -188,7 +188,7 @@ def _limits(dimensions: tuple[str, ...], limits: Amounts) -> tuple[int, ...]:
 
 
 class Quota:
-    """A quota policy of one namespace, by its name or id. Making one asks the store nothing."""
+    """A handle to a quota policy, by name or id. Creating the handle does not query the store."""
 
     def __init__(self, engine: EntryPoint, namespace: str, name: str) -> None:
         require(name, str, "name", "the name or id of a quota policy")
@@ -201,17 +201,17 @@ class Quota:
         return f"<Quota {self.name!r} in {self._namespace!r}>"
 
     async def limits(self) -> QuotaPolicyLimits:
-        """The limits in force, the overrides, and how many are active.
+        """Return the limits in force, the overrides, and the number of active executions.
 
         Raises:
-            QuotaPolicyNotFound: there is no such policy.
+            QuotaPolicyNotFound: the policy does not exist.
         """
-        found = await self._engine.execute(
+        policy = await self._engine.execute(
             ReadQuotaPolicyLimitsArgs(quota_policy_id=self.quota_policy_id), namespace=self._namespace
         )
-        if found is None:
+        if policy is None:
             raise errors.QuotaPolicyNotFound(name=self.name)
-        return found
+        return policy
 
     async def change_limits(
         self,
@@ -221,17 +221,17 @@ class Quota:
         max_concurrent: int | None = None,
         reason: str = "",
     ) -> None:
-        """Override the limits that are named, for all keys too. Running work is not stopped.
+        """Override the given limits, for the policy and each of its keys. Running executions are not stopped.
 
         Args:
-            per: the length of the sliding window, in seconds or as a timedelta.
-            max_requests: how many claims there may be in one window; 0 for any number.
-            max_concurrent: how many executions may run at the same time; 0 for any number.
-            reason: why, for the operators' log.
+            per: the length of the rate limit's sliding window, in seconds or as a timedelta.
+            max_requests: the maximum number of claims per window; 0 for no limit.
+            max_concurrent: the maximum number of executions running at once; 0 for no limit.
+            reason: the reason to record in the operator log.
 
         Raises:
-            QuotaPolicyNotFound: there is no such policy.
-            InvalidQuotaSpec: a number breaks a rule.
+            QuotaPolicyNotFound: the policy does not exist.
+            InvalidQuotaSpec: a limit or the window is invalid.
         """
         window_ms = milliseconds(per, "per")
         command = ChangeQuotaLimitsArgs(
@@ -244,15 +244,16 @@ class Quota:
         await self._engine.execute(command, namespace=self._namespace)
 
     async def remove_overrides(self, *settings: str, reason: str = "") -> tuple[Override, ...]:
-        """Return to the declared limits, and return the overrides that were removed.
+        """Restore the declared limits, and return the removed overrides.
 
         Args:
-            settings: of ``window_seconds``, ``max_requests`` and ``max_concurrent``; all when none is named.
-            reason: why, for the operators' log.
+            settings: any of ``window_seconds``, ``max_requests`` and ``max_concurrent``. Defaults to all of
+                them.
+            reason: the reason to record in the operator log.
 
         Raises:
-            QuotaPolicyNotFound: there is no such policy.
-            InvalidInput: it has no such setting.
+            QuotaPolicyNotFound: the policy does not exist.
+            InvalidInput: a setting is unknown.
         """
         command = RemoveQuotaOverridesArgs(
             quota_policy_id=self.quota_policy_id, settings=settings, reason=reason
@@ -260,15 +261,15 @@ class Quota:
         return (await self._engine.execute(command, namespace=self._namespace)).removed
 
     async def busiest_keys(self, limit: int = 10) -> tuple[QuotaKeyUsage, ...]:
-        """Keys that are in use, with how much of their work runs and waits."""
-        asked = ListQuotaKeysArgs(quota_policy_id=self.quota_policy_id, limit=limit)
-        return (await self._engine.execute(asked, namespace=self._namespace)).keys
+        """Return the busiest quota keys, each with its numbers of running and waiting executions."""
+        query = ListQuotaKeysArgs(quota_policy_id=self.quota_policy_id, limit=limit)
+        return (await self._engine.execute(query, namespace=self._namespace)).keys
 
 
 def quota_creation(
     name: str, namespace: str, *, window_ms: int, max_requests: int, max_concurrent: int
 ) -> CreateQuotaPolicyArgs:
-    """The command that creates a quota policy of this name.
+    """Return the command that creates a quota policy.
 
     Raises:
         InvalidQuotaSpec: the window is not a whole number of seconds.

@@ -1,4 +1,4 @@
-"""Runs by filter: to go through, count, replay or cancel."""
+"""Bulk operations on the runs that match a filter: iterating, counting, replaying and cancelling."""
 
 from __future__ import annotations
 
@@ -20,25 +20,27 @@ from flowfabric.util.arguments import milliseconds, refusal
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Mapping
 
-    from flowfabric.client.runs import Asked, Run
+    from flowfabric.client.runs import CommandExecutor, Run
     from flowfabric.engine.interface import AnyEngine
 
 log = logging.getLogger("flowfabric")
 
 _Page = tuple[ExecutionFilter, list[tuple[str, str]], str | None]
-"""The filter with its times fixed, the kinds and ids of some runs, and the cursor behind them."""
+"""A page of runs: the filter with its times resolved, (kind, execution id) pairs, and the next cursor."""
 
 
 class Runs:
-    """The runs that fit a filter; ``async for`` gives them, the newest first. Each use looks anew.
+    """The runs that match a filter.
 
-    In a handler each use is journalled, like the calls of a ``Run``.
+    ``async for`` yields them newest first, and each use queries the store again.
+
+    In a handler, each use is journalled, like the methods of a ``Run``.
 
     Args:
-        engine: gives the engine to ask.
-        namespace: where to look.
-        wanted: the filter.
-        run_of: makes the run of a kind and an execution id.
+        engine: a function that returns the current engine.
+        namespace: the namespace to search.
+        wanted: the filter that runs must match.
+        run_of: a function that creates a ``Run`` from a kind and an execution id.
     """
 
     def __init__(
@@ -57,15 +59,15 @@ class Runs:
 
     async def __aiter__(self) -> AsyncIterator[Run[Any]]:
 
-        async def read(wanted: ExecutionFilter | None, cursor: str | None, sender: Sender) -> _Page:
-            wanted = wanted or self._filter.at(await sender.now())
+        async def read(selection: ExecutionFilter | None, cursor: str | None, sender: Sender) -> _Page:
+            selection = selection or self._filter.at(await sender.now())
             page = await sender.execute(
                 ListExecutionSummariesArgs(
-                    filter=wanted, cursor=cursor, limit=PAGE_ROWS_MAX, newest_first=True
+                    filter=selection, cursor=cursor, limit=PAGE_ROWS_MAX, newest_first=True
                 )
             )
             return (
-                wanted,
+                selection,
                 [(row.execution_kind, row.execution_id) for row in page.executions],
                 page.next_cursor,
             )
@@ -82,12 +84,12 @@ class Runs:
                 return
 
     async def count(self) -> int:
-        """How many there are."""
+        """Return the number of matching runs."""
 
         async def count(sender: Sender) -> int:
-            wanted, cursor, total = self._filter.at(await sender.now()), None, 0
+            selection, cursor, total = self._filter.at(await sender.now()), None, 0
             while True:
-                part = await sender.execute(CountExecutionsArgs(filter=wanted, cursor=cursor))
+                part = await sender.execute(CountExecutionsArgs(filter=selection, cursor=cursor))
                 total += part.count
                 if (cursor := part.next_cursor) is None:
                     return total
@@ -95,22 +97,22 @@ class Runs:
         return await journalled(self._sender, ("runs.count",), count, int, (self._filter,))
 
     async def replay(self, *, keep_journal: bool = False) -> int:
-        """Run those that have ended again, and return how many were replayed.
+        """Replay the matching runs that have ended, and return how many were replayed.
 
-        Once it has begun it is finished by a worker or the server, also if this process dies.
-        Attached children are left out: replay their parents.
+        Once started, the operation is finished by a worker or the server even if this process dies. Attached
+        children are skipped: replay their parents instead.
 
         Args:
-            keep_journal: whether recorded steps answer from the journal instead of running again.
+            keep_journal: whether recorded steps return their stored results instead of running again.
         """
         return await self._act(BulkAct.REPLAY, keep_journal=keep_journal)
 
     async def cancel(self, reason: str = "cancelled by its submitter") -> int:
-        """Cancel those that have not ended, and return how many were cancelled."""
+        """Cancel the matching runs that have not ended, and return how many were cancelled."""
         return await self._act(BulkAct.CANCEL, reason=reason)
 
     async def _act(self, act: BulkAct, **options: Any) -> int:
-        async def carry_out(sender: Sender) -> int:
+        async def perform(sender: Sender) -> int:
             request = StartBulkArgs(
                 bulk_id=sender.uuid(), namespace=sender.namespace, act=act, filter=self._filter, **options
             )
@@ -123,14 +125,14 @@ class Runs:
                 log.warning("%r has only %d children: replay their parents", self, bulk.children_left_out)
             return bulk.done
 
-        return await journalled(self._sender, (f"runs.{act}",), carry_out, int, (self._filter,))
+        return await journalled(self._sender, (f"runs.{act}",), perform, int, (self._filter,))
 
 
-async def complete_bulk(engine: Asked, request: StartBulkArgs) -> BulkView:
-    """Start a bulk action and do all its rounds, so that it needs no process with background duties."""
+async def complete_bulk(engine: CommandExecutor, request: StartBulkArgs) -> BulkView:
+    """Start a bulk action and drive it to its end, so that it needs no process with background duties."""
     bulk = await engine.execute(request, namespace=request.namespace)
     while bulk.state is BulkState.RUNNING:
-        # If the store has lost it in a failover, it is started again.
+        # If the store lost the bulk action in a failover, start it again.
         advanced = await engine.execute(AdvanceBulkArgs(bulk_id=request.bulk_id), namespace=request.namespace)
         bulk = await engine.execute(request, namespace=request.namespace) if advanced is None else advanced
     return bulk
@@ -143,10 +145,10 @@ def execution_filter(
     since: datetime | timedelta | float | None,
     **conditions: Any,
 ) -> ExecutionFilter:
-    """The filter for the arguments of ``FlowFabric.runs``.
+    """Build an execution filter from the arguments of ``FlowFabric.runs``.
 
     Raises:
-        InvalidInput: there is no such state, a time has no zone, or another value breaks a rule.
+        InvalidInput: the state is unknown, ``since`` is a naive datetime, or another value is invalid.
     """
     states = [*PublicState, "open", "retrying"]
     if state in ("open", "retrying"):
@@ -159,7 +161,7 @@ def execution_filter(
         conditions["since"] = (
             since.isoformat() if isinstance(since, datetime) else f"{milliseconds(since, 'since')}ms"
         )
-    wanted = ExecutionFilter(tags=dict(tags or {}), **conditions)
-    check(CountExecutionsArgs(filter=wanted))
-    wanted.at(0)
-    return wanted
+    selection = ExecutionFilter(tags=dict(tags or {}), **conditions)
+    check(CountExecutionsArgs(filter=selection))
+    selection.at(0)
+    return selection

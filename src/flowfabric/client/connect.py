@@ -1,6 +1,7 @@
-"""What an app opens when it starts: the engine of its store or server, and the background duties.
+"""Opening an app's engine, for a store or a server, and creating its background duties.
 
-It is imported then, since it brings all rules along, and whoever only declares handlers needs none.
+This module is imported only when an app starts, because it imports all rules, which code that only declares
+handlers does not need.
 """
 
 from __future__ import annotations
@@ -38,19 +39,19 @@ async def open_engine(
     metrics: Metrics | None,
     tracing: Tracing | None,
 ) -> AnyEngine:
-    """Start the engine of an app. The arguments are those of ``FlowFabric``."""
-    watching = [one.layer for one in (metrics, tracing) if one is not None]
-    layers = (*layers, *watching)
-    behind_server = store is None and is_server(url)
+    """Create and start an app's engine. The arguments are the same as for ``FlowFabric``."""
+    telemetry_layers = [instrument.layer for instrument in (metrics, tracing) if instrument is not None]
+    layers = (*layers, *telemetry_layers)
+    is_remote = store is None and is_server(url)
     engine: AnyEngine
-    if behind_server:
+    if is_remote:
         engine = server_engine(url, token, namespace=namespace, layers=layers, tracing=tracing)
     else:
         engine = Engine(store or store_for(url), namespace=namespace, layers=layers, observer=metrics)
     durability = await engine.start()
     if tracing is not None:
         tracing.backend = durability.store
-    if not behind_server:
+    if not is_remote:
         try:
             await seed_signing_key(engine)
         except BaseException:
@@ -67,23 +68,23 @@ def server_engine(
     layers: Iterable[Layer] = (),
     tracing: Tracing | None = None,
 ) -> AnyEngine:
-    """The engine behind a server; not started yet.
+    """Return an unstarted engine that sends its commands to a server.
 
     Raises:
-        StoreUnusable: the library for it is not installed.
+        StoreUnusable: the HTTP client library is not installed.
     """
     try:
-        from flowfabric.remote import HttpEngine  # noqa: PLC0415 - its library may be absent
+        from flowfabric.remote import HttpEngine  # noqa: PLC0415 - the HTTP client is an optional dependency
     except ModuleNotFoundError as missing:
         raise StoreUnusable(
             f"{missing.name} is not installed. Install flowfabric[http] to use a server."
         ) from missing
-    known_by = token or variable("FF_TOKEN")
-    return HttpEngine(url, token=known_by, namespace=namespace, layers=layers, tracing=tracing)
+    api_token = token or variable("FF_TOKEN")
+    return HttpEngine(url, token=api_token, namespace=namespace, layers=layers, tracing=tracing)
 
 
 async def seed_signing_key(engine: AnyEngine) -> None:
-    """Install the first signing key, unless there is one. Of two processes the first one wins."""
+    """Install the first signing key, unless a key exists. If two processes race, the first wins."""
     kids = await engine.execute(ListWaitpointHmacKidsArgs())
     if kids.current_kid is None:
         secret = variable("FF_WAITPOINT_HMAC_SECRET") or secrets.token_hex(32)
@@ -93,10 +94,10 @@ async def seed_signing_key(engine: AnyEngine) -> None:
 def scanners_of(
     engine: AnyEngine, *, reclaim_grace_ms: int, retention_ms: int | None, failed_retention_ms: int
 ) -> Scanners | None:
-    """The background duties of an engine, not started yet. A server sees to its own."""
+    """Return an engine's unstarted background duties, or None for a server, which runs its own duties."""
     if not isinstance(engine, Engine):
         return None
-    found = duties(
+    configured = duties(
         reclaim_grace_ms=reclaim_grace_ms, retention_ms=retention_ms, failed_retention_ms=failed_retention_ms
     )
-    return Scanners(engine, found)
+    return Scanners(engine, configured)

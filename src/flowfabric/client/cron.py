@@ -1,4 +1,4 @@
-"""``Cron`` and ``Every``: when a schedule runs."""
+"""``Cron`` and ``Every``, which define the times at which a schedule runs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CatchUpName: TypeAlias = Literal["latest", "none", "all"]
 
 
 class When:
-    """A ``Cron`` or an ``Every``."""
+    """The base class of ``Cron`` and ``Every``."""
 
     def __init__(self, overlap: str, catch_up: str, jitter: timedelta | float, **times: Any) -> None:
         require(overlap, Overlap, "overlap", f"one of {', '.join(Overlap)}")
@@ -42,10 +42,10 @@ class When:
         return hash(self.timing)
 
     def upcoming(self, count: int, *, after: datetime) -> list[datetime]:
-        """The next times after an instant, as the clocks of the zone show them, without jitter.
+        """Return the next ``count`` times after ``after``, in the schedule's time zone and without jitter.
 
         Raises:
-            InvalidInput: the instant has no zone.
+            InvalidInput: ``after`` is a naive datetime.
         """
         require(count, Annotated[int, msgspec.Meta(ge=0)], "count", "a whole number, 0 or more")
         times = times_after(self.timing, required_instant_ms(after, "after"))
@@ -53,23 +53,23 @@ class When:
 
 
 class Cron(When):
-    """The times of a cron expression.
+    """A schedule timing defined by a cron expression.
 
-    Without ``*`` in minute and hour it names times on the wall clock, which come once a day even when the
-    clocks change. With ``*`` in one of them it follows elapsed time.
+    If neither the minute nor the hour contains ``*``, the expression names wall-clock times, which occur once
+    a day even when daylight saving time changes. Otherwise it follows elapsed time.
 
     Args:
-        expression: minute, hour, day of month, month and day of week; names, ``L`` and ``#`` are allowed.
-            Or one of ``@hourly``, ``@daily``, ``@weekly``, ``@monthly`` and ``@yearly``. A step larger
-            than its field, as in ``*/90 * * * *``, gives a ``UserWarning``.
-        tz: an IANA zone, such as ``Europe/Berlin``.
-        overlap: while the run before has not ended, ``skip`` this one, ``queue`` it, ``cancel`` the one
-            before, or ``allow`` both.
-        catch_up: of the times that are over a minute late, run the ``latest``, ``none``, or ``all``.
-        jitter: seconds or timedelta; each run begins up to so much later.
+        expression: five fields (minute, hour, day of month, month and day of week), in which names, ``L`` and
+            ``#`` are allowed; or ``@hourly``, ``@daily``, ``@weekly``, ``@monthly`` or ``@yearly``. A step
+            larger than its field, as in ``*/90 * * * *``, causes a ``UserWarning``.
+        tz: an IANA time zone, such as ``Europe/Berlin``.
+        overlap: the policy if the previous run has not ended: ``skip`` the new run, ``queue`` it, ``cancel``
+            the previous run, or ``allow`` both.
+        catch_up: which missed times (over a minute late) to run: the ``latest``, ``none`` or ``all``.
+        jitter: the maximum delay added to the start of each run, in seconds or as a timedelta.
 
     Raises:
-        InvalidInput: the expression, the zone or an option is wrong.
+        InvalidInput: the expression, the time zone or an option is invalid.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class Cron(When):
     ) -> None:
         if not isinstance(expression, str) or not expression.strip():
             raise refusal("cron", expression, "five fields, such as '30 2 * * MON-FRI'")
-        tz = getattr(tz, "key", tz)  # of a ZoneInfo
+        tz = getattr(tz, "key", tz)  # also accept a ZoneInfo
         require(tz, Name, "tz", "the name of an IANA zone, such as 'Europe/Berlin'")
         super().__init__(overlap, catch_up, jitter, cron=" ".join(expression.split()), tz=tz)
         if warning := self.timing.warning:
@@ -91,16 +91,16 @@ class Cron(When):
 
 
 class Every(When):
-    """Each multiple of a period since 1970 in UTC, so that a restart moves nothing.
+    """A schedule timing with a fixed interval, aligned to the Unix epoch so that restarts do not shift it.
 
     Args:
-        period: seconds or timedelta, a second at least.
-        overlap: see ``Cron``.
-        catch_up: see ``Cron``.
-        jitter: see ``Cron``.
+        period: the interval, in seconds or as a timedelta; at least one second.
+        overlap: the policy if the previous run has not ended; see ``Cron``.
+        catch_up: which missed times to run; see ``Cron``.
+        jitter: the maximum delay added to the start of each run; see ``Cron``.
 
     Raises:
-        InvalidInput: the period or an option is wrong.
+        InvalidInput: the period or an option is invalid.
     """
 
     def __init__(
@@ -115,10 +115,10 @@ class Every(When):
 
 
 def timing_of(when: object, name: str = "when") -> ScheduleTiming:
-    """The timing of a ``Cron`` or an ``Every``.
+    """Return the ``ScheduleTiming`` of a ``Cron`` or an ``Every``.
 
     Raises:
-        InvalidInput: it is neither.
+        InvalidInput: ``when`` is of another type.
     """
     if not isinstance(when, When):
         raise refusal(name, when, 'Cron("30 2 * * *") or Every(timedelta(hours=1))')
@@ -126,10 +126,10 @@ def timing_of(when: object, name: str = "when") -> ScheduleTiming:
 
 
 def required_instant_ms(moment: datetime, name: str) -> int:
-    """An instant in milliseconds.
+    """Convert an aware datetime to milliseconds since the epoch.
 
     Raises:
-        InvalidInput: it is no datetime with a zone.
+        InvalidInput: ``moment`` is not a datetime with a time zone.
     """
     at = instant_ms(moment, name)
     if at is None:

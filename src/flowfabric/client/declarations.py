@@ -1,4 +1,4 @@
-"""Declarations as programs read them."""
+"""Reading the handler declarations that workers have published."""
 
 from __future__ import annotations
 
@@ -17,46 +17,46 @@ if TYPE_CHECKING:
 
 
 class Declaration(msgspec.Struct, frozen=True, kw_only=True):
-    """The published declaration of one version of a handler. An empty schema allows anything."""
+    """The published declaration of one version of a handler. An empty schema allows any value."""
 
     kind: str
     version: int
     description: str
     """The first paragraph of the handler's docstring."""
     input_schema: dict[str, Any]
-    """A JSON Schema. Only the worker checks the parts that are marked with ``x-unchecked``."""
+    """The JSON Schema of the input. Parts marked with ``x-unchecked`` are validated only by the worker."""
     input_is_optional: bool
-    """Whether the handler also runs without an input."""
+    """Whether the handler can run without an input."""
     result_schema: dict[str, Any]
     signal_schemas: dict[str, dict[str, Any]] | None
-    """The declared signals by name; None if the handler does not declare its signals."""
+    """The payload schemas of the declared signals, by name; None if the handler declares no signals."""
     lane: str
     priority: int
     capabilities: list[str]
     policy: ExecutionPolicy | None
-    """Retries, timeouts, budgets, quota and limits."""
+    """The handler's retries, timeouts, budgets, quota and limits."""
     published_at: datetime
     is_served: bool
-    """Whether a worker has this handler. A worker that was killed counts until another one notices."""
+    """Whether a worker has this handler. A killed worker still counts until another worker notices."""
     is_current: bool
-    """Whether submissions by name get their lane, priority and policy from it."""
+    """Whether submissions by kind name take their lane, priority and policy from this declaration."""
 
 
 async def read_declarations(sender: Sender, kind: str | None) -> list[DeclarationInfo]:
-    """All declarations of the sender's namespace, or those of one kind."""
-    found: list[DeclarationInfo] = []
+    """Return all declarations in the sender's namespace, or only the declarations of ``kind``."""
+    declarations: list[DeclarationInfo] = []
     cursor = None
     while True:
         page = await sender.execute(
             ListDeclarationsArgs(namespace=sender.namespace, kind=kind, cursor=cursor)
         )
-        found += page.declarations
+        declarations += page.declarations
         if (cursor := page.next_cursor) is None:
-            return found
+            return declarations
 
 
 def declaration_view(info: DeclarationInfo) -> Declaration:
-    """A stored declaration, with its schemas decoded."""
+    """Convert a stored declaration to a ``Declaration``, decoding its schemas."""
     declared = info.declaration
     policy = declared.policy or ExecutionPolicy()
     signals, rest = policy.signal_schemas, replace(policy, signal_schemas=None, routing_requirements=None)
@@ -79,9 +79,9 @@ def declaration_view(info: DeclarationInfo) -> Declaration:
 
 
 def _decoded(schema: str) -> dict[str, Any]:
-    """A schema that another client has written badly must not make the whole list unreadable."""
+    """Parse a schema, or return ``{}`` if it is invalid, so that one bad schema cannot break the list."""
     try:
-        found = json.loads(schema)
+        parsed = json.loads(schema)
     except (ValueError, RecursionError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return parsed if isinstance(parsed, dict) else {}

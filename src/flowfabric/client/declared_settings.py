@@ -1,4 +1,4 @@
-"""Declaring budgets, quotas and schedules: in ``on_start``, and again with each heartbeat of a worker."""
+"""Declaring budgets, quotas and schedules in ``on_start``, and renewing them with each worker heartbeat."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ log = logging.getLogger("flowfabric")
 worker_log = logging.getLogger("flowfabric.worker")
 
 _starting: Final[ContextVar[Sequence[object]]] = ContextVar("flowfabric_declaring", default=())
-"""Not empty while this code runs inside ``on_start``."""
+"""A marker that is non-empty while the current context is inside ``on_start``."""
 
 
 @contextmanager
@@ -42,12 +42,12 @@ def inside_on_start() -> Iterator[None]:
     try:
         yield
     finally:
-        mark.clear()  # for tasks that were begun there, and go on
+        mark.clear()  # tasks started in the block may outlive it, and share this list
         _starting.reset(token)
 
 
 class StartDeclarations:
-    """An app's declarations from ``on_start``. Iterating gives the commands that its workers renew."""
+    """An app's declarations from ``on_start``. Iterating yields the commands that its workers renew."""
 
     def __init__(self) -> None:
         self._by_subject: dict[str, Declaration] = {}
@@ -56,18 +56,21 @@ class StartDeclarations:
         return iter(list(self._by_subject.values()))
 
     async def create(self, engine: AnyEngine, creation: Creation) -> None:
-        """Declare something inside ``on_start``; elsewhere create it, which may raise a conflict."""
+        """Declare a budget, quota or schedule inside ``on_start``.
+
+        Elsewhere, create it, which may conflict.
+        """
         if not _starting.get():
             await engine.execute(creation)
             return
         declaration = _declaration_of(creation)
-        answer = cast("Declared | ScheduleUpdated", await engine.execute(declaration))
+        result = cast("Declared | ScheduleUpdated", await engine.execute(declaration))
         self._by_subject[_subject(declaration)] = declaration
-        _explain(log, declaration, answer)
+        _explain(log, declaration, result)
 
 
 class Renewals:
-    """Keeps the declarations of one worker in force: those of its app, and its handlers' schedules."""
+    """The renewal of one worker's declared values: its app's declarations, and its handlers' schedules."""
 
     def __init__(
         self,
@@ -87,34 +90,41 @@ class Renewals:
         self._of_handlers: dict[str, DeclareScheduleArgs] = {}
         self._invalid: set[str] = set()
 
-    async def send(self, patience_s: float) -> None:
-        """Send all declarations in one call, which only reads while they are in force. It never raises."""
+    async def send(self, timeout_s: float) -> None:
+        """Send all declarations in one call, and never raise.
+
+        Declarations already in force cause no write.
+        """
         engine, namespace = self._engine, self._namespace
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(timeout_s):
                 for kind, handler in list(self._handlers.items()):
                     if kind not in self._of_handlers:
-                        made = await schedule_declaration(engine, namespace, handler)
-                        self._of_handlers[kind] = replace(made, declarer=self._first)
-                commands: list[Declaration] = [replace(one, declarer=self._renewal) for one in self._of_app]
-                commands += [one for kind, one in self._of_handlers.items() if kind not in self._invalid]
-                answers = await engine.execute_many(commands, namespace=namespace) if commands else []
-        except Exception as error:  # noqa: BLE001 - declarations must not stop other work from being done
+                        declaration = await schedule_declaration(engine, namespace, handler)
+                        self._of_handlers[kind] = replace(declaration, declarer=self._first)
+                commands: list[Declaration] = [
+                    replace(command, declarer=self._renewal) for command in self._of_app
+                ]
+                commands += [
+                    command for kind, command in self._of_handlers.items() if kind not in self._invalid
+                ]
+                results = await engine.execute_many(commands, namespace=namespace) if commands else []
+        except Exception as error:  # noqa: BLE001 - a failed declaration must not stop other work
             for kind, handler in self._handlers.items():
                 known = self._of_handlers.get(kind)
                 if handler.schedule is not None and (known is None or not known.declarer.is_renewal):
                     worker_log.error("the schedule of %r is not in force: %r", kind, error)
             return
-        for command, answer in zip(commands, answers, strict=True):
+        for command, result in zip(commands, results, strict=True):
             if command.declarer.is_renewal or not isinstance(command, DeclareScheduleArgs):
-                continue  # what fails is sent again; an outage is logged where it is noticed
-            if isinstance(answer, ScheduleUpdated):
+                continue  # a failed command is resent next time; outages are logged elsewhere
+            if isinstance(result, ScheduleUpdated):
                 self._of_handlers[command.name] = replace(command, declarer=self._renewal)
                 if command.timing is not None:
-                    _explain(worker_log, command, answer)
+                    _explain(worker_log, command, result)
             elif command.timing is not None:
-                worker_log.error("the schedule of %r is not in force: %r", command.name, answer)
-            if isinstance(answer, errors.InvalidInput):
+                worker_log.error("the schedule of %r is not in force: %r", command.name, result)
+            if isinstance(result, errors.InvalidInput):
                 self._invalid.add(command.name)
 
 
@@ -141,15 +151,15 @@ def _subject(declaration: Declaration) -> str:
     return f"schedule {declaration.name!r}"
 
 
-def _explain(logger: logging.Logger, declaration: Declaration, answer: Declared | ScheduleUpdated) -> None:
-    """Log why the values in the code are not those in force."""
+def _explain(logger: logging.Logger, declaration: Declaration, result: Declared | ScheduleUpdated) -> None:
+    """Log a message if the declared values are not in force, because of another release or an override."""
     subject = _subject(declaration)
-    if not answer.is_accepted:
+    if not result.is_accepted:
         logger.warning(
             "%s keeps the values of another release: that release is newer or its workers still run, "
             "or this token may only submit",
             subject,
         )
-    elif differing := [str(one) for one in answer.overrides if one.value != one.declared]:
-        level = logging.WARNING if answer.changed else logging.INFO
+    elif differing := [str(override) for override in result.overrides if override.value != override.declared]:
+        level = logging.WARNING if result.changed else logging.INFO
         logger.log(level, "%s has overrides, which stay in force: %s", subject, "; ".join(differing))

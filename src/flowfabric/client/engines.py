@@ -1,8 +1,8 @@
-"""The engines of an app: one for each event loop that has started it.
+"""The engines of an app: one for each event loop that has started the app.
 
-Web servers give requests event loops of their own, tests have one each, and a plain handler makes one with
-``asyncio.run``. An engine works in the loop that started it; whoever has not started the app uses another
-loop's, which carries its calls over.
+An app may be used from many loops: some web servers give each request a loop, each test has its own, and a
+sync handler may call ``asyncio.run``. An engine runs in the loop that started it. Code in a loop that has
+not started the app uses another loop's engine, which forwards the calls to its own loop.
 """
 
 from __future__ import annotations
@@ -24,41 +24,41 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
-ONLY_THERE: Final = (
+FORKED_MEMORY_STORE: Final = (
     "The store is in the memory of the process that this one was forked from. Start FlowFabric after the "
     "fork, or use a store that processes can share, such as sqlite:///work.db."
 )
 
 _starting: Final[ContextVar[Sequence[Engines]]] = ContextVar("flowfabric_starting", default=())
-"""Whose ``on_start`` this code runs in."""
+"""The ``Engines`` whose ``on_start`` functions the current context is running."""
 
 
-class Started:
-    """An engine with its background duties, as one event loop has started it."""
+class LoopState:
+    """The engine and background duties that one event loop has started."""
 
     def __init__(self) -> None:
         self.owner = OwnerLoop()
-        self.changing = asyncio.Lock()
-        """Held by whoever starts or stops."""
+        self.lock = asyncio.Lock()
+        """The lock that is held while the engine starts or stops."""
         self.users = 0
         self.engine: AnyEngine | None = None
         self.scanners: Scanners | None = None
 
 
 class Engines:
-    """Starts and stops the engines of one app, and finds the one that is meant.
+    """The manager of an app's engines, which starts and stops them and finds the right engine for a caller.
 
-    It can carry out commands, too, for what outlasts an engine, such as a budget that somebody keeps.
+    It also executes commands itself, on behalf of objects that can outlive an engine, such as a ``Budget``.
 
     Args:
-        make_engine: starts an engine.
-        make_scanners: makes its background duties, if they are ours to do; they are not started yet.
-        is_shared: whether all event loops share one engine, because whoever opened the store again would have
-            another one.
-        on_start: runs when an engine has started, before its duties do.
+        make_engine: a function that creates and starts an engine.
+        make_scanners: a function that returns an engine's unstarted duties, or None if a server runs them.
+        is_shared: a function that returns whether all event loops must share one engine, because opening
+            the store again would create a separate store.
+        on_start: a function that runs after an engine has started, and before its duties start.
 
     Attributes:
-        simulated: the engine that stands in for all others while the app is in a simulation.
+        simulated: the engine that replaces all other engines while the app is in a simulation.
     """
 
     def __init__(
@@ -73,120 +73,122 @@ class Engines:
         self._make_engine = make_engine
         self._make_scanners = make_scanners
         self._is_shared = is_shared
-        self._started: dict[asyncio.AbstractEventLoop, Started] = {}
+        self._started: dict[asyncio.AbstractEventLoop, LoopState] = {}
 
     def find(self) -> AnyEngine | None:
-        """The engine of the running event loop, else that of another one, if there is any."""
+        """Return the running event loop's engine, or else another loop's engine, or else None."""
         if self.simulated is not None:
             return self.simulated
         loop = running_loop()
-        mine = None if loop is None else self._started.get(loop)
-        if mine is not None and mine.engine is not None:
-            return mine.engine
-        found = max(self._elsewhere(), key=lambda started: started.owner.is_alive, default=None)
-        return None if found is None else found.engine
+        state = None if loop is None else self._started.get(loop)
+        if state is not None and state.engine is not None:
+            return state.engine
+        other = max(self._other_states(), key=lambda started: started.owner.is_alive, default=None)
+        return None if other is None else other.engine
 
     def now(self) -> AnyEngine:
-        """The engine of the moment, for a run or a budget that may outlast the one it was made with.
+        """Return the current engine, for a handle that may outlive the engine that it was created with.
 
         Raises:
-            Unavailable: there is none.
+            Unavailable: no engine is running.
         """
-        found = self.find()
-        if found is None:
-            raise Unavailable("FlowFabric was stopped. Start it before using what it has given out.")
-        return found
+        engine = self.find()
+        if engine is None:
+            raise Unavailable(
+                "FlowFabric was stopped. Start it again before using its runs or other handles."
+            )
+        return engine
 
     async def start(self, *, scanners: bool) -> None:
-        """Start an engine in the running event loop, or take part in the one that there is.
+        """Start an engine in the running event loop, or add a user to the engine that is already running.
 
         Raises:
-            Unavailable: the store lives in the process that this one was forked from.
-            FlowFabricError: as the engine's own start does.
+            Unavailable: the store is in the memory of the process that this process was forked from.
+            FlowFabricError: the engine failed to start.
         """
         if self._is_kept_open():
             return
-        for host in self._elsewhere() if self._is_shared() else ():
+        for host in self._other_states() if self._is_shared() else ():
             if host.owner.is_of_another_process:
-                raise Unavailable(ONLY_THERE)
+                raise Unavailable(FORKED_MEMORY_STORE)
             if host.owner.is_alive:
                 await host.owner.carry(lambda: self.start(scanners=scanners))
                 return
-        mine = self._here()
-        async with mine.changing:
-            mine.users += 1
+        state = self._current_state()
+        async with state.lock:
+            state.users += 1
             try:
-                if mine.engine is None:
-                    await self._open(mine)
+                if state.engine is None:
+                    await self._open(state)
             except BaseException:
-                mine.users -= 1
+                state.users -= 1
                 raise
-            assert mine.engine is not None
-            if scanners and mine.scanners is None:
-                mine.scanners = self._make_scanners(mine.engine)
-                if mine.scanners is not None:
-                    mine.scanners.start()
+            assert state.engine is not None
+            if scanners and state.scanners is None:
+                state.scanners = self._make_scanners(state.engine)
+                if state.scanners is not None:
+                    state.scanners.start()
 
-    async def _open(self, mine: Started) -> None:
-        engine = mine.engine = await self._make_engine()
+    async def _open(self, state: LoopState) -> None:
+        engine = state.engine = await self._make_engine()
         starting = [self]
         token = _starting.set(starting)
         try:
             await self._on_start()
         except BaseException:
-            mine.engine = None
+            state.engine = None
             await engine.stop()
             raise
         finally:
-            starting.clear()  # for tasks that were begun there, and go on
+            starting.clear()  # tasks started in on_start may outlive it, and share this list
             _starting.reset(token)
 
     def _is_kept_open(self) -> bool:
-        """Whether starting and stopping do nothing: in a simulation, and in the start itself."""
+        """Return whether ``start`` and ``stop`` do nothing, as in a simulation and inside ``on_start``."""
         return self.simulated is not None or self in _starting.get()
 
     async def stop(self) -> None:
-        """Stop an engine once everyone who started it has stopped. Harmless if nothing is started."""
+        """Stop the engine once every ``start`` has had its ``stop``. Does nothing if no engine is running."""
         if self._is_kept_open():
             return
-        mine = self._here()
-        if mine.engine is None:
-            for host in self._elsewhere():
+        state = self._current_state()
+        if state.engine is None:
+            for host in self._other_states():
                 if host.owner.is_alive:
                     await host.owner.carry(self.stop)
                     return
-        async with mine.changing:
-            mine.users = max(0, mine.users - 1)
-            if mine.users or mine.engine is None:
+        async with state.lock:
+            state.users = max(0, state.users - 1)
+            if state.users or state.engine is None:
                 return
-            engine, mine.engine = mine.engine, None
-            scanners, mine.scanners = mine.scanners, None
+            engine, state.engine = state.engine, None
+            scanners, state.scanners = state.scanners, None
             try:
                 if scanners is not None:
                     await scanners.stop()
             finally:
                 await engine.stop()
 
-    def _here(self) -> Started:
-        """What the running event loop has started, or is about to."""
+    def _current_state(self) -> LoopState:
+        """Return the running event loop's state, creating it if necessary, and forget closed loops."""
         for loop, started in list(self._started.items()):
-            # What a fork has copied stays as it is: to let go of it would reach into the other process.
+            # Keep state inherited through a fork: releasing it would affect the parent process.
             if loop.is_closed() and not started.owner.is_of_another_process:
                 self._started.pop(loop, None)
-        return self._started.setdefault(asyncio.get_running_loop(), Started())
+        return self._started.setdefault(asyncio.get_running_loop(), LoopState())
 
-    def _elsewhere(self) -> list[Started]:
-        """What is started in other event loops than the running one."""
+    def _other_states(self) -> list[LoopState]:
+        """Return the states of the other event loops that have a running engine."""
         loop = running_loop()
-        others = [one for one in list(self._started.values()) if one.owner.loop is not loop]
-        return [one for one in others if one.engine is not None]
+        others = [state for state in list(self._started.values()) if state.owner.loop is not loop]
+        return [state for state in others if state.engine is not None]
 
     async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
-        """Carry out one command by the engine of the moment."""
+        """Execute one command on the current engine."""
         return await self.now().execute(command, **options)
 
     async def execute_many(
         self, commands: Sequence[Command[Any]], **options: Unpack[BatchOptions]
     ) -> list[Any]:
-        """Carry out many commands by the engine of the moment."""
+        """Execute several commands on the current engine."""
         return await self.now().execute_many(commands, **options)

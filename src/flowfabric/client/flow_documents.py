@@ -1,4 +1,4 @@
-"""Flows as documents: members by their names, and what each comes after.
+"""Flows as JSON documents, which list members by name with their dependencies.
 
 ```json
 {"kind": "order",
@@ -6,8 +6,8 @@
              "ship": {"kind": "ship", "after": "charge"}}}
 ```
 
-``after`` is a name, a list of names that all have to succeed, ``{"any_of": [...]}``, or
-``{"quorum": 2, "of": [...]}``. The command line reads such documents from files, the server from
+``after`` is a name, a list of names that must all succeed, ``{"any_of": [...]}``, or
+``{"quorum": 2, "of": [...]}``. The command line reads these documents from files, and the server from
 requests.
 """
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class JoinDocument(msgspec.Struct, forbid_unknown_fields=True):
-    """``{"any_of": ["a", "b"]}`` or ``{"quorum": 2, "of": ["a", "b", "c"]}``."""
+    """A join in a flow document: ``{"any_of": ["a", "b"]}`` or ``{"quorum": 2, "of": ["a", "b", "c"]}``."""
 
     any_of: list[str] = msgspec.field(default_factory=list)
     quorum: int = 0
@@ -37,7 +37,7 @@ class JoinDocument(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class MemberDocument(msgspec.Struct, forbid_unknown_fields=True):
-    """One member: its kind, its input, and what it comes after."""
+    """A member in a flow document, with its kind, input and dependencies."""
 
     kind: str
     input: Any = None
@@ -50,38 +50,38 @@ class MemberDocument(msgspec.Struct, forbid_unknown_fields=True):
 
     @property
     def upstreams(self) -> list[str]:
-        """The names of the members that it comes after."""
+        """The names of the members that this member depends on."""
         if isinstance(self.after, JoinDocument):
             return self.after.any_of or self.after.of
         return [self.after] if isinstance(self.after, str) else self.after
 
 
 class FlowDocument(msgspec.Struct, forbid_unknown_fields=True):
-    """A flow: its kind, and its members by name in any order."""
+    """A flow document: the flow's kind, and its members keyed by name, in any order."""
 
     kind: str
     members: dict[str, MemberDocument]
 
 
 def read_flow(data: bytes, creator: str) -> Flow:
-    """The flow that a JSON document describes.
+    """Parse a JSON flow document into a ``Flow``.
 
     Args:
-        data: the document.
-        creator: who submits its members, for the record.
+        data: the document, as JSON.
+        creator: the name to record as the submitter of the members.
 
     Raises:
-        ValueError: it describes none; the message says what is wrong with it.
+        ValueError: the document is invalid; the message explains why.
     """
     return build_flow(msgspec.json.decode(data, type=FlowDocument), creator)
 
 
 def build_flow(document: FlowDocument, creator: str) -> Flow:
-    """The flow that a document describes.
+    """Build the ``Flow`` that a document describes.
 
     Raises:
-        ValueError: a member comes after itself, or after one that is not there; or there are more members
-            or edges than one request may bring.
+        ValueError: a member depends on itself or on an unknown member, or the document has more members or
+            edges than one request allows.
     """
     if len(document.members) > MEMBERS_PER_REQUEST_MAX:
         raise ValueError(f"a flow has at most {MEMBERS_PER_REQUEST_MAX:,} members in one document")
@@ -106,18 +106,18 @@ def build_flow(document: FlowDocument, creator: str) -> Flow:
 
 
 def _in_order(members: dict[str, MemberDocument]) -> Iterator[str]:
-    """The names of all members, upstreams first. It takes as many steps as there are members and edges."""
+    """Yield the member names in topological order, upstream first, in time linear in members and edges."""
     order, unmet = TopologicalSorter[str](dict.fromkeys(members, ())), set(members)
     for name, member in members.items():
         order.add(name, *member.upstreams)
-    with suppress(CycleError):  # what is on a cycle or behind it never gets ready
+    with suppress(CycleError):  # members in or after a cycle never become ready
         order.prepare()
     while ready := [name for name in order.get_ready() if name in members]:
         yield from ready
         order.done(*ready)
         unmet.difference_update(ready)
     if unmet:
-        raise ValueError(f"member {min(unmet)!r} comes after itself, or after one that is not there")
+        raise ValueError(f"member {min(unmet)!r} comes after itself, or after an unknown member")
 
 
 def _join(member: MemberDocument, members: dict[str, Member[Any]]) -> Join:

@@ -1,4 +1,4 @@
-"""Flows as users build and hold them: members with their joins, submitted as a whole.
+"""Building and submitting flows, and ``FlowRun``, the client's handle to a submitted flow.
 
     flow = ff.flow("nightly")
     left = flow.add(fetch, "a")
@@ -6,8 +6,7 @@
     report = flow.add(write_report, after=[left, right])
     run = await ff.submit_flow(flow)
 
-The rule this module keeps: a member comes after members that were added before it, so what is
-built here has no cycle.
+A member can only depend on members that were added before it, so a flow built here has no cycle.
 """
 
 from __future__ import annotations
@@ -75,19 +74,20 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 ENDED: Final = frozenset({"completed", "failed", "cancelled"})
-"""The states that a flow does not leave by itself."""
+"""The terminal states of a flow."""
 
 PAGE: Final = 200
-"""How many members are read at once."""
-FAILURES_TOLD: Final = 3
-"""How many of the members that failed an error names."""
+"""The number of members to read per page."""
+FAILURES_SHOWN: Final = 3
+"""The maximum number of failed members to name in an error message."""
 
 
 class Member(Generic[R]):
-    """One execution of a flow that is being built; ``Flow.add`` makes it.
+    """One execution in a flow that is being built, as returned by ``Flow.add``.
 
     Attributes:
-        name: unique in its flow; ``task.inputs()`` of the members after it has its result under it.
+        name: the member's unique name in its flow. Downstream members find its result under this key in
+            ``task.inputs()``.
     """
 
     def __init__(self, flow: Flow, name: str, handler: Handler[..., R] | str) -> None:
@@ -100,60 +100,64 @@ class Member(Generic[R]):
 
 
 class Join(msgspec.Struct, frozen=True):
-    """Which members have to succeed before another one may run; see ``all_of`` and its siblings."""
+    """The condition on upstream members that lets a member run; see ``all_of``, ``any_of`` and ``quorum``."""
 
     upstreams: tuple[Member[Any], ...]
     policy: EdgeDependencyPolicy
 
 
 After: TypeAlias = "Member[Any] | Iterable[Member[Any]] | Join"
-"""One member, several of which all have to succeed, or a join."""
+"""A member's dependencies: one member, several members that must all succeed, or a join."""
 
 
 def all_of(*upstreams: Member[Any] | Iterable[Member[Any]]) -> Join:
-    """Every one of these has to succeed; a list of members means the same."""
+    """Return a join that requires all of these members to succeed. A plain list of members is equivalent."""
     return Join(_members_in(upstreams), AllOfEdges())
 
 
 def any_of(*upstreams: Member[Any] | Iterable[Member[Any]], cancel_remaining: bool = True) -> Join:
-    """One of these has to succeed.
+    """Return a join that requires one of these members to succeed.
 
     Args:
-        upstreams: the members, one by one or in a list.
-        cancel_remaining: cancel those that are still at work when the join is decided, unless
-            another join waits for them.
+        upstreams: the members, as separate arguments or in a list.
+        cancel_remaining: whether to cancel the upstream members that are unfinished when the join is decided,
+            unless another join still waits for them.
 
     Raises:
-        InvalidInput: there are none.
+        InvalidInput: no members were given.
     """
     policy = AnyOfEdges(on_satisfied=_on_satisfied(cancel_remaining=cancel_remaining))
     return Join(_required(_members_in(upstreams), 1), policy)
 
 
 def quorum(k: int, upstreams: Iterable[Member[Any]] | Member[Any], *, cancel_remaining: bool = True) -> Join:
-    """So many of these have to succeed; see ``any_of``."""
+    """Return a join that requires ``k`` of these members to succeed; see ``any_of``."""
     members = _members_in((upstreams,))
     if type(k) is not int or k < 1:
-        raise refusal("k", k, "how many have to succeed, 1 or more")
+        raise refusal("k", k, "the number of members that must succeed, 1 or more")
     policy = QuorumOfEdges(k=k, on_satisfied=_on_satisfied(cancel_remaining=cancel_remaining))
     return Join(_required(members, k), policy)
 
 
-def _members_in(given: Iterable[Any]) -> tuple[Member[Any], ...]:
-    """The members that were given, one by one or in lists."""
-    found: list[Member[Any]] = []
-    for one in given:
-        inner = one if isinstance(one, Iterable) and not isinstance(one, (str, bytes)) else (one,)
+def _members_in(arguments: Iterable[Any]) -> tuple[Member[Any], ...]:
+    """Flatten members and iterables of members into a tuple."""
+    members: list[Member[Any]] = []
+    for argument in arguments:
+        inner = (
+            argument
+            if isinstance(argument, Iterable) and not isinstance(argument, (str, bytes))
+            else (argument,)
+        )
         for member in inner:
             if not isinstance(member, Member):
-                raise TypeError(f"{member!r} is no member of a flow; give what `flow.add` has returned")
-            found.append(member)
-    return tuple(found)
+                raise TypeError(f"{member!r} is not a flow member; pass a value returned by `flow.add`")
+            members.append(member)
+    return tuple(members)
 
 
 def _required(members: tuple[Member[Any], ...], least: int) -> tuple[Member[Any], ...]:
     if len(members) < least:
-        raise refusal("upstreams", members, f"at least {least} of them, or the join can never be satisfied")
+        raise refusal("upstreams", members, f"at least {least} member(s), or the join can never be satisfied")
     return members
 
 
@@ -161,8 +165,8 @@ def _on_satisfied(*, cancel_remaining: bool) -> OnSatisfied:
     return OnSatisfied.CANCEL_REMAINING if cancel_remaining else OnSatisfied.LET_RUN
 
 
-class _Part(msgspec.Struct, frozen=True):
-    """What was said about one member."""
+class _MemberSpec(msgspec.Struct, frozen=True):
+    """The arguments that ``Flow.add`` received for one member."""
 
     member: Member[Any]
     value: Any
@@ -171,20 +175,20 @@ class _Part(msgspec.Struct, frozen=True):
 
 
 class Flow:
-    """A flow that is being built.
+    """A flow that is being built: a graph of executions with dependencies between them.
 
     Attributes:
-        kind: what kind of flow it is, for whoever looks at it.
-        members: what was added, by name.
+        kind: a descriptive label for the flow, shown when flows are listed.
+        members: the members added so far, keyed by name.
     """
 
     def __init__(self, kind: str) -> None:
         require(kind, Name, "kind", f"1 to {NAME_CHARS_MAX} characters without control characters")
         self.kind = kind
         self.members: dict[str, Member[Any]] = {}
-        self._parts: list[_Part] = []
-        self._names_made: Counter[str] = Counter()
-        """How many names of each kind have been tried."""
+        self._parts: list[_MemberSpec] = []
+        self._name_counts: Counter[str] = Counter()
+        """How many default member names have been generated for each kind."""
 
     @overload
     def add(
@@ -211,25 +215,28 @@ class Flow:
     def add(
         self,
         handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the word users know
+        input: Any = None,  # noqa: A002 - the natural name for users
         *,
         after: After = (),
         name: str | None = None,
         **options: Unpack[SubmitOptions],
     ) -> Member[Any]:
-        """Add a member.
+        """Add a member to the flow, and return it.
 
         Args:
-            handler: a registered handler, or the name of a kind that some worker handles.
-            input: what the handler gets; anything with a JSON form, or bytes.
-            after: the members that have to succeed first; ``task.inputs()`` gives their results.
-            name: its name in this flow; that of the kind, with a number if there are several.
-            **options: see ``SubmitOptions``; a member has no idempotency key and no id of its own.
+            handler: a registered handler, or the name of an execution kind that a worker handles.
+            input: the handler's input: any JSON-serialisable value, or bytes.
+            after: the members that must succeed first. ``task.inputs()`` returns their results.
+            name: the member's name in this flow. Defaults to its kind, with a number appended if that is
+                taken.
+            **options: see ``SubmitOptions``. ``idempotency_key`` and ``execution_id`` are not allowed.
 
         Raises:
-            TypeError: there is no such option, or it names one execution; or this is no handler or no member.
-            InvalidInput: an option has a wrong value.
-            ValueError: the name is taken or empty, or a member of another flow is to come first.
+            TypeError: an option is unknown or not allowed, ``handler`` is not a handler, or ``after``
+                contains
+                a value that is not a member.
+            InvalidInput: the value of an option is invalid.
+            ValueError: the name is taken or empty, or ``after`` contains a member of another flow.
         """
         require_handler(handler)
         require_options(options)
@@ -237,28 +244,26 @@ class Flow:
             raise TypeError("a member has no idempotency key and no id of its own; give the flow a key")
         join = after if isinstance(after, Join) else all_of(after)
         if len({upstream.name for upstream in join.upstreams}) < len(join.upstreams):
-            raise ValueError("a member can come after another one only once")
+            raise ValueError("an upstream member can be listed in `after` only once")
         for upstream in join.upstreams:
             if self.members.get(upstream.name) is not upstream:
                 raise ValueError(f"{upstream!r} is not a member of this flow")
         member: Member[Any] = Member(self, self._name(handler, name), handler)
         self.members[member.name] = member
-        self._parts.append(_Part(member, input, join, options))
+        self._parts.append(_MemberSpec(member, input, join, options))
         return member
 
-    def _name(self, handler: Handler[..., Any] | str, wanted: str | None) -> str:
-        if wanted is not None:
-            if not isinstance(wanted, str) or not wanted:
-                raise ValueError(
-                    f"a member needs a name, under which its result is handed down, not {wanted!r}"
-                )
-            if wanted in self.members:
-                raise ValueError(f"there is already a member named {wanted!r}")
-            return wanted
+    def _name(self, handler: Handler[..., Any] | str, requested: str | None) -> str:
+        if requested is not None:
+            if not isinstance(requested, str) or not requested:
+                raise ValueError(f"a member needs a name that is a non-empty string, not {requested!r}")
+            if requested in self.members:
+                raise ValueError(f"there is already a member named {requested!r}")
+            return requested
         kind = handler if isinstance(handler, str) else handler.kind
         while True:
-            self._names_made[kind] += 1
-            number = self._names_made[kind]
+            self._name_counts[kind] += 1
+            number = self._name_counts[kind]
             name = kind if number == 1 else f"{kind}-{number}"
             if name not in self.members:
                 return name
@@ -266,7 +271,7 @@ class Flow:
     async def submit(
         self, engine: Callable[[], AnyEngine], submissions: Submissions, idempotency_key: str | None
     ) -> FlowRun:
-        """See ``FlowFabric.submit_flow``."""
+        """Submit this flow; see ``FlowFabric.submit_flow``."""
         if (calls := handler_calls()) is None:
             command, ids = await self.command(engine(), submissions, idempotency_key)
             return self.run(engine, submissions, await engine().execute(command), ids)
@@ -276,7 +281,7 @@ class Flow:
             command, _ = await self.command(sender, submissions, idempotency_key, flow_id=own_id)
             if own_id is None:
                 return await sender.execute(command)
-            with suppress(IdempotencyConflict):  # it was submitted before a crash, with the inputs of then
+            with suppress(IdempotencyConflict):  # already submitted before a crash, with different inputs
                 await sender.execute(command)
             return FlowSubmitted(flow_id=own_id, execution_ids=())
 
@@ -293,19 +298,19 @@ class Flow:
         *,
         flow_id: str | None = None,
     ) -> tuple[SubmitFlowArgs, dict[str, str]]:
-        """The command that submits this flow as it is now, and the ids of its members by name.
+        """Return the command that submits this flow, and the members' execution ids by name.
 
         Raises:
-            InvalidInput: there are too many members or edges, or none.
-            Unencodable: an input cannot be stored.
+            InvalidInput: the flow has no members, or too many members or edges.
+            Unencodable: an input cannot be serialised.
         """
         if idempotency_key is not None:
             require(idempotency_key, IdempotencyKey, "idempotency_key", "a str of 256 characters at most")
-        is_found_again = bool(idempotency_key or flow_id)
+        needs_stable_ids = bool(idempotency_key or flow_id)
         flow_id = flow_id or _flow_id(submissions.namespace, idempotency_key)
-        clock = _OneInstant(clock)
+        clock = _FrozenClock(clock)
         ids = {
-            name: _member_id(flow_id, name) if is_found_again else new_execution_id(flow_id=flow_id)
+            name: _member_id(flow_id, name) if needs_stable_ids else new_execution_id(flow_id=flow_id)
             for name in self.members
         }
         executions = []
@@ -343,7 +348,7 @@ class Flow:
         outcome: SubmitFlowResult,
         ids: dict[str, str],
     ) -> FlowRun:
-        """The run that a submission of this flow has made or found."""
+        """Return the handle to the flow that a submission created or found."""
         return FlowRun(
             engine,
             submissions.namespace,
@@ -358,19 +363,19 @@ class Flow:
 
     @property
     def last(self) -> tuple[str, ...]:
-        """The names of the members that nobody comes after."""
-        waited_for = {up.name for part in self._parts for up in part.join.upstreams}
+        """The names of the final members, on which no other member depends."""
+        waited_for = {upstream.name for part in self._parts for upstream in part.join.upstreams}
         return tuple(name for name in self.members if name not in waited_for)
 
 
 def require_flow(flow: Any) -> None:
-    """Refuse what is no flow."""
+    """Raise ``TypeError`` unless the value is a ``Flow``."""
     if not isinstance(flow, Flow):
-        raise TypeError(f"{flow!r} is no flow; begin one with `ff.flow(kind)` and add members to it")
+        raise TypeError(f"{flow!r} is not a flow; create one with `ff.flow(kind)` and add members to it")
 
 
-class _OneInstant:
-    """A clock that is asked once, so that all members of a flow count their delays from the same instant."""
+class _FrozenClock:
+    """A clock that is read only once, so that the delays of all members of a flow start at the same time."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -389,28 +394,28 @@ def _flow_id(namespace: str, idempotency_key: str | None) -> str:
 
 
 _KEYED_FLOWS: Final = uuid.UUID("5f0c2c51-6a0e-4f6f-9a52-0d0d3e1f7a44")
-"""The root of the ids of flows that are named by a key."""
+"""The UUID namespace of flow ids that are derived from idempotency keys."""
 
 
 def _member_id(flow_id: str, name: str) -> str:
-    """The id by which whoever builds a flow again finds its member: with the same key, or in a later run."""
+    """Derive a member's execution id, which is stable across re-runs and resubmissions with one key."""
     return deterministic_execution_id(str(uuid.uuid5(uuid.UUID(flow_id), name)), flow_id=flow_id)
 
 
 class FlowRun:
-    """One submitted flow, by its id. In a handler its calls are journalled, like those of a ``Run``.
+    """A handle to a submitted flow. In a handler, its calls are journalled, like the calls of a ``Run``.
 
     Args:
-        engine: gives the engine to ask; called whenever the run is used.
-        namespace: the one it belongs to.
-        flow_id: the flow.
-        members: the runs of its members by name, where they are known.
-        last: the names of those that nobody comes after.
-        duplicate: True if submitting found that it existed already.
+        engine: a function that returns the current engine; it is called on every use.
+        namespace: the flow's namespace.
+        flow_id: the flow's id.
+        members: the members' runs, keyed by name, if the names are known.
+        last: the names of the final members, on which no other member depends.
+        duplicate: whether the submission found an existing flow instead of creating a new flow.
 
     Attributes:
-        flow_id: the flow.
-        duplicate: True if submitting found that it existed already.
+        flow_id: the flow's id.
+        duplicate: whether the submission found an existing flow instead of creating a new flow.
     """
 
     def __init__(
@@ -444,11 +449,11 @@ class FlowRun:
     def member(self, member: str) -> Run[Any]: ...
 
     def member(self, member: Member[Any] | str) -> Run[Any]:
-        """The run of a member, by its name.
+        """Return a member's run, given the member or its name.
 
         Raises:
-            LookupError: the flow has no such member, or was submitted elsewhere, so that names are
-                not known here; ``members`` lists them in any case.
+            LookupError: the flow has no such member, or this handle does not know the members' names because
+                it did not come from ``submit_flow``. ``members`` works in either case.
         """
         name = member.name if isinstance(member, Member) else member
         runs = self._members or {}
@@ -458,10 +463,10 @@ class FlowRun:
         return runs[name]
 
     async def members(self) -> AsyncIterator[FlowMemberInfo]:
-        """The members with their states and joins, in the order in which they were added.
+        """Yield the members with their states and joins, in the order in which they were added.
 
         Raises:
-            FlowNotFound: there is no such flow.
+            FlowNotFound: the flow does not exist.
         """
         name, cursor = ("flow.members", self.flow_id), None
         while True:
@@ -485,21 +490,24 @@ class FlowRun:
         return [member for page in pages for member in page.members if member.public_state in states]
 
     async def view(self) -> FlowSnapshot:
-        """How the flow stands.
+        """Return a snapshot of the flow's current state.
 
         Raises:
-            FlowNotFound: there is no such flow.
+            FlowNotFound: the flow does not exist.
         """
         return await journalled(self._sender, ("flow.view", self.flow_id), self._read_view, FlowSnapshot)
 
     async def _read_view(self, sender: Sender) -> FlowSnapshot:
-        found = await sender.execute(DescribeFlowArgs(flow_id=self.flow_id))
-        if found is None:
+        snapshot = await sender.execute(DescribeFlowArgs(flow_id=self.flow_id))
+        if snapshot is None:
             raise FlowNotFound(flow_id=self.flow_id)
-        return found
+        return snapshot
 
     async def state(self) -> str:
-        """``running``, ``completed``, ``failed`` or ``cancelled``; ``open`` while members may be added."""
+        """Return the flow's state: ``running``, ``completed``, ``failed`` or ``cancelled``.
+
+        The state is ``open`` while members may still be added.
+        """
 
         async def read(sender: Sender) -> str:
             return (await self._read_view(sender)).public_flow_state
@@ -507,7 +515,7 @@ class FlowRun:
         return await journalled(self._sender, ("flow.state", self.flow_id), read, str)
 
     async def wait(self) -> FlowSnapshot:
-        """Wait for the end, whatever it is. Members of a cancelled flow may still be at work."""
+        """Wait for the flow to end with any outcome. Members of a cancelled flow may still be running."""
         if (calls := handler_calls()) is None:
             return await self._wait_here()
         awaited = Awaited(f"the flow {self.flow_id}", self._look, FlowSnapshot, self._wait_here)
@@ -515,12 +523,16 @@ class FlowRun:
         return view
 
     async def _look(self, sender: Sender) -> Ended | Open:
-        """A flow wakes nobody, so a handler waits for its last open member: none comes after that one."""
+        """Return the flow's outcome, or else the member whose end a handler should wait for.
+
+        The end of a flow wakes no handler, so the handler waits for the last unfinished member, on which no
+        other unfinished member can depend.
+        """
         view = await self._read_view(sender)
         if view.public_flow_state in ENDED:
             return Ended(view, view.cancelled_at)
         open_members = await self._members_in(sender, set(PublicState) - RUN_ENDED)
-        # Cancelling a flow may spare its members.
+        # The flow can end before that member does, because cancelling a flow may spare its members.
         return Open(open_members[-1].execution_id if open_members else None, may_end_earlier=True)
 
     async def _wait_here(self) -> FlowSnapshot:
@@ -534,24 +546,27 @@ class FlowRun:
             return view
 
     async def result(self, timeout: timedelta | float | None = None) -> dict[str, Any]:
-        """Wait for the end and return the results of the members that nobody comes after, by name.
+        """Wait for the flow to end, and return the results of its final members, keyed by name.
 
-        A member that was cancelled because its join did not need it any more is left out.
+        A member is final if no other member depends on it. A member that was cancelled because its join no
+        longer needed it is omitted.
 
         Args:
-            timeout: seconds or a timedelta to wait; None waits for ever. The flow goes on in any case.
+            timeout: how long to wait, in seconds or as a timedelta; None waits for ever. A timeout does not
+                cancel the flow.
 
         Raises:
-            TimeoutError: the time was over first.
-            FlowRunFailed, FlowRunCancelled: it ended otherwise.
-            LookupError: the flow was submitted elsewhere, so that names are not known here.
+            TimeoutError: the timeout expired before the flow ended.
+            FlowRunFailed, FlowRunCancelled: the flow ended without completing.
+            LookupError: this handle does not know the members' names, because it did not come from
+                ``submit_flow``.
         """
         if self._members is None:
             raise LookupError(f"flow {self.flow_id} was submitted elsewhere; read its members one by one")
 
         async def look(sender: Sender) -> Ended | Open:
-            found = await self._look(sender)
-            return found if isinstance(found, Open) else await self._outcome(sender, found.value)
+            status = await self._look(sender)
+            return status if isinstance(status, Open) else await self._outcome(sender, status.value)
 
         views: dict[str, RunView]
         if (calls := handler_calls()) is None:
@@ -564,7 +579,7 @@ class FlowRun:
         return {name: self.member(name).result_of(views[name]) for name in self._last if name in views}
 
     async def _outcome(self, sender: Sender, view: FlowSnapshot) -> Ended:
-        """The last members that have succeeded, by name, or the error of a flow that has not."""
+        """Return the views of the completed final members by name, or the error of an unsuccessful flow."""
         if view.public_flow_state == "cancelled":
             cancelled = FlowRunCancelled(flow_id=self.flow_id, reason=view.cancel_reason)
             return Ended(None, view.cancelled_at, cancelled)
@@ -573,21 +588,24 @@ class FlowRun:
             return Ended(None, None, failed)
         reads = [ReadRunArgs(execution_id=self.member(name).execution_id) for name in self._last]
         views = dict(zip(self._last, await asyncio.gather(*map(sender.execute, reads)), strict=True))
-        completed = {name: one for name, one in views.items() if one.public_state is PublicState.COMPLETED}
-        return Ended(completed, max((one.completed_at or 0 for one in views.values()), default=None))
+        completed = {
+            name: member for name, member in views.items() if member.public_state is PublicState.COMPLETED
+        }
+        return Ended(completed, max((member.completed_at or 0 for member in views.values()), default=None))
 
     async def _failures(self, sender: Sender, view: FlowSnapshot) -> str:
-        """Which members have failed, and why. Or else which were cancelled, or are still skipped."""
+        """Describe a flow's failure by its failed members, or else by its cancelled or skipped members."""
         names = {run.execution_id: name for name, run in (self._members or {}).items()}
-        wanted = [state for state in (PublicState.FAILED, PublicState.EXPIRED) if view.outcomes.get(state)]
-        wanted = wanted or [PublicState.CANCELLED if view.outcomes.get("cancelled") else PublicState.SKIPPED]
-        count = sum(view.outcomes.get(state, 0) for state in wanted)
-        told = [
-            f"{names.get(one.execution_id, one.execution_kind)!r} {one.public_state}: {one.failure_reason}"
-            for one in (await self._members_in(sender, wanted))[: min(count, FAILURES_TOLD)]
+        states = [state for state in (PublicState.FAILED, PublicState.EXPIRED) if view.outcomes.get(state)]
+        states = states or [PublicState.CANCELLED if view.outcomes.get("cancelled") else PublicState.SKIPPED]
+        count = sum(view.outcomes.get(state, 0) for state in states)
+        reasons = [
+            f"{names.get(member.execution_id, member.execution_kind)!r} "
+            f"{member.public_state}: {member.failure_reason}"
+            for member in (await self._members_in(sender, states))[: min(count, FAILURES_SHOWN)]
         ]
-        rest = f"; and {count - len(told)} more" if count > len(told) else ""
-        return f"Flow {self.flow_id} failed. Of its {view.node_count} members, {'; '.join(told)}{rest}"
+        rest = f"; and {count - len(reasons)} more" if count > len(reasons) else ""
+        return f"Flow {self.flow_id} failed. Of its {view.node_count} members, {'; '.join(reasons)}{rest}"
 
     async def cancel(
         self,
@@ -596,17 +614,17 @@ class FlowRun:
         policy: FlowCancellationPolicy | str = FlowCancellationPolicy.CANCEL_ALL,
         wait: bool = False,
     ) -> CancelFlowResult:
-        """Cancel the flow. One that has ended stays as it is.
+        """Cancel the flow. A flow that has already ended is not changed.
 
         Args:
-            reason: why, for the record.
-            policy: ``cancel_all`` cancels all members that have not ended, ``cancel_pending`` those
-                that have not begun, ``cancel_flow_only`` none.
-            wait: try every member before answering; else that is done soon.
+            reason: the reason to record with the cancellation.
+            policy: which members to cancel: ``cancel_all`` for all unfinished members, ``cancel_pending`` for
+                members that have not started, or ``cancel_flow_only`` for no members.
+            wait: whether to try cancelling every member before returning, instead of in the background.
 
         Raises:
-            FlowNotFound: there is no such flow.
-            InvalidInput: there is no such policy.
+            FlowNotFound: the flow does not exist.
+            InvalidInput: the policy is unknown.
         """
         try:
             chosen = FlowCancellationPolicy(policy)

@@ -1,12 +1,12 @@
-"""Links that let somebody outside answer a waitpoint.
+"""Links with which an outside person can answer a waitpoint.
 
-A link is an address of the server with everything else behind the ``#``: the part that browsers
-keep to themselves. So the token is in no request line, no log, and no ``Referer``. Opening the link
-answers nothing; the page sends the answer in a body, and the waitpoint takes it once.
+A link is the server's URL with all data in the fragment (after ``#``), which browsers do not send. The
+token therefore appears in no request line, log or ``Referer`` header. Opening the link does not answer: the
+page sends the answer in a request body, and the waitpoint accepts it once.
 
-The token is the signature: it is valid for one waitpoint, for as long as that is open and the key
-it was signed with is. The question and the choices are only shown; a holder may answer what they
-like, so a handler checks what it gets.
+The token is the only signature. It is valid for one waitpoint, as long as that waitpoint is open and the
+signing key is valid. The question and the choices are only for display: the link's holder can send any
+payload, so the handler must validate the answer.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
 PUBLIC_URL: Final = "FF_PUBLIC_URL"
 PAGE: Final = "/w/"
 LINK_CHARS_MAX: Final = 8_000
-"""What mail programs and messengers still pass on."""
+"""The maximum length of a link that email programs and messengers still pass on intact."""
 
 
 class _Fragment(msgspec.Struct, omit_defaults=True):
-    """What is behind the ``#``, with short names."""
+    """The data in a link's URL fragment, with short field names to keep the link small."""
 
     execution_id: str = msgspec.field(name="e")
     waitpoint_id: str = msgspec.field(name="w")
@@ -51,33 +51,33 @@ def make_link(
     public_url: str | None = None,
     person: str | None = None,
 ) -> str:
-    """The link that answers a waitpoint. Treat it like the token that is in it: as a secret.
+    """Build the link that answers a waitpoint. The link contains the token, so treat it as a secret.
 
     Args:
-        execution_id: what waits.
-        waitpoint_id: where the answer arrives.
-        token: the waitpoint's.
-        name: the name of the signal that is the answer.
-        question: what is asked, as the page shows it.
-        choices: what can be chosen, with the payload that each choice sends; without any, the page
-            asks for a text.
-        public_url: where outsiders reach the server; ``FF_PUBLIC_URL`` when absent.
-        person: the only name under which the link answers; it is a part of what is signed.
+        execution_id: the id of the waiting execution.
+        waitpoint_id: the id of the waitpoint that receives the answer.
+        token: the waitpoint's token.
+        name: the name of the signal that carries the answer.
+        question: the question to show on the link's page.
+        choices: the answers to offer, each mapped to the payload that it sends. Without choices, the page
+            shows a text field.
+        public_url: the server's public URL. Defaults to ``FF_PUBLIC_URL``.
+        person: the only name under which the link can answer. The name is covered by the signature.
 
     Raises:
-        InvalidInput: nobody has said where the server is, or the link would be too long.
-        TypeError: a payload has no JSON form.
+        InvalidInput: the public URL is missing or invalid, or the link would be too long.
+        TypeError: a payload is not JSON-serialisable.
     """
-    from flowfabric.core.tokens import personal_token  # noqa: PLC0415 - it loads all records
+    from flowfabric.core.tokens import personal_token  # noqa: PLC0415 - imports all records
 
     base = public_url or variable("FF_PUBLIC_URL") or ""
     if not base.startswith(("http://", "https://")):
         raise InvalidInput(
             field="public_url",
             value=repr(base),
-            rule=f"the address of the server for outsiders, here or in {PUBLIC_URL}",
+            rule=f"the server's public http(s) URL, given here or in {PUBLIC_URL}",
         )
-    told = _Fragment(
+    content = _Fragment(
         execution_id=execution_id,
         waitpoint_id=waitpoint_id,
         token=token if person is None else personal_token(token, person),
@@ -86,7 +86,7 @@ def make_link(
         question=question,
         choices=dict(choices or {}),
     )
-    fragment = base64.urlsafe_b64encode(msgspec.json.encode(told)).rstrip(b"=").decode()
+    fragment = base64.urlsafe_b64encode(msgspec.json.encode(content)).rstrip(b"=").decode()
     link = f"{base.rstrip('/')}{PAGE}#{fragment}"
     if len(link) > LINK_CHARS_MAX:
         raise InvalidInput(field="choices", rule=f"a link of at most {LINK_CHARS_MAX} characters")

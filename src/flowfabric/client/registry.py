@@ -1,4 +1,4 @@
-"""Registering handlers, which an app and its blocking twin do in the same way."""
+"""Handler registration, shared by the async and sync apps."""
 
 from __future__ import annotations
 
@@ -115,11 +115,11 @@ class Registration(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Handler[P, R]: ...
 
 
-class Registering:
-    """The handlers of an app, by the kind of executions that each of them runs.
+class HandlerRegistry:
+    """An app's registered handlers.
 
     Attributes:
-        handlers: what was registered.
+        handlers: the registered handlers, keyed by execution kind.
     """
 
     def __init__(self, handlers: dict[str, Handler[..., Any]] | None = None) -> None:
@@ -160,7 +160,7 @@ class Registering:
         require(process, bool, "process", "True or False")
         require(priority, int, "priority", "a whole number")
         if version is not None:
-            require(version, Version, "version", "a whole number from 1 on")
+            require(version, Version, "version", "a whole number of at least 1")
         if quota_key is not None and not callable(quota_key):
             raise refusal(
                 "quota_key", quota_key, "a function of the input, such as lambda order: order.customer"
@@ -170,19 +170,17 @@ class Registering:
         policy = handler_policy(retry_on=retry_on, **values)
 
         def register(target: Callable[..., Any]) -> Handler[..., Any]:
-            if isinstance(target, Handler):  # of another app: both run the same function
+            if isinstance(target, Handler):  # registered with another app; share its function
                 target = target.function
             if not callable(target):
-                raise TypeError(
-                    f"{target!r} is no function; write @ff.handler above the one that does the work"
-                )
+                raise TypeError(f"{target!r} is not a function; use @ff.handler to decorate a function")
             kind = name or getattr(target, "__name__", "")
             if not kind:
                 raise ValueError(f"{target!r} has no name; give it one with name=")
             require(kind, Name, "name", f"1 to {NAME_CHARS_MAX} characters without control characters")
             if kind in self.handlers:
                 raise ValueError(f"there is already a handler named {kind!r}")
-            made: Handler[..., Any] = Handler(
+            handler: Handler[..., Any] = Handler(
                 target,
                 kind=kind,
                 lane=lane,
@@ -194,15 +192,15 @@ class Registering:
                 process=process,
                 retry_on=retry_on,
             )
-            self.handlers[kind] = made
-            return made
+            self.handlers[kind] = handler
+            return handler
 
         return register if function is None else register(function)
 
     def flow(self, kind: str) -> Flow:
-        """Begin to build a flow; ``submit_flow`` submits it.
+        """Create an empty flow. Add members with ``Flow.add``, and submit it with ``submit_flow``.
 
         Args:
-            kind: what kind of flow it is, for whoever looks at it.
+            kind: a descriptive label for the flow, shown when flows are listed.
         """
         return Flow(kind)

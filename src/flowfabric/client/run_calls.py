@@ -1,8 +1,8 @@
-"""Calls to runs, flows and schedules, which are journalled when a handler makes them.
+"""Calls on runs, flows and schedules, which are journalled when a handler makes them.
 
-``Run``, ``FlowRun`` and the app describe each call once, as a function of a ``Sender``. Outside of handlers,
-inside of steps and in handlers without a ``task``, that function is simply called. Otherwise it is handed to
-the handler's ``RunCalls``; see ``flowfabric.task.run_calls``.
+``Run``, ``FlowRun`` and the app each describe a call as a function of a ``Sender``. Outside handlers, inside
+steps, and in handlers without a ``Task``, that function is called directly. Otherwise it is passed to the
+handler's ``RunCalls``; see ``flowfabric.task.run_calls``.
 """
 
 from __future__ import annotations
@@ -26,11 +26,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CallName: TypeAlias = tuple[str, ...]
-"""The method, such as ``run.signal``, and what it acts on. Journals keep it, so it must never change."""
+"""A call's journal name: its method, such as ``run.signal``, and its target.
+
+Stored, so it must never change.
+"""
 
 
 class Sender:
-    """Sends the commands of one call to a namespace of an engine."""
+    """An engine and a namespace, through which one call sends its commands."""
 
     __slots__ = ("engine", "namespace")
 
@@ -39,29 +42,32 @@ class Sender:
         self.namespace = namespace
 
     def execute(self, command: Command[T], *, namespace: str | None = None) -> Awaitable[T]:
-        """Carry out one command."""
+        """Execute one command."""
         return self.engine().execute(command, namespace=namespace or self.namespace)
 
     def execute_many(self, commands: Sequence[Command[T]]) -> Awaitable[list[T | Exception]]:
-        """Carry out commands that are idempotent. Each has its outcome, or the exception that refused it."""
+        """Execute idempotent commands, and return a result or an exception for each."""
         return self.engine().execute_many(commands, namespace=self.namespace)
 
     async def now(self) -> int:
-        """The store's clock, in milliseconds."""
+        """Return the store's current time in milliseconds."""
         return await self.engine().now()
 
     def uuid(self, index: int = 0) -> str:
-        """The id of something that the call creates. A journalled call gets the same ones in every run."""
+        """Return an id for an object that the call creates.
+
+        A journalled call gets the same ids in a re-run.
+        """
         return new_uuid4()
 
 
 class Ended(NamedTuple):
-    """A run or flow has ended.
+    """The outcome of a run or flow that has ended.
 
     Attributes:
-        value: what the wait returns.
-        at: when it ended; None if the store does not say.
-        error: what the wait raises instead.
+        value: the value that the wait returns.
+        at: the end time in milliseconds, or None if the store does not record it.
+        error: the exception that the wait raises instead of returning ``value``.
     """
 
     value: Any
@@ -76,11 +82,11 @@ class Ended(NamedTuple):
 
 
 class Open(NamedTuple):
-    """A run or flow has not ended.
+    """The status of a run or flow that has not ended.
 
     Attributes:
-        execution_id: the execution at whose end it is worth looking again; None if there is none.
-        may_end_earlier: whether it can also end while that execution goes on.
+        execution_id: the execution whose end should trigger the next check, if there is any.
+        may_end_earlier: whether the run or flow can end while that execution is still unfinished.
     """
 
     execution_id: str | None
@@ -88,13 +94,13 @@ class Open(NamedTuple):
 
 
 class Awaited(NamedTuple):
-    """The end of a run or flow, as something to wait for.
+    """A description of how to wait for the end of a run or flow.
 
     Attributes:
-        what: names it in a ``TimeoutError``.
-        look: reads whether it has ended.
+        what: the name of the run or flow, for the message of a ``TimeoutError``.
+        look: a function that checks whether the run or flow has ended.
         returns: the type of ``Ended.value``.
-        wait_here: waits for the end without leaving the worker.
+        wait_here: a function that waits for the end in this process, without suspending the handler.
     """
 
     what: str
@@ -104,10 +110,10 @@ class Awaited(NamedTuple):
 
 
 class RunCalls(Protocol):
-    """Makes the calls of one run of a handler as parts of its journal.
+    """The recorder that journals a handler's calls on runs, flows and schedules.
 
     Attributes:
-        loop: the event loop of its worker.
+        loop: the event loop of the handler's worker.
     """
 
     loop: asyncio.AbstractEventLoop
@@ -120,20 +126,20 @@ class RunCalls(Protocol):
         returns: Any,
         arguments: tuple[Any, ...],
     ) -> T:
-        """See ``journalled``."""
+        """Make a call once and journal its outcome; see ``journalled``."""
 
     async def send(self, sender: Sender, name: CallName, command: Command[T]) -> T:
-        """See ``send``."""
+        """Execute a command once and journal its outcome; see ``send``."""
 
     async def wait(self, sender: Sender, name: CallName, awaited: Awaited, timeout_ms: int | None) -> Any:
-        """Return the recorded end of a run or flow. Until there is one, the handler leaves its worker."""
+        """Return the recorded outcome of a run or flow, suspending the handler until there is an outcome."""
 
     def block(self, make: Callable[[], Awaitable[T]]) -> T:
-        """Have the worker's event loop await something for the thread that calls."""
+        """Await ``make()`` in the worker's event loop, blocking the calling thread until it finishes."""
 
 
 def handler_calls() -> RunCalls | None:
-    """Return the current handler's recorder of run calls; None inside steps, or without a ``task``."""
+    """Return the current handler's call recorder; None in a step, or outside a handler with a ``Task``."""
     branch = active_branch.get()
     if branch is None or branch.is_in_step or current_call.get() is not None:
         return None
@@ -142,7 +148,10 @@ def handler_calls() -> RunCalls | None:
 
 
 def timeout_ms_of(timeout: timedelta | float | None) -> int | None:
-    """The ``timeout`` of a wait, read as ``asyncio.timeout`` reads it."""
+    """Convert a wait's timeout to milliseconds: 0 if it is negative, and None if it is infinite.
+
+    This matches the interpretation of ``asyncio.timeout``.
+    """
     timeout_s = seconds(timeout, "timeout")
     return None if timeout_s is None or timeout_s == math.inf else round(max(timeout_s, 0) * 1_000)
 
@@ -154,20 +163,21 @@ def journalled(
     returns: Any,
     arguments: tuple[Any, ...] = (),
 ) -> Awaitable[T]:
-    """Make a call. In a handler its value or error is recorded, and later runs get that.
+    """Make a call. In a handler, its value or error is journalled, and re-runs get the recorded outcome.
 
     Args:
-        sender: leads to the engine.
-        name: names the call in the journal.
-        perform: makes the call. After a crash it is called again, with the same ids from its sender.
-        returns: the type of its value.
-        arguments: what tells it from other calls with this name, for its fingerprint.
+        sender: the sender of the call's commands.
+        name: the call's name in the journal.
+        perform: the function that makes the call. After a crash it runs again, and gets the same ids from
+            its sender.
+        returns: the type of the call's value.
+        arguments: the values that distinguish this call from others with the same name, for its fingerprint.
     """
     calls = handler_calls()
     return perform(sender) if calls is None else calls.call(sender, name, perform, returns, arguments)
 
 
 def send(sender: Sender, name: CallName, command: Command[T]) -> Awaitable[T]:
-    """``journalled`` for a call that is one command."""
+    """Execute a single command, journalling its outcome in a handler; see ``journalled``."""
     calls = handler_calls()
     return sender.execute(command) if calls is None else calls.send(sender, name, command)

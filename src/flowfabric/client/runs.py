@@ -1,4 +1,4 @@
-"""A run: one submitted execution, as its submitter holds it. In a handler, its calls are journalled."""
+"""``Run``, the client's handle to one execution. In a handler, its calls are journalled."""
 
 from __future__ import annotations
 
@@ -62,28 +62,30 @@ ENDED: Final = frozenset(
     }
 )
 SAFETY_POLL_MS: Final = 1_000
-"""How often a waiter looks even if nothing woke it."""
+"""How often a waiter polls the store in case it missed a notification."""
 TAIL_BLOCK_MS: Final = 2_000
-"""How long one look at a stream waits for a frame. An execution that is cancelled before it ever
-ran closes no stream, so whoever follows it has to look at the execution now and then."""
+"""How long one stream read waits for a frame before the reader checks the execution's state.
+
+The check is needed because an execution that is cancelled before it starts never closes a stream.
+"""
 
 
 class Run(Generic[T]):
-    """One execution, by its id.
+    """A handle to one execution.
 
-    In a handler that takes a ``task``, outside of steps, each call but ``follow`` and ``stream`` is
-    journalled: it is made once, and later runs of the handler get the same value or error.
+    In a handler that takes a ``Task``, outside steps, every call except ``follow`` and ``stream`` is
+    journalled: the call is made once, and re-runs of the handler get the same value or error.
 
     Args:
-        engine: gives the engine to ask; called whenever the run is used.
-        execution_id: the execution; None to find it by ``idempotency_key`` at the first call.
-        namespace: the one it belongs to.
-        result_type: what its result is decoded into.
-        duplicate: True if submitting found that it existed already.
-        idempotency_key: the key that it was submitted with.
+        engine: a function that returns the current engine; it is called on every use.
+        execution_id: the execution's id, or None to look it up by ``idempotency_key`` on first use.
+        namespace: the execution's namespace.
+        result_type: the type to decode the execution's result into.
+        duplicate: whether the submission found an existing execution instead of creating a new execution.
+        idempotency_key: the key that the execution was submitted with.
 
     Attributes:
-        duplicate: True if submitting found that it existed already.
+        duplicate: whether the submission found an existing execution instead of creating a new execution.
     """
 
     def __init__(
@@ -112,7 +114,7 @@ class Run(Generic[T]):
 
     @property
     def execution_id(self) -> str:
-        """The id of the execution. A run that was named by its key has it after its first call."""
+        """The execution's id. For a run obtained by idempotency key, it is available after the first call."""
         if self._execution_id is None:
             raise RuntimeError(f"{self!r} has not been looked up yet; call its view() first")
         return self._execution_id
@@ -122,7 +124,7 @@ class Run(Generic[T]):
         return Sender(self._engine_now, self._namespace)
 
     async def _id(self) -> str:
-        # A journal needs the id even if this object has it: in the next run of the handler it may not.
+        # Journal the lookup even if the id is cached: in a re-run of the handler, it may not be cached.
         if self._execution_id is None or (self._idempotency_key and handler_calls() is not None):
             name = "run.find", self._idempotency_key
             self._execution_id = await journalled(self._sender, name, self._find, str)
@@ -140,21 +142,21 @@ class Run(Generic[T]):
             return await self._id()
 
     async def _current_view(self) -> RunView:
-        """``view`` without the journal."""
+        """Return the execution's current state like ``view``, but without journalling the call."""
         with engine_code():
             return await self.view()
 
     async def view(self) -> RunView:
-        """How the execution stands.
+        """Return a snapshot of the execution's current state.
 
         Raises:
-            ExecutionNotFound: there is no such execution.
+            ExecutionNotFound: the execution does not exist.
         """
         execution_id = await self._id()
         return await send(self._sender, ("run.view", execution_id), ReadRunArgs(execution_id=execution_id))
 
     async def state(self) -> PublicState:
-        """The execution's public state."""
+        """Return the execution's public state."""
         execution_id = await self._id()
 
         async def read(sender: Sender) -> PublicState:
@@ -163,14 +165,15 @@ class Run(Generic[T]):
         return await journalled(self._sender, ("run.state", execution_id), read, PublicState)
 
     async def result(self, timeout: timedelta | float | None = None) -> T:
-        """Wait for the end and return the handler's result.
+        """Wait for the execution to end, and return the handler's result.
 
         Args:
-            timeout: seconds or a timedelta to wait; None waits for ever. The execution goes on in any case.
+            timeout: how long to wait, in seconds or as a timedelta; None waits for ever. A timeout does not
+                cancel the execution.
 
         Raises:
-            TimeoutError: the time was over first.
-            RunFailed, RunCancelled, RunExpired, RunSkipped: it ended otherwise.
+            TimeoutError: the timeout expired before the execution ended.
+            RunFailed, RunCancelled, RunExpired, RunSkipped: the execution ended without completing.
         """
         if (calls := handler_calls()) is None:
             async with asyncio.timeout(seconds(timeout, "timeout")):
@@ -182,7 +185,10 @@ class Run(Generic[T]):
         return self.result_of(view)
 
     async def wait(self) -> RunView:
-        """Wait for the end, whatever it is. A handler that waits here holds no place of its worker."""
+        """Wait for the execution to end with any outcome, and return its final state.
+
+        A handler that waits here does not occupy a slot of its worker.
+        """
         if (calls := handler_calls()) is None:
             return await self._wait_here()
         execution_id = await self._id()
@@ -210,38 +216,38 @@ class Run(Generic[T]):
         return Awaited(f"the run {execution_id}", look, RunView, self._wait_here)
 
     def result_of(self, view: RunView) -> T:
-        """The handler's result, once the execution has ended.
+        """Return the handler's result from the view of an execution that has ended.
 
         Raises:
-            RunFailed, RunCancelled, RunExpired, RunSkipped: it ended otherwise.
+            RunFailed, RunCancelled, RunExpired, RunSkipped: the execution ended without completing.
         """
         result: T = result_of(view, self._result_type)
         return result
 
     async def cancel(self, reason: str = "cancelled by its submitter", *, rollback: bool = True) -> None:
-        """Cancel the execution. A running handler is stopped when its worker renews the lease.
+        """Cancel the execution. A running handler is stopped when its worker next renews the lease.
 
         Args:
-            reason: why, for the record.
-            rollback: run what it has registered with ``on_rollback``; it ends only after that. With False it
-                ends at once, also in the middle of a rollback.
+            reason: the reason to record with the cancellation.
+            rollback: whether to run the compensations registered with ``on_rollback`` before the execution
+                ends. If False, the execution ends immediately, even in the middle of a rollback.
 
         Raises:
-            ExecutionNotActive: it has ended otherwise already.
+            ExecutionNotActive: the execution has already ended with another outcome.
         """
         cancel = CancelExecutionArgs(execution_id=await self._id(), reason=reason, rollback=rollback)
         await send(self._sender, ("run.cancel", cancel.execution_id), cancel)
 
     async def replay(self, *, keep_journal: bool = False, limits: Mapping[str, int] | None = None) -> None:
-        """Run the execution again after its end, with the same id and input.
+        """Run a finished execution again, with the same id and input.
 
         Args:
-            keep_journal: whether recorded steps answer from the journal instead of running again.
-            limits: new limits for these dimensions. What it has spent so far still counts.
+            keep_journal: whether recorded steps return their stored results instead of running again.
+            limits: new usage limits, by dimension. The execution's earlier usage still counts against them.
 
         Raises:
-            ExecutionNotTerminal: it has not ended.
-            MaxReplaysExhausted: it was replayed as often as its policy allows.
+            ExecutionNotTerminal: the execution has not ended.
+            MaxReplaysExhausted: the execution has been replayed as often as its policy allows.
         """
         replay = ReplayExecutionArgs(
             execution_id=await self._id(), keep_journal=keep_journal, limits=amounts(limits, "limits") or None
@@ -258,20 +264,22 @@ class Run(Generic[T]):
             if await count_replays(sender) <= before:
                 await sender.execute(replay)
 
-        # A busy execution forgets request ids, so only a count on record tells a crash from a new call.
+        # A busy execution forgets old request ids, so journal the replay count. Only that distinguishes a
+        # retry after a crash from a new call.
         before = await journalled(self._sender, ("run.replays", replay.execution_id), count_replays, int)
         await journalled(self._sender, ("run.replay", replay.execution_id), replay_once, None)
 
-    async def fork(self, step: str, *, input: Any = None) -> Run[T]:  # noqa: A002 - as in submit
-        """Submit another run that goes on from a step. This one stays as it is.
+    async def fork(self, step: str, *, input: Any = None) -> Run[T]:  # noqa: A002 - the name that submit uses
+        """Submit a copy of this execution that continues from a step. This execution is not changed.
 
         Args:
-            step: what was recorded before its first use answers from the journal; the rest runs again.
-            input: what the handler gets; None for the same as in this run.
+            step: the name of the first step to run again. The copy reuses the journal entries recorded before
+                that step's first use.
+            input: the copy's input. Defaults to this execution's input.
 
         Raises:
-            InvalidInput: this run has used no such step; the message names those that it has.
-            ReplayNotAllowed: a rollback has undone what came before the step.
+            InvalidInput: the execution has no such step; the message lists its steps.
+            ReplayNotAllowed: a rollback has undone the steps before ``step``.
         """
         data, encoding = (None, None) if input is None else encode_message(input)
         fork = ForkExecutionArgs(
@@ -288,25 +296,25 @@ class Run(Generic[T]):
         source_identity: str = "",
         idempotency_key: str | None = None,
     ) -> DeliverSignalResult:
-        """Send a signal. Whether the handler waits for it already does not matter.
+        """Send a signal to the execution, whether or not its handler is already waiting for it.
 
-        It goes to what waits for this name, else to what takes any signal. If nothing waits for it yet,
-        it is kept: the n-th wait for a name gets the n-th signal.
+        The signal goes to a wait for this name, or else to a wait for any signal. If there is no such wait
+        yet, the signal is buffered: the n-th wait for a name receives the n-th signal with that name.
 
         Args:
-            name: what the handler waits for.
-            payload: anything with a JSON form, or bytes.
-            source_identity: who sends it, for the record.
-            idempotency_key: a signal that is sent again with its key is received once, for as long as
-                the execution is kept: the second call returns ``SignalDuplicate``.
+            name: the name of the signal that the handler waits for.
+            payload: any JSON-serialisable value, or bytes.
+            source_identity: the sender's name, which is recorded with the signal.
+            idempotency_key: a key that deduplicates the signal for as long as the execution is kept. A second
+                call with the same key returns ``SignalDuplicate``.
 
         Raises:
-            ExecutionNotFound: there is no such execution, or not yet.
-            ExecutionNotActive: it has ended.
-            IdempotencyConflict: the key was used for another signal.
-            InvalidInput: the payload has another type, the handler declares other names, or several
-                waitpoints take any signal: send it under the key of one.
-            SignalLimitExceeded: the execution has received too many, or keeps too many.
+            ExecutionNotFound: the execution does not exist, or does not exist yet.
+            ExecutionNotActive: the execution has ended.
+            IdempotencyConflict: the key was already used for a different signal.
+            InvalidInput: the payload has the wrong type, the handler does not declare this name, or several
+                waitpoints accept any signal. In the last case, use a waitpoint's key as the name.
+            SignalLimitExceeded: the execution has received or buffered too many signals.
         """
         execution_id = await self._id()
 
@@ -326,41 +334,41 @@ class Run(Generic[T]):
         return await journalled(self._sender, call, deliver, DeliverSignalResult, (payload,))
 
     async def approve(self, name: str = "approval", /, *, by: str, **fields: Any) -> DeliverSignalResult:
-        """Approve in a person's name, in place of their earlier answer. It is on disk when this returns.
+        """Approve on a person's behalf, replacing their earlier answer. The answer is durable on return.
 
         Args:
-            name: of the approval, or the ``waitpoint_id`` that the inbox gives it.
-            by: who approves. You vouch for it: authenticate them first.
+            name: the approval's name, or the ``waitpoint_id`` of its ``OpenApproval``.
+            by: the name of the person who approves. It is trusted, so authenticate the person first.
             fields: the other fields of the approval's ``payload_type``, such as ``comment``.
 
         Raises:
-            Unauthorized: this person is not asked, or was revoked.
-            InvalidInput: the fields do not fit the type; nothing was counted.
+            Unauthorized: this person was not asked, or has been revoked.
+            InvalidInput: the fields do not match the payload type; the answer was not counted.
             WaitpointNotFound, WaitpointClosed, ExecutionNotActive: no such approval is open.
         """
         return await self._answer(name, by, fields, approved=True)
 
     async def refuse(self, name: str = "approval", /, *, by: str, **fields: Any) -> DeliverSignalResult:
-        """Refuse in a person's name, which decides the approval; see ``approve``."""
+        """Refuse on a person's behalf. A single refusal decides the approval. See ``approve``."""
         return await self._answer(name, by, fields, approved=False)
 
     async def _answer(
         self, name: str, by: str, fields: dict[str, Any], *, approved: bool
     ) -> DeliverSignalResult:
-        require(by, Name, "by", "the name of whoever answers")
+        require(by, Name, "by", "the name of the person who answers")
         if "approved" in fields:
-            raise TypeError("approve() and refuse() set the field `approved`; call the one that you mean")
+            raise TypeError("approve() and refuse() set the field `approved` themselves; do not pass it")
         payload, _ = encode_message({"approved": approved, **fields})
         answer = AnswerQuestionArgs(execution_id=await self._id(), name=name, by=by, payload=payload)
         method = "run.approve" if approved else "run.refuse"
         return await send(self._sender, (method, answer.execution_id, name), answer)
 
     async def revoke(self, name: str, person: str) -> None:
-        """Take a person out of an open approval: their answer, their link and later answers count nothing.
+        """Remove a person from an open approval, invalidating their answer, their link and any later answer.
 
         Raises:
             InvalidInput: the approval does not name this person.
-            WaitpointNotFound, ExecutionNotActive: no such approval is open; a decision stands.
+            WaitpointNotFound, ExecutionNotActive: no such approval is open. A decision cannot be undone.
         """
         revocation = RevokeAnswerArgs(execution_id=await self._id(), name=name, person=person)
         await send(self._sender, ("run.revoke", revocation.execution_id, name), revocation)
@@ -374,13 +382,13 @@ class Run(Generic[T]):
         public_url: str | None = None,
         person: str | None = None,
     ) -> str:
-        """The link with which somebody outside sends this signal in a browser, once.
+        """Return a single-use link with which an outside person can send this signal from a browser.
 
-        It is a secret: whoever has it may answer. See ``Task.waitpoint_link``.
+        The link is a secret, because anyone who has it can answer. See ``Task.waitpoint_link``.
 
         Raises:
-            WaitpointNotFound: nothing waits for such a signal now.
-            InvalidInput: several waitpoints take it, or nobody has said where the server is.
+            WaitpointNotFound: the execution is not waiting for this signal.
+            InvalidInput: several waitpoints accept the signal, or the server's public URL is not configured.
         """
         execution_id = await self._id()
 
@@ -401,16 +409,16 @@ class Run(Generic[T]):
         return await journalled(self._sender, call, link, str, (person, question))
 
     async def notes(self) -> dict[str, Any]:
-        """What the handler has said with ``task.note``, as it is now."""
+        """Return the current values of the notes that the handler has set with ``task.note``."""
         read = ReadNotesArgs(execution_id=await self._id())
         notes = await send(self._sender, ("run.notes", read.execution_id), read)
         return msgspec.json.decode(notes.document, type=dict[str, Any])
 
     async def summary(self, attempt: int | None = None) -> dict[str, Any] | None:
-        """The document that frames in ``SummaryMode`` have built; None if there were none.
+        """Return the summary document built from ``SummaryMode`` frames, or None if there were none.
 
         Args:
-            attempt: each attempt has its own; the latest when absent.
+            attempt: the index of the attempt whose summary to read. Defaults to the latest attempt.
         """
         execution_id = await self._id()
 
@@ -427,24 +435,26 @@ class Run(Generic[T]):
         return None if document is None else msgspec.json.decode(document, type=dict[str, Any])
 
     def follow(self, after: str | None = None) -> Updates:
-        """State, progress, notes and frames until the run has ended: ``async for update in run.follow()``.
+        """Follow the run's state, progress, notes and frames: ``async for update in run.follow()``.
 
-        Every frame comes once; of the rest, at least what holds now.
+        Iteration stops when the run has ended. Every frame is delivered once. For state, progress and notes,
+        intermediate values may be skipped, but the latest value is always delivered.
 
         Args:
-            after: the ``cursor`` of the last update that was handled, or a browser's ``Last-Event-ID``.
+            after: where to resume: the ``cursor`` of the last handled update, or a browser's
+                ``Last-Event-ID``.
 
         Raises:
-            InvalidEventCursor: ``after`` is no cursor.
-            EventsTrimmed: while iterating, if frames were removed before they were read.
+            InvalidEventCursor: ``after`` is not a valid cursor.
+            EventsTrimmed: during iteration, if frames were removed before they were read.
         """
         return Updates(self._engine_now, self._namespace, self._current_id, after)
 
     async def stream(self, attempt: int | None = None) -> AsyncIterator[StreamFrame]:
-        """Frames as they are written; ends by itself when the stream is closed.
+        """Yield the execution's stream frames as they are written, until the stream is closed.
 
         Args:
-            attempt: the attempt to follow; None follows the execution through all its attempts.
+            attempt: the index of the attempt to follow. By default, all attempts are followed in order.
         """
         index = 0 if attempt is None else attempt
         while True:
@@ -458,11 +468,11 @@ class Run(Generic[T]):
     async def _attempt_frames(self, index: int) -> AsyncIterator[StreamFrame]:
         after, block_ms = BEGINNING, 0
         while True:
-            look = TailFramesArgs(
+            query = TailFramesArgs(
                 execution_id=await self._current_id(), attempt_index=index, after=after, block_ms=block_ms
             )
             async with waiting_for_others() if block_ms else nullcontext():
-                page = await self._sender.execute(look)
+                page = await self._sender.execute(query)
             for frame in page.frames:
                 yield frame
             if page.frames:
@@ -472,13 +482,13 @@ class Run(Generic[T]):
             block_ms = TAIL_BLOCK_MS
 
     async def _never_ran(self, index: int) -> bool:
-        """True if the execution has ended without an attempt of this index."""
+        """Return whether the execution has ended without making an attempt with this index."""
         view = await self._current_view()
         return view.public_state in ENDED and index >= view.total_attempt_count
 
 
 def result_of(view: RunView, result_type: Any) -> Any:
-    """See ``Run.result_of``."""
+    """Return a finished execution's decoded result, or raise the error that matches its outcome."""
     if (error := _error_of(view)) is not None:
         raise error
     return decoded_result(view, result_type)
@@ -504,19 +514,19 @@ def _error_of(view: RunView) -> errors.RunEnded | None:
 
 
 def decoded_result(view: RunView, result_type: Any) -> Any:
-    """What a handler has returned; None where there is no result."""
+    """Decode the handler's return value from a view, or return None if the view has no result."""
     return None if view.result is None else decode_result(view.result, view.result_encoding, result_type)
 
 
-class Asked(Protocol):
-    """The part of an engine that carries out commands."""
+class CommandExecutor(Protocol):
+    """The part of the engine's interface that executes commands."""
 
     def execute(self, command: Command[R], *, namespace: str | None = None) -> Awaitable[R]:
-        """Carry out one command and return its outcome."""
+        """Execute one command and return its result."""
 
 
 async def send_signal(
-    engine: Asked,
+    engine: CommandExecutor,
     namespace: str,
     execution_id: str,
     name: str,
@@ -526,7 +536,7 @@ async def send_signal(
     idempotency_key: str | None,
     signal_id: str | None = None,
 ) -> DeliverSignalResult:
-    """Send a signal by its name; see ``Run.signal``."""
+    """Send a named signal to an execution; see ``Run.signal``."""
     data, encoding = (None, None) if payload is None else encode_message(payload)
     return await engine.execute(
         SendSignalArgs(
@@ -544,13 +554,13 @@ async def send_signal(
 
 
 async def held_token(
-    engine: Asked, namespace: str, execution_id: str, name: str
+    engine: CommandExecutor, namespace: str, execution_id: str, name: str
 ) -> tuple[str, WaitpointToken]:
-    """The waitpoint that a signal of this name is meant for, and its token.
+    """Return the id and token of the waitpoint that would receive a signal with this name.
 
     Raises:
-        WaitpointNotFound: nothing waits for such a signal now.
-        InvalidInput: several waitpoints take it equally well.
+        WaitpointNotFound: the execution is not waiting for this signal.
+        InvalidInput: several waitpoints match equally well.
     """
     pending = await engine.execute(ListPendingWaitpointsArgs(execution_id=execution_id), namespace=namespace)
     waitpoint = _waitpoint_for(name, pending.entries)
@@ -566,19 +576,19 @@ async def held_token(
 
 
 def _waitpoint_for(name: str, entries: Sequence[PendingWaitpointInfo]) -> PendingWaitpointInfo | None:
-    """The waitpoint that a signal of this name is meant for.
+    """Return the waitpoint that would receive a signal with this name, if there is any.
 
     Raises:
-        InvalidInput: it could be meant for several.
+        InvalidInput: several waitpoints match equally well.
     """
     for_any = [entry for entry in entries if not entry.required_signal_names]
-    found = (
+    matches = (
         [entry for entry in entries if name in entry.required_signal_names]
         or [entry for entry in for_any if entry.waitpoint_key == name]
         or [entry for entry in for_any if entry.state is WaitpointState.ACTIVE]
         or for_any
     )
-    if len(found) > 1:
-        keys = ", ".join(sorted(entry.waitpoint_key for entry in found))
-        raise errors.InvalidInput(field="name", value=repr(name), rule=f"one waitpoint's key of: {keys}")
-    return found[0] if found else None
+    if len(matches) > 1:
+        keys = ", ".join(sorted(entry.waitpoint_key for entry in matches))
+        raise errors.InvalidInput(field="name", value=repr(name), rule=f"one of the waitpoint keys: {keys}")
+    return matches[0] if matches else None

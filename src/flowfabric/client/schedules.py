@@ -1,4 +1,4 @@
-"""Schedules as programs hold them, and the commands that create and declare them."""
+"""The client's handles to schedules, and the commands that create and declare schedules."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ R = TypeVar("R")
 
 
 class Omission(msgspec.Struct, frozen=True):
-    """Times in a row that were ``missed`` or ``skipped``, and why."""
+    """A series of consecutive scheduled times that were ``missed`` or ``skipped``, with the reason."""
 
     what: str
     count: int
@@ -53,41 +53,41 @@ class Omission(msgspec.Struct, frozen=True):
 
 
 class ScheduleView(msgspec.Struct, Generic[R], frozen=True, kw_only=True):
-    """A schedule at one moment. Times are those of the clocks in its zone."""
+    """A snapshot of a schedule. Its times are in the schedule's time zone."""
 
     name: str
     kind: str
     when: str
-    """The expression with its zone, or the period."""
+    """The cron expression with its time zone, or the interval."""
     overlap: str
     catch_up: str
     jitter: float
-    """In seconds."""
+    """The maximum delay added to the start of each run, in seconds."""
     declared: bool
-    """Whether a handler declares it in code."""
+    """Whether the schedule is declared in code, by a handler."""
     paused: bool
     pause_reason: str
     next_at: datetime | None
-    """None while it is paused."""
+    """The next scheduled time, or None while the schedule is paused."""
     upcoming: tuple[datetime, ...]
     missed: int
     skipped: int
     queued: int
-    """How many times wait for an earlier run to end, those of a backfill included."""
+    """The number of scheduled times, including backfilled times, that wait for an earlier run to end."""
     last_run: R | None
     omissions: tuple[Omission, ...]
-    """The latest ten, the newest first."""
+    """The ten most recent series of missed or skipped times, newest first."""
     overrides: tuple[Override, ...] = ()
     """The settings that an operator has changed, with their declared values."""
     warning: str = ""
-    """A warning about a probable mistake in its cron expression."""
+    """A warning about a probable mistake in the cron expression, or an empty string."""
 
 
 class Schedule:
-    """A schedule by its name. Making one asks the store nothing.
+    """A handle to a schedule, by name. Creating the handle does not query the store.
 
-    All methods but ``delete`` raise ``ScheduleNotFound`` if there is none. Reasons go to the operators' log.
-    In a handler they are journalled, like the calls of a ``Run``.
+    Every method except ``delete`` raises ``ScheduleNotFound`` if the schedule does not exist. A ``reason`` is
+    recorded in the operator log. In a handler, the calls are journalled, like the calls of a ``Run``.
     """
 
     def __init__(self, engine: Callable[[], AnyEngine], submissions: Submissions, name: str) -> None:
@@ -101,56 +101,61 @@ class Schedule:
         return f"<Schedule {self.name!r} in {self._submissions.namespace!r}>"
 
     async def view(self) -> ScheduleView[Run[Any]]:
-        """When it runs next, its last run, and what was missed or skipped."""
+        """Return a snapshot of the schedule: its next times, its last run, and missed or skipped times."""
         info = await self._execute(DescribeScheduleArgs(**self._named))
-        return view_of(info, lambda found: self._submissions.run_of(self._engine, info.execution_kind, found))
+        return view_of(
+            info, lambda run_id: self._submissions.run_of(self._engine, info.execution_kind, run_id)
+        )
 
     async def pause(self, reason: str = "") -> None:
-        """Submit nothing until ``resume``, whatever is deployed. Times that are queued are skipped."""
+        """Stop submitting until ``resume`` is called, even across deployments. Queued times are skipped."""
         await self._execute(PauseScheduleArgs(**self._named, reason=reason))
 
     async def resume(self, reason: str = "") -> None:
-        """Go on with the next time. Those of the pause are not made up for."""
+        """Resume at the next scheduled time. Times that passed during the pause are not run."""
         await self._execute(ResumeScheduleArgs(**self._named, reason=reason))
 
     async def trigger(self, reason: str = "") -> Run[Any]:
-        """Submit one run now, also while the schedule is paused or another run has not ended."""
+        """Submit one run now, even if the schedule is paused or its previous run has not ended."""
         info = await self._execute(DescribeScheduleArgs(**self._named))
         run = await self._execute(TriggerScheduleArgs(**self._named, reason=reason))
         return self._submissions.run_of(self._engine, info.execution_kind, run.execution_id)
 
     async def backfill(self, start: datetime, end: datetime, reason: str = "") -> int:
-        """Run the past times from ``start`` to before ``end`` that have not run, one after another.
+        """Queue the past times from ``start`` to ``end`` (exclusive) that have not run, to run in sequence.
 
         Returns:
-            How many times were queued.
+            The number of times that were queued.
 
         Raises:
-            InvalidInput: an instant has no zone, or more than 10,000 times would wait.
+            InvalidInput: a datetime is naive, or more than 10,000 times would be queued.
         """
-        first, behind = required_instant_ms(start, "start"), required_instant_ms(end, "end")
-        command = BackfillScheduleArgs(**self._named, start=first, end=behind, reason=reason)
+        start_ms, end_ms = required_instant_ms(start, "start"), required_instant_ms(end, "end")
+        command = BackfillScheduleArgs(**self._named, start=start_ms, end=end_ms, reason=reason)
         return (await self._execute(command)).count
 
     async def change(self, when: Cron | Every, reason: str = "") -> None:
-        """Run at other times from now on. What differs from the declaration, options too, is an override."""
+        """Change the schedule's timing. Each value that differs from the declaration becomes an override.
+
+        That includes the options of ``when``, such as ``overlap``.
+        """
         await self._execute(ChangeScheduleArgs(**self._named, timing=timing_of(when), reason=reason))
 
     async def remove_overrides(self, *settings: str, reason: str = "") -> tuple[Override, ...]:
-        """Return to the declared timing, and return the overrides that were removed. A pause stays.
+        """Restore the declared timing, and return the removed overrides. A paused schedule stays paused.
 
         Args:
-            settings: of ``when``, ``overlap``, ``catch_up`` and ``jitter_ms``; all when none is named.
-            reason: why, for the operators' log.
+            settings: any of ``when``, ``overlap``, ``catch_up`` and ``jitter_ms``. Defaults to all of them.
+            reason: the reason to record in the operator log.
 
         Raises:
-            InvalidInput: it has no such setting.
+            InvalidInput: a setting is unknown.
         """
         command = RemoveScheduleOverridesArgs(**self._named, settings=settings, reason=reason)
         return (await self._execute(command)).removed
 
     async def delete(self, reason: str = "") -> None:
-        """Remove the schedule if it exists. One that code declares returns at the next start."""
+        """Delete the schedule if it exists. A schedule declared in code is recreated at the next start."""
         await self._execute(DeleteScheduleArgs(**self._named, reason=reason))
 
     async def _execute(self, command: Command[R]) -> R:
@@ -159,7 +164,10 @@ class Schedule:
 
 
 class Schedules:
-    """The schedules of a namespace, by name: ``async for`` reads page by page, ``await`` gives a list."""
+    """The schedules of a namespace, ordered by name.
+
+    ``async for`` reads page by page; ``await`` returns a list.
+    """
 
     def __init__(self, engine: Callable[[], AnyEngine], submissions: Submissions) -> None:
         self._engine = engine
@@ -177,7 +185,7 @@ class Schedules:
 
 
 async def all_schedules(engine: AnyEngine, namespace: str) -> AsyncIterator[ScheduleInfo]:
-    """Every schedule of a namespace."""
+    """Yield every schedule of a namespace."""
     cursor: str | None = ""
     while cursor is not None:
         page = await engine.execute(ListSchedulesArgs(cursor=cursor), namespace=namespace)
@@ -187,7 +195,10 @@ async def all_schedules(engine: AnyEngine, namespace: str) -> AsyncIterator[Sche
 
 
 def view_of(info: ScheduleInfo, run_of: Callable[[str], R]) -> ScheduleView[R]:
-    """The view of a schedule; ``run_of`` makes its last run of an execution id."""
+    """Convert a stored schedule to a ``ScheduleView``.
+
+    ``run_of`` creates its last run from an execution id.
+    """
     timing = info.timing
     upcoming = tuple(local_time(timing, at) for at in info.upcoming)
     return project(
@@ -203,13 +214,13 @@ def view_of(info: ScheduleInfo, run_of: Callable[[str], R]) -> ScheduleView[R]:
         last_run=run_of(info.runs[0].execution_id) if info.runs else None,
         omissions=tuple(
             Omission(
-                one.what,
-                one.count,
-                local_time(timing, one.first_at),
-                local_time(timing, one.last_at),
-                one.reason,
+                omission.what,
+                omission.count,
+                local_time(timing, omission.first_at),
+                local_time(timing, omission.last_at),
+                omission.reason,
             )
-            for one in info.omissions
+            for omission in info.omissions
         ),
     )
 
@@ -224,10 +235,11 @@ async def schedule_creation(
     value: Any,
     options: SubmitOptions,
 ) -> CreateScheduleArgs:
-    """The command that creates a schedule. Its runs are no part of the trace of whoever creates it.
+    """Return the command that creates a schedule. The scheduled runs do not join the creator's trace.
 
     Raises:
-        InvalidInput, TypeError, Unencodable: as for a submission, or an option fits one execution only.
+        InvalidInput, TypeError, Unencodable: as for a submission, or an option applies only to a single
+        execution.
     """
     for option in ("execution_id", "idempotency_key", "deadline"):
         if options.get(option):
@@ -247,7 +259,7 @@ async def schedule_creation(
 async def schedule_declaration(
     clock: Clock, namespace: str, handler: Handler[..., Any]
 ) -> DeclareScheduleArgs:
-    """The command by which a worker says which schedule a handler has, or that it has none."""
+    """Return the command with which a worker declares a handler's schedule, or that the handler has none."""
     submission = None
     if handler.schedule is not None:
         [submission] = await Submissions({}, namespace).creations(clock, handler, [None], {})

@@ -1,10 +1,10 @@
-"""Submitting and signalling inside a transaction of the user's own.
+"""Submitting and signalling inside the user's own database transaction.
 
-The user begins and ends it. What is done here in between is a part of it: it becomes true with the
-user's own changes, or not at all. The answer comes at once, because the same rules decide, over
-the same connection.
+The user begins and ends the transaction. Submissions and signals commit with the user's own changes, or not
+at
+all. Their results are available immediately, because the usual rules run over the user's connection.
 
-Methods follow the connection: they are awaited where the connection is, and block where it blocks.
+The methods are async for an async connection, and blocking for a sync connection.
 """
 
 from __future__ import annotations
@@ -27,26 +27,26 @@ R = TypeVar("R")
 
 
 class AsyncConnection(Protocol):
-    """A connection whose statements are awaited: asyncpg's, or psycopg's asynchronous one."""
+    """An async database connection, from asyncpg or psycopg."""
 
     def execute(self, *args: Any, **kwargs: Any) -> Awaitable[Any]:
         """Execute a statement."""
 
 
 class PlainConnection(Protocol):
-    """A connection whose statements block: sqlite3's, apsw's or psycopg's."""
+    """A sync database connection, from sqlite3, apsw or psycopg."""
 
     def execute(self, *args: Any, **kwargs: Any) -> Any:
         """Execute a statement."""
 
 
 class TransactionCore:
-    """What happens inside somebody else's transaction, whatever the connection.
+    """The implementation shared by ``Transaction`` and ``SyncTransaction``.
 
     Args:
-        store: the store, inside the transaction.
-        submissions: makes commands and runs.
-        engine: gives the engine that the runs are to ask once the transaction has committed.
+        store: the store, bound to the user's transaction.
+        submissions: the factory of commands and runs.
+        engine: a function that returns the engine for the runs to use after the transaction has committed.
     """
 
     def __init__(self, store: Borrowed, submissions: Submissions, engine: Callable[[], AnyEngine]) -> None:
@@ -64,14 +64,14 @@ class TransactionCore:
         *,
         is_many: bool = False,
     ) -> list[Run[Any]]:
-        """Submit executions of one kind, all of them or none."""
+        """Submit executions of one kind atomically."""
         async with self._inline.act():
             commands = await self._submissions.creations(self._store, handler, inputs, options)
             outcomes = await self._inline.execute_many(with_own_keys(commands) if is_many else commands)
         return [self._submissions.run(self._engine, handler, outcome) for outcome in outcomes]
 
     async def submit_flow(self, flow: Flow, idempotency_key: str | None) -> FlowRun:
-        """Submit a flow as a whole."""
+        """Submit a flow atomically."""
         require_flow(flow)
         async with self._inline.act():
             command, ids = await flow.command(self._store, self._submissions, idempotency_key)
@@ -87,7 +87,7 @@ class TransactionCore:
         source_identity: str,
         idempotency_key: str | None,
     ) -> DeliverSignalResult:
-        """Deliver a signal to the waitpoint that is meant."""
+        """Send a named signal to an execution."""
         async with self._inline.act():
             return await send_signal(
                 self._inline,
@@ -101,15 +101,15 @@ class TransactionCore:
 
 
 Inside = TransactionCore
-"""Its earlier name."""
+"""The former name of ``TransactionCore``."""
 
 
 class Transaction:
-    """Your transaction on the store's database, as ``FlowFabric.within`` gives it.
+    """Submissions and signals inside your own transaction, as returned by ``FlowFabric.within``.
 
-    A refusal leaves the transaction as it was, so it can go on. Of a PostgreSQL store, no other
-    commit can happen between the first submission or signal and the end of the transaction: make
-    it the last thing you do, and end the transaction soon.
+    A rejected call leaves the transaction unchanged and usable. With a PostgreSQL store, no other commit to
+    the store can happen between the first submission or signal and the end of the transaction. Make these
+    calls last, and end the transaction promptly.
     """
 
     def __init__(self, inside: TransactionCore) -> None:
@@ -126,23 +126,23 @@ class Transaction:
     async def submit(
         self,
         handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the word users know
+        input: Any = None,  # noqa: A002 - the natural name for users
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
-        """Submit one execution; it exists once the transaction has committed.
+        """Submit one execution, which exists once the transaction has committed.
 
         Args:
-            handler: a registered handler, or the name of a kind that some worker handles.
-            input: what the handler gets; anything with a JSON form, or bytes.
+            handler: a registered handler, or the name of an execution kind that a worker handles.
+            input: the handler's input: any JSON-serialisable value, or bytes.
             **options: see ``SubmitOptions``.
 
         Raises:
-            IdempotencyConflict: the key is bound to a submission with other content.
-            InvalidInput: a value breaks a rule.
-            TransactionRequired: the connection has no open transaction, or a failed one.
-            TransactionOutdated: roll the transaction back and run all of it again.
-            UnusableConnection: the connection does not reach the store.
-            StoreError: the connection must not be used for the store, or the store failed.
+            IdempotencyConflict: the idempotency key was already used for a different submission.
+            InvalidInput: the input or an option is invalid.
+            TransactionRequired: the connection has no open transaction, or its transaction has failed.
+            TransactionOutdated: the transaction must be rolled back and retried from the start.
+            UnusableConnection: the connection does not lead to the store's database.
+            StoreError: the connection is unsuitable for the store, or the store failed.
         """
         [run] = await self._core.submit(handler, [input], options)
         return run
@@ -160,10 +160,10 @@ class Transaction:
     async def submit_many(
         self, handler: Handler[..., Any] | str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]:
-        """Submit many executions of one kind, all of them or none; see ``submit``.
+        """Submit one execution per input, atomically; see ``submit``.
 
         Raises:
-            TypeError: ``execution_id`` is given, which names one execution.
+            TypeError: ``execution_id`` was given, which can only name a single execution.
         """
         require_options_for_many(options)
         return await self._core.submit(handler, inputs, options, is_many=True)
@@ -174,7 +174,7 @@ class Transaction:
         See ``FlowFabric.submit_flow``.
 
         Raises:
-            FlowFabricError: as ``submit`` does.
+            FlowFabricError: the same errors as ``submit``.
         """
         return await self._core.submit_flow(flow, idempotency_key)
 
@@ -190,14 +190,14 @@ class Transaction:
         """Send a signal, which is delivered once the transaction has committed; see ``Run.signal``.
 
         Args:
-            run: the run, or its execution id.
-            name: what the handler waits for, or will.
-            payload: anything with a JSON form, or bytes.
-            source_identity: who sends it, for the record.
-            idempotency_key: a signal with the same key is delivered once.
+            run: the run to signal, or its execution id.
+            name: the name of the signal that the handler waits for, now or later.
+            payload: any JSON-serialisable value, or bytes.
+            source_identity: the sender's name, which is recorded with the signal.
+            idempotency_key: a key that deduplicates the signal, so that it is delivered only once.
 
         Raises:
-            FlowFabricError: as ``Run.signal`` and ``submit`` do.
+            FlowFabricError: the same errors as ``Run.signal`` and ``submit``.
         """
         return await self._core.signal(
             run, name, payload, source_identity=source_identity, idempotency_key=idempotency_key
@@ -205,7 +205,7 @@ class Transaction:
 
 
 class SyncTransaction:
-    """A ``Transaction`` over a connection that blocks: the same methods, without ``await``."""
+    """A ``Transaction`` for a sync connection, with the same methods but without ``await``."""
 
     def __init__(self, inside: TransactionCore) -> None:
         self._core = inside
@@ -221,7 +221,7 @@ class SyncTransaction:
     def submit(
         self,
         handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the word users know
+        input: Any = None,  # noqa: A002 - the natural name for users
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
         """Submit one execution; see ``Transaction.submit``."""
@@ -241,7 +241,7 @@ class SyncTransaction:
     def submit_many(
         self, handler: Handler[..., Any] | str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]:
-        """Submit many executions of one kind, all of them or none; see ``Transaction.submit_many``."""
+        """Submit one execution per input, atomically; see ``Transaction.submit_many``."""
         require_options_for_many(options)
         return _finish(self._core.submit(handler, inputs, options, is_many=True))
 
@@ -266,12 +266,12 @@ class SyncTransaction:
         )
 
 
-def _finish(act: Coroutine[Any, Any, R]) -> R:
-    """Run what never waits: over a connection that blocks, nothing gives control away."""
+def _finish(coroutine: Coroutine[Any, Any, R]) -> R:
+    """Run a coroutine to completion without an event loop. Over a sync connection, it never suspends."""
     try:
-        act.send(None)
+        coroutine.send(None)
     except StopIteration as end:
         result: R = end.value
         return result
-    act.close()
-    raise AssertionError("an act over a connection that blocks tried to wait")
+    coroutine.close()
+    raise AssertionError("a coroutine tried to suspend over a sync connection")

@@ -1,6 +1,6 @@
-"""Following a run: its state, progress, notes and frames, for Python and for the server's live route.
+"""Following a run's state, progress, notes and frames, for ``Run.follow`` and the server's live route.
 
-Nothing is kept for a reader. Its cursor is a place in the store, so it can go on in any process.
+No state is kept per reader. A reader's cursor is a position in the store, so it can resume in any process.
 """
 
 from __future__ import annotations
@@ -33,25 +33,25 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 FRAME_ROWS: Final = 16
-"""Frames may be large, and a reader holds as many of them in memory as one page has."""
-LOOK_MS: Final = 2_000
-"""How often a reader looks even if nothing woke it."""
+"""The number of frames per page. It is small, because frames may be large and a page is held in memory."""
+POLL_MS: Final = 2_000
+"""How often a reader polls the store in case it missed a notification."""
 HEARTBEAT_S: Final = 15
-"""Proxies close connections that are silent for long."""
+"""The interval between heartbeats on an idle stream, since proxies close connections that stay silent."""
 
 
 class Update(msgspec.Struct, frozen=True):
-    """One thing that has happened to a run."""
+    """One change to a run: a new state, progress, note or stream frame."""
 
     name: str
-    """``state``, ``progress``, ``note``, ``frame``, and at last ``ended``."""
+    """The type of update: ``state``, ``progress``, ``note``, ``frame``, or finally ``ended``."""
     content: dict[str, Any]
     cursor: str
-    """Pass it to ``follow(after=...)`` to go on behind this update."""
+    """The cursor to pass to ``follow(after=...)`` to resume after this update."""
 
 
 class Updates:
-    """What ``Run.follow`` returns: an async iterator of ``Update``, which ends with the run."""
+    """The async iterator of ``Update`` objects that ``Run.follow`` returns. It stops when the run ends."""
 
     def __init__(
         self,
@@ -74,13 +74,14 @@ class Updates:
         return await anext(self._updates)
 
     async def aclose(self) -> None:
-        """Stop following."""
+        """Stop following the run."""
         await self._updates.aclose()
 
     async def as_sse(self) -> AsyncGenerator[str, None]:
-        """The same as server-sent events, with the fields of the server's live route.
+        """Yield the updates as server-sent events, in the format of the server's live route.
 
-        A response has begun by the time this runs, so a refusal becomes a last event named ``error``.
+        The HTTP response has already started when this runs, so a not-found error becomes a final event named
+        ``error``.
         """
         cursor, sent_at = self._after, time.monotonic()
         try:
@@ -100,13 +101,14 @@ class Updates:
                     yield Update(message.name, _content_of(message), message.place)
 
     async def _read_messages(self) -> AsyncGenerator[Message | None, None]:
-        """All messages, and None whenever the reader has caught up."""
+        """Yield every message, and None whenever the reader has caught up."""
         if self._after == END:
             return
         execution_id = await self._find()
         source = RunSource(self._execute, execution_id, self._place)
-        # A newcomer begins each attempt at its oldest frame that is kept. Anybody else would have a gap.
-        is_newcomer, attempt_begun = self._after == FROM_START, None
+        # A new reader starts each attempt at its oldest retained frame. For any other reader, removed frames
+        # are a gap, and raise an error.
+        is_new_reader, current_attempt = self._after == FROM_START, None
         with self._engine().notifier.subscribe(execution_topic(execution_id)) as changes:
             while not source.over:
                 messages = await source.read()
@@ -114,26 +116,26 @@ class Updates:
                     if message.name == "frame" and message.content["fields"]["mode"] == "durable":
                         fields, attempt = message.content["fields"], message.content["attempt_index"]
                         if (fields["frame_type"], fields["source"]) == (FRAMES_REMOVED, "engine"):
-                            if is_newcomer and attempt != attempt_begun:
+                            if is_new_reader and attempt != current_attempt:
                                 continue
                             raise errors.EventsTrimmed(
                                 "Frames were removed before they were read. Follow without a cursor, "
                                 "or keep more of them with @ff.handler(max_frames=...)."
                             )
-                        attempt_begun = attempt
+                        current_attempt = attempt
                     yield message
                 if not messages:
-                    is_newcomer = False
+                    is_new_reader = False
                     yield None
                     async with waiting_for_others():
-                        await changes.wait(LOOK_MS)
+                        await changes.wait(POLL_MS)
 
     async def _execute(self, command: Command[R]) -> R:
         return await self._engine().execute(command, namespace=self._namespace)
 
 
 def _content_of(message: Message) -> dict[str, Any]:
-    """A message of the live route with the names that a handler uses, and with its payload decoded."""
+    """Convert a live route message to an ``Update``'s content, renaming fields and decoding the payload."""
     content: dict[str, Any] = message.content
     match message.name:
         case "progress":
@@ -155,16 +157,16 @@ def _payload_of(fields: dict[str, str]) -> Any:
     if "payload" not in fields:
         return base64.b64decode(fields["payload_base64"])
     if fields["encoding"] == JSON:
-        with suppress(Undecodable):  # another client may have mislabelled it
+        with suppress(Undecodable):  # another client may have mislabelled the encoding
             return decode_value(fields["payload"].encode(), JSON)
     return fields["payload"] if fields["encoding"] == "utf8" else fields["payload"].encode()
 
 
-_PLACE: Final = re.compile(r"([0-9a-f]*|start)\.(\d{1,9})\.(\d{1,18}-\d{1,18})(?:\.(\d{1,18}))?")
+_CURSOR: Final = re.compile(r"([0-9a-f]*|start)\.(\d{1,9})\.(\d{1,18}-\d{1,18})(?:\.(\d{1,18}))?")
 
 
 class ExecutionPlace(msgspec.Struct):
-    """A place in an execution's life: in the log, in the frames of one of its attempts, and in its journal.
+    """A cursor into an execution's history: positions in the event log, an attempt's frames, and the journal.
 
     >>> str(ExecutionPlace.parse("0200.1.1700-0"))
     '0200.1.1700-0'
@@ -177,19 +179,19 @@ class ExecutionPlace(msgspec.Struct):
 
     @classmethod
     def parse(cls, text: str) -> ExecutionPlace:
-        """The place that a client sends back.
+        """Parse a cursor that a client has sent back.
 
         Raises:
-            InvalidEventCursor: it is none.
+            InvalidEventCursor: the text is not a valid cursor.
         """
         if text == FROM_START:
             return cls(FROM_START)
-        found = _PLACE.fullmatch(text)
-        if found is None:
+        parts = _CURSOR.fullmatch(text)
+        if parts is None:
             raise errors.InvalidEventCursor(
-                field="cursor", value=repr(text[:64]), rule="a place that this stream has told"
+                field="cursor", value=repr(text[:64]), rule="a cursor that this stream has sent"
             )
-        return cls(found[1], int(found[2]), found[3], int(found[4] or 0))
+        return cls(parts[1], int(parts[2]), parts[3], int(parts[4] or 0))
 
     def __str__(self) -> str:
         steps = f".{self.steps_since}" if self.steps_since else ""
@@ -197,14 +199,17 @@ class ExecutionPlace(msgspec.Struct):
 
 
 class Execute(Protocol):
-    """Carries out commands with the rights of the reader."""
+    """A function that executes commands with the reader's permissions."""
 
     async def __call__(self, command: Command[R]) -> R:
-        """Carry out one command."""
+        """Execute one command."""
 
 
 class RunSource:
-    """Reads what is new about an execution. It is over when that has ended and all frames were read."""
+    """A reader of an execution's updates.
+
+    ``over`` is set once it has ended and all its frames have been read.
+    """
 
     def __init__(self, execute: Execute, execution_id: str, place: ExecutionPlace) -> None:
         self._execute = execute
@@ -218,14 +223,16 @@ class RunSource:
 
     @property
     def place(self) -> str:
-        """Where to go on behind everything that was read."""
+        """The cursor from which to resume after all messages read so far."""
         return str(self._place)
 
     async def read(self) -> list[Message]:
-        """The next messages, without waiting. The state is read first, so an end comes after all before it.
+        """Return the next messages, without waiting.
+
+        The state is read before the frames, so that the ``ended`` message follows every frame.
 
         Raises:
-            ExecutionNotFound: there is no such execution.
+            ExecutionNotFound: the execution does not exist.
         """
         view = await self._execute(ReadRunArgs(execution_id=self._execution_id))
         notes = await self._changed_notes(view)
@@ -245,37 +252,37 @@ class RunSource:
         return messages
 
     async def _changed_notes(self, view: RunView) -> dict[str, Any]:
-        """The notes with new values, and None for those that are gone."""
-        before, version = self._notes, (view.generation, view.notes_version)
+        """Return the notes that changed since the last read, with None for each deleted note."""
+        previous, version = self._notes, (view.generation, view.notes_version)
         if version == self._notes_version:
             return {}
         notes = await self._execute(ReadNotesArgs(execution_id=self._execution_id))
         self._notes, self._notes_version = msgspec.json.decode(notes.document), version
         return {
             name: self._notes.get(name)
-            for name in before | self._notes
-            if self._notes.get(name) != before.get(name)
+            for name in previous | self._notes
+            if self._notes.get(name) != previous.get(name)
         }
 
     async def _history(self, view: RunView) -> list[Message]:
-        """The next frames, of the next attempt if this one's stream is closed."""
-        place = self._place
+        """Return the next frames, moving to the next attempt when the current attempt's stream is closed."""
+        position = self._place
         while True:
             page = await self._execute(
                 TailFramesArgs(
                     execution_id=self._execution_id,
-                    attempt_index=place.attempt_index,
-                    after=StreamCursor(place.frames),
+                    attempt_index=position.attempt_index,
+                    after=StreamCursor(position.frames),
                     count_limit=FRAME_ROWS,
                 )
             )
-            if page.frames or not page.is_closed or place.attempt_index + 1 >= view.total_attempt_count:
+            if page.frames or not page.is_closed or position.attempt_index + 1 >= view.total_attempt_count:
                 break
-            place.attempt_index, place.frames = place.attempt_index + 1, BEGINNING.value
+            position.attempt_index, position.frames = position.attempt_index + 1, BEGINNING.value
         messages = []
         for frame in page.frames:
-            place.frames = frame.id
-            messages.append(frame_message(frame, place.attempt_index, self.place))
+            position.frames = frame.id
+            messages.append(frame_message(frame, position.attempt_index, self.place))
         return messages
 
 
@@ -299,8 +306,8 @@ def _progress_of(view: RunView) -> dict[str, Any] | None:
     return {"progress_pct": view.progress_pct, "progress_message": view.progress_message}
 
 
-def frame_message(frame: StreamFrame, attempt_index: int, place: str) -> Message:
-    """A frame as live routes send it."""
-    from flowfabric.contracts.wire import to_wire  # noqa: PLC0415 - it loads most contracts
+def frame_message(frame: StreamFrame, attempt_index: int, cursor: str) -> Message:
+    """Convert a stream frame to the message that the live routes send."""
+    from flowfabric.contracts.wire import to_wire  # noqa: PLC0415 - imports most contracts
 
-    return Message("frame", {**to_wire(frame), "attempt_index": attempt_index}, place)
+    return Message("frame", {**to_wire(frame), "attempt_index": attempt_index}, cursor)

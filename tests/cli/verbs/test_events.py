@@ -28,12 +28,12 @@ class Feed:
 async def test_a_server_that_is_away_is_waited_for_and_told_of_once(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(events, "AGAIN_S", 0)
+    monkeypatch.setattr(events, "RETRY_DELAY_S", 0)
     gone = errors.StoreUnreachable("gone.")
     feed = Feed(gone, gone, "event", StopAsyncIteration())
     assert await events.next_event(feed) == "event"
     assert await events.next_event(feed) is None
-    assert capsys.readouterr().err == "gone. Following goes on when it answers.\n"
+    assert capsys.readouterr().err == "gone. Retrying until it responds.\n"
 
 
 async def test_what_waiting_cannot_mend_ends_it() -> None:

@@ -94,7 +94,7 @@ def test_a_key_finds_the_first_flow(shell: Shell) -> None:
     ("members", "words"),
     [
         ({"a": {"kind": "a", "after": "b"}, "b": {"kind": "b", "after": "a"}}, "comes after itself"),
-        ({"a": {"kind": "a", "after": "nobody"}}, "one that is not there"),
+        ({"a": {"kind": "a", "after": "nobody"}}, "an unknown member"),
         ({"a": {"kind": "a", "after": {"of": ["b"]}}, "b": {"kind": "b"}}, "'after' is a name"),
         ({"a": {"kind": "a", "colour": "red"}}, "colour"),
         ({"a": {"kind": "a", "delay": "soon"}}, "not a duration"),

@@ -1,1 +1,1 @@
-"""The implementations of the commands. A module is imported only when one of its commands runs."""
+"""The implementations of the subcommands. Each module is imported only when one of its subcommands runs."""

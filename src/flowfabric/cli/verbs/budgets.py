@@ -1,4 +1,4 @@
-"""``budget`` and ``quota``: what work may spend, and how much of it may run."""
+"""The ``budget`` and ``quota`` subcommands."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ DIMENSION_HEADERS: Final = ("DIMENSION", "USED", "SOFT", "HARD", "RESERVED")
 
 
 def manage_budget(arguments: Namespace) -> int:
-    """Carry out ``budget``."""
+    """Run ``flowfabric budget``."""
     actions: dict[str, Action] = {
         "create": _create,
         "show": _show,
@@ -64,7 +64,7 @@ async def _create(arguments: Namespace) -> int:
         reset_interval_ms=arguments.reset_every or 0,
     )
     outcome = await execute(arguments, creation, create=True)
-    done = "was created" if isinstance(outcome, BudgetCreated) else "existed before"
+    done = "was created" if isinstance(outcome, BudgetCreated) else "already exists"
     return print_result(arguments, outcome, f"budget {arguments.name} {done}")
 
 
@@ -89,14 +89,16 @@ def _dimension_rows(status: BudgetStatus | BudgetSummary) -> list[list[str]]:
     names = sorted({*status.usage, *status.hard_limits, *status.soft_limits})
     limits = (status.soft_limits, status.hard_limits, status.reserved)
     return [
-        [name, str(status.usage.get(name, 0)), *(str(known.get(name) or "-") for known in limits)]
+        [name, str(status.usage.get(name, 0)), *(str(amounts.get(name) or "-") for amounts in limits)]
         for name in names
     ]
 
 
 async def _list(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
-        budgets = [one async for page in pages(engine, ListBudgetsArgs(), "after") for one in page.budgets]
+        budgets = [
+            budget async for page in pages(engine, ListBudgetsArgs(), "after") for budget in page.budgets
+        ]
     budgets.sort(key=lambda budget: budget.name)
     documents = [asdict(budget) | iso_times(budget, "closed_at", "next_reset_at") for budget in budgets]
     rows = [
@@ -104,7 +106,9 @@ async def _list(arguments: Namespace) -> int:
             budget.name or budget.budget_id,
             *row,
             str(budget.waiting),
-            overridden_settings([one for one in budget.overrides if one.setting.partition(".")[2] == row[0]]),
+            overridden_settings(
+                [override for override in budget.overrides if override.setting.partition(".")[2] == row[0]]
+            ),
         ]
         for budget in budgets
         for row in _dimension_rows(budget) or [["-"] * len(DIMENSION_HEADERS)]
@@ -120,7 +124,7 @@ async def _top(arguments: Namespace) -> int:
             ListTopSpendersArgs(budget_id=budget_id, dimension=arguments.dimension, limit=arguments.limit)
         )
     unit = top.dimension
-    rows = [[one.spender, one.execution_kind, f"{one.spent.get(unit, 0)} {unit}"] for one in top.spenders]
+    rows = [[row.spender, row.execution_kind, f"{row.spent.get(unit, 0)} {unit}"] for row in top.spenders]
     return print_result(arguments, top, *table(["SPENDER", "KIND", "SPENT"], rows, flexible=1))
 
 
@@ -131,7 +135,7 @@ async def _limit(arguments: Namespace) -> int:
             hard=dict(arguments.hard), soft=dict(arguments.soft), reason=arguments.reason
         )
         status = await budget.status()
-    return print_result(arguments, status, f"the limits of {arguments.name} hold from now on")
+    return print_result(arguments, status, f"changed the limits of {arguments.name}")
 
 
 async def _remove_overrides(kind: type[Budget | Quota], arguments: Namespace) -> int:
@@ -146,11 +150,11 @@ async def _reset(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         budget = Budget(engine, arguments.namespace, arguments.name)
         outcome = await engine.execute(ResetBudgetArgs(budget_id=budget.budget_id))
-    return print_result(arguments, outcome, f"a new period of {arguments.name} has begun")
+    return print_result(arguments, outcome, f"reset the usage of {arguments.name}")
 
 
 def manage_quota(arguments: Namespace) -> int:
-    """Carry out ``quota``."""
+    """Run ``flowfabric quota``."""
     actions: dict[str, Action] = {
         "create": _create_quota,
         "list": _list_quotas,
@@ -172,38 +176,38 @@ async def _create_quota(arguments: Namespace) -> int:
         max_concurrent=arguments.concurrent,
     )
     outcome = await execute(arguments, creation, create=True)
-    done = "was created" if isinstance(outcome, QuotaPolicyCreated) else "existed before"
+    done = "was created" if isinstance(outcome, QuotaPolicyCreated) else "already exists"
     return print_result(arguments, outcome, f"quota policy {arguments.name} {done}")
 
 
 async def _limit_quota(arguments: Namespace) -> int:
-    if not (given := given_options(arguments) & {"--per", "--requests", "--concurrent"}):
-        raise UsageError("say which limit to change: --requests, --per or --concurrent")
+    if not (flags := given_options(arguments) & {"--per", "--requests", "--concurrent"}):
+        raise UsageError("specify a limit to change: --requests, --per or --concurrent")
     async with open_engine(arguments) as engine:
         quota = Quota(engine, arguments.namespace, arguments.name)
         await quota.change_limits(
-            per=arguments.per / 1_000 if "--per" in given else None,
-            max_requests=arguments.requests if "--requests" in given else None,
-            max_concurrent=arguments.concurrent if "--concurrent" in given else None,
+            per=arguments.per / 1_000 if "--per" in flags else None,
+            max_requests=arguments.requests if "--requests" in flags else None,
+            max_concurrent=arguments.concurrent if "--concurrent" in flags else None,
             reason=arguments.reason,
         )
         limits = await quota.limits()
-    return print_result(arguments, limits, f"the limits of {arguments.name} hold from now on")
+    return print_result(arguments, limits, f"changed the limits of {arguments.name}")
 
 
 async def _list_quotas(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         quotas = [
-            one async for page in pages(engine, ListQuotaPoliciesArgs(), "cursor") for one in page.quotas
+            quota async for page in pages(engine, ListQuotaPoliciesArgs(), "cursor") for quota in page.quotas
         ]
     rows = [
         [
-            one.name or one.quota_policy_id,
-            _rate(one),
-            one.max_concurrent or "no limit",
-            overridden_settings(one.overrides),
+            quota.name or quota.quota_policy_id,
+            _rate(quota),
+            quota.max_concurrent or "no limit",
+            overridden_settings(quota.overrides),
         ]
-        for one in quotas
+        for quota in quotas
     ]
     lines = table(["QUOTA", "RATE", "AT ONCE", "OVERRIDES"], rows, flexible=0) if rows else []
     return print_each(arguments, quotas, *lines, note="" if rows else "there are no quota policies")
@@ -226,6 +230,6 @@ async def _show_quota(arguments: Namespace) -> int:
         ("active", limits.active),
         *override_fields(limits.overrides),
     ]
-    rows = [[one.key, one.active, one.waiting, one.begun] for one in keys]
+    rows = [[usage.key, usage.active, usage.waiting, usage.begun] for usage in keys]
     busiest = table(["KEY", "ACTIVE", "WAITING", "BEGUN"], rows, flexible=0) if rows else []
     return print_result(arguments, {**to_wire(limits), "busiest_keys": keys}, *field_lines(fields), *busiest)

@@ -1,4 +1,4 @@
-"""``check``: which open executions would an app hold back?"""
+"""The ``check`` subcommand, which finds the unfinished executions that an app's code would hold back."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
     from flowfabric.contracts.reads import ExecutionSummary
     from flowfabric.engine.interface import AnyEngine
 
-AT_ONCE: Final = 16
+CONCURRENCY: Final = 16
 
 
 def check(arguments: Namespace) -> int:
-    """Carry out ``check``. The app is not started, since starting writes."""
+    """Run ``flowfabric check``. The app is not started, because starting it writes to the store."""
     app = load_app(arguments.app)
     arguments.url = arguments.url_given or app.url
     arguments.namespace = arguments.namespace_given or app.namespace
@@ -40,18 +40,18 @@ def check(arguments: Namespace) -> int:
 async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
     checked = held_back = unchecked = 0
     other_kinds: Counter[str] = Counter()
-    places = asyncio.Semaphore(AT_ONCE)
+    slots = asyncio.Semaphore(CONCURRENCY)
 
     async def check_one(engine: AnyEngine, row: ExecutionSummary) -> Finding | None:
         try:
-            async with places:
+            async with slots:
                 return await dry_run(engine, app.handlers, arguments.namespace, row.execution_id)
-        except ExecutionNotFound:  # it has ended and was removed meanwhile
+        except ExecutionNotFound:  # the execution has since ended and been deleted
             return None
 
     async with open_engine(arguments) as engine:
-        wanted = ExecutionFilter(open=True, kind=arguments.kind)
-        async for page in pages(engine, ListExecutionSummariesArgs(filter=wanted)):
+        open_filter = ExecutionFilter(open=True, kind=arguments.kind)
+        async for page in pages(engine, ListExecutionSummariesArgs(filter=open_filter)):
             rows = [row for row in page.executions if row.execution_kind in app.handlers]
             other_kinds.update(
                 row.execution_kind for row in page.executions if row.execution_kind not in app.handlers
@@ -65,8 +65,8 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
                 unchecked += not finding.held_back
                 line = printable(f"{row.execution_id}  {row.execution_kind}: {finding.reason}")
                 if finding.held_back:
-                    named = {"execution_id": row.execution_id, "kind": row.execution_kind}
-                    print_result(arguments, named | {"reason": finding.reason}, line)
+                    document = {"execution_id": row.execution_id, "kind": row.execution_kind}
+                    print_result(arguments, document | {"reason": finding.reason}, line)
                 else:
                     print_note(f"not checked: {line}")
             checked += len(rows)
@@ -78,15 +78,15 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
 
 @contextmanager
 def _quiet_handlers() -> Iterator[None]:
-    """Keep what handlers print out of the result, and leave out what a worker would say it has done."""
+    """Redirect the handlers' output to standard error, and suppress the worker's log of outcomes."""
 
-    def is_about_the_code(record: logging.LogRecord) -> bool:
+    def is_not_from_runner(record: logging.LogRecord) -> bool:
         return record.module != "runner"
 
     log = logging.getLogger("flowfabric.worker")
-    log.addFilter(is_about_the_code)
+    log.addFilter(is_not_from_runner)
     try:
         with redirect_stdout(sys.stderr):
             yield
     finally:
-        log.removeFilter(is_about_the_code)
+        log.removeFilter(is_not_from_runner)

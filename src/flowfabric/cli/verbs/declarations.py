@@ -1,4 +1,4 @@
-"""``declarations``: what workers have published about their handlers."""
+"""The ``declarations`` subcommand, for the handler declarations that workers publish."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def manage_declarations(arguments: Namespace) -> int:
-    """Carry out ``declarations``."""
+    """Run ``flowfabric declarations``."""
     if arguments.kind is None and arguments.action != "list":
         raise UsageError(f"declarations {arguments.action} takes a kind; 'declarations list' shows them.")
     if arguments.reason and arguments.action != "delete":
@@ -29,51 +29,68 @@ def manage_declarations(arguments: Namespace) -> int:
 
 
 async def _list(arguments: Namespace) -> int:
-    found = await _read(arguments)
+    declarations = await _read(arguments)
     rows = [
-        [one.kind, one.version, _state(one), one.lane, ", ".join(one.capabilities), one.description]
-        for one in found
+        [
+            declaration.kind,
+            declaration.version,
+            _state(declaration),
+            declaration.lane,
+            ", ".join(declaration.capabilities),
+            declaration.description,
+        ]
+        for declaration in declarations
     ]
     lines = table(["KIND", "VERSION", "STATE", "LANE", "CAPABILITIES", "DESCRIPTION"], rows) if rows else []
     note = "" if rows else "no worker has published a declaration"
-    print_each(arguments, msgspec.to_builtins(found), *lines, note=note)
+    print_each(arguments, msgspec.to_builtins(declarations), *lines, note=note)
     return OK
 
 
 async def _show(arguments: Namespace) -> int:
-    found, lines = await _read(arguments), list[str]()
-    if not found:
+    declarations, lines = await _read(arguments), list[str]()
+    if not declarations:
         raise NotFound(f"No worker has published {arguments.kind!r}. Check the kind and the namespace.")
-    for one in found:
+    for declaration in declarations:
         fields = [
-            ("kind", one.kind),
-            ("version", f"{one.version} ({_state(one)})"),
-            ("description", one.description),
-            ("lane", one.lane),
-            ("priority", str(one.priority)),
-            ("capabilities", ", ".join(one.capabilities)),
-            ("input", json.dumps(one.input_schema) + (" (optional)" if one.input_is_optional else "")),
-            ("result", json.dumps(one.result_schema)),
-            *(("signal", f"{name} {json.dumps(part)}") for name, part in (one.signal_schemas or {}).items()),
-            ("policy", "" if one.policy is None else msgspec.json.encode(one.policy).decode()),
+            ("kind", declaration.kind),
+            ("version", f"{declaration.version} ({_state(declaration)})"),
+            ("description", declaration.description),
+            ("lane", declaration.lane),
+            ("priority", str(declaration.priority)),
+            ("capabilities", ", ".join(declaration.capabilities)),
+            (
+                "input",
+                json.dumps(declaration.input_schema)
+                + (" (optional)" if declaration.input_is_optional else ""),
+            ),
+            ("result", json.dumps(declaration.result_schema)),
+            *(
+                ("signal", f"{name} {json.dumps(part)}")
+                for name, part in (declaration.signal_schemas or {}).items()
+            ),
+            (
+                "policy",
+                "" if declaration.policy is None else msgspec.json.encode(declaration.policy).decode(),
+            ),
         ]
         lines += [*([""] if lines else []), *field_lines(fields)]
-    print_each(arguments, msgspec.to_builtins(found), *lines)
+    print_each(arguments, msgspec.to_builtins(declarations), *lines)
     return OK
 
 
 async def _delete(arguments: Namespace) -> int:
     kind = arguments.kind
-    deleting = DeleteDeclarationsArgs(namespace=arguments.namespace, kind=kind, reason=arguments.reason)
-    answer = await execute(arguments, deleting)
-    said = f"deleted the declarations of {kind}" if answer.existed else f"{kind} had no declarations"
-    return print_result(arguments, answer, said)
+    command = DeleteDeclarationsArgs(namespace=arguments.namespace, kind=kind, reason=arguments.reason)
+    answer = await execute(arguments, command)
+    message = f"deleted the declarations of {kind}" if answer.existed else f"{kind} had no declarations"
+    return print_result(arguments, answer, message)
 
 
 async def _read(arguments: Namespace) -> list[Declaration]:
     async with open_engine(arguments) as engine:
-        found = await read_declarations(Sender(lambda: engine, arguments.namespace), arguments.kind)
-    return list(map(declaration_view, found))
+        declarations = await read_declarations(Sender(lambda: engine, arguments.namespace), arguments.kind)
+    return list(map(declaration_view, declarations))
 
 
 def _state(declaration: Declaration) -> str:

@@ -1,4 +1,4 @@
-"""``init``: write a first app. ``dev``: run an app with the web page and a worker that reloads."""
+"""The ``init`` and ``dev`` subcommands: creating a starter app, and running an app with automatic reload."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from flowfabric.cli.reloader import ReloadingWorker, import_app_module
 from flowfabric.cli.session import run_until_stopped, stop_on_signals
 from flowfabric.cli.verbs.server import settings_of
 from flowfabric.client.connect import seed_signing_key
-from flowfabric.client.registry import Registering
+from flowfabric.client.registry import HandlerRegistry
 from flowfabric.engine.duties import Scanners
 from flowfabric.engine.duties.table import duties
 from flowfabric.engine.engine import Engine
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 PORTS_TRIED: Final = 20
 
-FIRST_APP: Final = '''\
+STARTER_APP: Final = '''\
 """A first FlowFabric app. Edit it while `flowfabric dev` runs: the worker reloads."""
 
 from flowfabric import FlowFabric, Task
@@ -55,14 +55,14 @@ async def greet(task: Task, name: str) -> str:
 
 
 def init(arguments: Namespace) -> int:
-    """Carry out ``init``. A file that exists is never overwritten."""
+    """Run ``flowfabric init``. An existing file is never overwritten."""
     path = Path(arguments.file)
     if path.suffix != ".py" or not path.stem.isidentifier() or path.stem == "flowfabric":
         raise UsageError(f"{path.name!r} could not be imported as an app. Choose a name such as app.py.")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("x", encoding="utf-8") as file:
-            file.write(FIRST_APP)
+            file.write(STARTER_APP)
     except OSError as error:
         raise UsageError(f"{path} was not written: {error.strerror}. Name another file.") from error
     text = f"Wrote {path}. Start it, and submit work from a second terminal:\n\n"
@@ -71,7 +71,10 @@ def init(arguments: Namespace) -> int:
 
 
 def dev(arguments: Namespace) -> int:
-    """Carry out ``dev``. The server lives in this process, so the page stays up while the code is broken."""
+    """Run ``flowfabric dev``.
+
+    The server runs in this process, so the web page stays up while the app's code is broken.
+    """
     from flowfabric.observability.logs import configure_logging
 
     settings = settings_of(arguments)
@@ -85,7 +88,7 @@ def dev(arguments: Namespace) -> int:
     if is_server(url):
         raise UsageError("the app uses a server, and `dev` starts its own. Name a store with --url.")
     with ExitStack() as stack:
-        if is_in_memory(url):  # two processes cannot share it
+        if is_in_memory(url):  # two processes cannot share an in-memory store
             url = f"sqlite:///{stack.enter_context(TemporaryDirectory(prefix='flowfabric-'))}/dev.db"
         listener = stack.enter_context(_listen(settings, PORTS_TRIED if arguments.listen is None else 1))
         host = f"[{settings.host}]" if ":" in settings.host else settings.host
@@ -101,7 +104,7 @@ def dev(arguments: Namespace) -> int:
 
 
 def _locate(app: str) -> tuple[Path, str, str]:
-    """The folder to import from, the module and the attribute of ``file.py[:name]`` or ``module[:name]``."""
+    """Split ``file.py[:name]`` or ``module[:name]`` into the import folder, module name and attribute."""
     target, _, attribute = app.partition(":")
     if not target.endswith(".py"):
         return Path.cwd(), target, attribute
@@ -117,7 +120,7 @@ def _name_of_app(module: ModuleType, attribute: str) -> str:
     apps = {
         id(value): name
         for name, value in vars(module).items()
-        if isinstance(value, Registering) and attribute in ("", name)
+        if isinstance(value, HandlerRegistry) and attribute in ("", name)
     }
     match list(apps.values()):
         case [name]:
@@ -130,7 +133,7 @@ def _name_of_app(module: ModuleType, attribute: str) -> str:
 
 
 def _listen(settings: Settings, tries: int) -> socket.socket:
-    """A socket on the configured port, or on the first free one of those behind it."""
+    """Bind a socket to the first free port among ``tries`` ports, starting at the configured port."""
     family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
     for port in range(settings.port, settings.port + tries):
         try:
@@ -152,14 +155,14 @@ async def _serve(
 
     async with Engine(store_for(url)) as engine:
         await seed_signing_key(engine)
-        # Only the worker removes old work: it knows for how long the app wants it kept.
-        scanners = Scanners(engine, duties(retention_ms=None))
-        server = make_server(engine, settings, scanners)
+        # Leave retention to the worker, which has the app's retention settings.
+        duty_loop = Scanners(engine, duties(retention_ms=None))
+        server = make_server(engine, settings, duty_loop)
         stop_on_signals(server.stop)
         announce()
-        scanners.start()
+        duty_loop.start()
         try:
             async with worker.running():
                 await server.serve([listener])
         finally:
-            await scanners.stop()
+            await duty_loop.stop()

@@ -1,4 +1,4 @@
-"""``events``: what happened, and what happens; ``log``: what operators did; ``tail``: what a run writes."""
+"""The subcommands that print events and stream frames: ``events``, ``log`` and ``tail``."""
 
 from __future__ import annotations
 
@@ -34,68 +34,71 @@ if TYPE_CHECKING:
     from flowfabric.contracts.events import AnyEvent
 
 
-AGAIN_S: Final = 1.0
-"""How long a store or server that is away is left alone."""
+RETRY_DELAY_S: Final = 1.0
+"""The delay before retrying an unreachable store or server."""
 
 
 async def log(arguments: Namespace) -> int:
-    """Carry out ``log``: the events of one family, with the same options."""
+    """Run ``flowfabric log``, which is ``events`` restricted to the operator family."""
     arguments.family, arguments.tag = (Family.OPERATOR,), None
     return await events(arguments)
 
 
 async def events(arguments: Namespace) -> int:
-    """Carry out ``events``."""
+    """Run ``flowfabric events``."""
     try:
         families = frozenset(map(Family, arguments.family or Family))
     except ValueError as error:
-        raise UsageError(f"{error}. Name some of: {', '.join(sorted(Family))}.") from error
-    only = {"execution_id": arguments.execution, "tag": arguments.tag}
+        raise UsageError(f"{error}. Choose from: {', '.join(sorted(Family))}.") from error
+    filters = {"execution_id": arguments.execution, "tag": arguments.tag}
     async with open_engine(arguments, everywhere=arguments.everywhere) as engine:
         if arguments.follow:
-            feed = engine.subscribe(*families, after=arguments.cursor or FROM_NOW, **only)
+            feed = engine.subscribe(*families, after=arguments.cursor or FROM_NOW, **filters)
             while (event := await next_event(feed)) is not None:
                 print_result(arguments, event, event_line(event))
             return OK
-        before, cursor = "", arguments.cursor or FROM_START
-        while cursor != before:  # it stays the same at the end of the log
-            page = await engine.execute(TailEventsArgs(families=families, after=cursor, **only))
+        previous, cursor = "", arguments.cursor or FROM_START
+        while cursor != previous:  # the cursor stops advancing at the end of the log
+            page = await engine.execute(TailEventsArgs(families=families, after=cursor, **filters))
             print_each(arguments, page.events, *map(event_line, page.events))
-            before, cursor = cursor, page.next_cursor
+            previous, cursor = cursor, page.next_cursor
     return print_each(arguments, [], note=f"continue with --cursor {cursor}")
 
 
 async def next_event(feed: AsyncIterator[AnyEvent]) -> AnyEvent | None:
-    """The next event, however long its store or server is away; None when the feed is over."""
-    told = ""
+    """Return the feed's next event, or None at its end.
+
+    Retries indefinitely while the store is unreachable.
+    """
+    last_error = ""
     while True:
         try:
             return await anext(feed)
         except StopAsyncIteration:
             return None
-        except StoreError as fault:
-            if not fault.retryable:
+        except StoreError as error:
+            if not error.retryable:
                 raise
-            if str(fault) != told:
-                told = str(fault)
-                print_note(f"{told} Following goes on when it answers.")
-        await asyncio.sleep(AGAIN_S)
+            if str(error) != last_error:
+                last_error = str(error)
+                print_note(f"{last_error} Retrying until it responds.")
+        await asyncio.sleep(RETRY_DELAY_S)
 
 
 def event_line(event: AnyEvent) -> str:
-    """When, what, about which execution, and the details that tell most."""
+    """Format an event as one line: time, family, name, execution or flow, and key details."""
     name, details = format_event(event)
     subject, shown = event.execution_id or event.flow_id or "-", shown_details(details)
     return printable(f"{shown_time(event.at_ms)}  {family_of(event)} {name}  {subject}  {shown}").rstrip()
 
 
 def shown_details(details: dict[str, Any]) -> str:
-    """The details of an event that say something."""
+    """Format an event's non-empty details as ``key=value`` pairs."""
     return " ".join(f"{key}={value}" for key, value in details.items() if value not in (None, ""))
 
 
 def format_event(event: AnyEvent) -> tuple[str, dict[str, Any]]:
-    """What happened, in a word, and the details that tell most."""
+    """Return an event's name and its most informative details."""
     match event:
         case CompletionEvent():
             return event.outcome, {"reason": event.failure_reason}
@@ -115,15 +118,15 @@ def format_event(event: AnyEvent) -> tuple[str, dict[str, Any]]:
 
 
 async def tail(arguments: Namespace) -> int:
-    """Carry out ``tail``."""
+    """Run ``flowfabric tail``."""
     async with open_engine(arguments) as engine:
-        followed = Run[Any](lambda: engine, arguments.execution_id, arguments.namespace)
-        await followed.view()
+        run = Run[Any](lambda: engine, arguments.execution_id, arguments.namespace)
+        await run.view()
         if arguments.all:
-            async for update in followed.follow():
+            async for update in run.follow():
                 print_result(arguments, msgspec.to_builtins(update), _update_line(update))
             return OK
-        async for frame in followed.stream(arguments.attempt):
+        async for frame in run.stream(arguments.attempt):
             at, kind = shown_time(int(frame.id.partition("-")[0])), frame.fields.get("frame_type", "")
             print_result(
                 arguments, frame, printable(f"{at}  {kind}  {shown_payload(frame.payload)}").rstrip()

@@ -1,4 +1,4 @@
-"""``cancel``, ``replay``, ``pause`` and ``unpause``, for some ids or all that fit a filter; and ``fork``."""
+"""The ``cancel``, ``replay``, ``pause`` and ``unpause`` subcommands, which take ids or a filter; ``fork``."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ ACTS: Final[dict[str, tuple[Callable[..., Command[Any]], str, str]]] = {
     BulkAct.REPLAY: (ReplayExecutionArgs, "Run them again?", "replayed"),
     BulkAct.CANCEL: (CancelExecutionArgs, "Cancel them?", "cancelled"),
     BulkAct.PAUSE: (PauseExecutionArgs, "Pause them?", "paused"),
-    BulkAct.UNPAUSE: (UnpauseExecutionArgs, "Let them go on?", "unpaused"),
+    BulkAct.UNPAUSE: (UnpauseExecutionArgs, "Unpause them?", "unpaused"),
 }
-"""The command of each act, what is asked before it, and what is said after it."""
+"""For each bulk action: its command class, its confirmation prompt, and the verb that reports success."""
 
 
 async def fork(arguments: Namespace) -> int:
-    """Carry out ``fork``."""
+    """Run ``flowfabric fork``."""
     data = None if arguments.input is None else json_payload(arguments.input, "the input")
     command = ForkExecutionArgs(
         execution_id=arguments.execution_id, step=arguments.step, input_payload=data, payload_encoding="json"
@@ -59,38 +59,41 @@ async def fork(arguments: Namespace) -> int:
 
 
 def operate(arguments: Namespace) -> int:
-    """Carry out ``cancel``, ``replay``, ``pause`` and ``unpause``."""
-    ids, wanted = arguments.execution_ids, filter_of(arguments)
+    """Run ``flowfabric cancel``, ``replay``, ``pause`` or ``unpause``."""
+    ids, selection = arguments.execution_ids, filter_of(arguments)
     fields = {name: getattr(arguments, name) for name in ("reason", "keep_journal") if name in arguments}
     if getattr(arguments, "no_rollback", False):
         if not ids:
-            raise UsageError("--no-rollback takes ids: what it leaves in place has to be undone by hand.")
+            raise UsageError("--no-rollback takes ids, not a filter: you must undo their effects by hand.")
         fields["rollback"] = False
-    if bool(ids) == (wanted != ExecutionFilter()):
+    if bool(ids) == (selection != ExecutionFilter()):
         raise UsageError(f"{arguments.verb} takes either ids or a filter, such as --kind invoice.")
-    kind, _, _ = ACTS[arguments.verb]
-    commands = [kind(execution_id=execution_id, **fields) for execution_id in ids]
-    return run(_execute_each(arguments, commands)) if commands else _act_on_filter(arguments, wanted)
+    command_class, _, _ = ACTS[arguments.verb]
+    commands = [command_class(execution_id=execution_id, **fields) for execution_id in ids]
+    return run(_execute_each(arguments, commands)) if commands else _act_on_filter(arguments, selection)
 
 
 async def _execute_each(arguments: Namespace, commands: list[Command[Any]]) -> int:
     async with open_engine(arguments) as engine:
-        answers = await engine.execute_many(commands)
+        results = await engine.execute_many(commands)
     code = OK
-    for execution_id, answer in zip(arguments.execution_ids, answers, strict=True):
-        if isinstance(answer, Exception):
-            code = print_refusal(arguments, answer, execution_id)
+    for execution_id, result in zip(arguments.execution_ids, results, strict=True):
+        if isinstance(result, Exception):
+            code = print_refusal(arguments, result, execution_id)
         else:
-            print_result(arguments, answer, _sentence(execution_id, answer))
+            print_result(arguments, result, _result_line(execution_id, result))
     return code
 
 
-def _act_on_filter(arguments: Namespace, wanted: ExecutionFilter) -> int:
-    """Count, ask, and act on what was counted: nothing that ends or is submitted while somebody thinks."""
-    request, count, oldest_at = run(_prepare(arguments, wanted))
+def _act_on_filter(arguments: Namespace, selection: ExecutionFilter) -> int:
+    """Count the matching executions, ask for confirmation, and act on the counted executions.
+
+    Executions that end or are submitted while the prompt is open are left alone.
+    """
+    request, count, oldest_at = run(_prepare(arguments, selection))
     _, question, done = ACTS[request.act]
-    meant = f"{_executions(count)}, the oldest of {shown_time(oldest_at)}."
-    if count and not arguments.yes and not _is_confirmed(meant, question):
+    summary = f"{_executions(count)}, the oldest from {shown_time(oldest_at)}."
+    if count and not arguments.yes and not _is_confirmed(summary, question):
         return REFUSED
     bulk = run(_complete(arguments, request)) if count else None
     count = 0 if bulk is None else bulk.done
@@ -103,15 +106,15 @@ def _act_on_filter(arguments: Namespace, wanted: ExecutionFilter) -> int:
     return REFUSED
 
 
-async def _prepare(arguments: Namespace, wanted: ExecutionFilter) -> tuple[StartBulkArgs, int, int]:
-    """The bulk action, how many executions it would act on, and the time of the oldest."""
+async def _prepare(arguments: Namespace, selection: ExecutionFilter) -> tuple[StartBulkArgs, int, int]:
+    """Return the bulk command, the number of executions that it would affect, and the oldest one's time."""
     async with open_engine(arguments) as engine:
         now = await engine.now()
         request = StartBulkArgs(
             bulk_id=new_uuid4(),
             namespace=arguments.namespace,
             act=BulkAct(arguments.verb),
-            filter=wanted.at(now),
+            filter=selection.at(now),
             keep_journal=getattr(arguments, "keep_journal", False),
             reason=getattr(arguments, "reason", ""),
             as_of=now,
@@ -129,16 +132,18 @@ async def _complete(arguments: Namespace, request: StartBulkArgs) -> BulkView:
         try:
             return await complete_bulk(engine, request)
         except asyncio.CancelledError:
-            # Ctrl-C means stop, and the workers would else finish it.
+            # Stop the bulk action on Ctrl-C, or the workers would finish it.
             await engine.execute(StopBulkArgs(bulk_id=request.bulk_id, reason="interrupted"))
             raise
 
 
-def _is_confirmed(meant: str, question: str) -> bool:
+def _is_confirmed(summary: str, question: str) -> bool:
     if sys.stdin is None or not sys.stdin.isatty():
-        print_note(f"{meant} Nobody is at the terminal, so nothing was changed. Add --yes to go ahead.")
+        print_note(
+            f"{summary} Standard input is not a terminal, so nothing was changed. Add --yes to go ahead."
+        )
         return False
-    print(f"{meant} {question} [y/N] ", end="", file=sys.stderr, flush=True)
+    print(f"{summary} {question} [y/N] ", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
@@ -146,14 +151,14 @@ def _executions(count: int) -> str:
     return "1 execution" if count == 1 else f"{count} executions"
 
 
-def _sentence(execution_id: str, answer: Any) -> str:
-    match answer:
+def _result_line(execution_id: str, result: Any) -> str:
+    match result:
         case ExecutionCancelled(public_state=PublicState.CANCELLED, cancelled_from=before):
             return f"cancelled {execution_id}" + (f", which was {before}" if before else "")
         case ExecutionCancelled():
             return f"{execution_id} is rolling back, and ends after that"
         case ExecutionPaused():
-            return f"paused {execution_id}, which is {answer.public_state}"
+            return f"paused {execution_id}, which is {result.public_state}"
         case ExecutionUnpaused():
-            return f"unpaused {execution_id}, which is {answer.public_state}"
-    return f"replayed {execution_id}, which is {answer.public_state} now"
+            return f"unpaused {execution_id}, which is {result.public_state}"
+    return f"replayed {execution_id}, which is {result.public_state} now"

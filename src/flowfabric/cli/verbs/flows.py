@@ -1,4 +1,4 @@
-"""``flow``: submit a flow from a file, list flows, look at one, cancel it."""
+"""The ``flow`` subcommand, which submits, lists, shows and cancels flows."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from flowfabric.cli.output import (
 from flowfabric.cli.session import execute, open_engine, read_with_time, run
 from flowfabric.cli.values import json_payload
 from flowfabric.client.flow_documents import read_flow
-from flowfabric.client.flows import FAILURES_TOLD, FlowRun
+from flowfabric.client.flows import FAILURES_SHOWN, FlowRun
 from flowfabric.client.submissions import Submissions
 from flowfabric.contracts.flows import (
     AnyOfEdges,
@@ -45,35 +45,35 @@ if TYPE_CHECKING:
 
 
 MEMBERS_DRAWN_MAX: Final = 200
-"""How many members ``flow show`` draws; ``flow members`` lists all."""
+"""The maximum number of members that ``flow show`` prints; ``flow members`` lists them all."""
 
 
 def manage_flows(arguments: Namespace) -> int:
-    """Carry out ``flow``."""
+    """Run ``flowfabric flow``."""
     if arguments.action == "list":
         if arguments.subject is not None:
             raise UsageError("'flow list' takes neither a file nor an id")
         return run(_list(arguments))
     if arguments.subject is None:
-        wanted = "a file, or -" if arguments.action == "submit" else "the flow's id"
-        raise UsageError(f"'flow {arguments.action}' needs {wanted}")
+        expected = "a file, or -" if arguments.action == "submit" else "the flow's id"
+        raise UsageError(f"'flow {arguments.action}' needs {expected}")
     return run(_ACTIONS[arguments.action](arguments))
 
 
 async def _submit(arguments: Namespace) -> int:
     path = arguments.subject
-    # A document has indentation and escapes besides what is submitted.
+    # Allow more than the submission limit, because the file also contains indentation and escapes.
     data = json_payload(path if path == "-" else f"@{path}", "the flow", 4 * SUBMIT_BYTES_MAX)
     try:
         flow = read_flow(data, creator="cli")
     except ValueError as error:
-        raise UsageError(f"{path} has no flow: {error}. Nothing was submitted.") from error
+        raise UsageError(f"{path} is not a valid flow: {error}. Nothing was submitted.") from error
     async with open_engine(arguments, create=True) as engine:
         submissions = Submissions({}, arguments.namespace)
         command, ids = await flow.command(engine, submissions, arguments.idempotency_key)
         submitted = flow.run(lambda: engine, submissions, await engine.execute(command), ids)
     document = {"flow_id": submitted.flow_id, "duplicate": submitted.duplicate, "members": ids}
-    note = "this was submitted before; here is the id of the first submission" if submitted.duplicate else ""
+    note = "this was submitted before; showing the existing id" if submitted.duplicate else ""
     return print_result(arguments, document, submitted.flow_id, note=note)
 
 
@@ -93,10 +93,14 @@ async def _show(arguments: Namespace) -> int:
         view = await FlowRun(lambda: engine, arguments.namespace, flow_id).view()
         page = await _page(engine, flow_id, None, MEMBERS_DRAWN_MAX)
         upstreams: dict[str, list[str]] = {member.execution_id: [] for member in page.members}
-        for joining in (member.execution_id for member in page.members if member.join is not None):
-            incoming = ListEdgesArgs(flow_id=flow_id, direction=IncomingEdges(to_node=joining))
-            upstreams[joining] = [one.upstream_execution_id for one in (await engine.execute(incoming)).edges]
-    failed = [one for one in page.members if one.public_state in ("failed", "expired")][:FAILURES_TOLD]
+        for member_id in (member.execution_id for member in page.members if member.join is not None):
+            incoming = ListEdgesArgs(flow_id=flow_id, direction=IncomingEdges(to_node=member_id))
+            upstreams[member_id] = [
+                edge.upstream_execution_id for edge in (await engine.execute(incoming)).edges
+            ]
+    failed = [member for member in page.members if member.public_state in ("failed", "expired")][
+        :FAILURES_SHOWN
+    ]
     fields = [
         ("flow", view.flow_id),
         ("kind", view.flow_kind),
@@ -106,24 +110,31 @@ async def _show(arguments: Namespace) -> int:
         ("created", shown_time(view.created_at)),
         ("cancelled", shown_time(view.cancelled_at)),
         ("because", view.cancel_reason),
-        *(("failed", f"#{one.position} {one.execution_kind}: {one.failure_reason}") for one in failed),
+        *(
+            ("failed", f"#{member.position} {member.execution_kind}: {member.failure_reason}")
+            for member in failed
+        ),
     ]
-    members = [{**msgspec.to_builtins(one), "after": upstreams[one.execution_id]} for one in page.members]
+    members = [
+        {**msgspec.to_builtins(member), "after": upstreams[member.execution_id]} for member in page.members
+    ]
     lines = [*field_lines(fields), "", *_graph_lines(page.members, upstreams)]
     note = "" if page.next_cursor is None else f"there are more members: flowfabric flow members {flow_id}"
     return print_result(arguments, {"flow": view, "members": members}, *lines, note=note)
 
 
 def _graph_lines(members: tuple[FlowMemberInfo, ...], upstreams: dict[str, list[str]]) -> list[str]:
-    """The graph as text: a line for each member, indented behind what it comes after."""
+    """Format the flow's graph with one line per member, indented deeper than its upstream members."""
     numbers = {member.execution_id: f"#{member.position}" for member in members}
     depths: dict[str, int] = {}
     rows = []
     for member in members:
-        above = upstreams[member.execution_id]
-        # One that was added before what it comes after stands at the depth that is known so far.
-        depth = depths[member.execution_id] = max((depths.get(one, 0) + 1 for one in above), default=0)
-        names = " ".join(numbers[one] for one in above if one in numbers)
+        upstream_ids = upstreams[member.execution_id]
+        # An upstream member that is listed later has no depth yet, and counts as depth 0.
+        depth = depths[member.execution_id] = max(
+            (depths.get(upstream, 0) + 1 for upstream in upstream_ids), default=0
+        )
+        names = " ".join(numbers[upstream] for upstream in upstream_ids if upstream in numbers)
         after = "" if member.join is None else f"{names}: {shown_join(member.join)}"
         rows.append([f"{'  ' * depth}#{member.position} {member.execution_kind}", member.public_state, after])
     return table_lines(["MEMBER", "STATE", "AFTER"], rows, flexible=2, width=None)
@@ -132,12 +143,18 @@ def _graph_lines(members: tuple[FlowMemberInfo, ...], upstreams: dict[str, list[
 async def _members(arguments: Namespace) -> int:
     cursor = arguments.cursor
     if cursor and not cursor.isdecimal():
-        raise UsageError(f"{cursor!r} is no cursor of members; write the number that the page before gave.")
+        raise UsageError(f"{cursor!r} is not a valid cursor; use the number printed after the previous page.")
     async with open_engine(arguments) as engine:
         page = await _page(engine, arguments.subject, cursor and int(cursor), arguments.limit)
     rows = [
-        [one.position, one.execution_id, one.public_state, one.execution_kind, shown_join(one.join)]
-        for one in page.members
+        [
+            member.position,
+            member.execution_id,
+            member.public_state,
+            member.execution_kind,
+            shown_join(member.join),
+        ]
+        for member in page.members
     ]
     lines = table(["#", "EXECUTION", "STATE", "KIND", "JOIN"], rows, flexible=3)
     return print_page(arguments, page, lines, page.next_cursor)
@@ -151,7 +168,7 @@ async def _page(engine: AnyEngine, flow_id: Any, cursor: int | None, limit: int)
 
 
 def shown_join(join: EdgeGroupSnapshot | None) -> str:
-    """A join in words: what it needs, and how far it is."""
+    """Describe a join's policy and progress, such as ``all of 3 (1 succeeded, pending)``."""
     if join is None:
         return ""
     match join.policy:
@@ -171,14 +188,14 @@ async def _cancel(arguments: Namespace) -> int:
         cancellation_policy=FlowCancellationPolicy(arguments.policy),
         wait=True,
     )
-    answer = await execute(arguments, command)
+    result = await execute(arguments, command)
     print_result(
         arguments,
-        answer,
-        f"cancelled {arguments.subject} with its {len(answer.member_execution_ids)} members",
+        result,
+        f"cancelled {arguments.subject} with its {len(result.member_execution_ids)} members",
     )
-    if isinstance(answer, PartiallyCancelled):
-        print_note(f"{len(answer.failed_member_execution_ids)} members could not be cancelled yet")
+    if isinstance(result, PartiallyCancelled):
+        print_note(f"{len(result.failed_member_execution_ids)} members could not be cancelled yet")
         return REFUSED
     return OK
 

@@ -1,4 +1,4 @@
-"""The journal as ``show`` prints it: what happened in a branch or a step is indented below its name."""
+"""The journal table of ``flowfabric show``, with entries indented under their branch or step."""
 
 from __future__ import annotations
 
@@ -19,15 +19,18 @@ _BETWEEN_PARTS: Final = re.compile(r"(?<=[0-9\]]) > ")
 
 
 def journal_rows(entries: Sequence[JournalEntry]) -> list[list[str]]:
-    """One row for each entry. A whole branch stands where its first entry was recorded."""
+    """Return a table row for each entry.
+
+    A branch's entries are grouped at the position of its first entry.
+    """
     first_seen: dict[tuple[str, ...], int] = {}
-    placed = []
+    ordered = []
     for index, entry in enumerate(entries):
         *path, name = _BETWEEN_PARTS.split(entry.name)
         order = [first_seen.setdefault(tuple(path[: depth + 1]), index) for depth in range(len(path))]
-        placed.append(([*order, index], path, name, entry))
+        ordered.append(([*order, index], path, name, entry))
     rows = []
-    for order, path, name, entry in sorted(placed, key=lambda one: one[0]):
+    for order, path, name, entry in sorted(ordered, key=lambda item: item[0]):
         rows += [
             ["", "", INDENT * depth + part, "", ""]
             for depth, part in enumerate(path)

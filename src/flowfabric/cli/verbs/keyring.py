@@ -1,7 +1,7 @@
-"""``keys``: the keys that sign waitpoint tokens. Their secrets are never shown.
+"""The ``keys`` subcommand, which manages the keys that sign waitpoint tokens. Secrets are never printed.
 
-A secret comes from ``FF_WAITPOINT_HMAC_SECRET``, or is made up here; it is never an argument,
-because other users of the machine can read those.
+A secret comes from ``FF_WAITPOINT_HMAC_SECRET`` or is generated randomly. It is never a command-line
+argument, because other users of the machine can read a process's arguments.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 async def manage_keys(arguments: Namespace) -> int:
-    """Carry out ``keys``."""
+    """Run ``flowfabric keys``."""
     if arguments.action == "list":
         kids, now = await read_with_time(arguments, ListWaitpointHmacKidsArgs())
         if kids.current_kid is None:
@@ -50,5 +50,5 @@ async def manage_keys(arguments: Namespace) -> int:
     rotated = await execute(arguments, rotation)
     text = f"key {kid} was installed already; nothing was changed"
     if isinstance(rotated, SecretRotated):
-        text = f"key {kid} signs from now on; {rotated.gc_count} ended keys were removed"
+        text = f"key {kid} signs from now on; {rotated.gc_count} expired keys were removed"
     return print_result(arguments, rotated, text)

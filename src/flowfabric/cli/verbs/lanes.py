@@ -1,4 +1,4 @@
-"""``lane``: list lanes, say what they let through, and which share a partition."""
+"""The ``lane`` subcommand, which lists lanes, changes their state and reports partition collisions."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ STATE_OF_ACTION: Final = {
 
 
 def manage_lanes(arguments: Namespace) -> int:
-    """Carry out ``lane``."""
+    """Run ``flowfabric lane``."""
     if arguments.action == "list":
         if arguments.lanes:
             raise UsageError("'lane list' takes no name")
@@ -60,15 +60,15 @@ async def _set(arguments: Namespace) -> int:
         for lane_id in arguments.lanes
     ]
     async with open_engine(arguments) as engine:
-        answers = await engine.execute_many(commands)
+        results = await engine.execute_many(commands)
     code = OK
-    for lane_id, answer in zip(arguments.lanes, answers, strict=True):
-        if isinstance(answer, Exception):
-            code = print_refusal(arguments, answer, lane_id)
-        elif isinstance(answer, LaneStateUnchanged):
-            print_result(arguments, answer, f"lane {lane_id} was {answer.state} already")
+    for lane_id, result in zip(arguments.lanes, results, strict=True):
+        if isinstance(result, Exception):
+            code = print_refusal(arguments, result, lane_id)
+        elif isinstance(result, LaneStateUnchanged):
+            print_result(arguments, result, f"lane {lane_id} was {result.state} already")
         else:
-            print_result(arguments, answer, f"lane {lane_id} is {answer.state} now; it was {answer.previous}")
+            print_result(arguments, result, f"lane {lane_id} is {result.state} now; it was {result.previous}")
     return code
 
 

@@ -1,4 +1,4 @@
-"""``list``: a page of executions, and the filter that it shares with the verbs that act on many."""
+"""The ``list`` subcommand, and the execution filter that it shares with the bulk subcommands."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
 
 
 async def list_executions(arguments: Namespace) -> int:
-    """Carry out ``list``."""
-    wanted, cursor, rows = filter_of(arguments), arguments.cursor, list[ExecutionSummary]()
+    """Run ``flowfabric list``."""
+    selection, cursor, rows = filter_of(arguments), arguments.cursor, list[ExecutionSummary]()
     async with open_engine(arguments) as engine:
         now = await engine.now()
-        # One call looks only so far, and an empty list has to mean that nothing fits.
+        # Each query scans a bounded range, so keep going: an empty list must mean that nothing matches.
         while len(rows) < arguments.limit:
             page = await engine.execute(
                 ListExecutionSummariesArgs(
-                    filter=wanted.at(now), cursor=cursor, limit=arguments.limit - len(rows)
+                    filter=selection.at(now), cursor=cursor, limit=arguments.limit - len(rows)
                 )
             )
             rows += page.executions
@@ -50,7 +50,7 @@ async def list_executions(arguments: Namespace) -> int:
 
 
 def filter_of(arguments: Namespace) -> ExecutionFilter:
-    """The filter that the command line says."""
+    """Build an execution filter from the command line's filter options."""
     return ExecutionFilter(
         kind=arguments.kind,
         state=None if arguments.state is None else PublicState(arguments.state),

@@ -1,4 +1,4 @@
-"""``audit``, ``retention``, ``migrate`` and ``backup``: looking after a store."""
+"""The store maintenance subcommands: ``audit``, ``retention``, ``migrate`` and ``backup``."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ AUDIT: Final = "/v1/admin/audit"
 
 
 async def run_audit(arguments: Namespace) -> int:
-    """Carry out ``audit``."""
+    """Run ``flowfabric audit``."""
     async with open_engine(arguments, everywhere=arguments.everywhere) as engine:
         if is_server(arguments.url):
-            # Only the server reaches the store; its library may be absent where no server is named.
+            # Only the server can reach the store. Import late, because the HTTP client is optional.
             from flowfabric.remote import HttpEngine
 
             assert isinstance(engine, HttpEngine)
@@ -56,12 +56,12 @@ async def run_audit(arguments: Namespace) -> int:
 
 
 async def trim(arguments: Namespace) -> int:
-    """Carry out ``retention``."""
+    """Run ``flowfabric retention``."""
     kept_ms = failed_ms = arguments.older_than
     if kept_ms is None:
         kept_ms, failed_ms = configured_retention_ms()
     if kept_ms is None:
-        raise UsageError("FF_RETENTION is off. Say --older-than to remove something all the same.")
+        raise UsageError("FF_RETENTION is off. Pass --older-than to delete executions anyway.")
     command = TrimRetentionArgs(retention_ms=kept_ms, failed_retention_ms=failed_ms, limit=arguments.limit)
     trimmed = await execute(arguments, command, everywhere=True)
     lines = field_lines((name, getattr(trimmed, name)) for name in ("executions", "flows", "events"))
@@ -70,10 +70,10 @@ async def trim(arguments: Namespace) -> int:
 
 
 def configured_retention_ms() -> tuple[int | None, int]:
-    """What the environment says, for what has ended and for what has failed.
+    """Return the retention periods of finished and of failed executions, from the environment.
 
     Raises:
-        UsageError: it cannot be read.
+        UsageError: a variable has an invalid value.
     """
     try:
         return retention_ms_of(None), failed_retention_ms_of()
@@ -82,17 +82,17 @@ def configured_retention_ms() -> tuple[int | None, int]:
 
 
 def migrate(arguments: Namespace) -> int:
-    """Carry out ``migrate``."""
+    """Run ``flowfabric migrate``."""
     with invalid_as_usage():
-        found = pending_migrations(arguments.url) if arguments.check else apply_migrations(arguments.url)
-    word = "pending" if arguments.check else "applied"
-    lines = [f"{word}: {name}" for name in found] or ["the schema is up to date"]
-    print_result(arguments, {word: list(found)}, *lines)
-    return REFUSED if arguments.check and found else OK
+        migrations = pending_migrations(arguments.url) if arguments.check else apply_migrations(arguments.url)
+    status = "pending" if arguments.check else "applied"
+    lines = [f"{status}: {name}" for name in migrations] or ["the schema is up to date"]
+    print_result(arguments, {status: list(migrations)}, *lines)
+    return REFUSED if arguments.check and migrations else OK
 
 
 def back_up(arguments: Namespace) -> int:
-    """Carry out ``backup``."""
+    """Run ``flowfabric backup``."""
     with invalid_as_usage():
         store_for(arguments.url)
     try:

@@ -1,4 +1,4 @@
-"""Overrides on the command line, shown and removed alike for budgets, quotas and schedules."""
+"""Formatting of operator overrides, shared by the ``budget``, ``quota`` and ``schedule`` subcommands."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ if TYPE_CHECKING:
 
 
 def override_fields(overrides: Sequence[Override]) -> list[tuple[str, str]]:
-    """One line of ``show`` for each override: its value, the declared one, and who set it when and why."""
+    """Return a ``show`` field for each override, with its value, declared value, time, actor and reason."""
     fields = []
-    for one in overrides:
-        actor, reason = one.actor and f" by {one.actor}", one.reason and f": {one.reason}"
-        fields.append(("override", f"{one}, set {shown_time(one.changed_at)}{actor}{reason}"))
+    for override in overrides:
+        actor, reason = override.actor and f" by {override.actor}", override.reason and f": {override.reason}"
+        fields.append(("override", f"{override}, set {shown_time(override.changed_at)}{actor}{reason}"))
     return fields
 
 
 def overridden_settings(overrides: Sequence[Override]) -> str:
-    """The cell of ``list`` that names the overridden settings."""
-    return ", ".join(one.setting for one in overrides) or "-"
+    """Return the names of the overridden settings, as a table cell for ``list``."""
+    return ", ".join(override.setting for override in overrides) or "-"
 
 
 def print_removed(arguments: Namespace, removed: tuple[Override, ...]) -> int:
     """Report the outcome of ``remove-overrides``."""
-    lines = [f"removed from {arguments.name}: {one}" for one in removed]
+    lines = [f"removed from {arguments.name}: {override}" for override in removed]
     lines = lines or [f"{arguments.name} had no {'such ' if arguments.setting else ''}overrides"]
     return print_result(arguments, OverridesRemoved(removed=removed), *map(printable, lines))

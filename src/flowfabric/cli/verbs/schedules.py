@@ -1,4 +1,4 @@
-"""``schedule``: create schedules, look at them, and operate them."""
+"""The ``schedule`` subcommand, which creates, shows and manages schedules."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ _TIMING_OPTIONS: Final = frozenset({"--tz", "--overlap", "--catch-up", "--jitter
 
 
 def manage_schedules(arguments: Namespace) -> int:
-    """Carry out ``schedule``."""
+    """Run ``flowfabric schedule``."""
     action = arguments.action
     if (arguments.name is None) != (action == "list"):
-        wanted = {"list": "no name", "next": "a cron expression in quotes"}.get(action, "a schedule's name")
-        raise UsageError(f"schedule {action} takes {wanted}.")
+        expected = {"list": "no name", "next": "a cron expression in quotes"}.get(action, "a schedule's name")
+        raise UsageError(f"schedule {action} takes {expected}.")
     if arguments.first is not None and action not in ("create", "backfill"):
         raise UsageError(f"schedule {action} takes one argument; put it in quotes if it has spaces.")
     if action == "next":
@@ -58,15 +58,15 @@ async def _list(arguments: Namespace) -> None:
         views = [view_of(info, str) async for info in all_schedules(engine, arguments.namespace)]
     rows = [
         [
-            one.name,
-            one.kind,
-            one.when,
-            _next(one),
-            one.missed,
-            one.skipped,
-            overridden_settings(one.overrides),
+            view.name,
+            view.kind,
+            view.when,
+            _next(view),
+            view.missed,
+            view.skipped,
+            overridden_settings(view.overrides),
         ]
-        for one in views
+        for view in views
     ]
     lines = (
         table(["NAME", "KIND", "WHEN", "NEXT", "MISSED", "SKIPPED", "OVERRIDES"], rows, flexible=1)
@@ -91,8 +91,11 @@ async def _show(arguments: Namespace) -> None:
         ("last run", view.last_run or "none"),
         ("not run", f"{view.queued} queued, {view.missed} missed, {view.skipped} skipped"),
         *(
-            (one.what, f"{one.count} from {one.first_at} to {one.last_at}: {one.reason}")
-            for one in view.omissions
+            (
+                omission.what,
+                f"{omission.count} from {omission.first_at} to {omission.last_at}: {omission.reason}",
+            )
+            for omission in view.omissions
         ),
     ]
     print_result(arguments, msgspec.to_builtins(view), *field_lines(fields))
@@ -100,7 +103,7 @@ async def _show(arguments: Namespace) -> None:
 
 async def _create(arguments: Namespace) -> None:
     if arguments.first is None:
-        raise UsageError("write: schedule create NAME KIND [INPUT] --cron EXPRESSION.")
+        raise UsageError("missing argument. Usage: schedule create NAME KIND [INPUT] --cron EXPRESSION.")
     when = _when(arguments, arguments.cron)
     value = msgspec.json.decode(json_payload(arguments.second or "null", "the input"))
     options = SubmitOptions(
@@ -120,7 +123,7 @@ async def _create(arguments: Namespace) -> None:
             options=options,
         )
         created = (await engine.execute(creation)).changed
-    _report(arguments, "was created" if created else "existed before", created=created)
+    _report(arguments, "was created" if created else "already exists", created=created)
 
 
 async def _operate(arguments: Namespace) -> None:
@@ -133,7 +136,7 @@ async def _operate(arguments: Namespace) -> None:
                 _report(arguments, "is paused", paused=True)
             case "resume":
                 await schedule.resume(reason)
-                _report(arguments, "goes on", paused=False)
+                _report(arguments, "was resumed", paused=False)
             case "change":
                 current = await engine.execute(DescribeScheduleArgs(namespace=namespace, name=name))
                 when = _when(arguments, arguments.cron, current.timing)
@@ -146,10 +149,10 @@ async def _operate(arguments: Namespace) -> None:
                 _report(arguments, f"has submitted {execution_id}", execution_id=execution_id)
             case "backfill":
                 if arguments.first is None:
-                    raise UsageError("write: schedule backfill NAME START [END].")
+                    raise UsageError("missing argument. Usage: schedule backfill NAME START [END].")
                 end = _instant(arguments.second) if arguments.second else datetime.now(UTC)
                 count = await schedule.backfill(_instant(arguments.first), end, reason)
-                _report(arguments, f"has queued {count} of its times", count=count)
+                _report(arguments, f"has queued {count} past time(s)", count=count)
             case "delete":
                 deletion = DeleteScheduleArgs(namespace=namespace, name=name, reason=reason)
                 if not (await engine.execute(deletion)).changed:
@@ -160,22 +163,22 @@ async def _operate(arguments: Namespace) -> None:
 def _when(
     arguments: Namespace, expression: str | None, current: ScheduleTiming | None = None
 ) -> Cron | Every:
-    """The timing that the arguments describe. Options that are not given are those of ``current``."""
-    given, every_ms = given_options(arguments), arguments.every
-    if current is not None and expression is None and every_ms is None and given & _TIMING_OPTIONS:
+    """Build the timing that the arguments describe, taking omitted options from ``current``."""
+    flags, every_ms = given_options(arguments), arguments.every
+    if current is not None and expression is None and every_ms is None and flags & _TIMING_OPTIONS:
         expression, every_ms = current.cron or None, current.every_ms or None
     current = current or ScheduleTiming()
     if (expression is None) == (every_ms is None) or (every_ms and arguments.tz):
-        raise UsageError('say when it runs: either --cron "0 8 * * *", with or without --tz, or --every 6h.')
+        raise UsageError('specify when it runs: --cron "0 8 * * *" (optionally with --tz), or --every 6h.')
     options: dict[str, Any] = {
-        "overlap": arguments.overlap if "--overlap" in given else str(current.overlap),
-        "catch_up": arguments.catch_up if "--catch-up" in given else str(current.catch_up),
-        "jitter": (arguments.jitter if "--jitter" in given else current.jitter_ms) / 1_000,
+        "overlap": arguments.overlap if "--overlap" in flags else str(current.overlap),
+        "catch_up": arguments.catch_up if "--catch-up" in flags else str(current.catch_up),
+        "jitter": (arguments.jitter if "--jitter" in flags else current.jitter_ms) / 1_000,
     }
     with invalid_as_usage():
         if expression is None:
             return Every(every_ms / 1_000, **options)
-        with warnings.catch_warnings(action="ignore"):  # Python would print it with a line of this file
+        with warnings.catch_warnings(action="ignore"):  # printed below, without a source line
             cron = Cron(expression, tz=arguments.tz or current.tz, **options)
     if warning := cron.timing.warning:
         print_note(f"warning: {warning}")
@@ -188,7 +191,7 @@ def _instant(text: str) -> datetime:
     except ValueError:
         moment = None
     if moment is None or moment.tzinfo is None:
-        raise UsageError(f"{text!r} is no time with a zone; write one like 2027-03-01T00:00+01:00.")
+        raise UsageError(f"{text!r} is not a time with a UTC offset, such as 2027-03-01T00:00+01:00.")
     return moment
 
 

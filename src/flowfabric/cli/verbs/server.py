@@ -1,4 +1,4 @@
-"""``server``: serve a store over HTTP until told to stop. ``new-token``: make a token for it."""
+"""The ``server`` and ``new-token`` subcommands: serving a store over HTTP, and creating API tokens."""
 
 from __future__ import annotations
 
@@ -41,33 +41,36 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.cli")
 
 YOUNG_OBJECTS_MAX: Final = 10_000
-"""When garbage is collected. Python's own bound is passed by every batch of requests, which leave none."""
+"""The garbage collection threshold.
+
+Every batch of requests exceeds Python's default, yet leaves no garbage.
+"""
 
 
 def serve(arguments: Namespace) -> int:
-    """Carry out ``server``."""
+    """Run ``flowfabric server``."""
     settings = settings_of(arguments)
     configure_logging(settings.log_format, settings.log_level)
     kept_ms, failed_ms = configured_retention_ms()
-    chosen = duties(retention_ms=kept_ms, failed_retention_ms=failed_ms)
-    return run_until_stopped(_serve(arguments, settings, chosen))
+    server_duties = duties(retention_ms=kept_ms, failed_retention_ms=failed_ms)
+    return run_until_stopped(_serve(arguments, settings, server_duties))
 
 
 def make_token(arguments: Namespace) -> int:
-    """Carry out ``new-token``: the token is shown this once, its digest goes into the tokens file."""
+    """Run ``flowfabric new-token``, which prints the token once, and its digest for the tokens file."""
     from flowfabric.server.auth import Role, entry_for, new_token
 
     token = new_token()
     namespace = None if arguments.everywhere else arguments.namespace
-    entry = entry_for(token, arguments.name, [Role(word) for word in arguments.roles], namespace)
-    # JSON is TOML too, as long as it does not escape a character as a pair of surrogates.
+    entry = entry_for(token, arguments.name, [Role(role) for role in arguments.roles], namespace)
+    # These JSON values are also valid TOML, provided that no character is escaped as a surrogate pair.
     fields = {name: json.dumps(value, ensure_ascii=False) for name, value in asdict(entry).items() if value}
     toml = "\n".join(["[[token]]", *(f"{name} = {text}" for name, text in fields.items())])
     return print_result(arguments, {"token": token, "entry": entry}, token, note=toml)
 
 
 def settings_of(arguments: Namespace) -> Settings:
-    """The settings of a server. What its file says, an app finds in the environment."""
+    """Return a server's settings, and copy the settings file into the environment for an app to read."""
     with needing_extra("server"):
         from flowfabric.server.settings import read_settings
     file = settings_file(arguments)
@@ -78,42 +81,42 @@ def settings_of(arguments: Namespace) -> Settings:
     return settings
 
 
-async def _serve(arguments: Namespace, settings: Settings, chosen: tuple[Duty, ...]) -> None:
+async def _serve(arguments: Namespace, settings: Settings, server_duties: tuple[Duty, ...]) -> None:
     from flowfabric.server.runner import make_server
 
     warn_of_unread_variables()
     url = arguments.url_given or variable("FF_URL") or DEFAULT_URL
     metrics = make_metrics() if settings.options.metrics or settings.metrics_listen else None
     tracing = make_tracing() if settings.traces else None
-    layers = [one.layer for one in (metrics, tracing) if one is not None]
+    layers = [instrument.layer for instrument in (metrics, tracing) if instrument is not None]
     async with Engine(store_for(url), layers=layers, observer=metrics) as engine:
         await seed_signing_key(engine)
         if tracing is not None and engine.durability is not None:
             tracing.backend = engine.durability.store
-        done = with_intervals(chosen, settings.intervals)
-        scanners = Scanners(engine, done)
-        with exposing(metrics, engine, done, settings.metrics_listen) as exposed:
-            scanners.start()
+        timed_duties = with_intervals(server_duties, settings.intervals)
+        duty_loop = Scanners(engine, timed_duties)
+        with exposing(metrics, engine, timed_duties, settings.metrics_listen) as exposed:
+            duty_loop.start()
             try:
-                server = make_server(engine, settings, scanners, exposed, tracing)
+                server = make_server(engine, settings, duty_loop, exposed, tracing)
                 stopped = stop_on_signals(server.stop)
                 _reload_on_hangup(server, settings)
                 _announce(engine.durability, settings, url, as_json=arguments.json)
                 replaced = asyncio.create_task(engine.replaced.wait())
                 replaced.add_done_callback(lambda _: server.stop())
-                gc.freeze()  # what was imported stays, so the garbage collector need not walk over it
+                gc.freeze()  # imported modules are permanent, so the garbage collector can skip them
                 gc.set_threshold(YOUNG_OBJECTS_MAX)
                 await server.serve()
                 replaced.cancel()
                 if engine.replaced.is_set():
                     raise StoreReplaced
             finally:
-                await _stop(scanners, settings.shutdown_timeout_ms, metrics)
+                await _stop(duty_loop, settings.shutdown_timeout_ms, metrics)
     log.info("the server stopped%s", f" by {stopped[0].name}" if stopped else "")
 
 
 def _reload_on_hangup(server: Server, settings: Settings) -> None:
-    """Let SIGHUP reload the tokens. Without a file to reload, a server in a terminal still ends with it."""
+    """Reload the tokens file on SIGHUP. Without that file, a server in a terminal still exits on SIGHUP."""
 
     def reload() -> None:
         if server.tokens_file is None:
@@ -125,14 +128,14 @@ def _reload_on_hangup(server: Server, settings: Settings) -> None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload)
 
 
-async def _stop(scanners: Scanners, patience_ms: int, metrics: Metrics | None) -> None:
-    """Stop the duties after the commands in flight, or without them if those take too long.
+async def _stop(duty_loop: Scanners, timeout_ms: int, metrics: Metrics | None) -> None:
+    """Stop the duties, waiting at most ``timeout_ms`` for their commands in flight.
 
-    What was cut off is done again by the duties of another process, or of the next one.
+    Interrupted work is repeated by the duties of another server, or after a restart.
     """
     try:
-        async with asyncio.timeout(patience_ms / 1_000):
-            await scanners.stop()
+        async with asyncio.timeout(timeout_ms / 1_000):
+            await duty_loop.stop()
     except TimeoutError:
         log.exception("background duties were cut off, because they did not end in time")
         if metrics is not None:
@@ -140,14 +143,16 @@ async def _stop(scanners: Scanners, patience_ms: int, metrics: Metrics | None) -
 
 
 def _announce(durability: Durability | None, settings: Settings, url: str, *, as_json: bool) -> None:
-    """Say once what is served, where, and for whom."""
-    who = f"{len(settings.options.tokens)} token(s)" if settings.options.tokens else "everybody"
-    log.info("serving %s, on %s:%d for %s", shown_store(durability, url), settings.host, settings.port, who)
+    """Log the store, the address and the access control at startup, with warnings about unsafe settings."""
+    audience = f"{len(settings.options.tokens)} token(s)" if settings.options.tokens else "everybody"
+    log.info(
+        "serving %s, on %s:%d for %s", shown_store(durability, url), settings.host, settings.port, audience
+    )
     now_ms = time.time_ns() // 1_000_000
     for token in settings.options.tokens:
         if token.expires_at is not None and token.expires_at <= now_ms:
-            log.warning("the token %r has expired, so it lets nobody in; see expires_at", token.name)
+            log.warning("the token %r has expired, so it is rejected; see expires_at", token.name)
     if settings.options.insecure:
-        log.warning("everybody who reaches this address may do everything; set tokens")
+        log.warning("anyone who can reach this address has full access; configure API tokens")
     if as_json:
         print_json({"started": {"host": settings.host, "port": settings.port, "durability": durability}})

@@ -1,4 +1,4 @@
-"""``show``: one execution from all sides; ``explain``: the one reason why it does not run."""
+"""The ``show`` and ``explain`` subcommands: an execution's details, and the reason why it is not running."""
 
 from __future__ import annotations
 
@@ -69,11 +69,14 @@ ENTRY_FIELDS: Final = (
     "compensation",
     "process",
 )
-"""What is shown of a journal entry. Not its value: a step may have returned a waitpoint's token."""
+"""The journal entry fields to show.
+
+The value is omitted, because a step may have returned a waitpoint token.
+"""
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that is shown of one execution, under the names of ``--json``."""
+    """The data that ``show`` prints about an execution. The field names are the keys of its JSON output."""
 
     execution: ExecutionInfo
     snapshot: ExecutionSnapshot
@@ -92,16 +95,16 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def explain(arguments: Namespace) -> int:
-    """Carry out ``explain``."""
-    found = await execute(arguments, ExplainExecutionArgs(execution_id=arguments.execution_id))
-    if found is None:
+    """Run ``flowfabric explain``."""
+    explanation = await execute(arguments, ExplainExecutionArgs(execution_id=arguments.execution_id))
+    if explanation is None:
         raise errors.ExecutionNotFound(arguments.execution_id)
-    advice = [f"What would change it: {found.would_change_it}"] if found.would_change_it else []
-    return print_result(arguments, found, *map(printable, [found.sentence, *advice]))
+    advice = [f"What would change it: {explanation.would_change_it}"] if explanation.would_change_it else []
+    return print_result(arguments, explanation, *map(printable, [explanation.sentence, *advice]))
 
 
 async def show(arguments: Namespace) -> int:
-    """Carry out ``show``."""
+    """Run ``flowfabric show``."""
     async with open_engine(arguments) as engine:
         report, now = await _read(engine, arguments.execution_id), await engine.now()
     document = asdict(report) | {
@@ -126,11 +129,11 @@ async def show(arguments: Namespace) -> int:
 
 
 async def _read(engine: AnyEngine, execution_id: str) -> Report:
-    async def read(kind: Callable[..., Command[T | None]], **fields: Any) -> T:
-        found = await engine.execute(kind(execution_id=execution_id, **fields))
-        if found is None:
+    async def read(command_class: Callable[..., Command[T | None]], **fields: Any) -> T:
+        result = await engine.execute(command_class(execution_id=execution_id, **fields))
+        if result is None:
             raise errors.ExecutionNotFound(execution_id)
-        return found
+        return result
 
     snapshot, waitpoints = await read(DescribeExecutionArgs), await read(ListPendingWaitpointsArgs)
     left_out = snapshot.total_attempt_count - ATTEMPTS_SHOWN
@@ -209,39 +212,44 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
 
 
 def _tables(report: Report) -> list[tuple[str, list[str], list[list[str]]]]:
-    """The title, the headers and the rows of each table."""
+    """Return the title, headers and rows of each table."""
     attempts = [
         [
-            str(one.attempt_index),
-            one.attempt_type,
-            one.attempt_state,
-            shown_time(one.started_at),
-            shown_time(one.ended_at),
-            one.worker_instance_id,
-            _failure(one),
+            str(attempt.attempt_index),
+            attempt.attempt_type,
+            attempt.attempt_state,
+            shown_time(attempt.started_at),
+            shown_time(attempt.ended_at),
+            attempt.worker_instance_id,
+            _failure(attempt),
         ]
-        for one in report.attempts
+        for attempt in report.attempts
     ]
     waitpoints = [
         [
-            one.waitpoint_id,
-            one.waitpoint_key,
-            one.state,
-            ", ".join(one.required_signal_names) or "any",
-            f"{one.token_kid}:{one.token_fingerprint}…",
+            waitpoint.waitpoint_id,
+            waitpoint.waitpoint_key,
+            waitpoint.state,
+            ", ".join(waitpoint.required_signal_names) or "any",
+            f"{waitpoint.token_kid}:{waitpoint.token_fingerprint}…",
         ]
-        for one in report.waitpoints
+        for waitpoint in report.waitpoints
     ]
     signals = [[kept.signal_id, kept.signal_name, kept.source_identity] for kept in report.mailbox]
     costs = [[step, _counted(spent)] for step, spent in report.cost.steps.items() if spent]
     events = [
-        [shown_time(one["at_ms"]), one["family"], one["name"], shown_details(one["data"])[:DETAIL_CHARS]]
-        for one in report.timeline
+        [
+            shown_time(event["at_ms"]),
+            event["family"],
+            event["name"],
+            shown_details(event["data"])[:DETAIL_CHARS],
+        ]
+        for event in report.timeline
     ]
     return [
         ("attempts", ["#", "TYPE", "STATE", "STARTED", "ENDED", "WORKER", "FAILURE"], attempts),
         ("open waitpoints", ["WAITPOINT", "KEY", "STATE", "SIGNALS", "TOKEN"], waitpoints),
-        ("signals that nothing has waited for", ["SIGNAL", "NAME", "FROM"], signals),
+        ("buffered signals", ["SIGNAL", "NAME", "FROM"], signals),
         ("journal", JOURNAL_HEADERS, journal_rows(report.journal)),
         ("cost of steps", ["STEP", "COST"], costs),
         ("timeline", ["AT", "FAMILY", "EVENT", "DETAIL"], events),

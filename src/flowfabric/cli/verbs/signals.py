@@ -1,7 +1,7 @@
-"""``approve``, ``refuse``, ``approvals``, ``signal``, ``token`` and ``link``: answering what waits.
+"""The ``approve``, ``refuse``, ``approvals``, ``signal``, ``token`` and ``link`` subcommands.
 
-Without a token the server looks one up, which is for operators: whoever can open the store may
-do that. With a token nothing is looked up, so a wrong one is refused like anyone else's.
+Without ``--token``, the waitpoint token is looked up, which operators and anyone with direct access to
+the store may do. With ``--token`` there is no lookup, so a wrong token is rejected as for any other sender.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.interface import AnyEngine
 
 EFFECTS: Final = {
-    SignalEffect.RESUME_CONDITION_SATISFIED: "the execution goes on",
+    SignalEffect.RESUME_CONDITION_SATISFIED: "the execution resumes",
     SignalEffect.APPENDED_TO_WAITPOINT: "recorded; the execution waits for more",
     SignalEffect.NO_OP: "recorded; it changed nothing",
     SignalEffect.SIGNAL_IGNORED_NOT_IN_CONDITION: "ignored: the execution does not wait for it",
@@ -57,27 +57,27 @@ EFFECTS: Final = {
 
 
 def approve(arguments: Namespace) -> int:
-    """Carry out ``approve`` and ``refuse``."""
-    given = json_payload(arguments.payload, "the payload")
-    fields = msgspec.json.decode(given)
+    """Run ``flowfabric approve`` or ``refuse``."""
+    payload = json_payload(arguments.payload, "the payload")
+    fields = msgspec.json.decode(payload)
     if isinstance(fields, dict):
         fields = {"approved": arguments.approved, **fields}
         if fields["approved"] and not arguments.approved:
-            raise UsageError("the payload of a refusal says that it is approved. Leave that field out.")
+            raise UsageError('the payload of a refusal has "approved" set to true. Leave that field out.')
     answer = msgspec.json.encode(fields)
-    return run(_approve(arguments, answer, given if arguments.approved else answer))
+    return run(_approve(arguments, answer, payload if arguments.approved else answer))
 
 
 async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
-    """Answer the question of that name; where none is open, send ``payload`` to a plain wait."""
+    """Answer the approval request named by ``--signal``. If none is open, send ``payload`` as a signal."""
     has_token = is_server(arguments.url) and variable("FF_TOKEN")
     by = arguments.identity or ("" if has_token else user_name())
     async with open_engine(arguments) as engine:
         with suppress(errors.WaitpointNotFound, errors.ExecutionNotActive):
-            answering = AnswerQuestionArgs(
+            command = AnswerQuestionArgs(
                 execution_id=arguments.execution_id, name=arguments.signal, by=by, payload=answer
             )
-            return _report(arguments, await engine.execute(answering))
+            return _report(arguments, await engine.execute(command))
         snapshot = await engine.execute(DescribeExecutionArgs(execution_id=arguments.execution_id))
         if snapshot is None:
             raise errors.ExecutionNotFound(arguments.execution_id)
@@ -98,21 +98,21 @@ async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
 
 
 async def send_signal(arguments: Namespace) -> int:
-    """Carry out ``signal``."""
+    """Run ``flowfabric signal``."""
     if (arguments.key is None) == (arguments.name is None):
         raise UsageError("name one execution and the signal: signal ID NAME, or signal --key KEY NAME.")
     if arguments.token is not None and arguments.waitpoint is None:
         raise UsageError(
-            "--token needs --waitpoint: a token does not say which waitpoint it is for. Add --waitpoint ID."
+            "--token needs --waitpoint, because a token does not identify its waitpoint. Add --waitpoint ID."
         )
     payload = None if arguments.payload is None else json_payload(arguments.payload, "the payload")
     try:
         execution_id = None if arguments.key else values.execution_id(arguments.execution_id)
     except ArgumentTypeError as error:
         raise UsageError(f"{error}. For an idempotency key, add --key.") from error
-    said: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "signal_id": new_signal_id(),
-        "signal_name": arguments.name or arguments.execution_id,  # with --key the only word is the name
+        "signal_name": arguments.name or arguments.execution_id,  # with --key, the name is the first argument
         "signal_category": "",
         "source_type": "operator" if arguments.token is None else "external",
         "source_identity": arguments.identity or user_name(),
@@ -121,63 +121,67 @@ async def send_signal(arguments: Namespace) -> int:
         "idempotency_key": arguments.idempotency_key,
     }
     async with open_engine(arguments) as engine:
-        said["execution_id"] = execution_id or await engine.execute(
+        fields["execution_id"] = execution_id or await engine.execute(
             FindRunArgs(namespace=arguments.namespace, idempotency_key=arguments.key)
         )
         if arguments.waitpoint is None:
-            outcome = await engine.execute(SendSignalArgs(**said))
+            outcome = await engine.execute(SendSignalArgs(**fields))
         else:
             if arguments.token is None:
-                held = await read_token(engine, said["execution_id"], arguments.waitpoint)
+                waitpoint_token = await read_token(engine, fields["execution_id"], arguments.waitpoint)
             else:
-                held = WaitpointToken(arguments.token)
+                waitpoint_token = WaitpointToken(arguments.token)
             outcome = await engine.execute(
-                DeliverSignalArgs(**said, waitpoint_id=arguments.waitpoint, waitpoint_token=held)
+                DeliverSignalArgs(**fields, waitpoint_id=arguments.waitpoint, waitpoint_token=waitpoint_token)
             )
     return _report(arguments, outcome)
 
 
 async def token(arguments: Namespace) -> int:
-    """Carry out ``token``."""
+    """Run ``flowfabric token``."""
     async with open_engine(arguments) as engine:
         waitpoint_id = arguments.waitpoint
         if waitpoint_id is None:
             waitpoint_id = (await find_waitpoint(engine, arguments.execution_id, None)).waitpoint_id
-        held = await read_token(engine, arguments.execution_id, waitpoint_id)
-    told = {"execution_id": arguments.execution_id, "waitpoint_id": waitpoint_id, "waitpoint_token": held}
-    return print_result(arguments, told, held.value)
+        waitpoint_token = await read_token(engine, arguments.execution_id, waitpoint_id)
+    document = {
+        "execution_id": arguments.execution_id,
+        "waitpoint_id": waitpoint_id,
+        "waitpoint_token": waitpoint_token,
+    }
+    return print_result(arguments, document, waitpoint_token.value)
 
 
 async def link(arguments: Namespace) -> int:
-    """Carry out ``link``."""
+    """Run ``flowfabric link``."""
     async with open_engine(arguments) as engine:
-        waiting = Run[object](lambda: engine, arguments.execution_id, arguments.namespace)
+        handle = Run[object](lambda: engine, arguments.execution_id, arguments.namespace)
         with invalid_as_usage():
-            made = await waiting.waitpoint_link(
+            url = await handle.waitpoint_link(
                 arguments.name,
                 question=arguments.question,
                 choices=dict(arguments.choices),
                 person=arguments.person,
                 public_url=arguments.public_url or (arguments.url if is_server(arguments.url) else None),
             )
-    return print_result(arguments, {"execution_id": arguments.execution_id, "link": made}, made)
+    return print_result(arguments, {"execution_id": arguments.execution_id, "link": url}, url)
 
 
 async def find_waitpoint(
     engine: AnyEngine, execution_id: ExecutionId, signal_name: str | None
 ) -> PendingWaitpointInfo:
-    """The open waitpoint that takes this signal; one that asks for it by name is preferred.
+    """Return the open waitpoint that accepts a signal, preferring a waitpoint that requires it by name.
 
     Raises:
-        WaitpointNotFound: no open waitpoint takes it.
-        UsageError: several do, and none asks for it by name.
+        WaitpointNotFound: no open waitpoint accepts the signal.
+        UsageError: several waitpoints match equally well.
     """
     page = await engine.execute(ListPendingWaitpointsArgs(execution_id=execution_id))
     by_name = [entry for entry in page.entries if signal_name in entry.required_signal_names]
     by_key = [entry for entry in page.entries if not by_name and entry.waitpoint_key == signal_name]
     any_name = [entry for entry in page.entries if signal_name is None or not entry.required_signal_names]
-    found = by_name or by_key or any_name
-    if not found:
+    matches = by_name or by_key or any_name
+    if not matches:
         names = {
             name for entry in page.entries for name in entry.required_signal_names or [entry.waitpoint_key]
         }
@@ -185,28 +189,30 @@ async def find_waitpoint(
             f"It waits for {', '.join(map(repr, sorted(names)))}. "
             "Name one of these; approve and refuse take --signal."
             if names
-            else "It waits for no signal or approval. `flowfabric explain` says what it does.",
+            else "It waits for no signal or approval. `flowfabric explain` shows its state.",
             execution_id=execution_id,
             signal_name=signal_name or "any",
         )
-    if len(found) > 1:
-        known = ", ".join(f"{entry.waitpoint_id} ({entry.waitpoint_key})" for entry in found)
-        raise UsageError(f"several waitpoints of {execution_id} are open; name one of them: {known}.")
-    return found[0]
+    if len(matches) > 1:
+        candidates = ", ".join(f"{entry.waitpoint_id} ({entry.waitpoint_key})" for entry in matches)
+        raise UsageError(f"several waitpoints of {execution_id} are open; name one of them: {candidates}.")
+    return matches[0]
 
 
 async def read_token(
     engine: AnyEngine, execution_id: ExecutionId, waitpoint_id: WaitpointId
 ) -> WaitpointToken:
-    """The token of an open waitpoint.
+    """Return the token of an open waitpoint.
 
     Raises:
-        WaitpointNotFound: it is closed, or there is none.
+        WaitpointNotFound: the waitpoint is closed or does not exist.
     """
-    held = await engine.execute(ReadWaitpointTokenArgs(execution_id=execution_id, waitpoint_id=waitpoint_id))
-    if held is None:
+    waitpoint_token = await engine.execute(
+        ReadWaitpointTokenArgs(execution_id=execution_id, waitpoint_id=waitpoint_id)
+    )
+    if waitpoint_token is None:
         raise errors.WaitpointNotFound(execution_id=execution_id, waitpoint_id=waitpoint_id)
-    return held
+    return waitpoint_token
 
 
 def _report(arguments: Namespace, outcome: DeliverSignalResult) -> int:
@@ -220,31 +226,31 @@ def _report(arguments: Namespace, outcome: DeliverSignalResult) -> int:
 
 
 async def list_approvals(arguments: Namespace) -> int:
-    """Carry out ``approvals``."""
+    """Run ``flowfabric approvals``."""
     async with open_engine(arguments) as engine:
         execute = partial(engine.execute, namespace=arguments.namespace)
-        found = [one async for one in open_approvals(execute, arguments.of)]
-    if not found:
+        approvals = [approval async for approval in open_approvals(execute, arguments.of)]
+    if not approvals:
         return print_each(arguments, [], note="no approval waits for an answer")
     rows = [
         [
-            one.execution_id,
-            one.name,
-            f"{len(one.answers)} of {one.quorum}",
-            ", ".join(one.missing) if one.of else "anybody",
-            "" if one.deadline is None else f"{one.deadline:%Y-%m-%d %H:%M} UTC",
-            one.question,
+            approval.execution_id,
+            approval.name,
+            f"{len(approval.answers)} of {approval.quorum}",
+            ", ".join(approval.missing) if approval.of else "anybody",
+            "" if approval.deadline is None else f"{approval.deadline:%Y-%m-%d %H:%M} UTC",
+            approval.question,
         ]
-        for one in found
+        for approval in approvals
     ]
     lines = table(["EXECUTION", "NAME", "APPROVED", "MISSING", "DEADLINE", "QUESTION"], rows)
-    return print_each(arguments, msgspec.to_builtins(found), *lines)
+    return print_each(arguments, msgspec.to_builtins(approvals), *lines)
 
 
 async def revoke(arguments: Namespace) -> int:
-    """Carry out ``approvals revoke``."""
-    named = {"execution_id": arguments.execution_id, "name": arguments.name, "person": arguments.person}
-    await execute(arguments, RevokeAnswerArgs(**named, reason=arguments.reason or ""))
+    """Run ``flowfabric approvals revoke``."""
+    fields = {"execution_id": arguments.execution_id, "name": arguments.name, "person": arguments.person}
+    await execute(arguments, RevokeAnswerArgs(**fields, reason=arguments.reason or ""))
     return print_result(
-        arguments, named, printable(f"{arguments.person} has no more say in {arguments.name!r}")
+        arguments, fields, printable(f"removed {arguments.person} from the approval {arguments.name!r}")
     )

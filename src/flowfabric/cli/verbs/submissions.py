@@ -1,4 +1,4 @@
-"""``submit``: one execution, or one for each line of a file."""
+"""The ``submit`` subcommand, which submits one execution, or one per line of a file."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ BATCH: Final = 500
 
 
 def submit(arguments: Namespace) -> int:
-    """Carry out ``submit``."""
+    """Run ``flowfabric submit``."""
     if arguments.timeout is not None and not arguments.wait:
         raise UsageError("--timeout belongs to --wait. Add --wait, or leave --timeout out.")
     if arguments.key_window is not None and arguments.idempotency_key is None:
@@ -47,7 +47,7 @@ def submit(arguments: Namespace) -> int:
         return run(_submit_one(arguments))
     if arguments.input is not None or arguments.idempotency_key is not None:
         raise UsageError(
-            "--many takes its inputs from the file, and no idempotency key. Leave the other out."
+            "--many reads its inputs from the file. Do not combine it with INPUT or --idempotency-key."
         )
     return run(_submit_many(arguments, json_lines(arguments.many)))
 
@@ -59,18 +59,18 @@ async def _submit_one(arguments: Namespace) -> int:
         outcome = await engine.execute(command)
         if arguments.wait:
             if not arguments.json:
-                print_note(f"submitted {outcome.execution_id}, waiting for its end")
+                print_note(f"submitted {outcome.execution_id}, waiting for it to end")
             return await _wait(engine, arguments, outcome.execution_id)
     if isinstance(outcome, ExecutionDuplicate) and not arguments.json:
-        print_note("this was submitted before; here is the id of the first submission")
+        print_note("this was submitted before; showing the existing id")
     return print_result(arguments, outcome, outcome.execution_id)
 
 
 async def _submit_many(arguments: Namespace, payloads: list[bytes]) -> int:
-    """Submit in batches; each line that is refused is reported, and the others go on."""
+    """Submit the payloads in batches. A rejected line is reported and does not stop the other lines."""
     codes: list[int] = []
     if not payloads:
-        print_note("there is nothing to submit: no line has anything in it")
+        print_note("there is nothing to submit: all lines are blank")
     async with open_engine(arguments, create=True) as engine:
         submitted: list[str] = []
         for start in range(0, len(payloads), BATCH):
@@ -80,7 +80,7 @@ async def _submit_many(arguments: Namespace, payloads: list[bytes]) -> int:
                     codes.append(print_refusal(arguments, outcome))
                     continue
                 submitted.append(outcome.execution_id)
-                if not arguments.wait:  # else its end is what is printed
+                if not arguments.wait:  # with --wait, the final result is printed instead
                     print_result(arguments, outcome, outcome.execution_id)
             print_progress(f"submitted {len(submitted)} of {len(payloads)}")
         end_progress()
@@ -92,7 +92,7 @@ async def _submit_many(arguments: Namespace, payloads: list[bytes]) -> int:
 async def _creations(
     engine: AnyEngine, arguments: Namespace, payloads: list[bytes]
 ) -> list[CreateExecutionArgs]:
-    """The commands for some inputs. They differ in nothing but the id and the input."""
+    """Build a creation command for each payload. The commands differ only in id and input."""
     delay_ms, window_ms, quota_key = arguments.delay, arguments.key_window, arguments.quota_key
     first = CreateExecutionArgs(
         execution_id=new_execution_id(),
@@ -120,10 +120,10 @@ async def _creations(
 
 
 async def _wait(engine: AnyEngine, arguments: Namespace, *execution_ids: str) -> int:
-    """Wait for the end of each execution, and print how it ended.
+    """Wait for each execution to end, print its outcome, and return the exit code.
 
     Raises:
-        TimeoutError: the time given was over before the next one ended; they go on.
+        TimeoutError: ``--timeout`` expired while waiting for an execution. The executions keep running.
     """
     code, timeout_s = OK, None if arguments.timeout is None else arguments.timeout / 1_000
     for execution_id in execution_ids:
@@ -132,8 +132,8 @@ async def _wait(engine: AnyEngine, arguments: Namespace, *execution_ids: str) ->
                 view = await Run[Any](lambda: engine, execution_id, arguments.namespace).wait()
         except TimeoutError as error:
             raise TimeoutError(
-                f"{execution_id} has not ended in the time given; it goes on. "
-                f"Look with: flowfabric show '{execution_id}'"
+                f"{execution_id} has not ended within the timeout, and was not cancelled. "
+                f"Check it with: flowfabric show '{execution_id}'"
             ) from error
         lines = [shown_payload(view.result)]
         if view.public_state is not PublicState.COMPLETED:
@@ -145,5 +145,5 @@ async def _wait(engine: AnyEngine, arguments: Namespace, *execution_ids: str) ->
 
 
 def run_to_wire(view: RunView) -> dict[str, Any]:
-    """How an execution stands, with a JSON result decoded beside its bytes."""
+    """Return the JSON form of a ``RunView``, with the decoded result added as ``result_json``."""
     return {**to_wire(view), "result_json": decoded_json(view.result, view.result_encoding)}

@@ -1,4 +1,4 @@
-"""``worker``: run an app's handlers until told to stop."""
+"""The ``worker`` subcommand, which runs an app's handlers until it receives a stop signal."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from flowfabric.engine.engine import Engine
 from flowfabric.observability.logs import configure_logging
 from flowfabric.stores.base import Durability
 from flowfabric.stores.urls import address_of
-from flowfabric.sync import FlowFabric as BlockingFlowFabric
+from flowfabric.sync import FlowFabric as SyncFlowFabric
 from flowfabric.sync import async_app_of
 
 if TYPE_CHECKING:
@@ -38,20 +38,20 @@ SURVIVES: Final = {
     "D3": "survives the loss of this host",
 }
 
-THREADS: Final = "flowfabric-handler"
-"""How the names of the threads begin in which handlers and their steps run."""
-THREADS_PATIENCE_S: Final = 1.0
+THREAD_PREFIX: Final = "flowfabric-handler"
+"""The name prefix of the threads that run handlers and their steps."""
+THREAD_JOIN_TIMEOUT_S: Final = 1.0
 
 log = logging.getLogger("flowfabric.cli")
 
 
 def work(arguments: Namespace) -> int:
-    """Carry out ``worker``."""
+    """Run ``flowfabric worker``."""
     settings = worker_settings(arguments)
     configure_logging(settings["log_format"], settings["log_level"])
     warn_of_unread_variables()
     app = load_app(arguments.app)
-    gc.freeze()  # what was imported stays, so the garbage collector need not walk over it
+    gc.freeze()  # imported modules are permanent, so the garbage collector can skip them
     if arguments.url_given:
         app.url = arguments.url_given
     if arguments.namespace_given:
@@ -59,33 +59,33 @@ def work(arguments: Namespace) -> int:
     return run_until_stopped(_serve(app, arguments, settings))
 
 
-def _leave_hung_threads_behind(code: int) -> None:
-    """End the process if a handler hangs in a thread, which nothing can end from outside.
+def _exit_if_threads_hang(code: int) -> None:
+    """Exit the process if a handler's thread is still running, since a thread cannot be killed.
 
-    Everything else is closed by now. Without this the interpreter would wait for the thread.
+    All other resources are closed by now. On a normal exit, the interpreter would wait for the thread.
     """
-    deadline = time.monotonic() + THREADS_PATIENCE_S
-    threads = [thread for thread in threading.enumerate() if thread.name.startswith(THREADS)]
+    deadline = time.monotonic() + THREAD_JOIN_TIMEOUT_S
+    threads = [thread for thread in threading.enumerate() if thread.name.startswith(THREAD_PREFIX)]
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
     hung = [thread.name for thread in threads if thread.is_alive()]
     if hung:
-        log.warning("leaving although handlers hang in %d thread(s)", len(hung))
+        log.warning("exiting although handlers hang in %d thread(s)", len(hung))
         logging.shutdown()
         sys.stdout.flush()
         os._exit(code)
 
 
 def load_app(name: str) -> FlowFabric:
-    """Import the FlowFabric that ``module:attribute`` names; the current folder is searched first.
+    """Import the FlowFabric app named by ``module:attribute``, searching the current folder first.
 
     Raises:
-        UsageError: there is none. What the module itself raises passes through.
+        UsageError: there is no such app. Exceptions raised by the module itself propagate.
     """
     module_name, separator, attribute = name.partition(":")
     if not (module_name and separator and attribute):
         raise UsageError(f"{name!r} does not name an app; write module:attribute, such as app:ff.")
-    if (folder := str(os.getcwd())) not in sys.path:  # noqa: PTH109 - sys.path holds text
+    if (folder := str(os.getcwd())) not in sys.path:  # noqa: PTH109 - sys.path holds strings
         sys.path.insert(0, folder)
     try:
         module = import_module(module_name)
@@ -96,7 +96,7 @@ def load_app(name: str) -> FlowFabric:
             f"there is no module {error.name!r} here. Run this in its folder, or set PYTHONPATH."
         ) from error
     app = getattr(module, attribute, None)
-    if isinstance(app, BlockingFlowFabric):
+    if isinstance(app, SyncFlowFabric):
         return async_app_of(app)
     if not isinstance(app, FlowFabric):
         raise UsageError(
@@ -106,7 +106,7 @@ def load_app(name: str) -> FlowFabric:
 
 
 async def _serve(app: FlowFabric, arguments: Namespace, settings: dict[str, Any]) -> None:
-    steps = ThreadPoolExecutor(thread_name_prefix=f"{THREADS}-step")
+    steps = ThreadPoolExecutor(thread_name_prefix=f"{THREAD_PREFIX}-step")
     asyncio.get_running_loop().set_default_executor(steps)
     code = INTERRUPTED
     listen = settings["metrics_listen"]
@@ -122,11 +122,11 @@ async def _serve(app: FlowFabric, arguments: Namespace, settings: dict[str, Any]
         code = OK
     finally:
         steps.shutdown(wait=False, cancel_futures=True)
-        _leave_hung_threads_behind(code)
+        _exit_if_threads_hang(code)
 
 
 async def _run_worker(app: FlowFabric, settings: dict[str, Any], *, as_json: bool) -> None:
-    """Run a worker with the options that were set. It says where it works, and what survives there."""
+    """Run a worker with the configured options, logging its store and durability level at startup."""
     options = {name: settings[name] for name in ("lanes", "concurrency", "processes", "worker_id")} | {
         "capabilities": frozenset(settings["capabilities"] or ()),
         "lease_ttl_ms": settings["lease_ttl"],
@@ -144,19 +144,24 @@ async def _run_worker(app: FlowFabric, settings: dict[str, Any], *, as_json: boo
         concurrency,
         ", ".join(handlers) or "none",
     )
-    who = {"worker_instance_id": worker.instance_id}
+    identity = {"worker_instance_id": worker.instance_id}
     if as_json:
-        what = {"namespace": app.namespace, "lanes": lanes, "concurrency": concurrency, "handlers": handlers}
-        print_json({"started": {**who, **what, "durability": app.engine.durability}})
+        details = {
+            "namespace": app.namespace,
+            "lanes": lanes,
+            "concurrency": concurrency,
+            "handlers": handlers,
+        }
+        print_json({"started": {**identity, **details, "durability": app.engine.durability}})
     await worker.run()
     log.info("worker %s stopped%s", worker.instance_id, f" by {stopped[0].name}" if stopped else "")
     if as_json:
-        print_json({"stopped": who})
+        print_json({"stopped": identity})
 
 
 def shown_store(durability: Durability | None, url: str) -> str:
-    """Which store is open, and what an acknowledged command survives there."""
+    """Describe the open store and its durability level, for the startup log."""
     assert durability is not None
     where = durability.settings.get("path") or address_of(url)
-    survives = SURVIVES.get(durability.level, "more than this version knows")
+    survives = SURVIVES.get(durability.level, "a level unknown to this version")
     return f"{durability.store} {where}, durability {durability.level} ({survives})"

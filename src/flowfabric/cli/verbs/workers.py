@@ -1,4 +1,4 @@
-"""``workers``: who is there, and what to do about one that is not."""
+"""The ``workers`` subcommand, which lists workers and marks them as dead."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def manage_workers(arguments: Namespace) -> int:
-    """Carry out ``workers``."""
+    """Run ``flowfabric workers``."""
     if arguments.action == "list":
         if arguments.instance is not None:
             raise UsageError("'workers list' takes no instance id; '--lane' narrows it")
@@ -30,10 +30,10 @@ def manage_workers(arguments: Namespace) -> int:
 
 
 async def _list(arguments: Namespace) -> int:
-    asked = ListWorkersArgs(
+    query = ListWorkersArgs(
         lane_id=arguments.lane, cursor=arguments.cursor, limit=arguments.limit, count_leases=True
     )
-    page, now = await read_with_time(arguments, asked)
+    page, now = await read_with_time(arguments, query)
     rows = [
         [
             worker.worker_instance_id,
@@ -46,19 +46,19 @@ async def _list(arguments: Namespace) -> int:
         ]
         for worker in page.workers
     ]
-    lines = table(["INSTANCE", "WORKER", "STATE", "RUNS", "HEARD OF", "CAPABILITIES", "LANES"], rows)
+    lines = table(["INSTANCE", "WORKER", "STATE", "RUNS", "LAST SEEN", "CAPABILITIES", "LANES"], rows)
     return print_page(arguments, page, lines, page.next_cursor)
 
 
 async def _mark_dead(arguments: Namespace) -> int:
     name = arguments.instance
-    mark = MarkWorkerDeadArgs(worker_instance_id=name, namespace=arguments.namespace, reason=arguments.reason)
-    answer = await execute(arguments, mark)
-    if isinstance(answer, WorkerMarkedDead):
-        return print_result(
-            arguments, answer, f"marked {name} as dead; {answer.revoked_leases} leases were revoked"
-        )
-    print_result(
-        arguments, answer, note=f"no worker {name} is on record; it may have been silent for too long"
+    command = MarkWorkerDeadArgs(
+        worker_instance_id=name, namespace=arguments.namespace, reason=arguments.reason
     )
+    result = await execute(arguments, command)
+    if isinstance(result, WorkerMarkedDead):
+        return print_result(
+            arguments, result, f"marked {name} as dead; {result.revoked_leases} leases were revoked"
+        )
+    print_result(arguments, result, note=f"no worker {name} is registered; its registration may have expired")
     return REFUSED

@@ -1,1 +1,1 @@
-"""Blocking twins of runs, for ``flowfabric.sync`` and for plain handlers."""
+"""Synchronous wrappers of the client's handles, for ``flowfabric.sync`` and for sync handlers."""

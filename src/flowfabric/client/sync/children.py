@@ -1,4 +1,4 @@
-"""The runs of children, as a plain handler holds them."""
+"""The synchronous ``Run`` of a child execution, for sync handlers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def blocking_run(
 
 
 class _WorkerPortal(Portal):
-    """Leads into the event loop of the worker, in which it is made."""
+    """A portal to the worker's event loop. It must be created in that loop."""
 
     def __init__(self, wait: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
         super().__init__()

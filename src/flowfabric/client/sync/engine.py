@@ -1,4 +1,4 @@
-"""The engine's entry point, and feeds, for code that blocks."""
+"""Synchronous wrappers of the engine and of event feeds."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ R = TypeVar("R")
 
 
 class Feed(Generic[E]):
-    """Events as they happen, to be iterated with ``for``; see ``flowfabric.engine.operations.events.Feed``.
+    """A blocking iterator of events as they happen; see ``flowfabric.engine.operations.events.Feed``.
 
-    Entered with ``with``, it begins at that moment; else when the first event is asked for.
+    The feed starts when its ``with`` block is entered, or else when the first event is requested.
     """
 
     def __init__(self, portal: Portal, feed: AsyncFeed[E]) -> None:
@@ -33,7 +33,7 @@ class Feed(Generic[E]):
 
     @property
     def cursor(self) -> str:
-        """Where to go on after the last event that was handed out."""
+        """The cursor from which to resume after the last event returned."""
         return self._feed.cursor
 
     def __enter__(self) -> Self:
@@ -51,7 +51,7 @@ class Feed(Generic[E]):
 
 
 class Engine:
-    """Carries out commands; every call blocks until the answer is there."""
+    """A synchronous wrapper of the engine, whose calls block until their result is available."""
 
     def __init__(self, portal: Portal, engine: Callable[[], AnyEngine]) -> None:
         self._portal = portal
@@ -65,7 +65,7 @@ class Engine:
         namespace: str | None = None,
         actor: str = "",
     ) -> R:
-        """Carry out one command and return its outcome; see ``Engine.execute``."""
+        """Execute one command and return its result; see the async ``Engine.execute``."""
         return self._portal.call(
             lambda: self._engine().execute(command, request_id=request_id, namespace=namespace, actor=actor)
         )
@@ -78,7 +78,7 @@ class Engine:
         namespace: str | None = None,
         actor: str = "",
     ) -> list[R | Exception]:
-        """Carry out many commands; each has its own outcome or exception."""
+        """Execute several commands, and return a result or an exception for each."""
         return self._portal.call(
             lambda: self._engine().execute_many(
                 commands, request_ids=request_ids, namespace=namespace, actor=actor
@@ -86,12 +86,12 @@ class Engine:
         )
 
     def now(self) -> int:
-        """The store's clock, in milliseconds."""
+        """Return the store's current time in milliseconds."""
         return self._portal.call(lambda: self._engine().now())
 
     def subscribe(
         self, *families: Family | str, namespace: str | None = None, **options: Unpack[FeedOptions]
     ) -> Feed[AnyEvent]:
-        """The events of some families, or of all: ``for event in engine.subscribe("lease")``."""
+        """Follow the events of the given families, or of all: ``for event in engine.subscribe("lease")``."""
         feed: AsyncFeed[Any] = self._engine().subscribe(*families, namespace=namespace, **options)
         return Feed(self._portal, feed)

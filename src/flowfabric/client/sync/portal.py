@@ -1,10 +1,9 @@
-"""From threads into an event loop that runs in a thread of its own, and back with the answer.
+"""A portal through which threads run coroutines in an event loop that has its own thread.
 
-- A call blocks its own thread and no other. One that is interrupted cancels its work in the loop.
-- The loop begins with the first who opens the portal and ends with the last who closes it; calls
-  that are under way then fail.
-- The loop's own thread must not wait for itself, so a call from there is refused.
-- A forked process has no such thread. Its first call starts what was started in the process before.
+- A call blocks only the calling thread. If the call is interrupted, its coroutine is cancelled.
+- The loop starts with the first ``open`` and stops with the last ``close``. Calls in flight then fail.
+- A call from the loop's own thread would deadlock, so it is rejected.
+- A forked process does not inherit the loop's thread. Its first call restarts the loop and the app.
 """
 
 from __future__ import annotations
@@ -29,15 +28,15 @@ T = TypeVar("T")
 W = TypeVar("W")
 
 NOT_STARTED: Final = "FlowFabric is not started: use `with ff:` or call `ff.start()` first"
-INSIDE: Final = "a blocking call would wait for itself here; in an async function use flowfabric.FlowFabric"
+INSIDE: Final = "a blocking call would deadlock here; in an async function use flowfabric.FlowFabric"
 
 
 class Portal:
-    """An event loop in a thread, for as long as somebody has it open.
+    """An event loop that runs in its own thread for as long as the portal has a user.
 
     Args:
-        start_again: opens the portal, and starts all that works in its loop, in a process that was
-            forked while it was open. Without it, calls are refused there.
+        start_again: a function that reopens the portal and restarts the code in its loop, in a process that
+            was forked while the portal was open. Without it, calls in such a process are rejected.
     """
 
     def __init__(self, start_again: Callable[[], None] | None = None) -> None:
@@ -50,16 +49,16 @@ class Portal:
 
     @property
     def is_open(self) -> bool:
-        """Whether the loop runs, or will run again with the next call."""
+        """Whether the loop is running, or will be restarted by the next call."""
         return self._owner is not None
 
     @property
     def is_running(self) -> bool:
-        """Whether the loop runs."""
+        """Whether the loop's thread is running in this process."""
         return self._thread is not None
 
     def open(self) -> None:
-        """Begin the loop, or take part in one that runs."""
+        """Start the loop, or add a user to the running loop."""
         with self._lock:
             self._users += 1
             if self._thread is None:
@@ -71,7 +70,7 @@ class Portal:
                 running.wait()
 
     def close(self) -> None:
-        """End the loop once everybody who opened the portal has closed it."""
+        """Stop the loop once every ``open`` has had its ``close``."""
         with self._lock:
             self._users = max(0, self._users - 1)
             if self._users or self._owner is None:
@@ -83,7 +82,7 @@ class Portal:
                 thread.join()
 
     def _run(self, running: threading.Event) -> None:
-        with asyncio.Runner() as runner:  # it cancels what is left when it closes
+        with asyncio.Runner() as runner:  # closing the runner cancels the remaining tasks
             loop = runner.get_loop()
 
             def begin() -> None:
@@ -94,24 +93,27 @@ class Portal:
             loop.run_forever()
 
     def after_fork(self) -> None:
-        """Begin anew with the next call, in a process that was forked: the thread is not here."""
+        """Reset the portal in a forked process, which lacks the loop's thread.
+
+        The next call restarts the loop.
+        """
         self._lock = threading.RLock()
         self._users, self._thread = 0, None
 
     def call(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Carry out a coroutine in the loop and return its result.
+        """Run a coroutine in the loop and return its result.
 
         Raises:
-            RuntimeError: the portal is not open, or this is the loop's own thread.
-            Unavailable: the loop ended before the work did, or does nothing any more.
+            RuntimeError: the portal is not open, or the caller is the loop's own thread.
+            Unavailable: the loop stopped before the coroutine finished, or is no longer running.
         """
         return self._require_open().call(make)
 
     def call_journalled(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Like ``call``, but inside a handler the coroutine runs in the worker's loop and is journalled."""
+        """Run a coroutine like ``call``; inside a handler, run it in the worker's loop and journal it."""
         if (calls := handler_calls()) is None:
             return self.call(make)
-        if running_loop() is calls.loop:  # an async handler blocks the loop in which its journal works
+        if running_loop() is calls.loop:  # an async handler is blocking the loop that its journal needs
             with engine_code():
                 return self.call(make)
         self._require_open()
@@ -133,22 +135,18 @@ class Portal:
                 try:
                     start()
                 except BaseException:
-                    self._owner = inherited  # the next call is to learn the reason, too
+                    self._owner = inherited  # so that the next call retries, and gets the error too
                     raise
 
     def require_outside(self) -> None:
-        """Refuse the loop's own thread.
-
-        Raises:
-            RuntimeError: this is it.
-        """
+        """Raise ``RuntimeError`` if called from the loop's own thread."""
         if self._owner is not None and self._owner.loop is running_loop():
             raise RuntimeError(INSIDE)
 
-    def tell(self, act: Callable[[], object]) -> None:
-        """Have something done in the loop, without waiting for it. Does nothing once it has ended."""
+    def tell(self, callback: Callable[[], object]) -> None:
+        """Schedule a callback in the loop without waiting for it. Does nothing once the loop has stopped."""
         if self._thread is not None and self._owner is not None:
-            self._owner.loop.call_soon_threadsafe(act)
+            self._owner.loop.call_soon_threadsafe(callback)
 
 
 _portals: weakref.WeakSet[Portal] = weakref.WeakSet()
@@ -163,7 +161,7 @@ os.register_at_fork(after_in_child=_after_fork)
 
 
 class Twin(Generic[T]):
-    """The blocking face of an async object that lives behind a portal."""
+    """The base class of synchronous wrappers, which call an async object through a portal."""
 
     def __init__(self, portal: Portal, inner: T) -> None:
         self._portal = portal
@@ -174,12 +172,12 @@ class Twin(Generic[T]):
 
 
 def blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Concatenate[Any, P], T]:
-    """The method of a twin that blocks until this one has returned, with its arguments and its docstring."""
+    """Return a blocking version of an async method, with the same signature and docstring."""
     return blocking_twin(lambda _, result: result, method)
 
 
 def journalled(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Concatenate[Any, P], T]:
-    """The same for a method that a handler journals."""
+    """Return a blocking version of an async method whose calls are journalled in a handler."""
     return blocking_twin(lambda _, result: result, method, is_journalled=True)
 
 
@@ -189,21 +187,21 @@ def blocking_twin(
     *,
     is_journalled: bool = False,
 ) -> Callable[Concatenate[Any, P], W]:
-    """The same for a method whose result needs a twin of its own."""
+    """Return a blocking version of an async method, which wraps the method's result with ``twin``."""
 
     def call(self: Twin[Any], /, *args: P.args, **kwargs: P.kwargs) -> W:
-        bound = getattr(self._inner, method.__name__)  # a subclass may have its own
-        carry = self._portal.call_journalled if is_journalled else self._portal.call
-        return twin(self._portal, carry(lambda: bound(*args, **kwargs)))
+        bound = getattr(self._inner, method.__name__)  # a subclass may override the method
+        run = self._portal.call_journalled if is_journalled else self._portal.call
+        return twin(self._portal, run(lambda: bound(*args, **kwargs)))
 
-    # Not ``functools.wraps``: whoever unwraps, as mocks do, would take it for a coroutine function.
+    # Avoid ``functools.wraps``: tools that unwrap, such as mocks, would see a coroutine function.
     call.__name__, call.__qualname__, call.__doc__ = method.__name__, method.__qualname__, method.__doc__
     vars(call)["__signature__"] = inspect.signature(method)
     return call
 
 
 class Each(Generic[T]):
-    """What an async iterator yields, one by one; each step blocks."""
+    """A blocking iterator over an async iterator."""
 
     def __init__(
         self,
@@ -220,10 +218,10 @@ class Each(Generic[T]):
         return self
 
     def __next__(self) -> T:
-        found = self._call(self._step)
-        if not found:
+        items = self._call(self._step)
+        if not items:
             raise StopIteration
-        return found[0]
+        return items[0]
 
     async def _step(self) -> tuple[T, ...]:
         try:
@@ -238,7 +236,7 @@ class Each(Generic[T]):
         self.close()
 
     def close(self) -> None:
-        """Let go of what the iterator holds. Harmless when repeated."""
+        """Close the underlying async iterator. Calling this more than once is harmless."""
         finish = getattr(self._source, "aclose", None)
         if finish is not None and self._portal.is_open:
             self._portal.call(finish)

@@ -1,4 +1,4 @@
-"""Runs, flows, budgets and quota policies for code that blocks."""
+"""Synchronous wrappers of runs, flows, budgets and quota policies."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ R = TypeVar("R")
 
 
 class Run(Twin[AsyncRun[T]]):
-    """One execution, by its id; see ``flowfabric.Run``."""
+    """A synchronous handle to one execution; see ``flowfabric.Run``."""
 
     def __init__(self, portal: Portal, run: AsyncRun[T]) -> None:
         super().__init__(portal, run)
@@ -49,37 +49,37 @@ class Run(Twin[AsyncRun[T]]):
 
     @property
     def execution_id(self) -> str:
-        """The id of the execution. A run that was named by its key has it after its first call."""
+        """The execution's id. For a run obtained by idempotency key, it is available after the first call."""
         return self._inner.execution_id
 
     def result(self, timeout: timedelta | float | None = None) -> T:
-        """Wait for the end and return the handler's result.
+        """Wait for the execution to end, and return the handler's result.
 
         Raises:
-            TimeoutError: the time was over first.
-            RunFailed, RunCancelled, RunExpired, RunSkipped: it ended otherwise.
+            TimeoutError: the timeout expired before the execution ended.
+            RunFailed, RunCancelled, RunExpired, RunSkipped: the execution ended without completing.
         """
         return self._portal.call_journalled(lambda: self._inner.result(timeout))
 
     def result_of(self, view: RunView) -> T:
-        """The handler's result, once the execution has ended."""
+        """Return the handler's result from the view of an execution that has ended."""
         return self._inner.result_of(view)
 
-    def fork(self, step: str, *, input: Any = None) -> Run[T]:  # noqa: A002 - as in submit
-        """Submit another run that goes on from a step; see ``flowfabric.Run.fork``."""
+    def fork(self, step: str, *, input: Any = None) -> Run[T]:  # noqa: A002 - the name that submit uses
+        """Submit a copy of this execution that continues from a step; see ``flowfabric.Run.fork``."""
         return Run(self._portal, self._portal.call_journalled(lambda: self._inner.fork(step, input=input)))
 
     def follow(self, after: str | None = None) -> Updates:
-        """State, progress, notes and frames until the run has ended; see ``flowfabric.Run.follow``."""
+        """Follow the run's state, progress, notes and frames until it ends; see ``flowfabric.Run.follow``."""
         return Updates(self._portal, self._inner.follow(after))
 
     def stream(self, attempt: int | None = None) -> Each[StreamFrame]:
-        """Frames as they are written; ends by itself when the stream is closed."""
+        """Iterate over the execution's stream frames as they are written, until the stream is closed."""
         return Each(self._portal, self._inner.stream(attempt))
 
 
 class Runs(Twin[AsyncRuns]):
-    """The runs that fit a filter; see ``flowfabric.Runs``."""
+    """The runs that match a filter, with blocking methods; see ``flowfabric.Runs``."""
 
     count = journalled(AsyncRuns.count)
     replay = journalled(AsyncRuns.replay)
@@ -92,19 +92,19 @@ class Runs(Twin[AsyncRuns]):
 
 
 class Updates(Each[Update]):
-    """What ``Run.follow`` returns: an iterator of ``Update``, which ends with the run."""
+    """The iterator of ``Update`` objects that ``Run.follow`` returns. It stops when the run ends."""
 
     def __init__(self, portal: Portal, updates: AsyncUpdates) -> None:
         super().__init__(portal, updates)
         self._updates = updates
 
     def as_sse(self) -> Each[str]:
-        """The same as server-sent events, for a streaming response."""
+        """Iterate over the updates as server-sent events, for a streaming response."""
         return Each(self._portal, self._updates.as_sse())
 
 
 class FlowRun(Twin[AsyncFlowRun]):
-    """One submitted flow, by its id; see ``flowfabric.FlowRun``."""
+    """A synchronous handle to a submitted flow; see ``flowfabric.FlowRun``."""
 
     def __init__(self, portal: Portal, run: AsyncFlowRun) -> None:
         super().__init__(portal, run)
@@ -124,20 +124,20 @@ class FlowRun(Twin[AsyncFlowRun]):
     def member(self, member: str) -> Run[Any]: ...
 
     def member(self, member: Member[Any] | str) -> Run[Any]:
-        """The run of a member, by its name.
+        """Return a member's run, given the member or its name.
 
         Raises:
-            LookupError: the flow has no such member, or was submitted elsewhere.
+            LookupError: the flow has no such member, or this handle did not come from ``submit_flow``.
         """
         return Run(self._portal, self._inner.member(member))
 
     def members(self) -> Each[FlowMemberInfo]:
-        """The members with their states and joins, in the order in which they were added."""
+        """Iterate over the members with their states and joins, in the order in which they were added."""
         return Each(self._portal, self._inner.members(), is_journalled=True)
 
 
 class Budget(Twin[AsyncBudget]):
-    """A budget of the app's namespace, by its name."""
+    """A synchronous handle to a budget; see ``flowfabric.Budget``."""
 
     def __init__(self, portal: Portal, budget: AsyncBudget) -> None:
         super().__init__(portal, budget)
@@ -153,7 +153,7 @@ class Budget(Twin[AsyncBudget]):
 
 
 class Quota(Twin[AsyncQuota]):
-    """A quota policy of the app's namespace, by its name."""
+    """A synchronous handle to a quota policy; see ``flowfabric.Quota``."""
 
     def __init__(self, portal: Portal, quota: AsyncQuota) -> None:
         super().__init__(portal, quota)

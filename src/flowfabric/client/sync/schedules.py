@@ -1,4 +1,4 @@
-"""Schedules for code that blocks."""
+"""The synchronous wrapper of schedules."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Schedule(Twin[AsyncSchedule]):
-    """A schedule by its name; see ``flowfabric.Schedule``."""
+    """A synchronous handle to a schedule; see ``flowfabric.Schedule``."""
 
     def __init__(self, portal: Portal, schedule: AsyncSchedule) -> None:
         super().__init__(portal, schedule)
@@ -30,10 +30,10 @@ class Schedule(Twin[AsyncSchedule]):
     delete = journalled(AsyncSchedule.delete)
 
     def view(self) -> ScheduleView[Run[Any]]:
-        """When it runs next, its last run, and what was missed or skipped."""
+        """Return a snapshot of the schedule: its next times, its last run, and missed or skipped times."""
         view: ScheduleView[Any] = self._portal.call_journalled(self._inner.view)
         return view if view.last_run is None else replace(view, last_run=Run(self._portal, view.last_run))
 
     def trigger(self, reason: str = "") -> Run[Any]:
-        """Submit one run now."""
+        """Submit one run now, even if the schedule is paused or its previous run has not ended."""
         return Run(self._portal, self._portal.call_journalled(lambda: self._inner.trigger(reason)))
