@@ -76,8 +76,10 @@ class Parser(argparse.ArgumentParser):
             options.setdefault("action", CheckedOption)
         if value.startswith("["):
             options["nargs"] = "*" if "..." in value else "?"
+        elif "..." in value and flag:
+            options["default"] = []
         elif "..." in value:
-            options.update({"default": []} if flag else {"nargs": "+"})
+            options["nargs"] = "+"
         value = value.strip("[].")
         name = flag or options.pop("dest", value.lower())
         return self.add_argument(name, metavar=value, type=convert, help=text, **options)
@@ -154,7 +156,7 @@ class ActionParser(Parser):
 class _ActionHelp(argparse.Action):
     """``--help`` of an ``ActionParser``: the help of the preceding action, or else the list of actions."""
 
-    def __call__(self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, *_: Any) -> NoReturn:  # type: ignore[override]
+    def __call__(self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, *_: Any) -> NoReturn:
         assert isinstance(parser, ActionParser)
         parser.help_parser(namespace.action).print_help()
         raise SystemExit(0)

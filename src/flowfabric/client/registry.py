@@ -115,7 +115,11 @@ class Registration(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Handler[P, R]: ...
 
 
-class HandlerRegistry:
+class Registering:
+    """The former name of ``HandlerRegistry``. It stays a base class, because released apps derive from it."""
+
+
+class HandlerRegistry(Registering):
     """An app's registered handlers.
 
     Attributes:
