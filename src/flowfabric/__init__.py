@@ -1,9 +1,9 @@
 """FlowFabric: durable execution for Python.
 
-Long-running, interruptible work that survives crashes, waits for people, streams what it does,
-and never does the same thing twice by accident.
+Long-running, interruptible work that survives crashes, waits for people, streams its output, and never
+repeats a recorded step by accident.
 
-What is offered here is loaded when it is asked for first, so that the command line answers quickly.
+The names in this package are imported on first use, so that the command line starts quickly.
 """
 
 from typing import TYPE_CHECKING, Final
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from flowfabric.client.cron import Cron, Every
     from flowfabric.client.declarations import Declaration
     from flowfabric.client.flows import Flow, FlowRun, Member, all_of, any_of, quorum
+    from flowfabric.client.registry import HandlerOptions
     from flowfabric.client.runs import Run
     from flowfabric.client.schedules import Schedule
     from flowfabric.client.submissions import SubmitOptions
@@ -49,6 +50,7 @@ __all__ = [
     "FlowFabricError",
     "FlowRun",
     "Handler",
+    "HandlerOptions",
     "Member",
     "OpenApproval",
     "PublishedWaitpoint",
@@ -75,7 +77,7 @@ __all__ = [
 
 install_aliases()
 
-if not TYPE_CHECKING:  # or every name would seem to be there
+if not TYPE_CHECKING:  # type checkers would accept any name if they saw __getattr__
     _HOMES: Final = (
         "handlers.exceptions",
         "errors",
@@ -92,15 +94,16 @@ if not TYPE_CHECKING:  # or every name would seem to be there
         "client.cron",
         "client.schedules",
         "client.declarations",
+        "client.registry",
         "app",
         "task",
         "client.transactions",
     )
 
     def __getattr__(name: str) -> object:
-        found = load_name(__name__, name, _HOMES if name in __all__ else ())
-        globals()[name] = found
-        return found
+        value = load_name(__name__, name, _HOMES if name in __all__ else ())
+        globals()[name] = value
+        return value
 
     def __dir__() -> list[str]:
         return sorted({*globals(), *__all__})
