@@ -26,11 +26,60 @@ class TestOnAnotherStore:
         assert ff_engine.durability.store != "memory"
 """
 
+LOADING = """
+import sys
+
+import pytest
+
+def test_an_unrelated_test_loads_only_the_plugin(pytestconfig):
+    assert pytestconfig.pluginmanager.has_plugin("flowfabric.fixtures")
+    assert {name for name in sys.modules if name.startswith("flowfabric")} == {
+        "flowfabric",
+        "flowfabric._moved",
+        "flowfabric.testing",
+        "flowfabric.testing.fixtures",
+        "flowfabric.testing.plugin",
+        "flowfabric.util",
+        "flowfabric.util.lazy",
+    }
+    assert sys.modules.keys().isdisjoint({"msgspec", "apsw", "asyncpg"})
+
+@pytest.mark.asyncio
+async def test_a_fixture_loads_its_dependencies(ff_sim, ff_app):
+    @ff_app.handler
+    async def greet(task, name: str) -> str:
+        return f"hello {name}"
+
+    assert await (await ff_app.submit(greet, "Ada")).result() == "hello Ada"
+
+def test_the_submodule_dump_does_not_shadow_the_function():
+    from flowfabric.testing.dump import dump
+    from flowfabric import testing
+
+    assert testing.dump is dump
+
+def test_every_public_name_resolves():
+    from flowfabric import testing
+
+    assert set(testing.__all__) <= set(dir(testing))
+    assert all(callable(getattr(testing, name)) for name in testing.__all__)
+    assert not hasattr(testing, "Nothing")
+"""
+
+
+def run_pytest(pytester, tests):
+    installed = {entry.name for entry in entry_points(group="pytest11")}
+    pytester.makepyfile(tests)
+    options = [] if "flowfabric" in installed else ["-p", "flowfabric.testing.plugin"]
+    options += ["-p", "no:cacheprovider", "-p", "no:schemathesis", "-p", "no:randomly"]
+    return pytester.runpytest_subprocess(*options)
+
 
 @pytest.mark.slow
 def test_the_fixtures_give_a_running_engine_and_its_clock(pytester):
-    installed = {found.name for found in entry_points(group="pytest11")}
-    pytester.makepyfile(TESTS)
-    options = [] if "flowfabric" in installed else ["-p", "flowfabric.testing.plugin"]
-    result = pytester.runpytest_subprocess(*options, "-p", "no:cacheprovider", "-p", "no:schemathesis")
-    result.assert_outcomes(passed=2)
+    run_pytest(pytester, TESTS).assert_outcomes(passed=2)
+
+
+@pytest.mark.slow
+def test_the_plugin_imports_nothing_heavy_until_a_fixture_is_used(pytester):
+    run_pytest(pytester, LOADING).assert_outcomes(passed=4)

@@ -1,16 +1,25 @@
-"""For tests of programs that use FlowFabric, and for those who write a store.
+"""Test helpers for programs that use FlowFabric, and for authors of stores.
 
-``simulate`` runs an app in virtual time, and ``crash_at_each_step`` kills its worker at every place.
+``simulate`` runs an app in virtual time, and ``crash_at_each_step`` kills its worker at every crash point.
 ``EngineHarness`` (or ``Bed``) is an engine on any store with a manual clock. ``FaultyStore`` injects faults.
 ``flowfabric.testing.conformance`` holds the suite that every store has to pass.
+
+Names are imported on first use, because pytest loads this package, with the plugin, into every test run.
 """
 
-from flowfabric.testing.clock import ManualClock
-from flowfabric.testing.dump import differences, dump
-from flowfabric.testing.harness import Bed, EngineHarness
-from flowfabric.testing.simulation.crash_points import Crash, crash_at_each_step
-from flowfabric.testing.simulation.runner import Simulation, Stuck, SyncSimulation, simulate
-from flowfabric.testing.stores import FaultyStore, RecordingStore, StoreAround
+import sys
+from types import ModuleType
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.util.lazy import load_name
+
+if TYPE_CHECKING:
+    from flowfabric.testing.clock import ManualClock
+    from flowfabric.testing.dump import differences, dump
+    from flowfabric.testing.harness import Bed, EngineHarness
+    from flowfabric.testing.simulation.crash_points import Crash, crash_at_each_step
+    from flowfabric.testing.simulation.runner import Simulation, Stuck, SyncSimulation, simulate
+    from flowfabric.testing.stores import FaultyStore, RecordingStore, StoreAround
 
 __all__ = [
     "Bed",
@@ -28,3 +37,23 @@ __all__ = [
     "dump",
     "simulate",
 ]
+
+if not TYPE_CHECKING:  # a module's `__getattr__` would make type checkers accept any name
+    _HOMES: Final = ("clock", "dump", "stores", "harness", "simulation.runner", "simulation.crash_points")
+
+    def __getattr__(name: str) -> object:
+        value = load_name(__name__, name, _HOMES if name in __all__ else ())
+        globals()[name] = value
+        return value
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})
+
+    class _Package(ModuleType):
+        """Stops the import of the submodule ``dump`` from shadowing the function of the same name."""
+
+        def __setattr__(self, name: str, value: object) -> None:
+            if name != "dump" or not isinstance(value, ModuleType):
+                super().__setattr__(name, value)
+
+    sys.modules[__name__].__class__ = _Package

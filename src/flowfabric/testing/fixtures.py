@@ -1,4 +1,7 @@
-"""The fixtures that the pytest plugin offers."""
+"""The fixtures of the pytest plugin.
+
+pytest loads this module into every test run, so each fixture imports its own dependencies.
+"""
 
 from __future__ import annotations
 
@@ -7,26 +10,29 @@ from typing import TYPE_CHECKING, cast
 import pytest
 import pytest_asyncio
 
-from flowfabric import sync
-from flowfabric.app import FlowFabric
-from flowfabric.engine.engine import Engine
-from flowfabric.stores.urls import store_for
-from flowfabric.testing.clock import ClockedStore, ManualClock
-from flowfabric.testing.simulation.runner import Simulation, SyncSimulation, simulate
-
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
+
+    from flowfabric import sync
+    from flowfabric.app import FlowFabric
+    from flowfabric.engine.engine import Engine
+    from flowfabric.testing.clock import ClockedStore, ManualClock
+    from flowfabric.testing.simulation.runner import Simulation, SyncSimulation
+
+# ruff: noqa: PLC0415 - see the module's docstring
 
 
 @pytest.fixture
 def ff_store_url() -> str:
-    """The store under test. Override it to run the same tests on another one."""
+    """Return the URL of the store under test. Override this fixture to test on another store."""
     return "memory://"
 
 
 @pytest.fixture
 def ff_app() -> FlowFabric:
-    """The app under test: one without handlers. Override it to return yours."""
+    """Return the app under test, by default one without handlers. Override this fixture to return yours."""
+    from flowfabric.app import FlowFabric
+
     return FlowFabric("memory://")
 
 
@@ -34,7 +40,10 @@ def ff_app() -> FlowFabric:
 async def ff_sim(
     ff_app: FlowFabric | sync.FlowFabric, ff_store_url: str
 ) -> AsyncIterator[Simulation | SyncSimulation]:
-    """A running simulation of ``ff_app``, on the store under test."""
+    """Yield a running simulation of ``ff_app`` on the store under test."""
+    from flowfabric import sync
+    from flowfabric.testing.simulation.runner import simulate
+
     if isinstance(ff_app, sync.FlowFabric):
         with simulate(ff_app, url=ff_store_url) as blocking:
             yield blocking
@@ -45,13 +54,18 @@ async def ff_sim(
 
 @pytest.fixture
 def ff_clock() -> ManualClock:
-    """A clock that stands still until the test advances it."""
+    """Return a clock that stands still until the test advances it."""
+    from flowfabric.testing.clock import ManualClock
+
     return ManualClock()
 
 
 @pytest_asyncio.fixture
 async def ff_engine(ff_store_url: str, ff_clock: ManualClock) -> AsyncIterator[Engine]:
-    """A running engine over the store under test, living by ``ff_clock``."""
+    """Yield a running engine on the store under test, which takes its time from ``ff_clock``."""
+    from flowfabric.engine.engine import Engine
+    from flowfabric.stores.urls import store_for
+
     store = cast("ClockedStore", store_for(ff_store_url))
     ff_clock.attach(store)
     async with Engine(store, namespace="default") as engine:
