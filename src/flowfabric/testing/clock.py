@@ -1,4 +1,4 @@
-"""A clock that shows what it was told, for stores that run inside the test's process."""
+"""A manual clock for stores that run inside the test's process."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 START_MS: Final = 1_700_000_000_000
-"""Where a manual clock starts, unless told otherwise."""
+"""The default start time of a manual clock, in milliseconds since the epoch."""
 
 
 class ClockedStore(Store, Protocol):
-    """A store whose clock is an object that can be replaced."""
+    """A store whose ``clock`` attribute can be replaced."""
 
     clock: StoreClock
 
 
 class ManualClock:
-    """Stands still until it is advanced. A store that is attached lives by it.
+    """A clock that stands still until it is advanced. Attached stores take their time from it.
 
     >>> clock = ManualClock(1_000)
     >>> clock.advance(500)
@@ -32,19 +32,19 @@ class ManualClock:
         self.now_ms = now_ms
 
     def read(self) -> int:
-        """The time it shows, in milliseconds."""
+        """Return the current time in milliseconds."""
         return self.now_ms
 
     def attach(self, store: ClockedStore) -> None:
-        """Let the store read this clock instead of the host's."""
+        """Make the store read this clock instead of the host's."""
         store.clock = StoreClock(self.read)
 
     def advance(self, milliseconds: int) -> int:
-        """Move on. Returns what it shows then."""
+        """Move the clock forward and return the new time."""
         assert milliseconds >= 0, "a store's clock does not go back"
         self.now_ms += milliseconds
         return self.now_ms
 
     def seconds(self) -> Callable[[], float]:
-        """The same time as a function of seconds, for what measures with a monotonic clock."""
+        """Return a function that reads this clock in seconds, as a stand-in for ``time.monotonic``."""
         return lambda: self.now_ms / 1_000

@@ -1,4 +1,4 @@
-"""A store like one on another host: during a command, time passes and other processes commit."""
+"""A wrapper that imitates a remote store: during a command, time passes and other processes commit."""
 
 from __future__ import annotations
 
@@ -21,14 +21,15 @@ BATCHES_AT_ONCE: Final = 4
 
 
 class DistantStore(StoreAround):
-    """Lets time pass and other tasks run at every call, and has a rival commit after loads.
+    """A store that advances the clock and yields on every call, and adds a rival commit after each load.
 
-    The rival writes the loaded records again with the same content, so a test keeps its expected results
-    while the versions change under each decision. It leaves its own writes alone, or no commit would succeed.
+    The rival commit rewrites the loaded records with the same content, so a test keeps its expected results
+    while the versions change under each decision. A record is not rewritten again until the engine has
+    committed it, or no commit would ever succeed.
 
     Args:
-        inner: the store that keeps the records.
-        tick: moves the store's clock; called once for each call.
+        inner: the wrapped store.
+        tick: a function that advances the store's clock; called once per store call.
     """
 
     def __init__(self, inner: ClockedStore, tick: Callable[[], object]) -> None:
@@ -36,7 +37,10 @@ class DistantStore(StoreAround):
         self._tick = tick
         self._rewritten: set[Key] = set()
         self._innermost = inner
-        """The rival is another process, which the wrappers of a test do not see."""
+        """The unwrapped store.
+
+        Rival commits stand for another process, so they bypass the test's wrappers.
+        """
         while isinstance(self._innermost, StoreAround):
             self._innermost = self._innermost.inner
 
@@ -44,16 +48,16 @@ class DistantStore(StoreAround):
     def batches_at_once(self) -> int:
         return BATCHES_AT_ONCE
 
-    async def _travel(self) -> None:
+    async def _simulate_latency(self) -> None:
         self._tick()
         await asyncio.sleep(0)
 
     async def now(self) -> int:
-        await self._travel()
+        await self._simulate_latency()
         return await self.inner.now()
 
     async def load(self, keys: Iterable[Key]) -> Loaded:
-        await self._travel()
+        await self._simulate_latency()
         loaded = await self.inner.load(keys)
         for key, version, record in loaded.rows:
             if record is not None and key not in self._rewritten:
@@ -64,20 +68,20 @@ class DistantStore(StoreAround):
         return loaded
 
     async def commit(self, commit: Commit) -> int | None:
-        await self._travel()
+        await self._simulate_latency()
         version = await self.inner.commit(commit)
         self._rewritten.difference_update(change.key for change in commit.changes)
         await asyncio.sleep(0)
         return version
 
     async def take(self, takes: list[Take]) -> list[Taken]:
-        await self._travel()
+        await self._simulate_latency()
         return await super().take(takes)
 
     async def read_index(self, index: str, scope: str, **options: Any) -> list[tuple[int, str]]:
-        await self._travel()
+        await self._simulate_latency()
         return await self.inner.read_index(index, scope, **options)
 
     async def list_keys(self, prefix: Key, **options: Any) -> list[Key]:
-        await self._travel()
+        await self._simulate_latency()
         return await self.inner.list_keys(prefix, **options)

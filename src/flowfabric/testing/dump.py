@@ -1,4 +1,4 @@
-"""Everything a store holds, in a form that two stores can be compared by."""
+"""Snapshots of a store's contents, in a form that can be compared across stores."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ Dump = dict[str, Any]
 
 
 async def dump(store: Store) -> Dump:
-    """All records, index rows, events and frames, as builtins.
+    """Return all records, index rows, events and frames of a store as built-in types.
 
-    Versions are left out: they say how often a store has committed, not what. Frames are found
+    Versions are omitted, because they only reflect how often the store has committed. Frames are found
     through the records of their streams.
     """
     records = {key: record async for key, record in all_records(store)}
     streams = [record for record in records.values() if isinstance(record, StreamMeta)]
     return {
-        "records": {key: _plain(records[key]) for key in sorted(records)},
+        "records": {key: _to_builtins(records[key]) for key in sorted(records)},
         "rows": sorted([row async for row in all_rows(store)]),
-        "events": [_plain(event) async for event in all_events(store)],
+        "events": [_to_builtins(event) async for event in all_events(store)],
         "frames": {
-            key: [_plain(frame) async for frame in all_frames(store, key)]
+            key: [_to_builtins(frame) async for frame in all_frames(store, key)]
             for stream in streams
             for key in stream_keys(stream.execution_id, stream.attempt_index)
         },
@@ -40,40 +40,40 @@ async def dump(store: Store) -> Dump:
 
 
 def differences(left: Dump, right: Dump) -> list[str]:
-    """What differs between two dumps, one line each, at most a few dozen.
+    """Return the differences between two dumps, one line each and at most 40.
 
     >>> differences({"records": {"a": 1}}, {"records": {"a": 2}})
     ['records a: 1 != 2']
     """
-    found: list[str] = []
+    lines: list[str] = []
     for part in sorted(left.keys() | right.keys()):
         ours, theirs = left.get(part), right.get(part)
         if ours == theirs:
             continue
         if isinstance(ours, dict) and isinstance(theirs, dict):
-            found += [
+            lines += [
                 f"{part} {key}: {ours.get(key)!r} != {theirs.get(key)!r}"
                 for key in sorted(ours.keys() | theirs.keys())
                 if ours.get(key) != theirs.get(key)
             ]
         elif isinstance(ours, list) and isinstance(theirs, list):
-            found += [f"{part}: only left {item!r}" for item in ours if item not in theirs]
-            found += [f"{part}: only right {item!r}" for item in theirs if item not in ours]
-            found += (
+            lines += [f"{part}: only left {item!r}" for item in ours if item not in theirs]
+            lines += [f"{part}: only right {item!r}" for item in theirs if item not in ours]
+            lines += (
                 [f"{part}: another order"] if sorted(map(repr, ours)) == sorted(map(repr, theirs)) else []
             )
-    return found[:40]
+    return lines[:40]
 
 
 async def all_records(store: Store) -> AsyncIterator[tuple[Key, Record]]:
-    """Every record, in pages."""
+    """Yield every record with its key, loading a page at a time."""
     async for keys in key_pages(store):
         for key, _, record in (await store.load(keys)).rows:
             if record is not None:
                 yield key, record
 
 
-def _plain(value: Any) -> Any:
-    if isinstance(value, Execution):  # by the whole names of its fields
+def _to_builtins(value: Any) -> Any:
+    if isinstance(value, Execution):  # use the full field names, not the encoded ones
         value = msgspec.structs.asdict(value)
     return msgspec.to_builtins(value, builtin_types=(bytes,))

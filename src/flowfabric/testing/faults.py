@@ -1,9 +1,9 @@
-"""Every call to the store fails once, before or after it took effect; asking again makes it right.
+"""Fault injection: fail each store call once, and check that retries recover from it.
 
-A scenario is a short life of some executions, driven by a ``Caller``: it asks again, under the same
-request id, until it has its answer, as a worker does, or somebody at a terminal. ``disturbed`` runs
-the scenario once for each call of the store and each way in which the call can fail. What is
-stored in the end must be what an undisturbed run leaves, of which every invariant holds.
+A scenario drives a few executions through a ``Caller``, which retries each command under the same request
+id until it gets a result, as a worker or an operator would. ``disturbed`` runs the scenario once for each
+store call and each way in which that call can fail: before or after it takes effect. The store must end up
+with the same contents as after a fault-free run, which in turn must satisfy every invariant.
 """
 
 from __future__ import annotations
@@ -38,58 +38,59 @@ R = TypeVar("R")
 BEFORE: Final = "before"
 AFTER: Final = "after"
 TRIES_MAX: Final = 4
-"""One more than a caller needs who meets a single fault, with one to spare."""
+"""The maximum number of tries per command. A single fault needs fewer, so this leaves a margin."""
 
 CHANGING: Final = ("commit", "trim_events")
-"""The calls that change what is stored."""
+"""The store methods that modify stored data."""
 _MINTED: Final = re.compile(r"request-\d+")
 
 
 class Fault(msgspec.Struct, frozen=True, kw_only=True):
-    """What goes wrong in one run."""
+    """The store call that fails in one run of a scenario."""
 
     call: str
     number: int
-    """Which call of this name fails, counted from 1."""
+    """Which call of that method fails, counting from 1."""
     way: str
-    """``before`` the call reaches the store, or ``after`` it took effect there."""
+    """When the call fails: ``before`` it reaches the store, or ``after`` it has taken effect."""
 
     def __str__(self) -> str:
         return f"{self.way} {self.call} {self.number}"
 
 
 class BreakingStore(StoreAround):
-    """Fails one call, as if the connection had gone, then works again.
+    """A store that fails one call as if the connection were lost, then works again.
 
     Args:
-        inner: the store that works.
-        fault: which call fails, and how; None for none.
+        inner: the wrapped store.
+        fault: the call to fail and when, or None for no fault.
     """
 
     def __init__(self, inner: ClockedStore, fault: Fault | None = None) -> None:
         super().__init__(inner)
         self.calls: Counter[str] = Counter()
         self.failed = False
-        """True once the fault has struck."""
+        """Whether the fault has been injected."""
         self._fault = fault
 
     @property
     def has_met_its_fault(self) -> bool:
-        """False if the call that should have failed was made and has not failed.
+        """Whether the fault was injected as planned; False only if the chosen call was made and did not fail.
 
-        A run may make fewer calls than the one in which they were counted: which commands share a commit also
-        depends on when what was read for each of them arrives. Nothing fails in it then.
+        A run may make fewer calls than the run in which they were counted, because the grouping of commands
+        into
+        commits also depends on when their reads complete. No call fails in such a run.
         """
         fault = self._fault
         return self.failed or fault is None or self.calls[fault.call] < fault.number
 
     @property
     def batches_at_once(self) -> int:
-        """One, so that every run makes the same calls: with more, which commands share a commit is a race."""
+        """Always 1, so that every run makes the same calls. With more, commands race to share commits."""
         return 1
 
     async def call(self, name: str, call: Callable[[], Awaitable[R]]) -> R:
-        """Make a call of this name, unless it is the one that fails."""
+        """Count and make a store call, raising ``StoreUnreachable`` if the fault targets it."""
         self.calls[name] += 1
         fault = self._fault
         if fault is None or (fault.call, fault.number) != (name, self.calls[name]):
@@ -143,7 +144,7 @@ class BreakingStore(StoreAround):
 
 
 class Caller:
-    """Asks, and asks again until there is an answer."""
+    """A client that retries commands after store errors until it gets a result."""
 
     def __init__(self, bed: EngineHarness, store: BreakingStore) -> None:
         self.bed = bed
@@ -151,25 +152,25 @@ class Caller:
         self._number = 0
 
     async def ask(self, command: Command[R]) -> R:
-        """The answer to one command."""
+        """Execute one command and return its result."""
         [answer] = await self.ask_at_once([command])
         return answer
 
     async def ask_at_once(self, commands: Sequence[Command[R]]) -> list[R]:
-        """The answers to commands that are on their way at the same time, and so share a commit.
+        """Execute commands together, so that they share a commit, and return their results.
 
-        What a fault left for the scanners has been done by them before this returns.
+        If a fault leaves work for the background duties, they run before this method returns.
         """
         undisturbed = not self._store.failed
         first = self._number
         self._number += len(commands)
-        ids = [f"ask-{first + place}" for place in range(len(commands))]
+        ids = [f"ask-{first + index}" for index in range(len(commands))]
         answers: list[Any] = await self.bed.engine.execute_many(list(commands), request_ids=ids)
-        for place, command in enumerate(commands):
+        for index, command in enumerate(commands):
             for _ in range(TRIES_MAX):
-                if not isinstance(answers[place], errors.StoreError):
+                if not isinstance(answers[index], errors.StoreError):
                     break
-                [answers[place]] = await self.bed.engine.execute_many([command], request_ids=[ids[place]])
+                [answers[index]] = await self.bed.engine.execute_many([command], request_ids=[ids[index]])
         if undisturbed and self._store.failed:
             await self.pass_time(0)
         for answer in answers:
@@ -178,7 +179,7 @@ class Caller:
         return answers
 
     async def pass_time(self, milliseconds: int) -> None:
-        """Let time pass, with everything that is due by then; a sweep that fails is made again."""
+        """Advance the clock and run the duties that fall due, retrying any sweep that fails."""
         until = self.bed.clock.now_ms + milliseconds
         for _ in range(TRIES_MAX):
             try:
@@ -193,7 +194,7 @@ Scenario: TypeAlias = "Callable[[Caller], Awaitable[None]]"
 
 
 class Disturbance(msgspec.Struct, frozen=True, kw_only=True):
-    """One fault in one run of a scenario, and what it has left behind."""
+    """One injected fault, and how the store's final contents differ from those of a fault-free run."""
 
     fault: Fault
     differences: tuple[str, ...]
@@ -206,25 +207,25 @@ async def disturbed(
     changes_only: bool = False,
     sample: int | None = None,
 ) -> AsyncIterator[Disturbance]:
-    """Run a scenario once for every call that it makes and every way in which that can fail.
+    """Run a scenario once for each store call that it makes and each way in which that call can fail.
 
-    A call that only reads fails in one way, before it: to the caller there is no difference, and
-    the store does not notice. So it is enough to fail reads on one store.
+    A read only fails before reaching the store: the caller cannot tell the difference, and the store is
+    unaffected. It is therefore enough to inject read faults on one kind of store.
 
     Args:
-        make_store: makes an empty store, unopened.
-        scenario: what is to be run.
-        changes_only: leave out the calls that only read.
-        sample: try only so many faults, drawn from those that strike after a call has taken effect.
+        make_store: a factory for empty, unopened stores.
+        scenario: the scenario to run.
+        changes_only: skip read-only calls.
+        sample: try only this many faults, drawn at random from those that occur after a call takes effect.
 
     Raises:
-        AssertionError: an invariant is broken after the undisturbed run in memory, with which others
-            are compared; or an undisturbed run on this store leaves something else.
-        FlowFabricError: the scenario was refused something that it needs.
+        AssertionError: the fault-free reference run on the in-memory store breaks an invariant, or a
+            fault-free run on this store leaves different contents.
+        FlowFabricError: a command of the scenario was refused.
     """
     _, expected = await run_scenario(BreakingStore(MemoryStore()), scenario, audited=True)
-    calls, held = await run_scenario(BreakingStore(make_store()), scenario)
-    assert held == expected, "\n".join(differences(held, expected))
+    calls, actual = await run_scenario(BreakingStore(make_store()), scenario)
+    assert actual == expected, "\n".join(differences(actual, expected))
     faults = list(faults_of(calls, changes_only=changes_only))
     if sample is not None:
         lost_replies = [fault for fault in faults if fault.way == AFTER]
@@ -232,16 +233,16 @@ async def disturbed(
     for fault in faults:
         store = BreakingStore(make_store(), fault)
         try:
-            _, held = await run_scenario(store, scenario)
+            _, actual = await run_scenario(store, scenario)
         except Exception as error:
             error.add_note(f"The fault struck {fault}.")
             raise
-        found = differences(held, expected) if store.has_met_its_fault else ["the fault did not strike"]
-        yield Disturbance(fault=fault, differences=tuple(found))
+        lines = differences(actual, expected) if store.has_met_its_fault else ["the fault did not strike"]
+        yield Disturbance(fault=fault, differences=tuple(lines))
 
 
 def faults_of(calls: Mapping[str, int], *, changes_only: bool) -> Iterator[Fault]:
-    """Every fault that can strike a run which makes so many calls of each name."""
+    """Yield every possible fault for a run, given its number of calls to each store method."""
     for call, count in sorted(calls.items()):
         if changes_only and call not in CHANGING:
             continue
@@ -253,9 +254,9 @@ def faults_of(calls: Mapping[str, int], *, changes_only: bool) -> Iterator[Fault
 async def run_scenario(
     store: BreakingStore, scenario: Scenario, *, audited: bool = False
 ) -> tuple[dict[str, int], Dump]:
-    """Run a scenario. Returns how often it has made each call, and what the store holds in the end."""
+    """Run a scenario, and return its number of calls to each store method and a final dump of the store."""
     async with EngineHarness(store) as bed:
-        bed.store = store.inner  # what the bed looks at for itself never fails, and does not count
+        bed.store = store.inner  # the harness's own reads never fail and are not counted
         caller = Caller(bed, store)
         await scenario(caller)
         calls = dict(store.calls)
@@ -266,10 +267,11 @@ async def run_scenario(
 
 
 def comparable(held: Dump) -> Dump:
-    """A dump without what may differ between two runs that came to the same.
+    """Return a dump without the details that may differ between two equivalent runs.
 
-    Ids of requests that the engine has made for itself are counted, also for requests that failed;
-    and what a scanner had to finish may stand elsewhere in the log, among what is about others.
+    The engine numbers the request ids that it generates, including those of failed requests. Events written
+    by
+    a duty that finished interrupted work may also be interleaved differently with other executions' events.
     """
     events: dict[str, list[Any]] = {}
     for event in held["events"]:
@@ -278,7 +280,7 @@ def comparable(held: Dump) -> Dump:
 
 
 def unnumbered(value: Any) -> Any:
-    """Builtins without the numbers of requests that an engine has made for itself."""
+    """Return the value with the numbers stripped from engine-generated request ids."""
     if isinstance(value, str):
         return _MINTED.sub("request", value)
     if isinstance(value, dict):

@@ -1,11 +1,11 @@
-"""The pytest plugin: fixtures for tests of programs that use FlowFabric.
+"""The pytest plugin: fixtures for testing programs that use FlowFabric.
 
-``ff_sim`` is a simulation of ``ff_app``, which a ``conftest.py`` overrides with the program's app.
-``ff_store_url`` names the store, one in memory unless a test module overrides the fixture.
+``ff_sim`` is a simulation of ``ff_app``, which you override in ``conftest.py`` to return your app.
+``ff_store_url`` is the store's URL: an in-memory store, unless a test module overrides the fixture.
 ``ff_clock`` is a clock that stands still until the test advances it. ``ff_engine`` is a running
-engine over that store, by that clock.
+engine that uses that store and that clock.
 
-The fixtures need pytest-asyncio; without it only the marker of the conformance suite is there.
+The fixtures need pytest-asyncio. Without it, the plugin only registers the conformance suite's marker.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Know the suite's marker, and bring the fixtures along if they can work."""
+    """Register the conformance suite's marker, and the fixtures if pytest-asyncio is installed."""
     config.addinivalue_line("markers", "scenario(id): covers one entry of the acceptance list")
     if find_spec("pytest_asyncio") is not None and not config.pluginmanager.has_plugin("flowfabric.fixtures"):
-        from flowfabric.testing import fixtures  # noqa: PLC0415 - only where it can be imported
+        from flowfabric.testing import fixtures  # noqa: PLC0415 - the module needs pytest-asyncio
 
         config.pluginmanager.register(fixtures, "flowfabric.fixtures")

@@ -1,4 +1,4 @@
-"""An empty store for one test, beside whatever else there is at a URL."""
+"""Temporary stores for tests, created alongside any existing data at a URL."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from flowfabric.stores.urls import POSTGRES_SCHEMES, address_of, is_in_memory, i
 
 @asynccontextmanager
 async def scratch_url(url: str) -> AsyncIterator[str]:
-    """The URL of a new file, schema or prefix where this URL points. It is removed after the block.
+    """Yield the URL of a new file, schema or key prefix at this URL, and remove it after the block.
 
     Raises:
-        InvalidInput: the URL names no store.
-        StoreUnusable: no such thing can be made there.
+        InvalidInput: the URL is not a store URL.
+        StoreUnusable: a temporary store cannot be created there.
     """
     if is_server(url):
         raise StoreUnusable(f"The clock of the server {address_of(url)} cannot be set. Give a store's URL.")
@@ -33,7 +33,7 @@ async def scratch_url(url: str) -> AsyncIterator[str]:
         try:
             folder = TemporaryDirectory(prefix="ff_sim_", dir=Path(store.path).parent)
         except OSError as error:
-            raise StoreUnusable(f"No file can be made beside {store.path}: {error.strerror}.") from error
+            raise StoreUnusable(f"Cannot create a file next to {store.path}: {error.strerror}.") from error
         with folder as path:
             yield f"sqlite:///{path}/work.db?{query}".removesuffix("?")
     else:
@@ -44,21 +44,21 @@ async def scratch_url(url: str) -> AsyncIterator[str]:
         try:
             yield own_url
         except BaseException:
-            with suppress(StoreError):  # the first error says more
+            with suppress(StoreError):  # the original error is more informative
                 await remove(store.settings)
             raise
         await remove(store.settings)
 
 
 async def _drop_schema(settings: Any) -> None:
-    from flowfabric.stores.postgres.connections import Connections, quoted  # noqa: PLC0415 - an extra
+    from flowfabric.stores.postgres.connections import Connections, quoted  # noqa: PLC0415 - needs an optional dependency
 
     async with Connections(settings) as connections:
         await connections.fetch(f"DROP SCHEMA IF EXISTS {quoted(settings.schema)} CASCADE")
 
 
 async def _delete_keys(settings: Any) -> None:
-    from flowfabric.stores.valkey.cluster import Servers  # noqa: PLC0415 - an extra
+    from flowfabric.stores.valkey.cluster import Servers  # noqa: PLC0415 - needs an optional dependency
 
     servers = Servers(settings)
     try:

@@ -1,4 +1,4 @@
-"""Stores around stores: one that remembers what was committed, and one that fails as it is told."""
+"""Store wrappers for tests: one records calls, and one injects faults."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class StoreAround:
-    """Hands everything on to another store. Subclasses change one thing."""
+    """A wrapper that delegates every call to another store. Subclasses override single methods."""
 
     def __init__(self, inner: ClockedStore) -> None:
         self.inner = inner
@@ -135,7 +135,7 @@ class StoreAround:
 
 
 class RecordingStore(StoreAround):
-    """Remembers every commit that was applied and what was loaded, and counts loads and reads of indexes."""
+    """A store that records applied commits and loaded keys, and counts loads and index reads."""
 
     def __init__(self, inner: ClockedStore) -> None:
         super().__init__(inner)
@@ -165,14 +165,14 @@ class RecordingStore(StoreAround):
 
 
 class FaultyStore(StoreAround):
-    """Fails the next calls as it is told, then works again.
+    """A store that fails a configured number of upcoming calls, then works again.
 
     Attributes:
-        conflicts: how many commits are refused although nothing has changed, and which keys are
-            then said to have changed; None for all keys of the commit.
-        lost_replies: how many commits are applied and then answered as if the store were gone.
-        lost_commits: how many commits are not applied and answered in the same way.
-        lost_loads: how many loads fail.
+        conflicts: the number of commits to reject with a spurious ``Conflict``.
+        conflicting_keys: the keys to report as conflicting, or None for all keys of the commit.
+        lost_replies: the number of commits to apply and then fail with ``StoreUnreachable``.
+        lost_commits: the number of commits to fail with ``StoreUnreachable`` without applying them.
+        lost_loads: the number of loads to fail with ``StoreUnreachable``.
     """
 
     def __init__(self, inner: ClockedStore) -> None:

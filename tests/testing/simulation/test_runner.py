@@ -247,7 +247,7 @@ async def test_what_cannot_be_simulated_is_refused(ff, sim, tmp_path):
         await simulate(ff).__aenter__()
     with pytest.raises(errors.InvalidInput, match="zone"):
         simulate(ff, now=START.replace(tzinfo=None))
-    with pytest.raises(errors.StoreUnusable, match="No file"):
+    with pytest.raises(errors.StoreUnusable, match="Cannot create a file"):
         await simulate(FlowFabric(), url=f"sqlite:///{tmp_path}/absent/work.db").__aenter__()
     with pytest.raises(errors.RunFailed, match="a handler cannot"):
         await (await ff.submit(ff.handler(sim.settle))).result()

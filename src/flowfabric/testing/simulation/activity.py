@@ -1,4 +1,4 @@
-"""What a simulation sees of its engine from the outside: calls under way, and who waits for a run."""
+"""Tracking of a simulated engine's activity: the calls in progress, and the test's waits for runs."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ _RUN_TOPICS: Final = (ended_topic(""), execution_topic(""), flow_topic(""))
 
 @dataclass(eq=False)
 class Call:
-    """A call of the engine, by a worker or by the test."""
+    """An engine call made by a worker or by the test."""
 
     worker: SimulatedWorker | None
     error: Exception | None = None
-    """What the caller gets instead of the answer."""
+    """An error to raise to the caller instead of returning the result."""
 
 
 @dataclass(eq=False)
 class Waiter:
-    """The test, where it waits for a notification of an execution or a flow."""
+    """A wait by the test for a notification about an execution or a flow."""
 
     topic: str
     subscription: Subscription
@@ -44,7 +44,7 @@ class Waiter:
     error: Exception | None = None
 
     def time_out(self, error: Exception | None = None) -> None:
-        """End the wait without a notification, or with an error."""
+        """End the wait as a timeout, or with the given error."""
         self.is_timed_out, self.error = True, error
         self.subscription.waker.set()
 
@@ -53,15 +53,15 @@ _current_call: Final[ContextVar[Call | None]] = ContextVar("flowfabric_call", de
 
 
 class Activity:
-    """Counts what goes on at an engine.
+    """The calls and waits in progress on an engine.
 
     Attributes:
-        calls: those that are under way, without those that only wait for a notification.
-        moves: grows whenever a call ends that may have changed something.
-        has_waiters: set when the test begins to wait.
-        before_test_call: awaited before each call that no worker makes.
-        on_worker_command: is told each command of a worker twice: with False before it is carried out,
-            and with True afterwards.
+        calls: the calls in progress, except those that are only waiting for a notification.
+        moves: a counter that increases whenever a call ends that may have changed state.
+        has_waiters: an event that is set when the test starts waiting.
+        before_test_call: a callback that is awaited before each call not made by a worker.
+        on_worker_command: a callback that receives each worker command twice: with False before the
+            command is executed, and with True afterwards.
     """
 
     def __init__(self, before_test_call: Callable[[], Awaitable[None]]) -> None:
@@ -72,25 +72,32 @@ class Activity:
         self.on_worker_command: Callable[[Command[Any], bool], None] = lambda _command, _is_done: None
         self._waiters: list[Waiter] = []
         self._awake: dict[Subscription, SimulatedWorker] = {}
-        """Subscriptions of workers' code that does not wait for them at the moment."""
+        """The subscriptions held by worker code that is not currently waiting on them."""
 
     @property
     def waiters(self) -> list[Waiter]:
-        """Who waits for a run and has not been woken."""
-        return [one for one in self._waiters if not (one.is_timed_out or one.subscription.event.is_set())]
+        """The test's waits for runs that have not been woken yet."""
+        return [
+            waiter
+            for waiter in self._waiters
+            if not (waiter.is_timed_out or waiter.subscription.event.is_set())
+        ]
 
     def is_looking(self, worker: SimulatedWorker) -> bool:
-        """Whether a handler that has lent its slot is finding out if one of its other waits is over."""
+        """Return whether a handler that has lent its slot is checking if another of its waits has ended."""
         own = {execution_topic(lease.claim.execution_id) for lease in worker.worker.leases}
-        return any(by is worker and own.intersection(one.topics) for one, by in list(self._awake.items()))
+        return any(
+            owner is worker and own.intersection(subscription.topics)
+            for subscription, owner in list(self._awake.items())
+        )
 
     def layer(self, inner: EntryPoint) -> EntryPoint:
-        """The layer that an engine needs to be watched."""
-        return _Watched(inner, self)
+        """Wrap an entry point in the engine layer that tracks its calls."""
+        return _ActivityLayer(inner, self)
 
     @contextmanager
     def calling(self) -> Iterator[Call]:
-        """Count the block as one call, whatever it calls itself. No worker's death interrupts it."""
+        """Count the block as one call, including any nested calls. Killing a worker does not interrupt it."""
         call = Call(current_worker.get())
         self.calls.add(call)
         in_call, in_worker = _current_call.set(call), current_worker.set(None)
@@ -102,7 +109,7 @@ class Activity:
             self.calls.discard(call)
 
     def watch(self, notifier: Notifier) -> None:
-        """See every wait for this notifier, so that no way to wait for a run has to know of simulations."""
+        """Intercept every wait on this notifier, so that waiting code needs no simulation support."""
         subscribe, unsubscribe, loop = notifier.subscribe, notifier.unsubscribe, asyncio.get_running_loop()
 
         def subscribe_watched(*topics: str, **options: Any) -> Subscription:
@@ -136,7 +143,7 @@ class Activity:
             self._waiters.append(waiter)
             loop.call_soon_threadsafe(self.has_waiters.set)
             try:
-                has_news = await wait(timeout_ms)
+                notified = await wait(timeout_ms)
             finally:
                 self._waiters.remove(waiter)
         finally:
@@ -146,11 +153,11 @@ class Activity:
         if waiter.error is not None:
             if call is None:
                 raise waiter.error
-            call.error = waiter.error  # not through the layers, which would take it for the engine's fault
-        return has_news and not waiter.is_timed_out
+            call.error = waiter.error  # bypass the layers, which would treat the error as an engine fault
+        return notified and not waiter.is_timed_out
 
 
-class _Watched:
+class _ActivityLayer:
     def __init__(self, inner: EntryPoint, activity: Activity) -> None:
         self._inner = inner
         self._activity = activity
@@ -167,20 +174,20 @@ class _Watched:
         activity, worker = self._activity, current_worker.get()
         if worker is None:
             await activity.before_test_call()
-        self._tell(worker, commands, is_done=False)
+        self._notify(worker, commands, is_done=False)
         await freeze_if_dead()
         try:
             with activity.calling() as call:
-                answer = await send()
-            self._tell(worker, commands, is_done=True)
+                result = await send()
+            self._notify(worker, commands, is_done=True)
         finally:
-            activity.moves += not all(map(_only_looks, commands))
+            activity.moves += not all(map(_is_poll, commands))
             await freeze_if_dead()
         if call.error is not None:
             raise call.error
-        return answer
+        return result
 
-    def _tell(
+    def _notify(
         self, worker: SimulatedWorker | None, commands: Sequence[Command[Any]], *, is_done: bool
     ) -> None:
         if worker is not None:
@@ -191,6 +198,6 @@ class _Watched:
                 self._activity.on_worker_command(command, is_done)
 
 
-def _only_looks(command: Command[Any]) -> bool:
-    """Whether it is what a handler that waits in its worker asks again and again."""
+def _is_poll(command: Command[Any]) -> bool:
+    """Return whether this is a command that a handler repeats while it waits inside its worker."""
     return isinstance(command, ServerTimeArgs) or getattr(command, "keep_lease", False)

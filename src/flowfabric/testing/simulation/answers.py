@@ -1,4 +1,4 @@
-"""Answering the signals and approvals that simulated work waits for."""
+"""Automatic answers to the signals and approvals that simulated executions wait for."""
 
 from __future__ import annotations
 
@@ -19,34 +19,36 @@ if TYPE_CHECKING:
     from flowfabric.engine.engine import Engine
 
 
-class Answering:
-    """Gives each wait its answer once."""
+class AutoResponder:
+    """Delivers the configured answers, once per wait."""
 
     def __init__(self, engine: Engine, namespace: str) -> None:
         self._engine = engine
         self._namespace = namespace
-        self._given: set[tuple[object, ...]] = set()
+        self._answered: set[tuple[object, ...]] = set()
 
     async def give(self, answers: Mapping[str, Any], running: list[str]) -> bool:
-        """Answer what is suspended, and these running executions. Returns whether anything was answered.
+        """Answer the waits of suspended executions and of those in ``running``.
+
+        Return whether any was answered.
 
         Raises:
-            InvalidInput: an answer does not have the type that is waited for.
+            InvalidInput: an answer does not have the type that the handler expects.
         """
         if not answers:
             return False
-        store, waiting, given = self._engine.store, list(running), len(self._given)
+        store, waiting, answered_before = self._engine.store, list(running), len(self._answered)
         for scope in await store.index_scopes(SUSPENDED, self._namespace + SEPARATOR):
             waiting += [member async for member in members(store, SUSPENDED, scope)]
         for execution_id in waiting:
             for name, waitpoint in await open_waits(self._engine, execution_id):
                 if name in answers:
-                    # The answer before may have ended the wait, or all of the work.
+                    # The previous answer may have ended the wait, or the whole execution.
                     with suppress(
                         errors.ExecutionNotActive, errors.WaitpointNotFound, errors.WaitpointClosed
                     ):
                         await self._answer(waitpoint, name, answers[name])
-        return len(self._given) > given
+        return len(self._answered) > answered_before
 
     async def _answer(self, waitpoint: PendingWaitpointInfo, name: str, payload: Any) -> None:
         engine, execution_id, waitpoint_id = self._engine, waitpoint.execution_id, waitpoint.waitpoint_id
@@ -55,7 +57,7 @@ class Answering:
         )
         for person in _still_needed(approvals.questions[0]) if approvals.questions else [None]:
             key = (waitpoint_id, waitpoint.activated_at, name, person)
-            if key in self._given:
+            if key in self._answered:
                 continue
             if person is None:
                 await Run(lambda: engine, execution_id, self._namespace).signal(name, payload)
@@ -64,7 +66,7 @@ class Answering:
                 await engine.execute(
                     AnswerQuestionArgs(execution_id=execution_id, name=waitpoint_id, by=person, payload=data)
                 )
-            self._given.add(key)
+            self._answered.add(key)
 
 
 def _still_needed(approval: QuestionInfo) -> list[str | None]:
@@ -73,12 +75,15 @@ def _still_needed(approval: QuestionInfo) -> list[str | None]:
 
 
 async def open_waits(engine: Engine, execution_id: str) -> list[tuple[str, PendingWaitpointInfo]]:
-    """The names that an execution waits for, each with its waitpoint."""
-    found, after = [], None
+    """Return the signal and approval names that an execution is waiting for, each with its waitpoint."""
+    waits, after = [], None
     while True:
         page = await engine.execute(ListPendingWaitpointsArgs(execution_id=execution_id, after=after))
-        for one in page.entries:
-            if one.state is WaitpointState.ACTIVE or one.required_signal_names:
-                found += [(name, one) for name in one.required_signal_names or (one.waitpoint_key,)]
+        for waitpoint in page.entries:
+            if waitpoint.state is WaitpointState.ACTIVE or waitpoint.required_signal_names:
+                waits += [
+                    (name, waitpoint)
+                    for name in waitpoint.required_signal_names or (waitpoint.waitpoint_key,)
+                ]
         if (after := page.next_cursor) is None:
-            return found
+            return waits

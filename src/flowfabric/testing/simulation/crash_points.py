@@ -1,4 +1,4 @@
-"""Running a handler once for each place at which its worker can die."""
+"""Running a handler once for each point at which its worker can crash."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.handlers import Handler
 
-# ruff: noqa: SLF001 - this is a part of the simulation
+# ruff: noqa: SLF001 - this module is part of the simulation
 
 UNDISTURBED: Final = "undisturbed"
 
 
 @dataclass(frozen=True)
 class Crash:
-    """What has come of one execution whose worker died once.
+    """The outcome of an execution whose worker crashed once.
 
     Attributes:
-        place: where it died, with the name of the step; ``undisturbed`` if it did not.
-        result: what ``run.result()`` has returned, or the error that it has raised.
+        place: the crash point, which includes the step's name; ``undisturbed`` for the run without a crash.
+        result: the value that ``run.result()`` returned, or the error that it raised.
     """
 
     place: str
@@ -63,68 +63,69 @@ def crash_at_each_step(
 def crash_at_each_step(
     ff: FlowFabric | sync.FlowFabric,
     handler: Handler[..., Any] | str,
-    input: Any = None,  # noqa: A002 - the word users know
+    input: Any = None,  # noqa: A002 - the name that users know from `submit`
     *,
     answers: Mapping[str, Any] | None = None,
     now: datetime | None = None,
     url: str = "memory://",
 ) -> AsyncIterator[Crash] | Iterator[Crash]:
-    """Run a handler undisturbed, then once for each place at which its worker can die.
+    """Run a handler without a crash, then once for each point at which its worker can crash.
 
-    The places are between the effect of each step and its record, and behind each record, also in children.
-    Each execution has a simulation of its own, which has ended when the body of your loop runs.
+    The crash points lie between each step's effect and its journal entry, and after each journal entry,
+    including those of children. Each execution gets its own simulation, which ends before your loop body
+    runs.
 
     Args:
-        ff: your app; iterate with ``for`` if it is one of ``flowfabric.sync``, else with ``async for``.
-        handler: what is submitted.
-        input: what it is submitted with.
+        ff: your app. Iterate with ``for`` for a ``flowfabric.sync`` app, otherwise with ``async for``.
+        handler: the handler or kind to submit.
+        input: the handler's input.
         answers: see ``Simulation.answers``.
         now: see ``simulate``.
         url: see ``simulate``.
 
     Raises:
-        Stuck: an execution never ends.
+        Stuck: an execution can never finish.
     """
     app = ff._app if isinstance(ff, sync.FlowFabric) else ff
     start = now or datetime.now(UTC).replace(microsecond=0)
 
-    async def live(fatal_place: str) -> tuple[Crash, list[str]]:
-        places: list[str] = []
+    async def run_once(target: str) -> tuple[Crash, list[str]]:
+        points: list[str] = []
         seen: Counter[str] = Counter()
 
-        def pass_by(command: Command[Any], is_done: bool) -> None:  # noqa: FBT001 - a callback
-            if (place := _place_of(command, is_done=is_done)) is not None:
-                seen[place] += 1
-                places.append(place if seen[place] == 1 else f"{place} (#{seen[place]})")
-                if places[-1] == fatal_place:
+        def on_command(command: Command[Any], is_done: bool) -> None:  # noqa: FBT001 - a callback
+            if (point := _crash_point(command, is_done=is_done)) is not None:
+                seen[point] += 1
+                points.append(point if seen[point] == 1 else f"{point} (#{seen[point]})")
+                if points[-1] == target:
                     _ = sim._kill()
 
         async with Simulation(app, now=start, url=url) as sim:
             sim.answers.update(answers or {})
-            sim._activity.on_worker_command = pass_by
+            sim._activity.on_worker_command = on_command
             run = await app.submit(handler, input)
             try:
                 result = await run.result()
             except (errors.RunFailed, errors.RunCancelled, errors.RunExpired) as error:
                 result = error
             except Stuck as stuck:
-                raise Stuck(f"{stuck} Crash: {fatal_place}.") from None
+                raise Stuck(f"{stuck} Crash: {target}.") from None
             await sim.settle()
-        place = fatal_place if fatal_place in (UNDISTURBED, *places) else f"not reached: {fatal_place}"
-        return Crash(place, result), places
+        label = target if target in (UNDISTURBED, *points) else f"not reached: {target}"
+        return Crash(label, result), points
 
-    async def lives() -> AsyncIterator[Crash]:
-        undisturbed, places = await live(UNDISTURBED)
+    async def run_all() -> AsyncIterator[Crash]:
+        undisturbed, points = await run_once(UNDISTURBED)
         yield undisturbed
-        for place in places:
-            crash, _ = await live(place)
+        for point in points:
+            crash, _ = await run_once(point)
             yield crash
 
-    return _blocking(ff, lives()) if isinstance(ff, sync.FlowFabric) else lives()
+    return _iterate_sync(ff, run_all()) if isinstance(ff, sync.FlowFabric) else run_all()
 
 
-def _place_of(command: Command[Any], *, is_done: bool) -> str | None:
-    """Where a worker is that sends this command, if the command writes to a journal."""
+def _crash_point(command: Command[Any], *, is_done: bool) -> str | None:
+    """Return the name of the crash point at this command, or None if the command writes no journal entry."""
     if not is_done:
         if isinstance(command, RecordStepArgs) and command.took_ms is not None:
             return f"in {command.name!r}, before its record"
@@ -133,7 +134,7 @@ def _place_of(command: Command[Any], *, is_done: bool) -> str | None:
     return f"behind the record of {name!r}" if name else None
 
 
-def _blocking(ff: sync.FlowFabric, crashes: AsyncIterator[Crash]) -> Iterator[Crash]:
+def _iterate_sync(ff: sync.FlowFabric, crashes: AsyncIterator[Crash]) -> Iterator[Crash]:
     ff._portal.open()
     try:
         with Each(ff._portal, crashes) as each:

@@ -1,8 +1,8 @@
-"""The death of a worker, inside of a process that lives on.
+"""Simulated worker crashes inside a process that keeps running.
 
-A process that is killed runs no ``except`` and no ``finally``; an asyncio task that is cancelled runs both.
-So the tasks of a simulated worker run their coroutines through a wrapper. After the death the task ends, and
-the coroutine is kept as it is, never to be resumed or closed.
+A killed process runs no ``except`` or ``finally`` blocks, but a cancelled asyncio task runs both.
+The tasks of a simulated worker therefore run their coroutines through a wrapper. After a crash the task ends,
+while the coroutine is left frozen and is never resumed or closed.
 """
 
 from __future__ import annotations
@@ -24,18 +24,21 @@ if TYPE_CHECKING:
     from flowfabric.worker import Worker
 
 current_worker: Final[ContextVar[SimulatedWorker | None]] = ContextVar("flowfabric_worker", default=None)
-"""The worker whose death stops this code. None in the test, and in the engine, which outlives workers."""
+"""The worker whose crash freezes the current code.
+
+None in the test, and in the engine, which outlives workers.
+"""
 
 UNWINDING_S: Final = 0.5
-"""How long the clock waits for the thread of a handler that has left. One that takes longer is blocked."""
+"""How long the clock waits for the thread of an exited handler. After that, the thread counts as blocked."""
 
 
 class SimulatedWorker:
-    """A running worker with all the asyncio tasks that it and its handlers have begun.
+    """A running worker, with all the asyncio tasks that it and its handlers have started.
 
     Attributes:
-        registered: set once the store knows of it.
-        registration: what it has said of itself then.
+        registered: an event that is set once the worker is registered in the store.
+        registration: the command with which the worker registered.
     """
 
     registration: RegisterWorkerArgs
@@ -52,12 +55,12 @@ class SimulatedWorker:
         self.running.add_done_callback(lambda _: self.registered.set())
 
     def is_at_work(self) -> bool:
-        """Whether a handler has a slot, or one that has lent it has moved since the last look."""
+        """Return whether a handler holds a slot, or has lent its slot but has run since the last call."""
         was_resumed, self.was_resumed = self.was_resumed, False
         return self.worker.is_busy or (was_resumed and bool(self.worker.leases)) or self._is_unwinding()
 
     def _is_unwinding(self) -> bool:
-        """Whether the thread of a handler that has just left still keeps a slot."""
+        """Return whether the thread of a handler that has just exited still holds a slot."""
         lingering = self.worker.lingering_threads
         if lingering > self._lingering:
             self._unwound_at = time.monotonic() + UNWINDING_S
@@ -65,7 +68,10 @@ class SimulatedWorker:
         return lingering > 0 and time.monotonic() < self._unwound_at
 
     def kill(self) -> None:
-        """Freeze all its code. A command that has reached the engine is still carried out."""
+        """Freeze all of the worker's code.
+
+        A command that has already reached the engine is still executed.
+        """
         self.is_dead = True
         self.worker.abandon()
         for task, context in list(self.tasks.items()):
@@ -74,18 +80,18 @@ class SimulatedWorker:
 
 
 async def freeze_if_dead() -> None:
-    """Never return if this code belongs to a worker that has died."""
+    """Never return if the current code belongs to a crashed worker."""
     worker = current_worker.get()
     if worker is not None and worker.is_dead:
         await asyncio.sleep(0)
-        raise asyncio.CancelledError  # only in a task that the event loop's factory did not make
+        raise asyncio.CancelledError  # only reached in a task that the loop's task factory did not create
 
 
 @contextmanager
 def freezable_tasks() -> Iterator[None]:
-    """Have the running event loop make the tasks of simulated workers so that they can be frozen."""
+    """Install a task factory on the running loop that makes the tasks of simulated workers freezable."""
     loop = asyncio.get_running_loop()
-    before: Any = loop.get_task_factory()
+    previous: Any = loop.get_task_factory()
 
     def make_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
         worker = current_worker.get()
@@ -93,7 +99,7 @@ def freezable_tasks() -> Iterator[None]:
             coroutine = _Freezable(coroutine)
             if options.get("context") is None:
                 options["context"] = copy_context()
-        task = before(loop, coroutine, **options) if before else new_task(coroutine, loop=loop, **options)
+        task = previous(loop, coroutine, **options) if previous else new_task(coroutine, loop=loop, **options)
         if worker is not None:
             worker.tasks[task] = options["context"]
             task.add_done_callback(lambda _: worker.tasks.pop(task, None))
@@ -103,21 +109,21 @@ def freezable_tasks() -> Iterator[None]:
     try:
         yield
     finally:
-        loop.set_task_factory(before)
+        loop.set_task_factory(previous)
 
 
 class _Freezable(CoroutineWrapper):
-    """A coroutine that is resumed only while its worker lives."""
+    """A coroutine that is resumed only while its worker is alive."""
 
     def _resume(self, resume: Callable[..., Any], *values: Any) -> Any:
         worker = current_worker.get()
         if worker is not None and worker.is_dead:
-            # Python closes a coroutine with its last reference, at the latest when the interpreter ends.
+            # Leak a reference: Python closes a coroutine when it is collected, at the latest at exit.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.wrapped))
             raise asyncio.CancelledError
         if worker is not None:
             worker.was_resumed = True
-        # An event loop that ends closes the async generators that it was told of.
+        # Hide async generators from the event loop, which would close them when it shuts down.
         hooks = sys.get_asyncgen_hooks()
         sys.set_asyncgen_hooks(firstiter=None)
         try:

@@ -1,7 +1,7 @@
-"""An app with an empty store, a worker and a clock that skips: the real engine and worker, in virtual time.
+"""Simulation of an app in virtual time, using the real engine and worker on an empty store.
 
-The clock moves only when nothing else does: no call of the engine is under way, no handler is at work and
-no duty is due. Then it jumps to the next instant at which one is.
+The clock moves only when everything is idle: no engine call is in progress, no handler is running and
+no duty is due. It then jumps to the next instant at which a duty is due.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from flowfabric.stores.urls import store_for
 from flowfabric.testing.clock import ClockedStore, ManualClock
 from flowfabric.testing.scratch import scratch_url
 from flowfabric.testing.simulation.activity import Activity
-from flowfabric.testing.simulation.answers import Answering, open_waits
+from flowfabric.testing.simulation.answers import AutoResponder, open_waits
 from flowfabric.testing.simulation.crashes import (
     SimulatedWorker,
     current_worker,
@@ -44,26 +44,26 @@ if TYPE_CHECKING:
     from flowfabric.engine.engine import Engine
     from flowfabric.engine.interface import AnyEngine
 
-# ruff: noqa: SLF001 - a simulation takes the place of what an app keeps to itself: its store and its duties
+# ruff: noqa: SLF001 - a simulation replaces an app's private parts: its store and its duties
 
 RECURRING_MS_MAX: Final = 400 * DAY_MS
 RECURRING_JUMPS_MAX: Final = 1_000
-"""How long, and how often, the clock jumps for a waiting test when only instants that recur are left."""
+"""Limits on simulated time and clock jumps for a waiting test when only recurring timers remain."""
 JUMPS_MAX: Final = 20_000
-"""The same whatever the instants are: a handler may sleep in a loop without end."""
+"""The limit on clock jumps for any kind of timer, since a handler may sleep in an endless loop."""
 QUIET_TURNS: Final = 12
-"""After so many turns of the event loop without a call, everybody who was woken has made one."""
+"""After this many event loop iterations without an engine call, every woken task has made its call."""
 BUSY_TURNS: Final = 100
 POLL_S: Final = 0.001
-"""What has taken more than ``BUSY_TURNS`` turns takes real time, and is looked at so often."""
+"""The polling interval for a wait that has outlasted ``BUSY_TURNS`` loop iterations."""
 CHORES_S: Final = 0.05
-"""How often duties are done while handlers are at work, or the test does something else."""
+"""The real-time interval between duty runs while handlers are busy or the test is not waiting."""
 
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
 class Stuck(AssertionError):
-    """The test waits for something that can never happen. The message says what it waits for."""
+    """Raised when the test waits for a run that can never finish. The message explains why."""
 
 
 @overload
@@ -86,19 +86,19 @@ def simulate(
     url: str = "memory://",
     **options: Any,
 ) -> Simulation | SyncSimulation:
-    """Give an app an empty store, a worker and a clock that skips, for an ``async with`` block.
+    """Run an app with an empty store, a worker and a virtual clock inside an ``async with`` block.
 
     Args:
-        ff: your app; for one of ``flowfabric.sync`` write ``with``. Its own store is not touched.
-        now: where the clock starts, with a time zone; the present when absent.
-        concurrency: how many handlers run at the same time.
-        url: where the store is made: a file, schema or prefix of its own, which is removed afterwards.
-        options: further ``WorkerOptions``. Lanes and capabilities are those that the handlers name.
+        ff: your app. Use ``with`` for a ``flowfabric.sync`` app. The app's own store is not touched.
+        now: the clock's start time, with a time zone. Defaults to the current time.
+        concurrency: the maximum number of handlers that run at the same time.
+        url: where to create the store. It gets its own file, schema or prefix, which is removed afterwards.
+        options: other ``WorkerOptions``. Lanes and capabilities default to those that the handlers declare.
 
     Raises:
         InvalidInput: ``now`` has no time zone.
-        RuntimeError: the app is in another simulation.
-        StoreUnusable: no store can be made at this URL.
+        RuntimeError: the app is already in another simulation.
+        StoreUnusable: a store cannot be created at this URL.
     """
     if isinstance(ff, sync.FlowFabric):
         return SyncSimulation(ff, Simulation(ff._app, now=now, concurrency=concurrency, url=url, **options))
@@ -106,21 +106,21 @@ def simulate(
 
 
 @dataclass
-class _Waited:
-    """How long the test has waited for one run."""
+class _WaitProgress:
+    """The simulated time and clock jumps that the test has spent waiting for one run."""
 
     ms: int = 0
     jumps: int = 0
-    has_looked_again: bool = False
+    has_rechecked: bool = False
 
 
 class Simulation:
-    """An app in virtual time; ``simulate`` makes one.
+    """An app running in virtual time. Create one with ``simulate``.
 
     Attributes:
-        answers: payloads by name. Every wait for such a signal or approval gets its answer at once.
-        engine: the engine over the simulation's store.
-        url: the URL of that store.
+        answers: payloads by signal or approval name. Every wait for such a name is answered immediately.
+        engine: the engine on the simulation's store.
+        url: the URL of the simulation's store.
     """
 
     engine: Engine
@@ -140,15 +140,15 @@ class Simulation:
         self._apps: list[FlowFabric] = []
         self._options = options
         self._clock = ManualClock((now - _EPOCH) // timedelta(milliseconds=1))
-        self._activity = Activity(self._learn_handlers)
+        self._activity = Activity(self._refresh_handlers)
         self._exits = AsyncExitStack()
         self._changing = asyncio.Lock()
-        """Held while chores are done, the clock is moved, or the worker is replaced."""
+        """The lock held while chores run, the clock moves, or the worker is replaced."""
         self._kinds: set[str] | None = None
-        """The handlers that the worker was started with; None while there is no worker."""
+        """The handler kinds that the worker was started with, or None while there is no worker."""
         self._takeover: asyncio.Task[None] | None = None
-        self._steering = 0
-        self._waited: defaultdict[str, _Waited] = defaultdict(_Waited)
+        self._manual_calls = 0
+        self._waited: defaultdict[str, _WaitProgress] = defaultdict(_WaitProgress)
 
     async def __aenter__(self) -> Self:
         if self._apps:
@@ -169,7 +169,7 @@ class Simulation:
             )
             exits.push_async_callback(engine.stop)
             self.engine = cast("Engine", engine)
-            self._answering = Answering(self.engine, app.namespace)
+            self._responder = AutoResponder(self.engine, app.namespace)
             self._activity.watch(engine.notifier)
             self._app_engine, self._worker_engine = await self._connect()
             exits.enter_context(freezable_tasks())
@@ -179,7 +179,7 @@ class Simulation:
             await self._start_worker()
             self._background = [
                 asyncio.create_task(work, name="flowfabric simulation")
-                for work in (self._serve_waiters(), self._do_chores_meanwhile())
+                for work in (self._serve_waiters(), self._do_chores_in_background())
             ]
             self._exits = exits.pop_all()
         return self
@@ -199,54 +199,57 @@ class Simulation:
         return _EPOCH + timedelta(milliseconds=self._clock.now_ms)
 
     async def settle(self) -> None:
-        """Run all that can run now. No time passes."""
+        """Run everything that can run now, without advancing the clock."""
         await self.advance(0)
 
     async def advance(self, span: timedelta | float) -> None:
-        """Let seconds or a timedelta pass. Whatever is due meanwhile runs at its own instant."""
+        """Advance the clock by seconds or a timedelta.
+
+        Work that falls due on the way runs at its due time.
+        """
         target = self._clock.now_ms + (milliseconds(span, "span") or 0)
-        with self._steered():
+        with self._manual_time():
             await self._settle()
             while self._clock.now_ms < target:
                 await self._jump(min([target, *self._timers.upcoming.values()]))
                 await self._settle()
 
     async def waits(self, run: Run[Any]) -> list[str]:
-        """The names of the signals and approvals that a run waits for, once all that can run has run."""
+        """Settle, then return the names of the signals and approvals that a run is waiting for."""
         await self.settle()
         return sorted({name for name, _ in await open_waits(self.engine, await run._id())})
 
     async def crash(self) -> None:
-        """Kill the worker, and have another one take over at once.
+        """Kill the worker and start a replacement immediately.
 
-        What it ran stays where it was: no ``except`` and no ``finally`` runs. In a handler or a step this
-        call does not return.
+        Running handlers are frozen: their ``except`` and ``finally`` blocks do not run. When called from a
+        handler or a step, this method never returns.
         """
         takeover = self._kill()
         await freeze_if_dead()
         await asyncio.shield(takeover)
 
     async def outage(self, span: timedelta | float) -> None:
-        """Kill the worker, let time pass with nobody there, then start another and run all that can run."""
+        """Kill the worker, advance the clock with no worker running, then start a new worker and settle."""
         span_ms = milliseconds(span, "span") or 0
-        with self._steered():
-            await self._learn_handlers()
+        with self._manual_time():
+            await self._refresh_handlers()
             await self._until(lambda: not self._worker.is_dead)
             await asyncio.shield(self._kill(span_ms))
             await self._settle()
 
     async def deploy(self, app: FlowFabric) -> None:
-        """Run all that can run, then replace the worker by one with this app's handlers.
+        """Settle, then replace the worker with one that runs this app's handlers.
 
         The app shares the store for the rest of the simulation, and its ``on_start`` functions run.
 
         Raises:
-            InvalidInput: the app has another namespace.
+            InvalidInput: the app has a different namespace.
         """
         if app.namespace != self._app.namespace:
             rule = f"that of the simulated app, {self._app.namespace!r}"
             raise errors.InvalidInput(field="namespace", value=repr(app.namespace), rule=rule)
-        with self._steered():
+        with self._manual_time():
             await self._settle()
             async with self._changing:
                 await self._stop_worker()
@@ -258,11 +261,11 @@ class Simulation:
     # Apps and workers
 
     def _make_store(self) -> ClockedStore:
-        """The unopened store. A subclass may wrap it."""
+        """Create the unopened store. A subclass may override this to wrap it."""
         return cast("ClockedStore", store_for(self.url))
 
     async def _connect(self) -> tuple[AnyEngine, AnyEngine]:
-        """The engine as apps reach it, and as workers do. A subclass may put a server in between."""
+        """Return the engines for apps and for workers. A subclass may put a server in front of them."""
         return self.engine, self.engine
 
     async def _adopt(self, app: FlowFabric) -> None:
@@ -272,9 +275,9 @@ class Simulation:
             app._engines.simulated = self._app_engine
             self._apps.append(app)
         await app._run_on_start()
-        scanners = app._scanners_of(self.engine)
-        assert scanners is not None
-        self._app, self._timers = app, Timers(self.engine, scanners.duties)
+        duty_loop = app._scanners_of(self.engine)
+        assert duty_loop is not None
+        self._app, self._timers = app, Timers(self.engine, duty_loop.duties)
 
     def _release_apps(self) -> None:
         for app in self._apps:
@@ -282,7 +285,7 @@ class Simulation:
 
     async def _start_worker(self) -> None:
         app = self._app
-        routes = [one.policy.routing_requirements for one in app.handlers.values() if one.policy]
+        routes = [handler.policy.routing_requirements for handler in app.handlers.values() if handler.policy]
         defaults = {
             "capabilities": {name for route in routes if route for name in route.required_capabilities},
             "release": f"simulated-{self._apps.index(app)}-{len(app.handlers)}",
@@ -304,8 +307,8 @@ class Simulation:
             await asyncio.wait([self._worker.running])
             self._raise_failures()
 
-    async def _learn_handlers(self) -> None:
-        """Restart an idle worker for handlers that were registered since, with their lanes and schedules."""
+    async def _refresh_handlers(self) -> None:
+        """Restart an idle worker to pick up newly registered handlers, with their lanes and schedules."""
         if self._kinds is not None and self._kinds != self._app.handlers.keys():
             async with self._changing:
                 if self._kinds not in (None, set(self._app.handlers)) and not self._worker.worker.leases:
@@ -313,7 +316,7 @@ class Simulation:
                     await self._start_worker()
 
     def _kill(self, outage_ms: int = 0) -> asyncio.Task[None]:
-        """Kill the worker now. Returns the task that starts the next one."""
+        """Kill the worker now, and return the task that starts its replacement."""
         dead, is_replaced = self._worker, self._kinds is not None
 
         async def take_over() -> None:
@@ -345,17 +348,17 @@ class Simulation:
             if task is not None and task.done() and not task.cancelled():
                 task.result()
 
-    # Running all that can run
+    # Settling
 
     async def _settle(self) -> None:
-        await self._learn_handlers()
+        await self._refresh_handlers()
         has_polled = False
         while True:
             await self._until(self._is_idle, QUIET_TURNS)
             moves = self._activity.moves
             if await self._do_chores():
                 continue
-            if not has_polled:  # in place of the worker's slow polls, for what nothing announces
+            if not has_polled:  # stands in for the worker's slow polls, which catch unannounced changes
                 has_polled, lanes = True, self._worker.worker.options.lanes
                 self.engine.notifier.publish(claimable_topic(self._app.namespace, lane) for lane in lanes)
                 self.engine.notifier.publish(map(execution_topic, self._running()))
@@ -376,57 +379,62 @@ class Simulation:
             or self._activity.is_looking(worker)
         )
 
-    async def _until(self, holds: Callable[[], bool], turns: int = 1) -> None:
-        """Wait until something has held for some turns of the event loop in a row."""
+    async def _until(self, condition: Callable[[], bool], turns: int = 1) -> None:
+        """Wait until a condition has held for ``turns`` consecutive iterations of the event loop."""
         held, busy = 0, itertools.count()
         while True:
             self._raise_failures()
-            held = held + 1 if holds() else 0
+            held = held + 1 if condition() else 0
             if held >= turns:
                 return
             await asyncio.sleep(0 if held or next(busy) < BUSY_TURNS else POLL_S)
 
     async def _do_chores(self) -> bool:
-        """Renew leases, give answers, do the duties that are due. Returns whether anything came of it."""
+        """Renew leases, deliver answers and run due duties. Return whether that changed anything."""
         async with self._changing:
             with self._activity.calling():
                 if leases := [lease for lease in self._worker.worker.leases if not lease.over]:
-                    answers = await renew(self.engine, self._app.namespace, leases)
-                    for lease, answer in zip(leases, answers, strict=True):
-                        if isinstance(answer, (errors.StateRefusal, errors.NotFound)):
+                    results = await renew(self.engine, self._app.namespace, leases)
+                    for lease, result in zip(leases, results, strict=True):
+                        if isinstance(result, (errors.StateRefusal, errors.NotFound)):
                             lease.stop(Stop.LOST)
-                has_answered = await self._answering.give(self.answers, self._running())
+                has_answered = await self._responder.give(self.answers, self._running())
                 return await self._timers.fire(self._clock.now_ms, self._running()) or has_answered
 
-    async def _do_chores_meanwhile(self) -> None:
-        """A handler that stays at work must not keep its own cancellation, or other work, from going on."""
+    async def _do_chores_in_background(self) -> None:
+        """Run chores periodically, so that a busy handler cannot block its cancellation or other work."""
         done_at = None
         while True:
             moves = self._activity.moves
             await asyncio.sleep(CHORES_S)
             state = (self._activity.moves, set(self.answers))
             if state != done_at and (moves == state[0] or self._worker.worker.is_busy):
-                with suppress(Exception):  # it happens again when the test waits, and is raised there
+                with suppress(Exception):  # the error recurs when the test waits, and is raised there
                     done_at = None if await self._do_chores() else state
 
     # Moving the clock
 
     @contextmanager
-    def _steered(self) -> Iterator[None]:
-        """The test moves the clock itself, so it does not jump for whoever waits for a run meanwhile."""
+    def _manual_time(self) -> Iterator[None]:
+        """Suspend automatic clock jumps for waiting runs while the test moves the clock itself."""
         if current_worker.get() is not None:
-            raise RuntimeError("This call waits for all handlers, so a handler cannot make it. Let the test.")
+            raise RuntimeError(
+                "This call waits for all handlers, so a handler cannot make it. Call it from the test."
+            )
         if self._app._engines.simulated is None:
-            raise RuntimeError("The simulation does not run. Use it inside of `async with simulate(ff)`.")
-        self._steering += 1
+            raise RuntimeError("The simulation is not running. Use it inside `async with simulate(ff)`.")
+        self._manual_calls += 1
         try:
             yield
         finally:
-            self._steering -= 1
+            self._manual_calls -= 1
             self._activity.has_waiters.set()
 
     async def _jump(self, instant: int) -> None:
-        """Move the clock. The worker is off the record meanwhile, or it would count as fallen silent."""
+        """Move the clock.
+
+        The worker is deregistered during the jump, or it would appear to have missed heartbeats.
+        """
         async with self._changing:
             worker = self._worker.registration
             with self._activity.calling():
@@ -439,36 +447,36 @@ class Simulation:
                 await self.engine.execute(worker)
 
     async def _serve_waiters(self) -> None:
-        """Let time pass for as long as the test waits for a run."""
+        """Keep advancing the clock while the test is waiting for a run."""
         activity = self._activity
         while await activity.has_waiters.wait():
             activity.has_waiters.clear()
             try:
-                while activity.waiters and not self._steering:
+                while activity.waiters and not self._manual_calls:
                     await self._settle()
-                    if activity.waiters and not self._steering:
+                    if activity.waiters and not self._manual_calls:
                         await self._jump_for_waiters()
-            except Exception as error:  # noqa: BLE001 - it is raised where the test waits
+            except Exception as error:  # noqa: BLE001 - re-raised in the waiting test
                 self._waited.clear()
                 for waiter in activity.waiters:
                     waiter.time_out(error)
 
     async def _jump_for_waiters(self) -> None:
-        """Jump to the next instant, unless that cannot help any of those who wait."""
+        """Jump to the next due time, or fail the waits with ``Stuck`` if jumping cannot help them."""
         waiters, upcoming = (
             self._activity.waiters,
             self._timers.upcoming if self._timers.can_move_work else {},
         )
         waited = {waiter.topic: self._waited[waiter.topic] for waiter in waiters}
-        # Who reads a stream sees some endings only after a wait that has brought nothing.
-        readers = [one for one in waiters if one.topic.startswith(execution_topic(""))]
-        if readers := [one for one in readers if not waited[one.topic].has_looked_again]:
+        # A stream reader detects some endings only after a wait has timed out.
+        readers = [waiter for waiter in waiters if waiter.topic.startswith(execution_topic(""))]
+        if readers := [reader for reader in readers if not waited[reader.topic].has_rechecked]:
             for reader in readers:
-                waited[reader.topic].has_looked_again = True
+                waited[reader.topic].has_rechecked = True
                 reader.time_out()
             return
         span_ms = min(upcoming.values(), default=0) - self._clock.now_ms
-        least = min(waited.values(), key=lambda one: one.jumps)
+        least = min(waited.values(), key=lambda wait: wait.jumps)
         is_long = least.jumps >= RECURRING_JUMPS_MAX or least.ms + span_ms > RECURRING_MS_MAX
         if not upcoming or least.jumps >= JUMPS_MAX or (is_long and not await self._timers.has_one_off()):
             recurring = (
@@ -480,8 +488,8 @@ class Simulation:
                 waiter.time_out(Stuck(reasons[waiter.topic] + (recurring if upcoming else "")))
             self._waited.clear()
             return
-        for topic, one in waited.items():
-            self._waited[topic] = _Waited(one.ms + span_ms, one.jumps + 1)
+        for topic, wait in waited.items():
+            self._waited[topic] = _WaitProgress(wait.ms + span_ms, wait.jumps + 1)
         await self._jump(min(upcoming.values()))
 
     async def _why_stuck(self, topic: str) -> str:
@@ -503,7 +511,7 @@ class Simulation:
 
 
 class SyncSimulation:
-    """A ``Simulation`` of an app of ``flowfabric.sync``: the same names, without ``await``."""
+    """The ``Simulation`` of a ``flowfabric.sync`` app. It has the same methods, without ``await``."""
 
     def __init__(self, ff: sync.FlowFabric, simulation: Simulation) -> None:
         self.answers = simulation.answers

@@ -1,4 +1,4 @@
-"""The background duties of an engine, done when a simulation says so, and the instants that they wait for."""
+"""Running an engine's background duties under a simulation's control, and finding when they are next due."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ _LAST_MEMBER: Final = "\U0010ffff"
 
 
 class Timers:
-    """Knows duties by their indexes of instants only.
+    """Runs duties and predicts their next due times, using only their indexes.
 
     Attributes:
-        upcoming: the next instant of each duty that has one, as of the last ``fire``.
+        upcoming: the next due time of each duty that has one, as of the last call of ``fire``.
     """
 
     def __init__(self, engine: Engine, duties: Iterable[Duty]) -> None:
@@ -37,11 +37,11 @@ class Timers:
         self._fired_at: int | None = None
 
     async def fire(self, now_ms: int, running: Sequence[str] = ()) -> bool:
-        """Do once what is due. Returns whether that has changed anything.
+        """Run each due duty once, and return whether that changed anything.
 
         Args:
-            now_ms: the time.
-            running: the executions that the worker holds. Their sleeps are in no index.
+            now_ms: the simulated time.
+            running: the ids of the executions that the worker holds, whose sleeps appear in no index.
         """
         upcoming: dict[str, int] = {}
         read, has_changed = self._engine.store.read_index, False
@@ -53,12 +53,12 @@ class Timers:
             upto = now_ms - duty.grace_ms
             first = await read(duty.index, duty.scope, limit=1)
             if first and first[0][0] <= upto:
-                # An entry may stay where it is, and its duty may have got further all the same.
+                # A duty can make progress even if its index entry stays in place.
                 before = await self._progress(duty, upto)
                 await sweep(self._engine, duty, upto=upto)
                 has_changed |= before != await self._progress(duty, upto)
                 first = await read(duty.index, duty.scope, after=(upto, _LAST_MEMBER), limit=1)
-            if first and duty.timers and running:  # the first ones may be leases that will be renewed
+            if first and duty.timers and running:  # the first entries may be leases that will be renewed
                 first = await read(duty.index, duty.scope, limit=len(running) + 1)
             for at, name, member in await entries_of(self._engine.store, duty, first):
                 is_renewed = duty.index == indexes.DUE_WORKER or (name == _LEASE and member in running)
@@ -78,19 +78,19 @@ class Timers:
 
     @property
     def can_move_work(self) -> bool:
-        """Whether anything is to come other than the removal of what has ended."""
+        """Whether any timer is pending, apart from those that only delete finished or expired data."""
         return bool(self.upcoming.keys() - {duty.name for duty in self._duties if duty.index in _REMOVALS})
 
     async def has_one_off(self) -> bool:
-        """Whether work sleeps or has a timeout, other than work that is held back or comes of a schedule."""
+        """Return whether a sleep or timeout is pending, ignoring held-back and scheduled executions."""
         store = self._engine.store
         for index in (indexes.DUE_EXECUTION, indexes.DUE_SUSPENSION):
             async for member in members(store, index, ""):
-                [found] = await load_records(store, [key_for(Execution, member)])
-                if not isinstance(found, Execution) or _recurs(found):
+                [record] = await load_records(store, [key_for(Execution, member)])
+                if not isinstance(record, Execution) or _recurs(record):
                     continue
                 if index == indexes.DUE_SUSPENSION or any(
-                    name in _ONE_OFF for _, name in indexes.timers_of(found)
+                    name in _ONE_OFF for _, name in indexes.timers_of(record)
                 ):
                     return True
         return _SLEEP in self.upcoming
@@ -101,7 +101,7 @@ def _recurs(execution: Execution) -> bool:
 
 
 async def members(store: Store, index: str, scope: str) -> AsyncIterator[str]:
-    """All members of one scope of an index."""
+    """Yield all members of one scope of an index."""
     after = None
     while page := await store.read_index(index, scope, after=after):
         for _, member in page:
