@@ -53,9 +53,9 @@ async def test_a_change_during_a_registration_is_registered_too(app: FlowFabric)
     registration = app.worker()._registration
     await registration._renewals.send(10)
     app.engine.commit_listeners.append(lambda _: registration.drain())
-    await registration._be_heard()
+    await registration._send_heartbeat()
     app.engine.commit_listeners.pop()
-    await registration._be_heard()
+    await registration._send_heartbeat()
     assert await draining(app)
 
 

@@ -1,4 +1,4 @@
-"""The worker: claims work, runs handlers, keeps their leases, and drains when told to stop."""
+"""The worker, which claims executions, runs their handlers, renews their leases, and drains on shutdown."""
 
 from flowfabric.worker.shutdown import stopped_by_signals
 from flowfabric.worker.worker import Worker, WorkerOptions

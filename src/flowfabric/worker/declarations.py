@@ -1,4 +1,4 @@
-"""A worker's published declarations. Whatever goes wrong with them is logged, and stops no work."""
+"""Publishing a worker's handler declarations. Failures are logged and never stop the worker."""
 
 from __future__ import annotations
 
@@ -29,8 +29,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 HEARTBEATS_PER_ROUND: Final = 3
-"""After so many heartbeats all declarations are published again. That writes nothing, unless a worker of
-another version has died or the store has lost a declaration."""
+"""The number of heartbeats after which all declarations are published again.
+
+That writes nothing, unless a worker of another version has died or the store has lost a declaration.
+"""
 
 _NO_INPUT: Final = '{"enum":[null,{}]}'
 
@@ -47,17 +49,17 @@ class Publisher:
         self._handlers = handlers
         self._commands: dict[str, PublishDeclarationArgs] = {}
         self._settled: set[str] = set()
-        """Kinds that need not be published again before the next round."""
+        """The kinds that need not be published again until the next round."""
         self._heartbeats = 0
 
     def note_heartbeat(self) -> None:
-        """Count a heartbeat, and begin a new round if it is time."""
+        """Count a heartbeat, and start a new round of publishing if one is due."""
         self._heartbeats += 1
         if self._heartbeats % HEARTBEATS_PER_ROUND == 0:
             self._settled.clear()
 
-    async def publish(self, patience_s: float) -> None:
-        """Publish what is new, what has failed, and what has rivals whose workers may have died."""
+    async def publish(self, timeout_s: float) -> None:
+        """Publish declarations that are new, failed earlier, or have rivals whose workers may have died."""
         kinds = [kind for kind in self._handlers if kind not in self._settled]
         for kind in kinds:
             if kind not in self._commands:
@@ -66,33 +68,36 @@ class Publisher:
                     worker_instance_id=self._instance_id,
                     declaration=declaration_of(self._handlers[kind]),
                 )
-        answers = await self._send([self._commands[kind] for kind in kinds], patience_s)
-        for kind, answer in zip(kinds, answers, strict=True):
-            if answer == DeclarationPublished(has_rivals=False) or isinstance(answer, errors.InvalidInput):
+        results = await self._send([self._commands[kind] for kind in kinds], timeout_s)
+        for kind, result in zip(kinds, results, strict=True):
+            if result == DeclarationPublished(has_rivals=False) or isinstance(result, errors.InvalidInput):
                 self._settled.add(kind)
-        if refusal := next((one for one in answers if isinstance(one, errors.InvalidInput)), None):
-            log.warning("submissions by name do not get the options of all handlers here: %r", refusal)
+        if refusal := next((error for error in results if isinstance(error, errors.InvalidInput)), None):
+            log.warning(
+                "a handler declaration was rejected, so submissions by name do not get its options: %r",
+                refusal,
+            )
 
-    async def withdraw(self, patience_s: float) -> None:
-        """Say that the worker serves its kinds no longer."""
+    async def withdraw(self, timeout_s: float) -> None:
+        """Withdraw the worker's declarations, as it no longer serves their kinds."""
         commands = [
             WithdrawDeclarationArgs(
                 namespace=self._namespace, worker_instance_id=self._instance_id, kind=kind
             )
             for kind in self._commands
         ]
-        for command, answer in zip(commands, await self._send(commands, patience_s), strict=True):
-            if not isinstance(answer, Exception):
+        for command, result in zip(commands, await self._send(commands, timeout_s), strict=True):
+            if not isinstance(result, Exception):
                 self._commands.pop(command.kind, None)
 
-    async def _send(self, commands: Sequence[Command[Any]], patience_s: float) -> Sequence[object]:
+    async def _send(self, commands: Sequence[Command[Any]], timeout_s: float) -> Sequence[object]:
         if not commands:
             return ()
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(timeout_s):
                 return await self._engine.execute_many(commands, namespace=self._namespace)
-        except Exception as error:  # noqa: BLE001 - the heartbeat beside it reports an outage
-            log.debug("declarations are not published for now: %r", error)
+        except Exception as error:  # noqa: BLE001 - the worker's heartbeat already reports outages
+            log.debug("could not publish or withdraw handler declarations: %r", error)
             return [error] * len(commands)
 
 

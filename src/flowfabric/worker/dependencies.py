@@ -1,4 +1,4 @@
-"""Opens the dependencies of handlers, and closes them in the opposite order."""
+"""Opening the dependencies of handlers, and closing them in reverse order."""
 
 from __future__ import annotations
 
@@ -20,37 +20,44 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 CLOSE_S: Final = 30.0
-"""How long a worker that ends waits for each of its dependencies to close."""
+"""How long a stopping worker waits for each of its dependencies to close."""
 
 
 class Providers:
     """The dependencies of one worker.
 
-    Each of the scope ``worker`` lives in an asyncio task of its own: it is not cancelled with the handler
-    that has asked first, and is closed by the task that has opened it, as task groups need.
+    Each worker-scoped dependency lives in its own asyncio task. It is therefore not cancelled with the
+    handler
+    that first requested it, and it is closed by the task that opened it, as task groups require.
 
     Args:
-        overrides: providers that take the place of others.
+        overrides: replacement providers, keyed by the provider that they replace.
     """
 
     def __init__(self, overrides: Mapping[Provider, Provider]) -> None:
         self.overrides = overrides
         self.context = copy_context()
-        """What they are opened in: the worker's context, not that of a handler."""
+        """The context in which worker-scoped dependencies are opened: the worker's, not a handler's."""
         self._values: dict[Provider, asyncio.Future[Any]] = {}
         self._keepers: dict[asyncio.Task[None], asyncio.Event | None] = {}
-        """With what tells each to close, once it is open; in the order in which they opened."""
+        """The task that owns each dependency, in opening order, with its close event once it is open."""
 
     @asynccontextmanager
     async def opened(
         self, needs: Mapping[str, Dependency], thread: HandlerThread | None = None
     ) -> AsyncIterator[dict[str, Any]]:
-        """The values for one run of a handler. Plain providers run in its thread, if it has one."""
+        """Yield the dependency values for one run of a handler.
+
+        Sync providers run in its thread, if it has one.
+        """
         async with _Scope(self, thread) as scope:
             yield await scope.values(needs, ())
 
     async def shared(self, dependency: Dependency, within: tuple[Provider, ...]) -> Any:
-        """The worker's value. If the provider fails, all who wait get its error, and the next tries again."""
+        """Return a worker-scoped value.
+
+        If the provider fails, all waiters get its error and the next call retries.
+        """
         value = self._values.get(dependency.provider)
         if value is None:
             value = self._values[dependency.provider] = asyncio.get_running_loop().create_future()
@@ -59,7 +66,7 @@ class Providers:
         return await asyncio.shield(value)
 
     async def close(self) -> None:
-        """Close all of the scope ``worker``. What goes wrong with one is logged."""
+        """Close all worker-scoped dependencies, logging any failures."""
         while self._keepers:
             keeper, closing = self._keepers.popitem()
             if closing is None:
@@ -76,7 +83,9 @@ class Providers:
         keeper = asyncio.current_task()
         assert keeper is not None
         try:
-            await asyncio.sleep(0)  # an eager task factory runs this before it is among the keepers
+            await asyncio.sleep(
+                0
+            )  # an eager task factory would otherwise run this before it is in `_keepers`
             async with _Scope(self, None) as scope:
                 value.set_result(await scope.open(dependency, within))
                 self._keepers.pop(keeper, None)
@@ -94,7 +103,7 @@ class Providers:
 
 
 class _Scope(AsyncExitStack):
-    """What is opened together and closed together."""
+    """A group of dependencies that are opened and closed together."""
 
     def __init__(self, providers: Providers, thread: HandlerThread | None) -> None:
         super().__init__()
@@ -103,12 +112,14 @@ class _Scope(AsyncExitStack):
         self._values: dict[Provider, Any] = {}
 
     async def values(self, needs: Mapping[str, Dependency], within: tuple[Provider, ...]) -> dict[str, Any]:
-        """Arguments by name. ``within`` are the providers that wait for them."""
+        """Resolve dependencies to keyword arguments. ``within`` is the chain of providers being resolved."""
         values = {}
-        for name, asked in needs.items():
-            other = self._providers.overrides.get(asked.provider)
+        for name, requested in needs.items():
+            override = self._providers.overrides.get(requested.provider)
             # An override may depend on the provider that it replaces.
-            dependency = asked if other is None or other in within else Dependency(other, asked.scope)
+            dependency = (
+                requested if override is None or override in within else Dependency(override, requested.scope)
+            )
             if dependency.provider in within:
                 raise TypeError(f"{dependency.name} depends on itself through dependency_overrides")
             if dependency.scope == "worker":
@@ -122,27 +133,32 @@ class _Scope(AsyncExitStack):
     async def open(self, dependency: Dependency, within: tuple[Provider, ...]) -> Any:
         """Call a provider, and run a generator up to its ``yield``."""
         provider = dependency.provider
-        made = await self._call(partial(provider, **await self.values(dependency.needs, (*within, provider))))
-        if inspect.iscoroutine(made):
-            return await made
-        manager, inner = made, inspect.unwrap(provider)
-        if inspect.isasyncgen(made):
-            manager = asynccontextmanager(lambda: made)()
-        elif inspect.isgenerator(made):
-            manager = contextmanager(lambda: made)()
+        result = await self._call(
+            partial(provider, **await self.values(dependency.needs, (*within, provider)))
+        )
+        if inspect.iscoroutine(result):
+            return await result
+        manager, inner = result, inspect.unwrap(provider)
+        if inspect.isasyncgen(result):
+            manager = asynccontextmanager(lambda: result)()
+        elif inspect.isgenerator(result):
+            manager = contextmanager(lambda: result)()
         elif not (inspect.isasyncgenfunction(inner) or inspect.isgeneratorfunction(inner)):
-            return made
+            return result
         is_async = hasattr(manager, "__aenter__")
         value = await (manager.__aenter__() if is_async else self._call(manager.__enter__))
 
-        async def close(*raised: Any) -> None:
-            """The generator sees a failure, so that it can roll back, and cannot swallow it."""
-            if isinstance(raised[1], ExecutionSuspendedInterrupt):
-                raised = (None, None, None)
+        async def close(*exc_info: Any) -> None:
+            """Close the provider.
+
+            Its generator sees any failure, so it can roll back, but cannot suppress it.
+            """
+            if isinstance(exc_info[1], ExecutionSuspendedInterrupt):
+                exc_info = (None, None, None)
             if is_async:
-                await manager.__aexit__(*raised)
+                await manager.__aexit__(*exc_info)
             else:
-                await self._call(partial(manager.__exit__, *raised))
+                await self._call(partial(manager.__exit__, *exc_info))
 
         self.push_async_exit(close)
         return value

@@ -1,7 +1,7 @@
-"""Dry runs: a handler goes over the journal of an execution, and stops before anything new.
+"""Dry runs, which re-run a handler from an execution's journal and stop before it does anything new.
 
-The runner is a worker's, over an engine that answers reads and never answers a write. The lease has always
-run out, so each new step first tries to renew it, and stops there before its function is called.
+A dry run uses the normal runner with an engine that serves reads and never completes a write. Its lease
+always appears expired, so each new step first tries to renew it and stops before its function is called.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
 
 READS: Final = ("Describe", "Get", "List", "Observe", "Read", "ServerTime")
-"""How the names of the commands begin that change nothing."""
+"""The name prefixes of read-only commands."""
 PATIENCE_S: Final = 30.0
-"""How long the code outside of steps may take."""
+"""How long a handler's code outside of steps may take in a dry run."""
 GRACE_S: Final = 1.0
-"""How long other branches may take once one has stopped."""
-LOOK_S: Final = 0.005
+"""How long the other branches may keep running once one branch has stopped."""
+POLL_S: Final = 0.005
 
 
 class Finding(NamedTuple):
-    """Why an execution would wait for other code or, if it is not ``held_back``, could not be checked."""
+    """The reason why an execution would be held back or, if ``held_back`` is false, could not be checked."""
 
     reason: str
     held_back: bool
@@ -55,7 +55,7 @@ class Finding(NamedTuple):
 async def dry_run(
     engine: AnyEngine, handlers: Mapping[str, Handler[..., Any]], namespace: str, execution_id: str
 ) -> Finding | None:
-    """What keeps these handlers from going on with an execution of one of their kinds; None if nothing does.
+    """Return the reason why these handlers cannot continue an execution of one of their kinds, or None.
 
     Raises:
         ExecutionNotFound: there is no such execution.
@@ -74,9 +74,9 @@ async def dry_run(
     except Undecodable as error:
         return Finding(f"the input does not fit the handler's type: {error}", held_back=True)
     if claim.rollback or not (claim.version and journal.entries and handler.takes_task):
-        return None  # nothing to compare, and calling a handler without steps would do its work
+        return None  # nothing to compare, and calling a handler without steps would really do its work
 
-    read_only, lease = _ReadOnlyEngine(engine, journal), _LapsedLease(claim, time.monotonic())
+    read_only, lease = _ReadOnlyEngine(engine, journal), _ExpiredLease(claim, time.monotonic())
     runner = Runner(
         cast("AnyEngine", read_only),
         handlers,
@@ -90,7 +90,7 @@ async def dry_run(
     try:
         until = time.monotonic() + PATIENCE_S
         while not running.done() and time.monotonic() < until:
-            await asyncio.wait([running], timeout=LOOK_S)
+            await asyncio.wait([running], timeout=POLL_S)
             if (run := read_only.stopped_in) is not None:
                 until = min(until, time.monotonic() + GRACE_S)
                 await run.settle()
@@ -107,17 +107,17 @@ async def dry_run(
     return read_only.finding
 
 
-class _LapsedLease(HeldLease):
+class _ExpiredLease(HeldLease):
     def has_run_out(self) -> bool:
         return True
 
 
 class _ReadOnlyEngine:
-    """As much of an engine as a runner uses.
+    """The subset of the engine interface that a runner uses, with writes blocked.
 
     Attributes:
-        finding: what the runner has reported.
-        stopped_in: the run of the handler, once a branch of it has tried to write.
+        finding: the problem that the runner reported, if any.
+        stopped_in: the handler's run, once one of its branches has tried to write.
     """
 
     def __init__(self, engine: AnyEngine, journal: JournalPage) -> None:
@@ -153,7 +153,7 @@ class _ReadOnlyEngine:
         return None
 
     def close(self) -> None:
-        """Have every branch leave the handler, as after the loss of a lease."""
+        """Make every blocked branch exit the handler, as if the lease had been lost."""
         self._is_closed = True
         for stopped in self._stopped:
             stopped.wake()

@@ -1,4 +1,4 @@
-"""What an exception of a handler means for its attempt: a category for the policy, words for people."""
+"""Turning a handler's exception into a failure category for the retry policy and a readable description."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
 
 CAUSES_MAX: Final = 10
-"""How many exceptions of a chain or a group are described."""
-_LEFT_OUT: Final = b"\n[...]\n"
+"""The maximum number of exceptions described from one chain or group."""
+_ELLIPSIS: Final = b"\n[...]\n"
 
 
 FINAL: Final[dict[type[BaseException], str]] = {
@@ -32,18 +32,18 @@ FINAL: Final[dict[type[BaseException], str]] = {
     Undecodable: "extractor_payload_decode",
     Unencodable: "permanent",
 }
-"""Exceptions for which another attempt cannot help, with their categories."""
+"""The exception types that are never retried, with their failure categories."""
 
 
 def category_of(
     error: BaseException, policy: ExecutionPolicy | None = None, handler: Handler[..., Any] | None = None
 ) -> str:
-    """The failure category of an exception; in a group, one that is final decides.
+    """Return the failure category of an exception. In a group, a non-retryable exception takes precedence.
 
     Args:
-        error: what ended the attempt.
-        policy: the execution's stored policy. An entry that names the exception's class is the category.
-        handler: has the classes that its ``retry_on`` named; of these the policy has only the names.
+        error: the exception that ended the attempt.
+        policy: the execution's stored policy. A retryable category that names the exception's class is used.
+        handler: the handler, which has the classes from its ``retry_on``; the policy has only their names.
     """
     leaves = list(_leaves(error))
     for kind, category in FINAL.items():
@@ -54,9 +54,11 @@ def category_of(
     listed = policy.retry_policy.retryable_categories if policy and policy.retry_policy else ()
     stated = [printable_name(str(leaf.category)) for leaf in leaves if isinstance(leaf, Retry)]
     classes = handler.retried_classes if handler else ()
-    named = [name for name in listed if any(_is_named(one, name, classes) for one in (*leaves, error))]
-    if found := [one for one in stated if one in listed] or named or stated:
-        return found[0]
+    named = [
+        name for name in listed if any(_is_named(candidate, name, classes) for candidate in (*leaves, error))
+    ]
+    if matches := [name for name in stated if name in listed] or named or stated:
+        return matches[0]
     if is_marked_final(error):
         return FINAL[Fatal]
     if isinstance(error, (Exception, asyncio.CancelledError)):
@@ -65,52 +67,55 @@ def category_of(
 
 
 def _is_named(error: BaseException, name: str, classes: tuple[type[Exception], ...]) -> bool:
-    """Whether an entry of a retry policy names the class of an exception, or one of its bases."""
-    if meant := tuple(kind for kind in classes if kind.__name__ == name):
-        return isinstance(error, meant)
+    """Return whether a retry policy entry names the exception's class or one of its bases."""
+    if declared := tuple(kind for kind in classes if kind.__name__ == name):
+        return isinstance(error, declared)
     module, _, class_name = name.rpartition(".")
     exported = getattr(sys.modules.get(MOVED.get(module, module)), "__dict__", {}).get(class_name)
     return any(kind is exported or kind.__name__ == name for kind in type(error).__mro__)
 
 
 def held_back_reason(error: BaseException | None) -> str | None:
-    """Why this version of the code cannot go on, if that is what ended the handler."""
+    """Return the reason why the handler was held back, or None if the error is not a hold-back."""
     leaves = () if error is None else _leaves(error)
     return next((leaf.reason for leaf in leaves if isinstance(leaf, HeldBackInterrupt)), None)
 
 
 def describe(error: BaseException) -> str:
-    """An exception with its causes, outermost first, and the members of groups."""
+    """Describe an exception and its causes, outermost first, including the members of exception groups."""
     parts: list[str] = []
     cause: BaseException | None = error
     while cause is not None and not isinstance(cause, RemoteTraceback) and len(parts) < CAUSES_MAX:
-        parts.append(_in_words(cause))
+        parts.append(_format_exception(cause))
         cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
     return printable(": ".join(parts))
 
 
 def traceback_of(error: BaseException) -> str:
-    """The traceback as it can be stored. A long one loses its middle: the cause is first, the error last."""
+    """Format a traceback for storage.
+
+    A long one is cut in the middle, keeping the cause and the final error.
+    """
     try:
         text = "".join(traceback.format_exception(error))
-    except Exception:  # noqa: BLE001 - the failure is reported all the same
+    except Exception:  # noqa: BLE001 - the failure must still be reported
         return ""
     data = text.replace("\x00", "").encode(errors="backslashreplace")
     if len(data) > TRACEBACK_BYTES_MAX:
-        half = (TRACEBACK_BYTES_MAX - len(_LEFT_OUT)) // 2
-        # Between words, so that no token is cut: a server knows one by its beginning.
-        data = data[:half].rpartition(b" ")[0] + _LEFT_OUT + data[-half:].partition(b" ")[2]
+        half = (TRACEBACK_BYTES_MAX - len(_ELLIPSIS)) // 2
+        # Cut between words, so that no token is split: a server recognises tokens by their prefix.
+        data = data[:half].rpartition(b" ")[0] + _ELLIPSIS + data[-half:].partition(b" ")[2]
     return data.decode(errors="ignore")
 
 
-def _in_words(error: BaseException) -> str:
+def _format_exception(error: BaseException) -> str:
     try:
-        words = "".join(traceback.format_exception_only(error)).strip()
-    except Exception:  # noqa: BLE001 - an exception that cannot be shown still has a name
-        words = type(error).__name__
+        text = "".join(traceback.format_exception_only(error)).strip()
+    except Exception:  # noqa: BLE001 - fall back to the class name if formatting fails
+        text = type(error).__name__
     if isinstance(error, BaseExceptionGroup):
-        words += ": " + "; ".join(describe(member) for member in error.exceptions[:CAUSES_MAX])
-    return words
+        text += ": " + "; ".join(describe(member) for member in error.exceptions[:CAUSES_MAX])
+    return text
 
 
 def _leaves(error: BaseException) -> Iterator[BaseException]:
@@ -122,10 +127,10 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
 
 
 def printable(text: str) -> str:
-    """The text as it can be stored: not too long, lone surrogates as escapes, and without NUL."""
+    """Make a text storable: escape lone surrogates, remove NUL characters, and truncate it."""
     return text.encode(errors="backslashreplace").decode().replace("\x00", "")[:TEXT_CHARS_MAX]
 
 
 def printable_name(text: str) -> str:
-    """The text as it can be stored where a name is asked for."""
+    """Make a text storable as a name: remove unprintable characters and truncate it."""
     return "".join(filter(str.isprintable, text))[:NAME_CHARS_MAX]

@@ -1,7 +1,7 @@
-"""Keeps the leases of running handlers alive, and stops a handler whose work somebody else has.
+"""Renewing the leases of running handlers, and stopping a handler whose execution was taken over.
 
-A store that does not answer stops nobody: a lease that has run out still counts while no other worker
-has taken the work over, and once one has, the next renewal is refused.
+An unreachable store stops no handler. An expired lease remains valid until another worker takes the
+execution over, and after that the next renewal is refused.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 RENEWALS: Final = 3
-"""How often a lease is renewed in its life."""
+"""The number of renewals per lease TTL."""
 BEAT_S_MIN, BEAT_S_MAX = 0.005, 0.5
-"""The pause between two looks at what is due, for very short and for all other leases."""
+"""The bounds of the interval between checks for due renewals. The minimum applies to very short leases."""
 LIMIT_SLACK_S: Final = 0.02
-"""How much later than the store a worker sees a time limit strike: the store has to agree."""
+"""How long a worker waits past a time limit, so that the limit has also passed on the store's clock."""
 
 
 class Stop(StrEnum):
-    """Why a handler is stopped before it has ended."""
+    """The reason why a handler is stopped early."""
 
     LOST = "lost"
     GIVE_BACK = "give_back"
@@ -45,15 +45,15 @@ class Stop(StrEnum):
 
 
 class HeldLease(Lease):
-    """A lease of this worker, and the handler that runs under it.
+    """A lease held by this worker, and the handler that runs under it.
 
     Attributes:
-        run: the asyncio task of the handler, once it has begun.
-        over: True once the handler has ended, so that there is nothing to stop any more.
-        stopped: why the handler was stopped; None if it was not.
-        error: what the handler raised, if it has failed.
-        timer: stops it at the earlier of its time limits.
-        threads: those of the handler that still run; None unless it has a place in a quota.
+        run: the handler's asyncio task, once started.
+        over: whether the handler has ended, leaving nothing to stop.
+        stopped: the reason why the handler was stopped, or None.
+        error: the exception that the handler raised, if it failed.
+        timer: the timer that stops the handler at its attempt timeout or deadline, whichever is earlier.
+        threads: the handler's threads that are still running; None unless it holds a quota slot.
     """
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
@@ -76,40 +76,40 @@ class HeldLease(Lease):
         """See ``Lease``."""
         return self.stopped is not None
 
-    def stop(self, why: Stop) -> None:
-        """Stop the handler. A lost lease outweighs every other reason."""
-        if self.stopped in (None, Stop.GIVE_BACK) or why is Stop.LOST:
-            first, self.stopped = self.stopped is None, why
+    def stop(self, reason: Stop) -> None:
+        """Stop the handler. A lost lease overrides any other reason."""
+        if self.stopped in (None, Stop.GIVE_BACK) or reason is Stop.LOST:
+            first, self.stopped = self.stopped is None, reason
             if first and not self.over and self.run is not None:
                 if not self.is_given_up:
-                    log.warning("the handler of %s is stopped: %s", self.claim.execution_id, why)
+                    log.warning("the handler of %s is stopped: %s", self.claim.execution_id, reason)
                 self.run.cancel()
 
     @property
-    def may_keep_place(self) -> bool:
-        """Whether it has a place in a quota that the store may keep until it is told of the stop."""
+    def may_hold_quota_slot(self) -> bool:
+        """Whether the store may keep this lease's quota slot occupied until the worker reports the stop."""
         if self.threads is None or self.is_abandoned:
             return False
         return self.must_stop or self.stopped not in (None, Stop.GIVE_BACK)
 
     def stop_report(self, *, has_stopped: bool) -> ReportStopArgs:
-        """The command that keeps that place, or frees it."""
+        """Build the command that keeps or releases this lease's quota slot."""
         return ReportStopArgs(
             execution_id=self.claim.execution_id, fence=self.claim.fence, has_stopped=has_stopped
         )
 
-    def _stop_at(self, instant: int, why: Stop) -> None:
-        """Stop the handler at an instant of the store's clock, which the claim tells."""
+    def _stop_at(self, instant: int, reason: Stop) -> None:
+        """Schedule a stop at an instant on the store's clock, measured from the time of the claim."""
         claimed_at = self.claim.lease_expires_at - self.claim.lease_ttl_ms
         left_s = (instant - claimed_at) / 1_000 + LIMIT_SLACK_S
-        self.timer = asyncio.get_running_loop().call_later(left_s, self.stop, why)
+        self.timer = asyncio.get_running_loop().call_later(left_s, self.stop, reason)
 
 
 class Heartbeat:
-    """Renews all leases of one worker, together.
+    """Renews all leases of one worker in batches.
 
     Attributes:
-        beat_at: when the event loop was last seen to turn, on the monotonic clock.
+        beat_at: when the event loop last ran the heartbeat, on the monotonic clock.
     """
 
     def __init__(self, engine: AnyEngine, namespace: str, lease_ttl_ms: int, outage: Outage) -> None:
@@ -122,41 +122,40 @@ class Heartbeat:
         self._held: dict[str, HeldLease] = {}
 
     def hold(self, claim: ClaimedWork, asked_at: float) -> HeldLease:
-        """Begin to keep a lease alive that was asked for at this instant."""
+        """Start renewing a lease. ``asked_at`` is the monotonic time at which its claim was sent."""
         lease = HeldLease(claim, asked_at)
         self._held[claim.lease_id] = lease
         return lease
 
     def let_go(self, lease: HeldLease) -> None:
-        """Stop keeping a lease alive."""
+        """Stop renewing a lease."""
         if lease.timer is not None:
             lease.timer.cancel()
         self._held.pop(lease.claim.lease_id, None)
 
     def held(self) -> list[HeldLease]:
-        """All leases that are kept alive."""
         return list(self._held.values())
 
     def due(self) -> list[HeldLease]:
-        """Those of which a third of the time is over."""
+        """Return the leases that are due for renewal because a third of their TTL has passed."""
         now = time.monotonic()
         return [
             lease for lease in self.held() if now - lease.asked_at >= self.period_s or lease.has_run_out()
         ]
 
     def is_late(self) -> bool:
-        """Whether this process has just come back from a pause in which leases may have run out."""
+        """Return whether this process has just resumed from a pause long enough for leases to expire."""
         return time.monotonic() - self.beat_at > self.period_s
 
     async def run(self) -> None:
-        """Renew every lease whenever a third of its time is over, until cancelled."""
+        """Renew every lease each time a third of its TTL has passed, until cancelled."""
         while True:
             self.beat_at = time.monotonic()
             await self.renew_due()
             await asyncio.sleep(self.beat_s)
 
     async def renew_due(self) -> None:
-        """Renew what is due now. A fault costs no lease: the next beat tries again."""
+        """Renew the leases that are due. A store error loses no lease, because the next beat retries."""
         due = self.due()
         if due:
             try:
@@ -164,7 +163,7 @@ class Heartbeat:
                     await self._renew(due)
             except TimeoutError:
                 self._outage.begin(self, errors.StoreTimeout("leases could not be renewed in time"))
-            except Exception as error:  # noqa: BLE001 - a fault here must not cost all leases
+            except Exception as error:  # noqa: BLE001 - one error must not end the renewal of all leases
                 self._outage.begin(self, error)
 
     async def _renew(self, leases: Sequence[HeldLease]) -> None:
@@ -184,15 +183,15 @@ class Heartbeat:
 
 
 async def renew(engine: AnyEngine, namespace: str, leases: Sequence[HeldLease]) -> list[Any]:
-    """Renew leases through this engine, or else their places in quotas. Returns the answers to the former."""
+    """Renew leases and return the results. If a renewal is refused, keep that lease's quota slot occupied."""
     asked_at = time.monotonic()
-    answers = await engine.execute_many([lease.renewal() for lease in leases], namespace=namespace)
+    results = await engine.execute_many([lease.renewal() for lease in leases], namespace=namespace)
     still_running = []
-    for lease, answer in zip(leases, answers, strict=True):
-        if isinstance(answer, LeaseRenewed):
+    for lease, result in zip(leases, results, strict=True):
+        if isinstance(result, LeaseRenewed):
             lease.keep(asked_at)
-        elif lease.threads is not None and isinstance(answer, errors.StateRefusal):
+        elif lease.threads is not None and isinstance(result, errors.StateRefusal):
             still_running.append(lease.stop_report(has_stopped=False))
     if still_running:
         await engine.execute_many(still_running, namespace=namespace)
-    return answers
+    return results

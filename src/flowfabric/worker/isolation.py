@@ -1,11 +1,11 @@
 """Running one execution while nothing else runs in this process.
 
-Work whose workers have died again and again may be what ended them, or only have stood beside it. It runs
-alone, so that it takes nobody along, and only what happens to it then counts against it.
+An execution whose workers have died repeatedly may be the cause, or just a bystander. Running it alone keeps
+it from taking other executions down, and only crashes that happen while it is alone count against it.
 
-That costs all others their slots, so everything about it has a bound. Who takes too long to end is not
-waited for: the work is given back for a while, and a worker that has just started is free. And whoever runs
-on for a minute, or twice as long after each further death, gets neighbours again.
+Isolation blocks all other slots, so every part of it is bounded. If other handlers take too long to finish,
+the suspect goes back to the queue for a while, where a freshly started, idle worker can claim it. Isolation
+ends after one minute, a limit that doubles with each further crash.
 """
 
 from __future__ import annotations
@@ -21,38 +21,38 @@ if TYPE_CHECKING:
     from flowfabric.worker.slots import Slots
 
 ALONE_S: Final = 60.0
-"""How long work runs alone after the second death in a row."""
+"""How long an execution runs alone after its second worker crash in a row."""
 PATIENCE_S: Final = 60.0
-"""How long it waits to be alone."""
+"""How long a suspect execution waits for the other handlers to finish."""
 GIVEN_BACK_MS: Final = 60_000
-"""How long it stays away after that."""
-LOOK_S: Final = 0.02
+"""How long a suspect execution is delayed after it has given up waiting to run alone."""
+POLL_S: Final = 0.02
 
 
 class Isolation:
-    """The workers in one event loop, and the suspects among their work.
+    """The workers of one event loop, and their executions that are suspected of crashing workers.
 
     Attributes:
-        workers: the slots of all of them.
+        workers: the slot pool of each worker.
     """
 
     def __init__(self) -> None:
         self.workers: WeakSet[Slots] = WeakSet()
         self._suspects: list[Lease] = []
-        """Who runs alone, and who waits for that. Each has a slot."""
+        """The leases of the execution that runs alone and of those waiting to. Each holds a slot."""
 
     @property
     def is_wanted(self) -> bool:
-        """Whether nobody may claim, because somebody runs alone or waits for that."""
+        """Whether claiming is paused because an execution is running alone or waiting to."""
         return bool(self._suspects)
 
     async def begin(self, lease: Lease) -> bool:
-        """Wait until nobody else is at work. Returns False if others take too long to end."""
+        """Wait until no other handler is running. Return False if the others take too long to finish."""
         self._suspects.append(lease)
         try:
             async with asyncio.timeout(PATIENCE_S):
-                while self._suspects[0] is not lease or self._others_at_work():  # noqa: ASYNC110 - it is rare
-                    await asyncio.sleep(LOOK_S)
+                while self._suspects[0] is not lease or self._others_at_work():  # noqa: ASYNC110 - isolation is rare, so polling is fine
+                    await asyncio.sleep(POLL_S)
         except BaseException as error:
             self.end(lease)
             if isinstance(error, TimeoutError):
@@ -64,13 +64,16 @@ class Isolation:
         return True
 
     def end(self, lease: Lease) -> None:
-        """Let others run beside it, or after it."""
+        """End the isolation of this lease, so that other executions can run again."""
         lease.alone = False
         if lease in self._suspects:
             self._suspects.remove(lease)
 
     def _others_at_work(self) -> bool:
-        """Handlers that wait for other executions have lent their slots: it may be this one."""
+        """Return whether other handlers hold slots.
+
+        Lent slots do not count: their handlers may await the suspect.
+        """
         return sum(slots.taken for slots in self.workers) > len(self._suspects)
 
 
@@ -78,7 +81,7 @@ _isolations: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, Isolation]] = We
 
 
 def isolation_here() -> Isolation:
-    """That of the running event loop."""
+    """Return the ``Isolation`` of the running event loop."""
     loop = asyncio.get_running_loop()
     if loop not in _isolations:
         _isolations[loop] = Isolation()

@@ -1,7 +1,6 @@
-"""A worker's place in the registry, and the declarations and schedules of its handlers.
+"""A worker's entry in the worker registry, and the declarations and schedules of its handlers.
 
-The rule it keeps: the registry is there to be looked at. Whatever goes wrong with it, the worker
-goes on working; it says so in the log and tries again.
+The registry is informational. If updating it fails, the worker logs that, keeps working and retries.
 """
 
 from __future__ import annotations
@@ -31,13 +30,13 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 HEARTBEATS: Final = 3
-"""How often a worker is heard of in the time after which it counts as silent."""
+"""The number of heartbeats per registration TTL, after which a worker counts as silent."""
 ANSWER_S: Final = 2.0
-"""How long a worker that ends waits for the registry."""
+"""The timeout for registry calls while a worker starts or stops."""
 
 
 class Registration:
-    """Registers one worker, lets it be heard of, and takes it off the record when it ends."""
+    """Registers one worker, sends its heartbeats, and deregisters it on shutdown."""
 
     def __init__(
         self,
@@ -55,7 +54,7 @@ class Registration:
         self._has_published = False
         self._period_s = worker.ttl_ms / 1_000 / HEARTBEATS
         self._changed = asyncio.Event()
-        self._known = False
+        self._is_registered = False
 
     async def publish(self) -> None:
         """Publish the declarations before the first claim. If that fails, the heartbeats retry it."""
@@ -64,9 +63,9 @@ class Registration:
             await self._publisher.publish(ANSWER_S)
 
     async def run(self) -> None:
-        """Stay on record until cancelled."""
+        """Keep the worker registered until cancelled."""
         while True:
-            await self._be_heard()
+            await self._send_heartbeat()
             try:
                 async with asyncio.timeout(self._period_s):
                     await self._changed.wait()
@@ -74,56 +73,56 @@ class Registration:
                 self._publisher.note_heartbeat()
 
     def drain(self) -> None:
-        """Say that the worker claims nothing more."""
+        """Mark the worker as draining in the registry."""
         self.change(replace(self._worker, draining=True))
 
     def change(self, worker: RegisterWorkerArgs) -> None:
-        """Say something else of the worker from now on."""
+        """Replace the worker's registration details, and send them promptly."""
         self._worker = worker
-        self._known = False
+        self._is_registered = False
         self._changed.set()
 
     async def leave(self) -> None:
-        """Take the worker off the record."""
+        """Deregister the worker and withdraw its declarations."""
         worker = self._worker
         command = DeregisterWorkerArgs(
             worker_instance_id=worker.worker_instance_id, namespace=worker.namespace
         )
         await asyncio.gather(self._try(command, ANSWER_S), self._publisher.withdraw(ANSWER_S))
 
-    async def _be_heard(self) -> None:
+    async def _send_heartbeat(self) -> None:
         worker = self._worker
         self._changed.clear()
         await self._renewals.send(self._period_s)
-        if self._known:
+        if self._is_registered:
             heartbeat = HeartbeatWorkerArgs(
                 worker_instance_id=worker.worker_instance_id, namespace=worker.namespace
             )
             answer = await self._try(heartbeat, self._period_s)
-            self._known = not isinstance(answer, WorkerNotRegistered)
-        if not self._known:
-            self._known = await self._try(worker, self._period_s) is not None
-        self._known &= worker is self._worker  # or it was changed while the answer was on its way
+            self._is_registered = not isinstance(answer, WorkerNotRegistered)
+        if not self._is_registered:
+            self._is_registered = await self._try(worker, self._period_s) is not None
+        self._is_registered &= worker is self._worker  # false if the registration changed during the call
         await (self._publisher.withdraw if worker.draining else self._publisher.publish)(self._period_s)
 
-    async def _try(self, command: Command[Any], patience_s: float) -> Any:
-        """The answer, or None if there is none."""
+    async def _try(self, command: Command[Any], timeout_s: float) -> Any:
+        """Execute a command and return its result, or None if it fails or times out."""
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(timeout_s):
                 return await self._engine.execute(command, namespace=self._worker.namespace)
-        except Exception as error:  # noqa: BLE001 - the registry must not stop work from being done
-            log.warning("the registry does not know of this worker for now: %r", error)
+        except Exception as error:  # noqa: BLE001 - a registry failure must not stop the worker
+            log.warning("could not update this worker in the registry: %r", error)
             return None
 
 
 @lru_cache(16)
 def release_of(kinds: frozenset[str]) -> str:
-    """What tells one release of a program from another: what it can do, and the files of its modules."""
-    known = hashlib.sha256(repr(sorted(kinds)).encode())
+    """Return a digest that identifies a release by its handler kinds and loaded module files."""
+    digest = hashlib.sha256(repr(sorted(kinds)).encode())
     for path in sorted({getattr(module, "__file__", None) or "" for module in list(sys.modules.values())}):
         try:
             stat = Path(path).stat()
-        except OSError:  # in an archive, or gone since it was read
+        except OSError:  # inside an archive, or deleted since it was imported
             continue
-        known.update(f"{path} {stat.st_size} {stat.st_mtime_ns}\n".encode(errors="replace"))
-    return known.hexdigest()[:16]
+        digest.update(f"{path} {stat.st_size} {stat.st_mtime_ns}\n".encode(errors="replace"))
+    return digest.hexdigest()[:16]

@@ -1,7 +1,7 @@
-"""Runs claimed executions: decodes the input, calls the handler, reports what came of it.
+"""Running claimed executions: decode the input, call the handler, and report the outcome.
 
-Whatever a handler does, one of these follows: it is completed, failed, given back or expired, or
-nothing is reported, because the handler has suspended or its lease is lost.
+Every run ends in one of these ways: the execution is completed, failed, returned to the queue or expired;
+or nothing is reported, because the handler has suspended or lost its lease.
 """
 
 from __future__ import annotations
@@ -76,15 +76,18 @@ LEASE_HOLDER = "lease_holder"
 
 
 class RunTracing(StepTracing, Protocol):
-    """What opens a span around each run of a handler."""
+    """The tracing interface that opens a span around each run of a handler."""
 
     def running(
         self, claim: ClaimedWork, worker_instance_id: str
     ) -> AbstractContextManager[Callable[[str], None]]:
-        """The span of a run. Yields what to call with a category if the attempt fails."""
+        """Open the span of a run.
+
+        It yields a callback to call with the failure category if the attempt fails.
+        """
 
     def carried(self) -> dict[str, str]:
-        """The tags in which the current trace goes on in what is submitted now."""
+        """Return the tags that propagate the current trace context to executions submitted now."""
 
 
 class Runner:
@@ -104,7 +107,7 @@ class Runner:
         dependency_overrides: Mapping[Any, Any] | None = None,
     ) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
-        """Where it works, once that is known: on Python 3.11 finding out takes a system call."""
+        """The event loop, cached once started because looking it up takes a system call on Python 3.11."""
         self.processes = ProcessPool(processes)
         self.providers = Providers({} if dependency_overrides is None else dependency_overrides)
         self._hooks: hooks.LoopHooks | None = None
@@ -131,34 +134,34 @@ class Runner:
             )
 
     def stop(self) -> None:
-        """End the processes, and remove the hooks."""
+        """Shut down the process pool and remove the asyncio hooks."""
         self.processes.close()
         if self._hooks is not None and self.loop is not None:
             self._hooks = None
             hooks.uninstall(self.loop)
 
     async def close(self) -> None:
-        """Stop, and close what all handlers have shared."""
+        """Stop, and close the worker-scoped dependencies."""
         self.stop()
         await self.providers.close()
 
     def run(self, lease: HeldLease, slot: Slot) -> Coroutine[Any, Any, object]:
-        """Run what was claimed to its end, its suspension, or the loss of its lease, in a task of its own.
+        """Run a claimed execution until it ends, suspends or loses its lease. Run this in its own task.
 
         Args:
-            lease: what was claimed.
-            slot: is left when the handler has ended, before its outcome is reported.
+            lease: the lease of the claimed execution.
+            slot: the handler's slot, which is released when the handler ends, before the outcome is reported.
         """
         return self._run(lease, slot) if self._tracing is None else self._trace(self._tracing, lease, slot)
 
     async def _trace(self, tracing: RunTracing, lease: HeldLease, slot: Slot) -> None:
-        with tracing.running(lease.claim, self._instance_id) as tell_failed:
+        with tracing.running(lease.claim, self._instance_id) as mark_failed:
             report = await self._run(lease, slot)
             if isinstance(report, FailExecutionArgs):
-                tell_failed(report.failure_category)
+                mark_failed(report.failure_category)
 
     async def _run(self, lease: HeldLease, slot: Slot) -> Command[Any] | None:
-        """Call the handler, and send its outcome until that is answered or somebody else has the work."""
+        """Call the handler and report its outcome, retrying until that succeeds or the lease is lost."""
         claim = lease.claim
         bind(
             execution_id=claim.execution_id,
@@ -172,7 +175,7 @@ class Runner:
         current_guard.set(leased)
         try:
             report = await self._call(lease, leased, slot) if lease.stopped is None else None
-        except BaseException as error:  # noqa: BLE001 - whatever a handler raises must not end the worker
+        except BaseException as error:  # noqa: BLE001 - no exception from a handler may stop the worker
             report = await self._unfinished(lease, leased, None, error)
         else:
             if lease.stopped is not None or leased.gone:
@@ -185,27 +188,29 @@ class Runner:
 
         if report is not None:
             try:
-                answer = await self._report(lease, leased, report)
+                result = await self._report(lease, leased, report)
             except LEASE_LOST as error:
                 lease.must_stop = True
-                log.warning("the end of %s came too late: %s", claim.execution_id, error)
+                log.warning("the outcome of %s came too late to be stored: %s", claim.execution_id, error)
             except (Exception, HeldBackInterrupt):
-                log.exception("the end of %s is not recorded; it will run again", claim.execution_id)
+                log.exception("the outcome of %s is not recorded; it will run again", claim.execution_id)
             else:
                 if lease.error is not None:
-                    _log_failure(claim, lease.error, is_final=isinstance(answer, TerminalFailed))
-                elif type(answer) is ExecutionCompleted and answer.unread_signals:
+                    _log_failure(claim, lease.error, is_final=isinstance(result, TerminalFailed))
+                elif type(result) is ExecutionCompleted and result.unread_signals:
                     unread = "%s has completed without reading the signals that it accepted: %s"
-                    log.warning(unread, claim.execution_id, ", ".join(answer.unread_signals))
+                    log.warning(unread, claim.execution_id, ", ".join(result.unread_signals))
         if lease.has_compensations and (lease.must_stop or lease.stopped is not None):
             current_guard.set(None)
             stopped = BeginRollbackArgs(execution_id=claim.execution_id, fence=claim.fence)
-            with suppress(errors.FlowFabricError):  # none waits, or it begins when the lease has run out
+            with suppress(
+                errors.FlowFabricError
+            ):  # no rollback is pending, or it starts when the lease expires
                 await self._engine.execute(stopped, namespace=self._namespace)
         return report
 
     async def _report(self, lease: HeldLease, leased: LeasedEngine, report: Command[Any]) -> Any:
-        """Send the outcome, or hold the execution back if the outcome alone cannot be stored."""
+        """Report the outcome, or hold the execution back if the store rejects this particular outcome."""
         try:
             return await leased.report(report, lambda: lease.stopped is Stop.LOST)
         except HeldBackInterrupt as refused:
@@ -224,10 +229,10 @@ class Runner:
         )
 
     async def _call(self, lease: HeldLease, leased: LeasedEngine, slot: Slot) -> Command[Any]:
-        """Gather journal, input and dependencies, call the handler, and return what is to be reported."""
+        """Load the journal, input and dependencies, call the handler, and return the command to report."""
         claim = lease.claim
         if claim.lost_leases >= SUSPECT_LOSSES and not await isolation_here().begin(lease):
-            log.warning("%s cannot run alone here: others take too long to end", claim.execution_id)
+            log.warning("%s cannot run alone here: other handlers take too long to end", claim.execution_id)
             return _given_back(claim, await leased.now() + GIVEN_BACK_MS)
         await leased.confirm()
         handler = self._handlers.get(claim.execution_kind)
@@ -264,7 +269,9 @@ class Runner:
                             lease, leased, slot, journal, arguments, provided=provided
                         )
                     finally:
-                        lease.over = leased.gone  # a lease that was given up must not cut the closing short
+                        lease.over = (
+                            leased.gone
+                        )  # a lease that was given up must not interrupt closing the dependencies
         return _completed(claim, value, handler.result_type, leased.unreached_steps)
 
     async def _call_with(
@@ -287,7 +294,7 @@ class Runner:
             run.has_old_names = claim.journal_format < JOURNAL_FORMAT
             code = Deployment(self._release, handler.version, self._broken_hooks, self._tracing)
             task = Task(leased, claim, entries, run, self._submissions, processes=self.processes, code=code)
-            journal = task._journal  # noqa: SLF001 - the runner ends what the task has begun
+            journal = task._journal  # noqa: SLF001 - the runner finalises the task's journal
             if handler.takes_task:
                 arguments.insert(0, task if handler.is_async else SyncTask(task))
                 run.run_calls = JournalledCalls(task)
@@ -302,7 +309,7 @@ class Runner:
             except BaseException as error:
                 if isinstance(error, Interrupt) and not (lease.has_compensations and lease.must_stop):
                     raise
-                # A rollback must not overtake a step that still runs. A stopped lease is not renewed.
+                # A rollback must not overtake a step that is still running. A stopped lease is not renewed.
                 is_stopped = lease.must_stop or lease.is_stopped
                 threads_s = claim.lease_ttl_ms / 1_000 if is_stopped else STEPS_S
                 await run.end(threads_s=threads_s if lease.has_compensations else 0.0)
@@ -310,7 +317,9 @@ class Runner:
                     leased.failure_step = printable_name(journal.step_of(error))
                     await journal.end_attempt(journal.root_log, error)
                 raise
-            run.run_calls = None  # no later run repeats the calls of tasks that it leaves behind
+            run.run_calls = (
+                None  # calls from asyncio tasks that outlive the handler are not repeated on a re-run
+            )
             await journal.end_run()
             leased.unreached_steps = printable(journal.guard.unreached_steps())
             return value
@@ -318,7 +327,7 @@ class Runner:
     async def _unfinished(
         self, lease: HeldLease, leased: LeasedEngine, result: Command[Any] | None, error: BaseException | None
     ) -> Command[Any] | None:
-        """What to report of a handler that raised, was stopped or has no lease any more; None for nothing."""
+        """Return the command to report for a handler that raised, was stopped or lost its lease, or None."""
         claim = lease.claim
         if isinstance(error, asyncio.CancelledError) and _is_cancelled_from_outside(lease):
             raise error
@@ -336,7 +345,9 @@ class Runner:
         assert error is not None
         lease.error, retry_after_ms = error, None
         if retry := timed_retry(error):
-            with suppress(Interrupt, errors.FlowFabricError):  # the report meets the same, and deals with it
+            with suppress(
+                Interrupt, errors.FlowFabricError
+            ):  # the report will hit the same error and handle it
                 retry_after_ms = wait_ms_of(retry, await leased.now())
         return FailExecutionArgs(
             execution_id=claim.execution_id,
@@ -370,10 +381,10 @@ def _log_failure(claim: ClaimedWork, error: BaseException, *, is_final: bool) ->
 
 
 def _is_cancelled_from_outside(lease: HeldLease) -> bool:
-    """Whether someone else than this worker's own rules has cancelled the handler's asyncio task.
+    """Return whether the handler's asyncio task was cancelled by code other than this worker.
 
-    A handler may also raise ``CancelledError`` itself, for example out of a task of its own that
-    was cancelled; that is a failure like any other.
+    A handler may also raise ``CancelledError`` itself, for example by awaiting a cancelled task of its own.
+    That counts as an ordinary failure.
     """
     assert lease.run is not None
     return lease.run.cancelling() > (0 if lease.stopped is None else 1)
@@ -383,7 +394,9 @@ def _warn_of_swallowed_interrupt(
     claim: ClaimedWork, leased: LeasedEngine, error: BaseException | None
 ) -> None:
     if leased.gone and isinstance(error, Exception):
-        log.warning("the handler of %s has left, and its cleanup failed", claim.execution_id, exc_info=error)
+        log.warning(
+            "the handler of %s was interrupted, and its cleanup failed", claim.execution_id, exc_info=error
+        )
     if leased.gone and error is None:
         log.warning(
             "the handler of %s went on after its lease was given up or lost, and returned; "
@@ -393,7 +406,10 @@ def _warn_of_swallowed_interrupt(
 
 
 def _completed(claim: ClaimedWork, result: Any, expected: Any, unreached_steps: str) -> CompleteExecutionArgs:
-    """The work is done, so its result is kept as long as it has a form, whatever its type was to be."""
+    """Build the completion command.
+
+    A result that does not match its annotation is kept if it can be encoded.
+    """
     data: bytes | None = None
     encoding: str | None = None
     if result is not None:
@@ -402,7 +418,9 @@ def _completed(claim: ClaimedWork, result: Any, expected: Any, unreached_steps: 
         except (Undecodable, Unencodable) as error:
             data, encoding = encode_value(result)
             log.warning(
-                "who reads the result of %s by its annotation gets another one: %s", claim.execution_id, error
+                "the result of %s does not match its annotation, so typed reads get a different value: %s",
+                claim.execution_id,
+                error,
             )
     require_size(data or b"", RESULT_BYTES_MAX, "the result")
     if unreached_steps:
@@ -424,7 +442,10 @@ def _completed(claim: ClaimedWork, result: Any, expected: Any, unreached_steps: 
 
 
 def _given_back(claim: ClaimedWork, until: int) -> DelayExecutionArgs:
-    """The same attempt goes on at that instant, in any worker."""
+    """Build the command that returns an execution to the queue.
+
+    Any worker continues the attempt at ``until``.
+    """
     return DelayExecutionArgs(
         execution_id=claim.execution_id,
         fence=claim.fence,

@@ -1,4 +1,4 @@
-"""Stopping a worker as the operating system asks for it."""
+"""Stopping a worker on SIGTERM and SIGINT."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 @contextmanager
 def stopped_by_signals(worker: Worker) -> Iterator[list[signal.Signals]]:
-    """Drain at the first SIGTERM or SIGINT; stop at once at the second. Yields what was received."""
+    """Drain the worker on the first SIGTERM or SIGINT, and stop it at once on the second.
+
+    Yields the list of signals received.
+    """
     received: list[signal.Signals] = []
     loop = asyncio.get_running_loop()
 

@@ -1,6 +1,6 @@
-"""How many handlers of one worker run at the same time.
+"""Slots, which limit how many handlers of one worker run at the same time.
 
-A handler that waits for other executions lends its slot meanwhile: they may have to run on this worker.
+A handler that waits for other executions lends its slot meanwhile, since they may need to run on this worker.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 LENT_MAX: Final = 10_000
-"""How many handlers may wait for others in one worker. Each keeps its lease, and takes some memory."""
+"""The most handlers per worker that may wait for other executions. Each keeps its lease and uses memory."""
 LINGER_S: Final = 300.0
-"""How long a thread that cannot be stopped keeps the slot of its handler. One that hangs must not keep it."""
+"""How long a thread that cannot be stopped keeps its handler's slot, so that a hung thread cannot leak it."""
 
 
 class Slots:
-    """The slots of a worker.
+    """The slot pool of a worker.
 
     Args:
-        size: how many there are.
-        changed: called when one is free again.
+        size: the number of slots.
+        changed: a callback for when a slot becomes free.
 
     Attributes:
-        taken: how many handlers are at work.
-        lent: how many wait for other executions.
-        lingering: how many of those that are taken belong to threads whose handlers have ended.
+        taken: the number of slots in use.
+        lent: the number of handlers that have lent their slot while they wait for other executions.
+        lingering: the number of taken slots that belong to threads whose handlers have ended.
     """
 
     def __init__(self, size: int, changed: Callable[[], None]) -> None:
@@ -41,18 +41,18 @@ class Slots:
         self._changed = changed
         self.taken = 0
         self._claiming = 0
-        """Slots for which work is being claimed."""
+        """The number of slots reserved for claims in progress."""
         self._returning: deque[asyncio.Future[None]] = deque()
-        """Handlers that want their slots back. They come before new ones."""
+        """The handlers waiting to get their slots back. They take priority over new handlers."""
 
     @property
     def free(self) -> int:
-        """How many more handlers may start."""
+        """The number of additional handlers that may start."""
         return self._size - self.taken - self._claiming - len(self._returning)
 
     @contextmanager
     def claiming(self, count: int) -> Iterator[None]:
-        """Keep slots for the work that is claimed in this block, and taken for them."""
+        """Reserve slots for the executions that are claimed and started in this block."""
         self._claiming += count
         try:
             yield
@@ -61,36 +61,36 @@ class Slots:
             self._return()
 
     def take(self) -> Slot:
-        """A slot for a handler that starts."""
+        """Take a slot for a handler that is starting."""
         self.taken += 1
         return Slot(self)
 
     def give(self) -> None:
-        """One is free again."""
+        """Release one slot."""
         self.taken -= 1
         if self._returning:
             self._return()
         self._changed()
 
     async def wait(self) -> None:
-        """Take one, as soon as there is one."""
-        back = asyncio.get_running_loop().create_future()
-        self._returning.append(back)
+        """Wait for a free slot and take it."""
+        waiter = asyncio.get_running_loop().create_future()
+        self._returning.append(waiter)
         self._return()
         try:
-            await back
+            await waiter
         except asyncio.CancelledError:
-            if not back.cancelled():
+            if not waiter.cancelled():
                 self.give()
             raise
 
     def _return(self) -> None:
-        """Give those their slots back who want them, in their order."""
+        """Hand free slots to the handlers that are waiting to get theirs back, in order."""
         while self._returning and self.taken + self._claiming < self._size:
-            back = self._returning.popleft()
-            if not back.done():
+            waiter = self._returning.popleft()
+            if not waiter.done():
                 self.taken += 1
-                back.set_result(None)
+                waiter.set_result(None)
 
 
 class Slot:
@@ -105,10 +105,10 @@ class Slot:
         self._lingering: asyncio.TimerHandle | None = None
 
     def lend(self) -> None:
-        """Let other handlers have it until it is taken back.
+        """Let other handlers use this slot until it is taken back.
 
         Raises:
-            LimitExceeded: too many wait already.
+            LimitExceeded: too many handlers of this worker are already waiting.
         """
         if self._is_held:
             if self._slots.lent >= LENT_MAX:
@@ -121,25 +121,25 @@ class Slot:
             self._slots.give()
 
     async def take_back(self) -> None:
-        """Go on. There may be other handlers to wait for."""
+        """Take the lent slot back, waiting until one is free."""
         self._taking_back = self._taking_back or asyncio.Lock()
-        async with self._taking_back:  # several branches may go on at the same time
+        async with self._taking_back:  # several branches may resume at the same time
             if not self._is_held and not self._is_over:
                 await self._slots.wait()
                 self._is_held = True
                 self._slots.lent -= 1
 
     def keep_for(self, threads: set[object]) -> None:
-        """Stay taken after the handler's end, for as long as this set of its threads is not empty."""
+        """Keep the slot after the handler ends, for as long as this set of its threads is not empty."""
         self._threads = threads
 
     def thread_ended(self) -> None:
-        """A thread has left that set."""
+        """Release a lingering slot if the handler's last thread has ended."""
         if not self._threads:
             self._stop_lingering()
 
     def leave(self) -> None:
-        """The handler has ended."""
+        """Release the slot because the handler has ended, or let it linger while its threads still run."""
         if self._is_over:
             return
         self._is_over = True

@@ -1,8 +1,8 @@
-"""One worker: claims as many executions as it has free slots, and is woken when there are more.
+"""The worker's main loop, which claims as many executions as it has free slots.
 
-It never polls in a hurry: a commit that makes work claimable wakes it, and a slow poll is the
-safety net. When it stops, it claims nothing more, lets running handlers finish for a while, and
-gives back what is left, so that another worker continues it at once.
+A commit that makes work claimable wakes the worker; a slow poll is only the safety net. On shutdown the
+worker stops claiming, gives running handlers time to finish, and returns the remaining executions to the
+queue, so that another worker can continue them immediately.
 """
 
 from __future__ import annotations
@@ -50,58 +50,62 @@ log = logging.getLogger("flowfabric.worker")
 
 SAFETY_POLL_MS: Final = 1_000
 RUNS_PER_SLOT: Final = 2
-"""How many runs a slot may have: one that is in its handler, and one whose outcome is on the way."""
+"""The maximum number of runs per slot: one in its handler, and one whose outcome is being committed."""
 FIRST_PAUSE_MS: Final = 100
 PAUSE_MS_MAX: Final = 5_000
 NO_KINDS: Final = frozenset({" "})
-"""What a worker without handlers asks for. Whoever names no kinds gets everything."""
+"""The kinds claimed by a worker without handlers.
+
+It matches nothing, whereas an empty set matches all kinds.
+"""
 GIVE_BACK_S: Final = 1.0
-"""How long handlers may take to end once they are stopped; those that take longer are left behind."""
+"""How long stopped handlers may take to exit before the worker abandons them."""
 
 
 class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """How a worker works."""
+    """The configuration of a worker."""
 
     lanes: tuple[str, ...] = ("default",)
     concurrency: Annotated[int, Meta(ge=1)] = 16
-    """Handlers that run at the same time."""
+    """The maximum number of handlers that run at the same time."""
     capabilities: frozenset[str] = frozenset()
     worker_id: str = "worker"
-    """The logical name; workers that share it may use each other's grants."""
+    """The worker's logical name. Workers with the same name may use each other's claim grants."""
     lease_ttl_ms: LeaseTtlMs = 30_000
     drain_timeout_s: Annotated[float, Meta(ge=0)] = 30.0
-    """How long running handlers may take to finish after the worker was told to stop."""
+    """How long running handlers may take to finish once shutdown has begun."""
     processes: Annotated[int, Meta(ge=1)] | None = None
-    """Processes for work with ``process=True``; one for each core when absent."""
+    """The size of the process pool for work with ``process=True``. Defaults to one process per core."""
     release: str = ""
-    """What tells this code from other deployments; a digest of the program's files when empty."""
+    """An identifier of this deployment's code. If empty, a digest of the program's files is used."""
 
 
 class WorkerObserver(Protocol):
-    """Is told what a worker does besides commands."""
+    """A receiver of worker events that are not visible as engine commands."""
 
     def at_capacity(self) -> None:
-        """The worker has claimed, and no slot is free any more."""
+        """Record that a claim has filled the worker's last free slot."""
 
 
 class Worker:
-    """Claims and runs executions of some lanes until it is told to stop. It is used once.
+    """A worker that claims and runs executions from its lanes until it is stopped. It can be run only once.
 
-    ``async with ff.worker():`` runs it in the background. The end of the block drains it, and an
-    exception in the block gives running work back at once.
+    ``async with ff.worker():`` runs the worker in the background. Leaving the block drains it; an
+    exception in the block returns running executions to the queue immediately.
 
     Args:
-        engine: what it works with.
-        handlers: what it can run, by kind.
-        namespace: whose work it does.
-        options: how it works.
-        observer: is told what it does besides commands.
+        engine: the engine to claim from and report to.
+        handlers: the handlers to run, by kind.
+        namespace: the namespace to serve.
+        options: the worker's configuration.
+        observer: a receiver of worker events, such as reaching capacity.
         tracing: opens a span around each run of a handler.
-        open_engine: opens the same store anew, to keep leases while a handler blocks the event loop.
-        dependency_overrides: providers that take the place of others.
+        open_engine: opens a second engine on the same store, to renew leases while a handler blocks the
+            event loop.
+        dependency_overrides: replacement dependency providers, keyed by the provider that they replace.
 
     Raises:
-        InvalidInput: an option breaks a rule.
+        InvalidInput: an option is invalid.
     """
 
     def __init__(
@@ -117,7 +121,7 @@ class Worker:
         dependency_overrides: Mapping[Any, Any] | None = None,
         declarations: Iterable[Declaration] = (),
     ) -> None:
-        self.options = _checked(options or WorkerOptions())
+        self.options = _validated(options or WorkerOptions())
         self.instance_id = f"{socket.gethostname()}-{os.getpid()}-{new_uuid4()[:8]}"
         self._engine = engine
         self._namespace = namespace
@@ -143,20 +147,22 @@ class Worker:
         )
         self._running: dict[asyncio.Task[Any], tuple[HeldLease, Slot]] = {}
         self._reporting: set[asyncio.Task[None]] = set()
-        """These free the places in quotas of runs that were stopped."""
+        """The tasks that release the quota slots of stopped runs."""
         self._slots = Slots(self.options.concurrency, self._wake_up)
-        """Of handlers that have not ended. Their runs go on until the outcome is on disk."""
+        """The slots of running handlers. A run outlives its slot until its outcome is committed."""
         self._wake = asyncio.Event()
         self._stopping = asyncio.Event()
         self._at_once = False
-        self._found_no_more = False
+        self._queues_empty = False
         self._has_claimed = False
-        """Whether a claim was answered, with or without work."""
+        """Whether any claim has succeeded, even one that returned no work."""
         self._loop: asyncio.AbstractEventLoop | None = None
-        """Where it works."""
+        """The event loop that the worker runs in, once started."""
 
     async def __aenter__(self) -> Self:
-        await self._registration.publish()  # what the block submits by name gets the handlers' options
+        await (
+            self._registration.publish()
+        )  # so that submissions by name in the block get the handlers' options
         self._background = asyncio.create_task(self._run_in_background(), name="flowfabric worker")
         return self
 
@@ -167,40 +173,45 @@ class Worker:
     async def _run_in_background(self) -> None:
         try:
             await self.run()
-        except Exception:  # the block may go on for days before it raises this
+        except Exception:  # log it now: the block may run for days before it re-raises this
             log.exception("worker %s has stopped", self.instance_id)
             raise
 
     def stop(self, *, at_once: bool = False) -> None:
-        """Claim nothing more, and let ``run`` return once running handlers are done. Any thread may call it.
+        """Stop claiming, and make ``run`` return once running handlers have finished.
+
+        This method is thread-safe.
 
         Args:
-            at_once: give running handlers' executions back instead of waiting for them.
+            at_once: return running executions to the queue instead of waiting for their handlers.
         """
         self._at_once = self._at_once or at_once
         if self._loop is None or self._loop is running_loop():
-            self._leave()
+            self._begin_shutdown()
         else:
-            with suppress(RuntimeError):  # the loop has ended, and so has the worker
-                self._loop.call_soon_threadsafe(self._leave)
+            with suppress(RuntimeError):  # the loop is closed, so the worker has already stopped
+                self._loop.call_soon_threadsafe(self._begin_shutdown)
 
     @property
     def leases(self) -> list[HeldLease]:
-        """The leases that it holds."""
+        """The leases that the worker currently holds."""
         return self._heartbeat.held()
 
     @property
     def is_busy(self) -> bool:
-        """Whether a handler is at work, and not only waits for other executions."""
+        """Whether any handler is running, not counting those that are waiting for other executions."""
         return self._slots.taken > self._slots.lingering
 
     @property
     def lingering_threads(self) -> int:
-        """How many slots are kept only by threads whose handlers have left."""
+        """The number of slots held only by threads whose handlers have already exited."""
         return self._slots.lingering
 
     def abandon(self) -> None:
-        """End what would end with the process, and tell nobody. For a simulation, which freezes the rest."""
+        """Stop the worker as a process crash would, without notifying the store.
+
+        This is for simulations, which freeze the worker's tasks themselves.
+        """
         self._watchdog.stop()
         self._runner.stop()
         for lease in self.leases:
@@ -208,12 +219,15 @@ class Worker:
             self._heartbeat.let_go(lease)
             isolation_here().end(lease)
 
-    def _leave(self) -> None:
+    def _begin_shutdown(self) -> None:
         self._stopping.set()
         self._wake.set()
 
     async def run(self) -> None:
-        """Work until ``stop`` is called, then drain. Cancelling it gives everything back at once."""
+        """Work until ``stop`` is called, then drain.
+
+        If cancelled, return running executions to the queue at once.
+        """
         self._loop = asyncio.get_running_loop()
         self._runner.providers.context = copy_context()
         topics = [claimable_topic(self._namespace, lane) for lane in self.options.lanes]
@@ -221,7 +235,7 @@ class Worker:
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
         self._watchdog.start()
         isolation_here().workers.add(self._slots)
-        # Of any kind, since handlers may be added while it waits.
+        # Match every kind, since handlers may be added while the worker waits.
         serves = QueueMatcher(self._namespace, self.options.lanes, self.options.capabilities).may_serve
         try:
             await self._runner.start()
@@ -247,41 +261,42 @@ class Worker:
                 await self._runner.close()
 
     def _wake_up(self) -> None:
-        """Claim for a slot that is free again, unless there was no work for it: new work wakes by itself."""
-        if not self._found_no_more or self._stopping.is_set():
+        """Wake the loop for a freed slot, unless the queues were empty: new work wakes it anyway."""
+        if not self._queues_empty or self._stopping.is_set():
             self._wake.set()
 
     async def _fill_slots(self) -> None:
-        """Claim for all free slots until there are none, or there is no work."""
-        self._found_no_more = False
+        """Claim executions until no slot is free or no work is left."""
+        self._queues_empty = False
         while (free := self._free_slots()) > 0 and not self._must_not_claim():
-            asked = min(free, CLAIM_BATCH_MAX)
-            with self._slots.claiming(asked):
-                claimed = await self._claim(asked)
+            limit = min(free, CLAIM_BATCH_MAX)
+            with self._slots.claiming(limit):
+                claimed = await self._claim(limit)
                 self._start(claimed)
-            if len(claimed) < asked:
-                self._found_no_more = True
+            if len(claimed) < limit:
+                self._queues_empty = True
                 return
             if self._observer is not None and self._free_slots() <= 0:
                 self._observer.at_capacity()
 
     def _must_not_claim(self) -> bool:
-        """Whether the worker stops, could not record what it did, or has work that must run alone."""
+        """Return whether the worker is stopping, cannot store results, or has work that must run alone."""
         return self._stopping.is_set() or self._outage.is_full or isolation_here().is_wanted
 
     def _free_slots(self) -> int:
-        """How many more handlers may start.
+        """Return how many more handlers may start.
 
-        A handler that has ended frees its slot while its outcome is still on the way to the disk,
-        so that it waits for no commit; what is on the way is bounded too.
+        A finished handler frees its slot while its outcome is still being committed, so that the next handler
+        does not wait for the commit. The number of such pending outcomes is bounded too.
         """
         runs_max = RUNS_PER_SLOT * self.options.concurrency + self._slots.lent
         return min(self._slots.free, runs_max - len(self._running))
 
     async def _claim(self, limit: int) -> list[HeldLease]:
-        """Claim, for as long as it takes to get an answer. Only what nobody can mend ends the worker.
+        """Claim up to ``limit`` executions, retrying until the store responds or an error is unrecoverable.
 
-        After a pause of this process its own work may be there to be taken over, so leases come first.
+        Overdue leases are renewed first: after this process was paused, it could otherwise reclaim its own
+        work.
         """
         pause_ms = FIRST_PAUSE_MS
         try:
@@ -290,7 +305,7 @@ class Worker:
                     await self._heartbeat.renew_due()
                 asked_at = time.monotonic()
                 if self._handlers and self._handlers.keys() != self._kinds:
-                    self._learn_handlers()
+                    self._refresh_handlers()
                 command = msgspec.structs.replace(self._claim_args, limit=limit)
                 try:
                     result = await self._engine.execute(command, namespace=self._namespace)
@@ -310,7 +325,10 @@ class Worker:
             self._outage.end(self)
 
     def _is_fatal(self, error: Exception) -> bool:
-        """Whether an error of a claim ends the worker. A token that has worked before may work again."""
+        """Return whether a claim error should stop the worker.
+
+        A token that was accepted before may work again.
+        """
         if isinstance(error, errors.Unauthorized):
             return not self._has_claimed
         if isinstance(error, (errors.InvalidInput, errors.Unavailable)):
@@ -318,7 +336,10 @@ class Worker:
         return isinstance(error, errors.StoreReplaced)
 
     def _start(self, leases: list[HeldLease]) -> None:
-        """Start the handlers; what is claimed while the worker stops goes back without being started."""
+        """Start the handlers.
+
+        Executions claimed during shutdown return to the queue without being started.
+        """
         loop, is_stopping = asyncio.get_running_loop(), self._stopping.is_set()
         for lease in leases:
             if is_stopping:
@@ -333,17 +354,17 @@ class Worker:
     def _finished(self, task: asyncio.Task[Any]) -> None:
         lease, slot = self._running.pop(task)
         self._heartbeat.let_go(lease)
-        slot.leave()  # it may have been cancelled before it began, or frozen by a simulation
+        slot.leave()  # the task may have been cancelled before it started, or frozen by a simulation
         self._wake_up()
-        if lease.may_keep_place and not task.cancelled():
+        if lease.may_hold_quota_slot and not task.cancelled():
             reporting = asyncio.create_task(
                 report_when_stopped(self._engine, self._namespace, lease, self._heartbeat.period_s),
-                name="flowfabric quota place",
+                name="flowfabric quota slot",
             )
             self._reporting.add(reporting)
             reporting.add_done_callback(self._reporting.discard)
         if not task.cancelled() and task.exception() is not None:
-            log.error("the run of %s broke", lease.claim.execution_id, exc_info=task.exception())
+            log.error("internal error while running %s", lease.claim.execution_id, exc_info=task.exception())
 
     async def _drain(self, changes: Subscription) -> None:
         """Wait for running handlers to finish."""
@@ -355,7 +376,7 @@ class Worker:
             await changes.wait((deadline - loop.time()) * 1_000)
 
     async def _give_back(self) -> None:
-        """Interrupt what still runs, and return it to the queue."""
+        """Interrupt the handlers that are still running, and return their executions to the queue."""
         for lease in self._heartbeat.held():
             lease.stop(Stop.GIVE_BACK)
         if self._running:
@@ -367,7 +388,7 @@ class Worker:
 
     def _make_claim_args(self) -> ClaimBatchArgs:
         options = self.options
-        # Work that was submitted before its kind had a declaration does not name the handler's capabilities.
+        # Work submitted before its kind had a declaration lacks the handler's required capabilities.
         handlers = {
             kind: handler
             for kind, handler in self._handlers.items()
@@ -389,8 +410,8 @@ class Worker:
         check(command)
         return command
 
-    def _learn_handlers(self) -> None:
-        """Claim for handlers, too, that were registered after this worker was made."""
+    def _refresh_handlers(self) -> None:
+        """Start claiming for handlers that were registered after this worker was created."""
         self._kinds = frozenset(self._handlers)
         self._claim_args = self._make_claim_args()
         self._registration.change(self._make_registration())
@@ -406,7 +427,7 @@ class Worker:
             kinds=self._kinds,
             versions={kind: handler.version for kind, handler in self._handlers.items() if handler.version},
             release=self._release,
-            # Not shorter than a lease: silence takes work away no earlier than its lease would.
+            # At least the lease TTL, so that missed heartbeats never take work away before its lease expires.
             ttl_ms=max(options.lease_ttl_ms, WORKER_TTL_MS),
             concurrency=options.concurrency,
             host=socket.gethostname(),
@@ -414,8 +435,8 @@ class Worker:
         )
 
 
-def _checked(options: WorkerOptions) -> WorkerOptions:
-    """The options as their types say, so that a list of lanes is as good as a tuple."""
+def _validated(options: WorkerOptions) -> WorkerOptions:
+    """Validate the options and convert them to their declared types, such as a list of lanes to a tuple."""
     try:
         return msgspec.convert(msgspec.structs.asdict(options), WorkerOptions)
     except msgspec.ValidationError as error:
