@@ -1,5 +1,5 @@
-"""What people and their tools see of a running process: metrics, traces and logs.
+"""Metrics, traces and logs of a running process.
 
-Nothing here is imported until somebody asks for it, and its libraries come with extras:
+Metrics and tracing are imported only when used, and their libraries come with the extras
 ``flowfabric[metrics]`` and ``flowfabric[otel]``.
 """

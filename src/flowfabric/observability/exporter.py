@@ -1,4 +1,4 @@
-"""Metrics for whoever asks: as text for a route, or on an address of their own."""
+"""Exporting Prometheus metrics, either as text for a server route or on a dedicated HTTP listener."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
     from flowfabric.engine.engine import Engine
 
 READING_S: Final = 10.0
-"""How long a scrape waits for the store; after that it tells what is known."""
+"""How long a scrape waits for the store before it serves the last known values."""
 
 
 class Exposed:
-    """The metrics of one process, with the gauges of its store where it has one.
+    """The metrics of one process, plus its store's gauges if it has direct access to a store.
 
     Args:
-        metrics: what the process counts.
-        engine: its engine; None if that is behind a server, which tells the store's gauges itself.
-        duties: the background duties whose lag is told.
+        metrics: the process's metrics.
+        engine: the process's engine, or None if it uses a server, which exports the store's gauges itself.
+        duties: the background duties whose lag is reported.
     """
 
     def __init__(self, metrics: Metrics, engine: Engine | None = None, duties: Iterable[Duty] = ()) -> None:
@@ -41,51 +41,51 @@ class Exposed:
             self._readings.register(metrics.registry)
 
     async def render(self) -> bytes:
-        """Everything, read now, in the text format 0.0.4."""
+        """Refresh the store's gauges and return all metrics in the Prometheus text format 0.0.4."""
         if self._readings is not None:
             await self._readings.refresh()
         return self.metrics.render()
 
 
 class _Server(ThreadingMixIn, WSGIServer):
-    """Answers each scrape in a thread, so that one that waits for the store holds up no other."""
+    """A server with one thread per scrape, so that a scrape waiting for the store blocks no other."""
 
     daemon_threads = True
 
     def server_bind(self) -> None:
-        """Bind without asking for the host's full name, which takes long where nobody knows it."""
+        """Bind without looking up the host's fully qualified name, which is slow if DNS has no answer."""
         TCPServer.server_bind(self)
         self.server_name, self.server_port = str(self.server_address[0]), int(self.server_address[1])
         self.setup_environ()
 
 
 class _Server6(_Server):
-    """The same at an address of IPv6."""
+    """The metrics server for IPv6 addresses."""
 
     address_family = socket.AF_INET6
 
 
-class _Quiet(WSGIRequestHandler):
-    """Writes no line for each scrape."""
+class _QuietHandler(WSGIRequestHandler):
+    """A request handler that does not log each scrape."""
 
     timeout = 10
 
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the library's name
-        """Say nothing."""
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the base class's parameter name
+        """Suppress the access log."""
 
 
 @contextmanager
 def exposed_at(address: str, exposed: Exposed) -> Iterator[int]:
-    """Answer ``GET /metrics`` at ``host:port`` for as long as the context is open. Yields the port.
+    """Serve ``GET /metrics`` at ``host:port`` while the context is open, and yield the port.
 
-    It runs in threads of its own, so that a busy event loop is late with the store's gauges only.
+    The listener runs in its own threads, so a busy event loop delays only the store's gauges.
 
     Raises:
-        InvalidInput: nobody can listen there.
+        InvalidInput: the address cannot be bound.
     """
     loop = asyncio.get_running_loop()
 
-    def answer(environ: WSGIEnvironment, start_response: StartResponse) -> list[bytes]:
+    def application(environ: WSGIEnvironment, start_response: StartResponse) -> list[bytes]:
         if environ["REQUEST_METHOD"] != "GET" or environ["PATH_INFO"] != "/metrics":
             start_response("404 Not Found", [("Content-Length", "0")])
             return []
@@ -101,7 +101,9 @@ def exposed_at(address: str, exposed: Exposed) -> Iterator[int]:
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
     try:
-        server = make_server(host, int(port), answer, _Server6 if ":" in host else _Server, _Quiet)
+        server = make_server(
+            host, int(port), application, _Server6 if ":" in host else _Server, _QuietHandler
+        )
     except OSError as error:
         raise InvalidInput(field="metrics_listen", value=address, rule=f"a free address ({error})") from error
     serving = threading.Thread(target=server.serve_forever, name="flowfabric metrics", daemon=True)

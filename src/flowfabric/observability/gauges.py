@@ -1,12 +1,10 @@
-"""Gauges that need the store: read when somebody asks for the metrics, in bounded work.
+"""Gauges that are read from the store at scrape time, at a bounded cost.
 
-The rules this module keeps:
-
-- One reading costs at most ``SCOPES_MAX`` counts for each index and ``ROWS_MAX`` rows in all,
-  whatever the store holds. What it left out, it says in ``ff_store_reading_complete``.
-- Readings that follow one another closely are one: anybody may ask for metrics, and must not be
-  able to keep the store busy by asking often.
-- A store that fails leaves the gauges out, and nothing else.
+- One reading counts at most ``SCOPES_MAX`` scopes per index and ``ROWS_MAX`` rows in total, whatever
+  the store's size. ``ff_store_reading_complete`` shows whether a limit was hit.
+- Scrapes in quick succession share one reading. Metrics are open to any client, and frequent scrapes must
+  not be able to keep the store busy.
+- If the store fails, only its gauges are omitted.
 """
 
 from __future__ import annotations
@@ -38,14 +36,14 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.metrics")
 
 FRESH_S: Final = 5.0
-"""How long a reading is good enough for others who ask."""
+"""How long a reading is reused for later scrapes."""
 SCOPES_MAX: Final = 200
 COUNT_MAX: Final = 20_000
-"""What one lane is counted up to; a gauge of this value means «at least»."""
+"""The most rows counted per lane. A gauge with this value means "at least this many"."""
 ROWS_MAX: Final = 200_000
 WORKERS_MAX: Final = 1_000
 LAST: Final = "\U0010ffff"
-"""Comes after every member of an index."""
+"""A string that sorts after every member of an index."""
 
 STATES: Final = {
     "eligible": indexes.ELIGIBLE,
@@ -54,22 +52,22 @@ STATES: Final = {
     "active": indexes.ACTIVE,
     "suspended": indexes.SUSPENDED,
 }
-"""What executions are counted by, with the index that holds them."""
+"""The states by which executions are counted, each with its index."""
 
 
 _MEANINGS: Final = {
-    "ff_queue_depth{lane}": "Executions that wait for a worker and may be claimed now.",
-    "ff_executions{lane,state}": "Executions that have not ended: eligible, delayed, blocked, active or "
-    "suspended. An active one whose lease has lapsed is eligible as well.",
-    "ff_workers{state}": "Workers on record: live, or silent for longer than they said.",
-    "ff_cancel_backlog_depth": "Members of cancelled flows that are still to be cancelled.",
-    "ff_message_backlog_depth": "Effects on other partitions that are still to be delivered.",
-    "ff_scanner_lag_seconds{scanner}": "How long the oldest entry of a background duty has been due.",
-    "ff_event_log_position": "The place of the newest event.",
-    "ff_event_log_length": "Events that are kept.",
-    "ff_commands_waiting": "Commands of this process that wait for the next commit.",
-    "ff_store_up": "1 if the store answered this reading.",
-    "ff_store_reading_complete": "0 if there was more in the store than one reading may look at.",
+    "ff_queue_depth{lane}": "Executions that are waiting for a worker and can be claimed now.",
+    "ff_executions{lane,state}": "Unfinished executions by state: eligible, delayed, blocked, active or "
+    "suspended. An active execution whose lease has expired also counts as eligible.",
+    "ff_workers{state}": "Registered workers by state: live, or silent if their heartbeat is overdue.",
+    "ff_cancel_backlog_depth": "Members of cancelled flows that have not been cancelled yet.",
+    "ff_message_backlog_depth": "Outbox messages that have not been delivered to other partitions yet.",
+    "ff_scanner_lag_seconds{scanner}": "How long the oldest entry of a background duty has been overdue.",
+    "ff_event_log_position": "Position of the newest event in the event log.",
+    "ff_event_log_length": "Events retained in the event log.",
+    "ff_commands_waiting": "Commands in this process that are waiting for the next commit.",
+    "ff_store_up": "1 if the store responded when its gauges were last read, otherwise 0.",
+    "ff_store_reading_complete": "1 if the store's gauges are exact, 0 if counting stopped at a limit.",
 }
 GAUGES: Final = {
     name: Definition(name, "gauge", tuple(labels), meaning)
@@ -87,13 +85,13 @@ class Sample(NamedTuple):
 
 
 class Readings(Collector):
-    """The gauges of one engine's store.
+    """A Prometheus collector for the gauges of one engine's store.
 
     Args:
         engine: a running engine.
-        duties: the duties whose lag is told.
-        fresh_s: how long a reading is kept.
-        clock: seconds that only go forward.
+        duties: the background duties whose lag is reported.
+        fresh_s: how long a reading is reused.
+        clock: a monotonic clock, in seconds.
     """
 
     def __init__(
@@ -114,11 +112,11 @@ class Readings(Collector):
         self._lanes = Names()
 
     def register(self, registry: CollectorRegistry) -> None:
-        """Have the gauges told together with the metrics of a registry."""
+        """Add these gauges to a Prometheus registry."""
         registry.register(self)
 
     async def refresh(self) -> None:
-        """Read the store, unless that was done just now. Never raises for a store that fails."""
+        """Read the store, unless the last reading is still fresh. Store errors are logged, not raised."""
         async with self._reading:
             now = self._clock()
             if self._read_at is not None and now - self._read_at < self._fresh_s:
@@ -131,22 +129,22 @@ class Readings(Collector):
             self._read_at = self._clock()
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
-        """The gauges of the latest reading, in the library's own form."""
-        for gauge, told in GAUGES.items():
+        """Yield the gauges of the latest reading as Prometheus metric families."""
+        for gauge, definition in GAUGES.items():
             samples = [sample for sample in self._samples if sample.gauge == gauge]
             if samples:
-                family = GaugeMetricFamily(gauge, told.meaning, labels=told.labels)
+                family = GaugeMetricFamily(gauge, definition.meaning, labels=definition.labels)
                 for sample in samples:
-                    family.add_metric([sample.labels[label] for label in told.labels], sample.value)
+                    family.add_metric([sample.labels[label] for label in definition.labels], sample.value)
                 yield family
 
     def describe(self) -> list[GaugeMetricFamily]:
-        """The names, so that registering reads nothing."""
-        return [GaugeMetricFamily(gauge, told.meaning) for gauge, told in GAUGES.items()]
+        """Return the gauges without values, so that registering them does not read the store."""
+        return [GaugeMetricFamily(gauge, definition.meaning) for gauge, definition in GAUGES.items()]
 
 
 async def read_store(engine: Engine, duties: Iterable[Duty], lanes: Names) -> list[Sample]:
-    """One reading.
+    """Read all gauges from the store once.
 
     Raises:
         StoreError: the store failed.
@@ -166,7 +164,7 @@ async def read_store(engine: Engine, duties: Iterable[Duty], lanes: Names) -> li
     samples += await _lags(engine.store, duties, now)
     last, trimmed = await engine.store.last_event(), await engine.store.trimmed_events()
     skipped = await engine.store.skipped_events() if hasattr(engine.store, "skipped_events") else 0
-    plain = {
+    unlabelled = {
         "ff_cancel_backlog_depth": await counts.of(indexes.DUE_MEMBER_CANCEL, ""),
         "ff_message_backlog_depth": await counts.of(indexes.DUE_MESSAGE, ""),
         "ff_event_log_position": last,
@@ -175,21 +173,21 @@ async def read_store(engine: Engine, duties: Iterable[Duty], lanes: Names) -> li
         "ff_store_up": 1,
         "ff_store_reading_complete": int(counts.complete),
     }
-    return samples + [Sample(gauge, {}, value) for gauge, value in plain.items()]
+    return samples + [Sample(gauge, {}, value) for gauge, value in unlabelled.items()]
 
 
 class Counts:
-    """Counts rows of indexes until too many were looked at."""
+    """Counts index rows, within a budget of ``ROWS_MAX`` rows in total."""
 
     def __init__(self, store: Store, lanes: Names) -> None:
         self._store = store
         self._lanes = lanes
         self._rows_left = ROWS_MAX
         self.complete = True
-        """Whether everything was counted to its end."""
+        """Whether every count so far was exact, rather than cut off at a limit."""
 
     async def of(self, index: str, scope: str) -> int:
-        """How many rows a scope has, as far as may be looked."""
+        """Count the rows of one scope, up to the remaining budget."""
         limit = min(COUNT_MAX, self._rows_left)
         count = await self._store.count_index(index, scope, limit=limit) if limit else 0
         self._rows_left -= count
@@ -197,20 +195,20 @@ class Counts:
         return count
 
     async def by_lane(self, state: str, index: str) -> list[Sample]:
-        """The executions of each lane in a state, those of all namespaces together."""
+        """Count the executions in one state by lane, summed over all namespaces."""
         scopes = await self._store.index_scopes(index, "", limit=SCOPES_MAX)
         self.complete = self.complete and len(scopes) < SCOPES_MAX
-        found = dict.fromkeys(self._lanes.known, 0)  # a lane that has emptied is at zero, not gone
+        totals = dict.fromkeys(self._lanes.known, 0)  # an emptied lane reports zero instead of disappearing
         for scope in scopes:
             lane = self._lanes.of(scope.split(SEPARATOR)[1])
-            found[lane] = found.get(lane, 0) + await self.of(index, scope)
+            totals[lane] = totals.get(lane, 0) + await self.of(index, scope)
         return [
-            Sample("ff_executions", {"lane": lane, "state": state}, count) for lane, count in found.items()
+            Sample("ff_executions", {"lane": lane, "state": state}, count) for lane, count in totals.items()
         ]
 
 
 async def _lags(store: Store, duties: Iterable[Duty], now: int) -> list[Sample]:
-    """How far each duty is behind, by the first entries of its index."""
+    """Measure each duty's lag from the oldest due entries of its index."""
     samples = []
     for duty in duties:
         if duty.index:

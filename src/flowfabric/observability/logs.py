@@ -1,11 +1,11 @@
-"""Logs for people and for machines, with what a line belongs to beside it.
+"""Text and JSON log formats, with context fields on every line.
 
-Inside a handler every line knows its execution, attempt, lane and worker; inside a request, its
-request id. ``FieldsFilter`` brings that to a logging configuration of your own.
+Inside a handler, each line carries its execution, attempt, lane and worker; inside a request, its
+request id. ``FieldsFilter`` adds these fields to your own logging configuration.
 
-- A secret that strays into a line is struck out before it is written.
-- Users' text stays text: control characters are escaped, and no message or exception starts a line that
-  could be taken for an entry. For our own loggers that holds under any logging configuration.
+- Secrets that end up in a line are redacted before it is written.
+- User text cannot forge log entries: control characters are escaped, and no message or exception can start
+  a line that looks like an entry. For FlowFabric's loggers, this holds under any logging configuration.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ _FIELDS: Final[ContextVar[Mapping[str, str | int]]] = ContextVar("flowfabric_log
 
 _SECRETS: Final = re.compile(
     r"(?P<before>://[^\s/:@]*:)[^\s/@]+(?=@)"  # the password of a URL
-    r"|(?P<option>[?&]\w*password=)[^\s&'\"]+"  # a password among its options
+    r"|(?P<option>[?&]\w*password=)[^\s&'\"]+"  # a password in a URL's query
     r"|(?P<bearer>\b[Bb]earer\s+)[\w.~+/=-]+"
     r"|(?P<kid>\b[\w.-]{1,64}:)[0-9a-f]{64}\b"  # a waitpoint token
-    r"|\bff_[A-Za-z0-9_-]{40,}"  # a token of a server
+    r"|\bff_[A-Za-z0-9_-]{40,}"  # an API token
     r"|(?P<link>/w/#)[A-Za-z0-9_-]{40,}"  # a waitpoint token in a link
 )
 STRUCK_OUT: Final = "<redacted>"
 CONTINUED: Final = "  | "
-"""Begins the further lines of an exception's message, and its notes."""
+"""The prefix for the continuation lines of an exception's message, and for its notes."""
 OWN_LOGGERS: Final = (
     "flowfabric",
     *(
@@ -59,11 +59,11 @@ OWN_LOGGERS: Final = (
         )
     ),
 )
-"""A filter does not pass from a logger to those below it, so each is named."""
+"""Every logger of the package, listed by name because child loggers do not inherit filters."""
 
 
-class bound:  # noqa: N801 - used like a function; a generator would cost each request more
-    """Give these fields to every line that is logged inside, in tasks and handlers' threads too."""
+class bound:  # noqa: N801 - used like a function; a generator would add overhead to each request
+    """Add fields to every line logged inside the block, including from its tasks and handler threads."""
 
     def __init__(self, **fields: str | int) -> None:
         self._fields = fields
@@ -76,17 +76,17 @@ class bound:  # noqa: N801 - used like a function; a generator would cost each r
 
 
 def bind(**fields: str | int) -> None:
-    """Give these fields to every line that this asyncio task, and what it starts, logs from now on."""
+    """Add fields to every line that this asyncio task, and any task it starts, logs from now on."""
     _FIELDS.set({**before, **fields} if (before := _FIELDS.get()) else fields)
 
 
 def bound_fields() -> Mapping[str, str | int]:
-    """What lines logged here belong to."""
+    """Return the log fields of the current context."""
     return _FIELDS.get()
 
 
 def without_secrets(text: str) -> str:
-    """The text with everything struck out that looks like a token or a password.
+    """Return the text with anything that looks like a token or a password redacted.
 
     >>> without_secrets("cannot reach postgresql://ana:hunter2@db/work")
     'cannot reach postgresql://ana:<redacted>@db/work'
@@ -97,19 +97,18 @@ def without_secrets(text: str) -> str:
 
 
 class FieldsFilter(logging.Filter):
-    """Adds ``record.fields``, for handlers of your own."""
+    """A logging filter that adds the context fields as ``record.fields``, for your own log handlers."""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Add the fields; let everything through."""
+        """Attach the context fields to the record. No record is dropped."""
         record.fields = dict(_FIELDS.get())
         return True
 
 
 class EscapedTracebacks(logging.Formatter):
-    """Formats tracebacks as Python does, except that an exception's text cannot pass for anything else."""
+    """Formats tracebacks as Python does, but escapes exception messages so that they cannot forge lines."""
 
-    def formatException(self, ei: Any) -> str:  # noqa: N802 - the library's name
-        """The traceback."""
+    def formatException(self, ei: Any) -> str:  # noqa: N802 - overrides `logging.Formatter`
         lines, in_message = [], False
         for part in traceback.format_exception(*ei):
             if part.startswith("\n") and part.strip():  # Python's sentence between two chained exceptions
@@ -125,29 +124,28 @@ class EscapedTracebacks(logging.Formatter):
 
 
 class TextLines(EscapedTracebacks):
-    """One line for people: time, level, logger, message, and the fields in brackets."""
+    """A human-readable log format: time, level, logger, message, and the context fields in brackets."""
 
     def __init__(self) -> None:
         super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s")
 
-    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - the library's name
-        """The message with its fields."""
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides `logging.Formatter`
+        """Format the first line of an entry, with its context fields."""
         line = super().formatMessage(record)
         fields = " ".join(f"{name}={value}" for name, value in fields_of(record).items())
         return escape_line(without_secrets(f"{line} [{fields}]" if fields else line))
 
     def format(self, record: logging.LogRecord) -> str:
-        """The whole entry."""
+        """Format a complete entry, including any traceback."""
         if record.exc_info:
-            record.exc_text = None  # another handler may have left its own
+            record.exc_text = None  # another handler may have cached its own formatting
         return escape_lines(without_secrets(super().format(record)))
 
 
 class JsonLines(logging.Formatter):
-    """One JSON object in each line."""
+    """A log format with one JSON object per line."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """The whole entry."""
         at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         entry: dict[str, Any] = {
             "time": at.replace("+00:00", "Z"),
@@ -164,18 +162,18 @@ class JsonLines(logging.Formatter):
 
 
 def fields_of(record: logging.LogRecord) -> dict[str, str | int]:
-    """What a line belongs to. A handler in another thread has it from the filter."""
+    """Return a record's context fields. A log handler in another thread relies on ``FieldsFilter``."""
     fields: dict[str, str | int] = getattr(record, "fields", None) or dict(_FIELDS.get())
     return fields
 
 
 def configure_logging(form: str = "text", level: str = "info", stream: IO[str] | None = None) -> None:
-    """Write what this process logs to standard error, unless logging is configured already.
+    """Send this process's logs to standard error, unless logging is already configured.
 
     Args:
-        form: ``text`` or ``json``.
-        level: the least severe lines that are written.
-        stream: where to write instead.
+        form: the log format, ``text`` or ``json``.
+        level: the minimum level to log.
+        stream: a stream to write to instead of standard error.
     """
     if logging.root.handlers:
         return
@@ -187,8 +185,8 @@ def configure_logging(form: str = "text", level: str = "info", stream: IO[str] |
 
 
 def _escape_record(record: logging.LogRecord) -> bool:
-    """Escape a record of ours before any handler gets it, since those may be the application's."""
-    with suppress(Exception):  # a handler reports a record that cannot be formatted; a filter would raise
+    """Escape a FlowFabric log record before it reaches any log handler, including the application's."""
+    with suppress(Exception):  # leave formatting errors to the log handler: here they would propagate
         message = record.getMessage()
         if escape_line(message) != message:
             record.msg, record.args = escape_line(without_secrets(message)), ()

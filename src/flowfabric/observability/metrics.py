@@ -1,15 +1,13 @@
-"""Prometheus metrics of one process: what its commands, commits, sweeps and requests came to.
+"""Prometheus metrics for the commands, commits, duty sweeps and HTTP requests of one process.
 
-``Metrics`` is a layer for the entry point and an observer for the engine::
+``Metrics`` provides a layer for the engine's entry point, and is also an engine observer::
 
     metrics = Metrics()
     engine = Engine(store, layers=[metrics.layer], observer=metrics)
 
-The rules this module keeps:
-
-- Nothing names an execution, a flow or a person. What users name (lanes, dimensions) is cut off
-  after ``NAMES_MAX`` different ones; later ones are counted together, as ``OTHER``.
-- Counting never waits and never fails a command.
+- No label identifies an execution, a flow or a person. User-defined label values (lanes, dimensions) are
+  limited to ``NAMES_MAX`` distinct values; later values are counted together as ``OTHER``.
+- Recording a metric never blocks and never fails a command.
 """
 
 from __future__ import annotations
@@ -66,12 +64,12 @@ if TYPE_CHECKING:
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 OTHER: Final = "OTHER"
-"""What is counted together: lanes beyond the first hundred, verbs that nobody knows."""
+"""The label value for lanes and dimensions beyond the first hundred, and for unknown HTTP methods."""
 UNKNOWN: Final = "unknown"
-"""A lane that this process was not told of, a path that no route has."""
+"""The label value for the lane of an attempt not claimed in this process, and for an unrouted path."""
 NAMES_MAX: Final = 100
 CLAIMS_MAX: Final = 65_536
-"""How many claims are remembered until they end; of more, the oldest are forgotten."""
+"""The most claims tracked until their attempts end. Beyond this, the oldest are dropped."""
 VERBS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 DURABILITY_LEVELS: Final = {"D0": 0, "D1": 1, "D2": 2, "D3": 3}
 
@@ -81,69 +79,74 @@ SIZES: Final = (1, 2, 4, 8, 16, 32, 64, 128, 256)
 EVENTS: Final = (0, 1, 10, 100, 1_000, 10_000, 100_000)
 
 _METRICS: Final = {
-    "ff_operation_total{operation,outcome}": "Commands, by what came of them: ok, or the code of the error.",
-    "ff_error_total{kind}": "Commands that were refused or failed, by the code of the error.",
-    "ff_operation_duration_seconds{operation}": "How long commands took.",
-    "ff_budget_hit_total{dimension}": "Reports of usage that passed a limit of a budget.",
-    "ff_quota_hit_total{reason}": "Claims that a quota policy did not admit: rate or concurrency.",
-    "ff_edge_group_policy_total{policy}": "Joins that were given a policy: all_of, any_of or quorum.",
-    "ff_claim_from_grant_duration_seconds{lane}": "How long the request took that claimed an execution, once "
-    "for each execution.",
-    "ff_lease_renewal_total{outcome}": "Renewals of leases: ok or error.",
-    "ff_attempt_outcome_total{lane,outcome}": "Ends of attempts: ok, error, timeout, cancelled, or retry "
-    "where another attempt follows.",
-    "ff_claim_to_complete_seconds{lane}": "From the claim to the end of the attempt.",
-    "ff_submit_to_complete_seconds{lane}": "From the submission to the completion, of executions whose id "
-    "tells when they were submitted.",
-    "ff_worker_at_capacity_total": "Times the worker had no free slot left after it had claimed.",
-    "ff_commit_total{outcome}": "Commits, by what came of them: committed or conflict.",
-    "ff_commit_duration_seconds": "How long commits took.",
-    "ff_commit_batch_size": "How many commands a commit carried.",
-    "ff_event_log_lag_events": "How far readers of the log of events were behind its end.",
-    "ff_scanner_cycle_total{scanner}": "Sweeps of the background duties.",
-    "ff_scanner_cycle_duration_seconds{scanner}": "How long sweeps took.",
-    "ff_scanner_entries_total{scanner}": "What sweeps found to be due.",
-    "ff_scanner_failure_total{scanner}": "Sweeps that failed.",
-    "ff_store_durability_level{store}": "What an acknowledged commit survives: 0 nothing, 1 a killed "
-    "process, 2 power loss, 3 the loss of the host.",
-    "ff_http_requests_total{method,path,status}": "Requests, by the template of their path.",
-    "ff_http_request_duration_seconds{method,path,status}": "How long requests took.",
-    "ff_http_requests_waiting": "Requests that wait for something to happen: claims, tails, changes.",
-    "ff_shutdown_timeout_total": "Ends of the server at which requests were cut off, because they took too "
-    "long.",
+    "ff_operation_total{operation,outcome}": "Commands executed, by outcome: ok, or the error code.",
+    "ff_error_total{kind}": "Commands that were refused or failed, by error code.",
+    "ff_operation_duration_seconds{operation}": "Duration of commands.",
+    "ff_budget_hit_total{dimension}": "Usage reports that exceeded a budget's soft or hard limit.",
+    "ff_quota_hit_total{reason}": "Claims that a quota policy refused, by reason: rate or concurrency.",
+    "ff_edge_group_policy_total{policy}": "Join policies set on flow members: all_of, any_of or quorum.",
+    "ff_claim_from_grant_duration_seconds{lane}": "Duration of claim requests, observed once for each "
+    "execution claimed.",
+    "ff_lease_renewal_total{outcome}": "Lease renewals, by outcome: ok or error.",
+    "ff_attempt_outcome_total{lane,outcome}": "Finished attempts, by outcome: ok, error, timeout, cancelled, "
+    "or retry if another attempt follows.",
+    "ff_claim_to_complete_seconds{lane}": "Time from claiming an execution to completing it.",
+    "ff_submit_to_complete_seconds{lane}": "Time from submission to completion, for executions whose id "
+    "contains the submission time.",
+    "ff_worker_at_capacity_total": "Claims that filled the worker's last free slot.",
+    "ff_commit_total{outcome}": "Commits, by outcome: committed or conflict.",
+    "ff_commit_duration_seconds": "Duration of commits.",
+    "ff_commit_batch_size": "Number of commands per commit.",
+    "ff_event_log_lag_events": "Number of events by which readers trail the end of the event log.",
+    "ff_scanner_cycle_total{scanner}": "Sweeps run by each background duty.",
+    "ff_scanner_cycle_duration_seconds{scanner}": "Duration of the sweeps of each background duty.",
+    "ff_scanner_entries_total{scanner}": "Due entries found by each background duty.",
+    "ff_scanner_failure_total{scanner}": "Failed sweeps of each background duty.",
+    "ff_store_durability_level{store}": "The worst failure that an acknowledged commit survives: 0 none, "
+    "1 a killed process, 2 power loss, 3 loss of the host.",
+    "ff_http_requests_total{method,path,status}": "HTTP requests, by method, route template and status.",
+    "ff_http_request_duration_seconds{method,path,status}": "Duration of HTTP requests.",
+    "ff_http_requests_waiting": "Long-poll requests currently waiting: claims, tails and change polls.",
+    "ff_shutdown_timeout_total": "Server shutdowns that cut off requests which did not finish in time.",
 }
-"""What each metric means. Counters end in ``_total``, histograms have buckets, and the rest are gauges."""
+"""The help text of each metric.
+
+A name that ends in ``_total`` is a counter, one with a suffix in ``_BUCKETS`` a histogram, any other a gauge.
+"""
 _BUCKETS: Final = {
     "_duration_seconds": QUICK_S,
     "_complete_seconds": LASTING_S,
     "_size": SIZES,
     "_events": EVENTS,
 }
-"""The buckets of histograms, by the ends of their names."""
+"""The buckets of histograms, by the suffix of the metric's name."""
 
 
 class Claim(NamedTuple):
-    """What is remembered of a claim until its attempt ends."""
+    """The details of a claim that are kept until its attempt ends."""
 
     lane: str
     claimed_at: float
-    """On this process's own clock."""
+    """The time of the claim, on this process's monotonic clock."""
     waited_s: float | None
-    """From the submission to the claim, if the id of the execution tells when it was made."""
+    """Seconds from submission to claim, if the execution id contains its creation time."""
 
 
 class Definition(NamedTuple):
-    """What a metric is, for the reference page and for whoever draws it."""
+    """The description of a metric, for the reference page and for dashboards."""
 
     name: str
-    """As it is scraped; a histogram also has ``_bucket``, ``_sum`` and ``_count`` behind it."""
+    """The metric's name as scraped.
+
+    A histogram's series add the suffixes ``_bucket``, ``_sum`` and ``_count``.
+    """
     kind: str
     labels: tuple[str, ...]
     meaning: str
 
 
 class Names:
-    """Lets the first ``NAMES_MAX`` names through, and calls all others ``OTHER``."""
+    """A cap on label cardinality: the first ``NAMES_MAX`` names are kept; later ones become ``OTHER``."""
 
     def __init__(self, most: int = NAMES_MAX) -> None:
         self._most = most
@@ -151,11 +154,11 @@ class Names:
 
     @property
     def known(self) -> frozenset[str]:
-        """The names that were let through."""
+        """The names that have their own label value."""
         return frozenset(self._known)
 
     def of(self, name: str) -> str:
-        """The name to count under."""
+        """Return the label value for a name: the name itself, or ``OTHER`` once the cap is reached."""
         if name not in self._known:
             if len(self._known) >= self._most:
                 return OTHER
@@ -164,24 +167,24 @@ class Names:
 
 
 class Measured(Metered):
-    """The layer that counts commands and what their answers mean."""
+    """The engine layer that records metrics for commands and their results."""
 
     def __init__(self, inner: EntryPoint, metrics: Metrics) -> None:
         super().__init__(inner, metrics)
         self._metrics = metrics
 
     def report(self, command: Command[Any], answer: object, elapsed_s: float) -> None:
-        """Count one command."""
+        """Record the metrics of one command."""
         super().report(command, answer, elapsed_s)
         self._metrics.answered(command, answer, elapsed_s)
 
 
 class Metrics:
-    """The metrics of one process.
+    """The Prometheus metrics of one process.
 
     Args:
-        registry: where they are registered; one of their own when absent.
-        clock: seconds that only go forward.
+        registry: the Prometheus registry to use. Defaults to a new, private registry.
+        clock: a monotonic clock, in seconds.
     """
 
     def __init__(
@@ -201,36 +204,36 @@ class Metrics:
             families[name] = kind(name, meaning, labels, registry=self.registry, **options)
             self.definitions.append(Definition(name, kind.__name__.lower(), tuple(labels), meaning))
 
-        @cache  # to look a series up takes longer than to count
+        @cache  # looking up a series takes longer than updating it
         def series(name: str, *labels: object) -> Any:
             return families[name].labels(*labels) if labels else families[name]
 
         self._series = series
 
     def layer(self, inner: EntryPoint) -> EntryPoint:
-        """Wrap an entry point so that what passes it is counted."""
+        """Wrap an engine entry point so that its commands are measured."""
         return Measured(inner, self)
 
     def observe_process(self) -> None:
-        """Also tell of the process itself: memory, processor time, open files, garbage collection."""
+        """Also export process metrics: memory, CPU time, open files and garbage collection."""
         for collector in (ProcessCollector, PlatformCollector, GCCollector):
             collector(registry=self.registry)
 
     def render(self) -> bytes:
-        """Everything, in the text format 0.0.4."""
+        """Return all metrics in the Prometheus text format 0.0.4."""
         return generate_latest(self.registry)
 
     # Commands
 
     def record_call(self, method: str, elapsed_s: float, outcome: str) -> None:
-        """One command was answered."""
+        """Record the duration and outcome of one command."""
         self._series("ff_operation_total", method, outcome).inc()
         self._series("ff_operation_duration_seconds", method).observe(elapsed_s)
         if outcome != "ok":
             self._series("ff_error_total", outcome).inc()
 
     def answered(self, command: Command[Any], answer: Any, elapsed_s: float) -> None:
-        """Count what the answer to a command means for attempts, budgets and flows."""
+        """Update the metrics of leases, attempts, quotas, budgets and flows from a command's result."""
         match command, answer:
             case RenewLeaseArgs(), _:
                 outcome = "error" if isinstance(answer, BaseException) else "ok"
@@ -283,32 +286,32 @@ class Metrics:
     # The engine
 
     def committed(self, commands: int, elapsed_s: float) -> None:
-        """Count a commit."""
+        """Record a successful commit."""
         self._series("ff_commit_total", "committed").inc()
         self._series("ff_commit_duration_seconds").observe(elapsed_s)
         self._series("ff_commit_batch_size").observe(commands)
 
     def conflicted(self, commands: int, elapsed_s: float) -> None:
-        """Count a commit that changed nothing."""
+        """Record a commit that was rejected because of a version conflict."""
         self._series("ff_commit_total", "conflict").inc()
         self._series("ff_commit_duration_seconds").observe(elapsed_s)
 
     def swept(self, duty: str, entries: int, elapsed_s: float) -> None:
-        """Count a sweep."""
+        """Record one sweep of a background duty."""
         self._series("ff_scanner_cycle_total", duty).inc()
         self._series("ff_scanner_cycle_duration_seconds", duty).observe(elapsed_s)
         self._series("ff_scanner_entries_total", duty).inc(entries)
 
     def sweep_failed(self, duty: str) -> None:
-        """Count a sweep that failed."""
+        """Record a failed sweep of a background duty."""
         self._series("ff_scanner_failure_total", duty).inc()
 
     def tailed(self, events_behind: int) -> None:
-        """Count a page of the log of events by how far behind its end is."""
+        """Record how many events remain in the log after a page that a reader has fetched."""
         self._series("ff_event_log_lag_events").observe(events_behind)
 
     def attested(self, durability: Durability) -> None:
-        """Keep what the store's commits survive."""
+        """Record the store's durability level."""
         self._series("ff_store_durability_level", durability.store).set(
             DURABILITY_LEVELS.get(durability.level, 0)
         )
@@ -316,26 +319,26 @@ class Metrics:
     # The worker and the server
 
     def at_capacity(self) -> None:
-        """Count that a worker has no free slot left."""
+        """Record that a claim has filled a worker's last free slot."""
         self._series("ff_worker_at_capacity_total").inc()
 
     def requested(self, method: str, path: str | None, status: int, elapsed_s: float) -> None:
-        """Count an HTTP request by the template of its path, never by the path itself."""
+        """Record an HTTP request under its route template, never under the actual path."""
         verb, template = method if method in VERBS else OTHER, path or UNKNOWN
         self._series("ff_http_requests_total", verb, template, status).inc()
         self._series("ff_http_request_duration_seconds", verb, template, status).observe(elapsed_s)
 
     def watch_waiting(self, count: Callable[[], int]) -> None:
-        """Tell how many requests wait, by asking this."""
+        """Export the number of waiting long-poll requests, calling ``count`` at each scrape."""
         self._series("ff_http_requests_waiting").set_function(count)
 
     def ended_late(self) -> None:
-        """Count that requests were cut off when the server ended."""
+        """Record a server shutdown that cut off unfinished requests."""
         self._series("ff_shutdown_timeout_total").inc()
 
 
 def _waited_s(work: ClaimedWork) -> float | None:
-    """Seconds from the submission to the claim, if the id tells when it was made."""
+    """Return the seconds from submission to claim, or None if the id contains no creation time."""
     made_at_ms = minted_at_ms(work.execution_id)
     if made_at_ms is None:
         return None

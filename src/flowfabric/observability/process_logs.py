@@ -1,7 +1,7 @@
 """Logging in the processes of a worker's pool.
 
-A process has only the logging that its imports configure. So its records are sent to the worker, whose
-handlers write them, except for those of loggers that have handlers in the process too.
+A pool process has only the logging configuration that its imports set up. Its records are therefore sent to
+the worker and written by the worker's log handlers, skipping loggers that also have handlers in the process.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ from flowfabric.observability.logs import EscapedTracebacks, bound, bound_fields
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-_PLAIN: Final = (str, int, float, bool, type(None))
+_SCALARS: Final = (str, int, float, bool, type(None))
 
 
 @dataclass(frozen=True)
 class SentRecord:
-    """A log record on its way to the worker.
+    """A log record sent from a pool process to the worker.
 
     Attributes:
-        attributes: those of the record, as plain data.
-        handled_by: the loggers whose handlers have had it in the process.
+        attributes: the record's attributes, as built-in types.
+        handled_by: the loggers whose handlers have already processed the record in the pool process.
     """
 
     attributes: dict[str, Any]
     handled_by: frozenset[str]
 
     def write(self) -> None:
-        """Hand it to the worker's handlers."""
+        """Pass the record to the worker's log handlers."""
         record = logging.makeLogRecord(self.attributes)
         loggers = list(_loggers_of(record))
         handlers = [
-            one for logger in loggers if logger.name not in self.handled_by for one in logger.handlers
+            target for logger in loggers if logger.name not in self.handled_by for target in logger.handlers
         ]
         if not (handlers or self.handled_by) and logging.lastResort is not None:
             handlers = [logging.lastResort]
@@ -48,12 +48,12 @@ class SentRecord:
 
 @dataclass(frozen=True)
 class LogContext:
-    """The settings with which a pool process logs as the worker would.
+    """The settings that make a pool process log as the worker would.
 
     Attributes:
-        fields: what the lines belong to.
-        levels: of the loggers that have one.
-        disabled: the level that was given to ``logging.disable``.
+        fields: the context fields to add to each line.
+        levels: the level of each logger that has its own.
+        disabled: the level that was passed to ``logging.disable``.
     """
 
     fields: Mapping[str, str | int]
@@ -62,9 +62,9 @@ class LogContext:
 
     @classmethod
     def current(cls) -> LogContext:
-        """That of the calling code."""
+        """Capture the logging settings of the calling code."""
         manager = logging.root.manager
-        named = [one for one in list(manager.loggerDict.values()) if isinstance(one, logging.Logger)]
+        named = [entry for entry in list(manager.loggerDict.values()) if isinstance(entry, logging.Logger)]
         levels = {logger.name: logger.level for logger in named if logger.level}
         return cls(dict(bound_fields()), levels | {"": logging.root.level}, manager.disable)
 
@@ -93,30 +93,30 @@ class _Sender(logging.Handler):
         handled_by = frozenset(
             logger.name
             for logger in _loggers_of(record)
-            if any(not isinstance(one, (_Sender, logging.NullHandler)) for one in logger.handlers)
+            if any(not isinstance(handler, (_Sender, logging.NullHandler)) for handler in logger.handlers)
         )
         try:
             if os.getpid() == self._pid:
                 self.format(record)  # it sets `message` and `exc_text`
-                attributes = {name: _plain(value) for name, value in vars(record).items()}
+                attributes = {name: _to_builtins(value) for name, value in vars(record).items()}
                 attributes |= {"msg": record.message, "args": None, "exc_info": None}
                 self._send(SentRecord(attributes, handled_by))
             elif not handled_by and logging.lastResort and record.levelno >= logging.lastResort.level:
                 logging.lastResort.handle(record)  # a forked process must not write to the pipe
-        except Exception:  # noqa: BLE001 - as every handler does
+        except Exception:  # noqa: BLE001 - like any log handler, report the error instead of raising it
             self.handleError(record)
 
 
-def _plain(value: Any) -> Any:
+def _to_builtins(value: Any) -> Any:
     if type(value) is dict:
-        return {str(key): _plain(item) for key, item in value.items()}
+        return {str(key): _to_builtins(item) for key, item in value.items()}
     if type(value) in (list, tuple):
-        return type(value)(map(_plain, value))
-    return value if type(value) in _PLAIN else str(value)
+        return type(value)(map(_to_builtins, value))
+    return value if type(value) in _SCALARS else str(value)
 
 
 def _loggers_of(record: logging.LogRecord) -> Iterator[logging.Logger]:
-    """The logger of a record, and those that it propagates to."""
+    """Yield the record's logger and the ancestors that it propagates to."""
     logger: logging.Logger | None = logging.getLogger(record.name)
     while logger is not None:
         yield logger

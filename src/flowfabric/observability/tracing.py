@@ -1,18 +1,17 @@
-"""OpenTelemetry traces: one span for each command, handler, step and request, in the caller's trace.
+"""OpenTelemetry tracing: one span for each command, handler run, step and request, in the caller's trace.
 
-``Tracing`` goes where commands, handlers and requests pass::
+Pass a ``Tracing`` to the app to trace its commands, handlers and requests::
 
     ff = FlowFabric("postgresql://…", tracing=Tracing())
 
-The trace of a submitter is stored with the execution, as W3C trace context in two tags, and a
-handler runs in it, whoever runs it and whenever that is.
+The submitter's W3C trace context is stored in two tags of the execution, so the handler runs in that
+trace, on whichever worker and at whatever time it runs.
 
-The rules this module keeps:
-
-- An attribute names things by their ids. None holds a payload, a path as it was asked for, or a secret.
-- An exception has words of users and of stores in it, so a span tells its code only.
-- A step has a span for each try that runs, and none when the journal answers. A frame has none.
-- Where no provider is configured, spans come to nothing, and everything else goes on.
+- Span attributes contain ids, but never a payload, a raw request path or a secret.
+- Exception messages can contain user or store data, so a span records only the error code.
+- A step gets a span each time it really runs, and none when its result comes from the journal. Stream frames
+  get no spans.
+- If no tracer provider is configured, spans are discarded and everything else works as usual.
 """
 
 from __future__ import annotations
@@ -46,14 +45,14 @@ if TYPE_CHECKING:
 
 SERVICE: Final = "flowfabric"
 LINKS_MAX: Final = 32
-"""How many callers of one request with many commands are linked to it."""
+"""The most caller spans that are linked to one batched request."""
 SERVER_ERRORS: Final = 500
 EXPORT_S: Final = 2.0
-"""How long a collector is tried for one batch of spans: so much longer an end takes without it."""
+"""The timeout for exporting one batch of spans. An unreachable collector delays shutdown by this long."""
 EXPORT_VARIABLES: Final = ("OTEL_EXPORTER_OTLP_TIMEOUT", "OTEL_EXPORTER_OTLP_TRACES_TIMEOUT")
 
 UNTRACED: Final = "ff.append_frame"
-"""A model's answer has a frame for each token."""
+"""The operation that gets no span, because a streamed model response appends one frame per token."""
 
 HOST_CHARS_MAX: Final = 253
 _PORTS: Final = {"http": 80, "https": 443}
@@ -61,27 +60,28 @@ _W3C: Final = TraceContextTextMapPropagator()
 
 
 class Tracing:
-    """Opens spans and carries trace context.
+    """Creates OpenTelemetry spans and propagates trace context.
 
     Args:
-        provider: where spans go; the one that is configured for the process when absent.
+        provider: the tracer provider. Defaults to the process's global provider.
     """
 
     def __init__(self, provider: trace.TracerProvider | None = None) -> None:
         self.backend: str | None = None
-        """The kind of the store, once it is known."""
+        """The type of the store, once known."""
         start = trace.get_tracer(SERVICE, installed_version(), provider).start_as_current_span
         self._is_exporting = False
         self._start = partial(start, record_exception=False, set_status_on_exception=False)
 
     @classmethod
     def exporting(cls) -> Tracing:
-        """Send spans as the variables of OpenTelemetry say, unless a provider is configured already.
+        """Return a ``Tracing`` that exports over OTLP, unless a tracer provider is already configured.
 
-        ``OTEL_EXPORTER_OTLP_ENDPOINT`` names the collector, ``OTEL_SERVICE_NAME`` the service.
+        The standard environment variables apply: ``OTEL_EXPORTER_OTLP_ENDPOINT`` sets the collector, and
+        ``OTEL_SERVICE_NAME`` the service name.
         """
         if isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
-            from opentelemetry.exporter.otlp.proto.http.trace_exporter import (  # noqa: PLC0415 - heavy
+            from opentelemetry.exporter.otlp.proto.http.trace_exporter import (  # noqa: PLC0415 - slow to import
                 OTLPSpanExporter,
             )
 
@@ -100,12 +100,12 @@ class Tracing:
     # Commands
 
     def layer(self, inner: EntryPoint) -> EntryPoint:
-        """Wrap an entry point so that every command that passes it has a span."""
+        """Wrap an engine entry point so that each command gets a span."""
         return Traced(inner, self)
 
     @contextmanager
     def span(self, name: str, attributes: Mapping[str, str | int]) -> Iterator[Span]:
-        """A span that is open for as long as the context is, and sees exceptions pass."""
+        """Open a span for the duration of the block, and mark it as failed if the block raises."""
         if name == UNTRACED:
             with trace.use_span(_unsampled(), record_exception=False, set_status_on_exception=False) as span:
                 yield span
@@ -117,7 +117,7 @@ class Tracing:
     # From the submitter to the handler
 
     def carried(self) -> dict[str, str]:
-        """The trace in which we are, as tags for what is submitted now; none outside a trace."""
+        """Return the current trace context as tags for a submission, or no tags outside a trace."""
         headers = self.headers()
         return {
             tag: headers[header]
@@ -127,9 +127,9 @@ class Tracing:
 
     @contextmanager
     def running(self, claim: ClaimedWork, worker_instance_id: str) -> Iterator[Callable[[str], None]]:
-        """The span of a handler's run, in the trace of who submitted the execution.
+        """Open the span of a handler's run, in the trace of the execution's submitter.
 
-        Yields what to call with a category if the attempt fails.
+        Yields a callback to call with the failure category if the attempt fails.
         """
         stored = {header: claim.tags[tag] for header, tag in TRACE_TAGS.items() if tag in claim.tags}
         attributes: dict[str, str | int] = {
@@ -154,7 +154,7 @@ class Tracing:
 
     @contextmanager
     def step(self, name: str, attributes: Mapping[str, str | int]) -> Iterator[None]:
-        """The span of one try of a step."""
+        """Open the span for one try of a step."""
         with self._start(f"ff.step {name}", attributes=attributes) as span:
             try:
                 yield
@@ -164,7 +164,7 @@ class Tracing:
                 raise
 
     def for_thread(self, function: Callable[[], Any]) -> Callable[[], Any]:
-        """A function that runs in the current span, whichever thread calls it."""
+        """Wrap a function so that it runs in the current span, whichever thread calls it."""
         current = context.get_current()
 
         def call() -> Any:
@@ -180,32 +180,32 @@ class Tracing:
     # HTTP
 
     def headers(self) -> dict[str, str]:
-        """The trace in which we are, as headers of a request."""
-        found: dict[str, str] = {}
-        _W3C.inject(found)
-        return found
+        """Return the current trace context as HTTP headers."""
+        headers: dict[str, str] = {}
+        _W3C.inject(headers)
+        return headers
 
     def caller(self) -> SpanContext:
-        """The span in which we are, to be linked to a request that carries its command."""
+        """Return the current span's context, to link it to the request that carries its command."""
         return trace.get_current_span().get_span_context()
 
     @contextmanager
     def asking(
         self, method: str, route: str, callers: Iterable[SpanContext], *, server: str = ""
     ) -> Iterator[dict[str, str]]:
-        """The span of a request to a server. Yields the headers that carry it there.
+        """Open the client span of a request to a server, and yield the headers that propagate it.
 
-        It belongs to the trace of the first caller; the others are linked to it.
+        The span belongs to the first caller's trace, and links to the other callers.
 
         Args:
-            method: that of the request.
-            route: the path, which names an operation at most.
-            callers: whose commands the request carries.
-            server: the server's address. Maps of services are drawn from it.
+            method: the HTTP method.
+            route: the request path, which contains at most an operation name.
+            callers: the span contexts of the callers whose commands the request carries.
+            server: the server's URL, which tracing backends use to draw service maps.
         """
-        known = list({caller.span_id: caller for caller in callers if caller.is_valid}.values())
-        known = [caller for caller in known if caller.trace_flags.sampled] or known[:1]
-        parent = trace.set_span_in_context(trace.NonRecordingSpan(known[0])) if known else None
+        contexts = list({caller.span_id: caller for caller in callers if caller.is_valid}.values())
+        contexts = [caller for caller in contexts if caller.trace_flags.sampled] or contexts[:1]
+        parent = trace.set_span_in_context(trace.NonRecordingSpan(contexts[0])) if contexts else None
         attributes: dict[str, str | int] = {"http.request.method": method, "http.route": route}
         if server:
             attributes |= {"url.full": server.rstrip("/") + route, **_address_of(server)}
@@ -215,21 +215,24 @@ class Tracing:
                 context=parent,
                 kind=SpanKind.CLIENT,
                 attributes=attributes,
-                links=[Link(caller) for caller in known[1 : LINKS_MAX + 1]],
+                links=[Link(caller) for caller in contexts[1 : LINKS_MAX + 1]],
             ) as span,
             _marking_errors(span),
         ):
             yield self.headers()
 
     def answered(self, status: int) -> None:
-        """Note in the span of a request what the server has answered."""
+        """Record the response status on the current request span."""
         trace.get_current_span().set_attribute("http.response.status_code", status)
 
     @contextmanager
     def serving(
         self, method: str, headers: Iterable[tuple[bytes, bytes]]
     ) -> Iterator[Callable[[str | None, int, str], None]]:
-        """The span of a request to us, in the trace of the client. Yields what to call with its end."""
+        """Open the server span of an incoming request, in the client's trace.
+
+        Yields a callback to call with the route, status and request id when the request ends.
+        """
         carrier = {
             name.decode("latin-1"): value.decode("latin-1")
             for name, value in headers
@@ -245,7 +248,7 @@ class Tracing:
 
 
 def _unsampled() -> Span:
-    """A parent whose children, such as requests to a server and their spans there, are not recorded."""
+    """Return an unsampled parent span, which suppresses its children on both the client and the server."""
     current = trace.get_current_span().get_span_context()
     return trace.NonRecordingSpan(
         SpanContext(current.trace_id or 1, current.span_id or 1, is_remote=False, trace_flags=TraceFlags())
@@ -263,7 +266,7 @@ def _attached(current: context.Context) -> Iterator[None]:
 
 @contextmanager
 def _continued(headers: Mapping[str, str], *, is_exporting: bool) -> Iterator[None]:
-    """Continue a trace in a process of the pool, which may be killed at any time afterwards."""
+    """Continue a trace in a pool process, and flush its spans, since the process may be killed later."""
     if is_exporting:
         Tracing.exporting()
     try:
@@ -275,7 +278,7 @@ def _continued(headers: Mapping[str, str], *, is_exporting: bool) -> Iterator[No
 
 
 def _address_of(url: str) -> dict[str, str | int]:
-    """The host and the port in a URL, as attributes of a span; nothing of what is none.
+    """Return a URL's host and port as span attributes, or ``{}`` if the URL is invalid.
 
     >>> _address_of("https://flows.example/v1"), _address_of("//x:y")
     ({'server.address': 'flows.example', 'server.port': 443}, {})
@@ -287,12 +290,12 @@ def _address_of(url: str) -> dict[str, str | int]:
         return {}
     if host is None or len(host) > HOST_CHARS_MAX:
         return {}
-    found: dict[str, str | int] = {"server.address": host}
-    return found if port is None else {**found, "server.port": port}
+    attributes: dict[str, str | int] = {"server.address": host}
+    return attributes if port is None else {**attributes, "server.port": port}
 
 
 def export_timeout_s(environment: Mapping[str, str]) -> float | None:
-    """How long a collector is tried for one batch; None where the variables of OpenTelemetry say it.
+    """Return the timeout for exporting a batch of spans, or None if an OpenTelemetry variable sets it.
 
     >>> export_timeout_s({}), export_timeout_s({"OTEL_EXPORTER_OTLP_TIMEOUT": "10"})
     (2.0, None)
@@ -301,7 +304,7 @@ def export_timeout_s(environment: Mapping[str, str]) -> float | None:
 
 
 def _end_request(span: Span, method: str, route: str | None, status: int, request_id: str) -> None:
-    """Name a request's span after its route, and say what came of it."""
+    """Name a request's span after its route, and record the response status."""
     attributes: dict[str, Any] = {"http.response.status_code": status, "request_id": request_id}
     if route is not None:
         span.update_name(f"{method} {route}")
