@@ -42,7 +42,7 @@ def test_what_can_be_no_token_is_told_as_a_wrong_setting(token: str) -> None:
     ("url", "rule"),
     [
         ("https://ana:secret@flows.example", "no user and no password"),
-        ("https://flows.example/?namespace=team", "nothing behind the path"),
+        ("https://flows.example/?namespace=team", "without a query or fragment"),
         ("https://", "the address of a server"),
         ("https://[::1", "the address of a server"),
         ("https://flows.example:90900", "the address of a server"),
@@ -58,8 +58,8 @@ def test_what_can_be_no_address_is_told_as_a_wrong_setting(url: str, rule: str) 
 @pytest.mark.parametrize(
     ("answer", "told"),
     [
-        (httpx.Response(200, text="<html>"), "is no FlowFabric server"),
-        (httpx.Response(200, json={"name": "another program"}), "is no FlowFabric server"),
+        (httpx.Response(200, text="<html>"), "is not a FlowFabric server"),
+        (httpx.Response(200, json={"name": "another program"}), "is not a FlowFabric server"),
         (
             httpx.Response(301, headers={"location": "https://flows.example/v1/server"}),
             "https://flows.example",

@@ -1,4 +1,4 @@
-"""The engine over HTTP: the same interface, for workers and clients without a store of their own."""
+"""The engine interface over HTTP, for workers and clients without direct access to a store."""
 
 from flowfabric.remote.engine import HttpEngine
 

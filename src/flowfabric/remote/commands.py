@@ -1,9 +1,9 @@
-"""Commands on their way to a server: gathered into requests, and each given its own answer.
+"""Batching commands into HTTP requests, and delivering each command's own result.
 
-- Commands that come up in one turn of the event loop travel in one request, as far as they fit.
-- Every command has a request id from here, so that a lost answer is learned by asking again.
-- What is refused of a request with many says nothing of each of them: it is cut and sent again, in the
-  end one by one.
+- Commands issued in one iteration of the event loop share a request, as far as they fit.
+- The client gives every command a request id, so a lost response is recovered by sending the command again.
+- When a batch is rejected as a whole, the command at fault is unknown. The batch is split in half and resent,
+  down to single commands.
 """
 
 from __future__ import annotations
@@ -30,14 +30,16 @@ if TYPE_CHECKING:
 
 COMMANDS_MAX: Final = 256
 BYTES_MAX: Final = 1_000_000
-"""How many bytes of commands go into one request; one command may have more. Servers take four times as
-much, and proxies let through a MiB unless they are told otherwise."""
+"""The most bytes of commands per request, which a single command may exceed.
+
+Servers accept four times as much, but proxies allow only 1 MiB by default.
+"""
 REQUESTS_MAX: Final = 4
-"""How many requests with commands are in flight at once; while they are, the next one fills."""
+"""The most command requests in flight at once. Meanwhile, new commands queue up for the next request."""
 
 
 class Result(msgspec.Struct):
-    """One answer of a request with many commands."""
+    """The result of one command in a batch response."""
 
     outcome: msgspec.Raw = msgspec.Raw()
     status: int = 200
@@ -45,36 +47,36 @@ class Result(msgspec.Struct):
 
 
 class Results(msgspec.Struct):
-    """The answers to many commands, in their order."""
+    """A batch response, with one result per command in request order."""
 
     answers: list[Result]
 
 
-class Sent(msgspec.Struct, eq=False):
-    """One command on its way to the server."""
+class PendingCommand(msgspec.Struct, eq=False):
+    """A command that is queued or in flight to the server."""
 
     kind: type[Command[Any]]
     data: bytes
-    """The command with its request id, as it travels."""
+    """The encoded command, including its request id."""
     namespace: str | None
     answer: asyncio.Future[Any]
     caller: Any = None
-    """The span in which it was asked for, if there are spans."""
+    """The context of the span that issued the command, if tracing is enabled."""
 
 
 class RequestTracing(Protocol):
-    """What opens a span around each request with commands."""
+    """The tracing interface that opens a span around each command request."""
 
     def caller(self) -> Any:
-        """The span in which we are."""
+        """Return the current span's context."""
 
     def asking(
         self, method: str, route: str, callers: Iterable[Any], *, server: str = ""
     ) -> AbstractContextManager[dict[str, str]]:
-        """The span of a request that carries commands of these callers. Yields its headers."""
+        """Open the span of a request that carries these callers' commands, and yield its trace headers."""
 
     def answered(self, status: int) -> None:
-        """The server has answered the request in whose span we are."""
+        """Record the response status on the current request span."""
 
 
 class Commands:
@@ -83,78 +85,78 @@ class Commands:
     def __init__(self, connection: Connection, tracing: RequestTracing | None) -> None:
         self._connection = connection
         self._tracing = tracing
-        self._queue: list[Sent] = []
+        self._queue: list[PendingCommand] = []
         self._senders: set[asyncio.Task[None]] = set()
         self._is_closing = False
 
     def open(self) -> None:
-        """Begin, or begin again."""
+        """Enable retries, which an earlier ``close`` has disabled."""
         self._is_closing = False
 
     async def close(self) -> None:
-        """Give every command its answer. Nothing is sent again from now on."""
+        """Wait until every pending command has a result, without retrying any more requests."""
         self._is_closing = True
         await asyncio.gather(*self._senders, return_exceptions=True)
 
     async def send(self, command: Command[Any], request_id: str, namespace: str | None) -> Any:
-        """Send a command together with the others that come up now. Returns its outcome.
+        """Send a command, batched with others that are issued at the same time, and return its result.
 
         Raises:
-            FlowFabricError: the server's refusal, or that no answer came.
+            FlowFabricError: the server refused the command or did not respond.
         """
         kind = type(command)
         body = {"operation": operation_name(kind), "command": command, "request_id": request_id}
-        sent = Sent(
+        queued = PendingCommand(
             kind, pack(body, MSGPACK), namespace, asyncio.get_running_loop().create_future(), self._caller()
         )
-        self._queue.append(sent)
+        self._queue.append(queued)
         if sum(not sender.done() for sender in self._senders) < REQUESTS_MAX:
             sender = asyncio.get_running_loop().create_task(self._send_queued())
             self._senders.add(sender)
             sender.add_done_callback(self._senders.discard)
-        return await sent.answer
+        return await queued.answer
 
     async def send_alone(self, command: Command[Any], request_id: str, namespace: str | None) -> Any:
-        """Send a command that the server may answer late, in a request of its own."""
+        """Send a long-polling command in its own request."""
         kind = type(command)
         path, key = f"/v1/commands/{operation_name(kind)}", {"Idempotency-Key": request_id}
         data = await self._post(path, pack(command, MSGPACK), key, namespace, [self._caller()], waits=True)
         return read_answer(data, result_type_of(kind))
 
     async def _send_queued(self) -> None:
-        await asyncio.sleep(0)  # an eager task factory runs this before the rest of the batch is there
+        await asyncio.sleep(0)  # an eager task factory would run this before the rest of the batch is queued
         while self._queue:
-            batch: list[Sent] = []
+            batch: list[PendingCommand] = []
             namespace, size = self._queue[0].namespace, 0
-            for sent in self._queue:
-                if sent.namespace == namespace:
-                    size += len(sent.data)
+            for queued in self._queue:
+                if queued.namespace == namespace:
+                    size += len(queued.data)
                     if batch and (size > BYTES_MAX or len(batch) == COMMANDS_MAX):
                         break
-                    batch.append(sent)
+                    batch.append(queued)
             taken = set(map(id, batch))
-            self._queue = [sent for sent in self._queue if id(sent) not in taken]
+            self._queue = [queued for queued in self._queue if id(queued) not in taken]
             await self._send(batch, namespace)
 
-    async def _send(self, batch: list[Sent], namespace: str | None) -> None:
-        """Send commands of one namespace, and give each its answer."""
-        body = pack({"commands": [msgspec.Raw(sent.data) for sent in batch]}, MSGPACK)
+    async def _send(self, batch: list[PendingCommand], namespace: str | None) -> None:
+        """Send a batch of commands from one namespace, and resolve each command's future."""
+        body = pack({"commands": [msgspec.Raw(queued.data) for queued in batch]}, MSGPACK)
         try:
-            data = await self._post("/v1/commands", body, {}, namespace, [sent.caller for sent in batch])
+            data = await self._post("/v1/commands", body, {}, namespace, [queued.caller for queued in batch])
             answers = read_answer(data, Results).answers
-            for sent, result in zip(batch, answers, strict=True):
-                _settle(sent, result)
+            for queued, result in zip(batch, answers, strict=True):
+                _settle(queued, result)
             return
-        except Exception as error:  # noqa: BLE001 - it is the answer of all that are left, or of one of them
+        except Exception as error:  # noqa: BLE001 - passed on to the unresolved commands, or narrowed down to one
             refusal = error
-        left = [sent for sent in batch if not sent.answer.done()]
-        if len(left) > 1 and _may_be_about_one(refusal):
-            half = len(left) // 2
-            await self._send(left[:half], namespace)
-            await self._send(left[half:], namespace)
+        pending = [queued for queued in batch if not queued.answer.done()]
+        if len(pending) > 1 and _may_be_caused_by_one_command(refusal):
+            half = len(pending) // 2
+            await self._send(pending[:half], namespace)
+            await self._send(pending[half:], namespace)
             return
-        for sent in left:
-            sent.answer.set_exception(refusal)
+        for queued in pending:
+            queued.answer.set_exception(refusal)
 
     async def _post(
         self,
@@ -168,45 +170,45 @@ class Commands:
     ) -> bytes:
         tracing, server = self._tracing, self._connection.url
         span = nullcontext({}) if tracing is None else tracing.asking("POST", path, callers, server=server)
-        with span as carried:
-            answer = await self._connection.request(
+        with span as trace_headers:
+            response = await self._connection.request(
                 "POST",
                 path,
                 waits=waits,
                 may_repeat=lambda: not self._is_closing,
                 on_answer=None if tracing is None else tracing.answered,
                 content=body,
-                headers={"Content-Type": MSGPACK, **headers, **bounds(namespace), **carried},
+                headers={"Content-Type": MSGPACK, **headers, **namespace_header(namespace), **trace_headers},
             )
-        return answer.content
+        return response.content
 
     def _caller(self) -> Any:
         return None if self._tracing is None else self._tracing.caller()
 
 
-def bounds(namespace: str | None) -> dict[str, str]:
-    """The header that names the only namespace which a request may see."""
+def namespace_header(namespace: str | None) -> dict[str, str]:
+    """Return the header that restricts a request to one namespace."""
     return {} if namespace is None else {"FlowFabric-Namespace": namespace}
 
 
-def _may_be_about_one(error: Exception) -> bool:
-    """Whether a request with many commands may have failed because of one of them.
+def _may_be_caused_by_one_command(error: Exception) -> bool:
+    """Return whether a batch request may have failed because of a single command.
 
-    Who we are, and whether the server can be reached, concerns all.
+    Authentication and connection errors affect all commands alike.
     """
     if isinstance(error, errors.InvalidInput):
         return not isinstance(error, errors.Unauthorized)
     return isinstance(error, errors.StoreError) and not error.retryable
 
 
-def _settle(sent: Sent, result: Result) -> None:
-    """Give a command its answer. One that cannot be read is no other's trouble."""
-    if sent.answer.done():  # whoever asked was cancelled
+def _settle(queued: PendingCommand, result: Result) -> None:
+    """Resolve a command's future. An undecodable result fails only that command."""
+    if queued.answer.done():  # the caller was cancelled
         return
     if result.problem is not None:
-        sent.answer.set_exception(error_of(result.status, result.problem))
+        queued.answer.set_exception(error_of(result.status, result.problem))
         return
     try:
-        sent.answer.set_result(read_answer(result.outcome, result_type_of(sent.kind)))
+        queued.answer.set_result(read_answer(result.outcome, result_type_of(queued.kind)))
     except errors.FlowFabricError as error:
-        sent.answer.set_exception(error)
+        queued.answer.set_exception(error)

@@ -1,9 +1,8 @@
-"""Requests to one server: where it is, who we are to it, and what is sent again.
+"""The HTTP connection to one server: its URL, authentication and retries.
 
-- A wrong address or token is refused before anything is sent.
-- Requests that wait on the server have connections of their own. However many there are, commands
-  find one.
-- A request is sent again only where that may help, a bounded number of times.
+- A malformed URL or token is rejected before anything is sent.
+- Long polls use their own connection pool, so that they can never starve commands of connections.
+- A request is retried only if that may help, and a bounded number of times.
 """
 
 from __future__ import annotations
@@ -29,12 +28,12 @@ if TYPE_CHECKING:
 
 TIMEOUT_S: Final = 60.0
 RETRY_PAUSES_S: Final = (0.1, 0.4, 1.6)
-"""How long the client waits at least before it sends a request again; after that it gives up."""
+"""The minimum pause before each retry of a request. The client gives up after the last retry."""
 RETRY_AFTER_S_MAX: Final = 5.0
-"""The longest that the client waits because a server asks for it."""
+"""The longest ``Retry-After`` delay that the client honours."""
 FOR_COMMANDS: Final = httpx.Limits(max_connections=100, max_keepalive_connections=20)
 FOR_WAITING: Final = httpx.Limits(max_connections=None, max_keepalive_connections=20)
-"""The server bounds them. A bound here would only have them wait for each other."""
+"""The pool limits for long polls. The server limits their number; a cap here would only queue them."""
 
 _VISIBLE: Final = re.compile(r"[!-~]+")
 _is_own_request: Final = ContextVar("flowfabric_own_request", default=False)
@@ -58,15 +57,16 @@ class Connection:
         return self._client is not None
 
     def open(self) -> None:
-        """Make ready. Nothing is sent yet."""
+        """Create the HTTP clients, without sending anything."""
         logging.getLogger("httpx").addFilter(_lower_own_requests)
         address = urlsplit(self.url)
         is_local = is_loopback(address.hostname or "")
         if address.scheme == "http" and not is_local:
             log.warning(
-                "what is sent to %s, tokens included, can be read on the way. Use https://.", self.url
+                "traffic to %s, tokens included, is unencrypted and can be read on the way. Use https://.",
+                self.url,
             )
-        # Loading the authorities is slow. Plain HTTP needs none, and gets a context that trusts nobody.
+        # Loading CA certificates is slow. Plain HTTP needs none, so it gets an empty trust store.
         trusted = (
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             if address.scheme == "http"
@@ -79,31 +79,33 @@ class Connection:
                 timeout=TIMEOUT_S,
                 transport=self._transport,
                 verify=trusted,
-                trust_env=not is_local,  # a proxy does not lead back to this machine
+                trust_env=not is_local,  # a proxy could not reach this machine's loopback address
                 limits=limits,
             )
             for limits in (FOR_COMMANDS, FOR_WAITING)
         )
 
     async def close(self) -> None:
-        """Let go of all connections. Doing so twice is harmless."""
+        """Close all connections. This method is idempotent."""
         clients, self._client, self._waiting_client = (self._client, self._waiting_client), None, None
         for client in clients:
             if client is not None:
                 await client.aclose()
 
     async def get(self, path: str, *fields: str, waits: bool = False, **query: str | int) -> dict[str, Any]:
-        """Ask for a document that has these fields.
+        """Fetch a JSON object and check that it has the given fields.
 
         Raises:
-            StoreUnusable: it is none of a FlowFabric server.
-            FlowFabricError: what the server answers instead, or that none came.
+            StoreUnusable: the response does not come from a FlowFabric server.
+            FlowFabricError: the server returned an error or did not respond.
         """
-        answer = await self.request("GET", path, waits=waits, params=query)
-        found = _document_of(answer)
-        if not isinstance(found, dict) or not found.keys() >= set(fields):
-            raise errors.StoreUnusable(f"What answers at {self.url} is no FlowFabric server. Check the URL.")
-        return found
+        response = await self.request("GET", path, waits=waits, params=query)
+        document = _document_of(response)
+        if not isinstance(document, dict) or not document.keys() >= set(fields):
+            raise errors.StoreUnusable(
+                f"The service at {self.url} is not a FlowFabric server. Check the URL."
+            )
+        return document
 
     async def request(
         self,
@@ -115,46 +117,50 @@ class Connection:
         on_answer: Callable[[int], None] | None = None,
         **options: Any,
     ) -> httpx.Response:
-        """Send a request, and again while that may help, a bounded number of times.
+        """Send a request, retrying a bounded number of times while that may help.
 
         Args:
-            method: that of the request.
-            path: where to.
-            waits: whether the server may answer late.
-            may_repeat: whether it may be sent again now. Commands may: their request ids make them act once.
-            on_answer: is told the status of each answer.
-            options: what ``httpx`` takes.
+            method: the HTTP method.
+            path: the request path.
+            waits: whether this is a long poll, which uses a separate connection pool.
+            may_repeat: returns whether a retry is allowed now. Request ids make commands safe to retry.
+            on_answer: a callback that receives the status of each response.
+            options: further arguments for ``httpx``.
 
         Raises:
-            FlowFabricError: what the server answers instead, or that no answer came.
+            FlowFabricError: the server returned an error or did not respond.
         """
         error: errors.FlowFabricError = errors.Unavailable("The engine was stopped.")
         pauses = list(RETRY_PAUSES_S)
-        while client := self._waiting_client if waits else self._client:  # it may be closed during a pause
+        while (
+            client := self._waiting_client if waits else self._client
+        ):  # the client may be closed during a pause
             try:
                 with _own_request():
-                    answer = await client.request(method, path, **options)
+                    response = await client.request(method, path, **options)
             except httpx.HTTPError as fault:
                 error, retry_after_s = error_of_fault(fault), 0.0
-                may_help = not isinstance(error, errors.StoreTimeout)  # that request has had its time
+                may_help = not isinstance(
+                    error, errors.StoreTimeout
+                )  # a timed-out request has used up its time
             else:
                 if on_answer is not None:
-                    on_answer(answer.status_code)
-                if answer.is_success:
-                    return answer
-                if answer.has_redirect_location:
-                    there = urlsplit(str(answer.headers["location"]))
-                    to = f"{there.scheme}://{there.hostname}"
-                    raise errors.StoreUnusable(f"{self.url} sends requests on to {to}. Use that address.")
-                body = _document_of(answer)
-                error, retry_after_s = error_of(answer.status_code, body), _retry_after_s(answer)
-                # Contention is for the caller to judge: the command may have to be another one now.
-                may_help = answer.status_code in RETRYABLE and may_succeed_later(answer.status_code, body)
+                    on_answer(response.status_code)
+                if response.is_success:
+                    return response
+                if response.has_redirect_location:
+                    location = urlsplit(str(response.headers["location"]))
+                    target = f"{location.scheme}://{location.hostname}"
+                    raise errors.StoreUnusable(f"{self.url} redirects to {target}. Use that address.")
+                body = _document_of(response)
+                error, retry_after_s = error_of(response.status_code, body), _retry_after_s(response)
+                # Contention is left to the caller, which may need to send a different command now.
+                may_help = response.status_code in RETRYABLE and may_succeed_later(response.status_code, body)
             if not (may_help and pauses and may_repeat()):
                 break
             log.debug("%s failed, sending it again: %s", path, error)
-            spread = 1 + random.random()  # noqa: S311 - spreads retries
-            await asyncio.sleep(max(pauses.pop(0) * spread, retry_after_s))
+            jitter = 1 + random.random()  # noqa: S311 - jitter, not cryptography
+            await asyncio.sleep(max(pauses.pop(0) * jitter, retry_after_s))
         raise error
 
 
@@ -168,7 +174,7 @@ def _own_request() -> Iterator[None]:
 
 
 def _lower_own_requests(record: logging.LogRecord) -> bool:
-    """Turn the INFO line that httpx logs for each of our requests into a DEBUG line. Others keep theirs."""
+    """Demote httpx's INFO line for each FlowFabric request to DEBUG. Other requests are unaffected."""
     if record.levelno != logging.INFO or not _is_own_request.get():
         return True
     record.levelno, record.levelname = logging.DEBUG, "DEBUG"
@@ -176,22 +182,22 @@ def _lower_own_requests(record: logging.LogRecord) -> bool:
 
 
 def _checked_url(text: str) -> str:
-    """The address of a server without surrounding whitespace. Credentials and queries are refused."""
+    """Validate a server URL and strip surrounding whitespace. Credentials and queries are rejected."""
     shown, rule = "", "the address of a server, such as https://flows.example"
     with suppress(ValueError, httpx.InvalidURL):
         url = urlsplit(text.strip())
         shown = f"{url.scheme}://{url.netloc.rpartition('@')[2]}{url.path}"
         if url.username is not None:
-            rule = "no user and no password: a server knows whom it serves by a token, in FF_TOKEN"
+            rule = "no user and no password: a server authenticates by the token in FF_TOKEN"
         elif url.query or url.fragment:
-            rule = "nothing behind the path of a server"
+            rule = "a server URL without a query or fragment"
         elif url.scheme in ("http", "https") and url.port != 0 and httpx.URL(shown).host:
             return shown
     raise errors.InvalidInput(field="url", value=shown and repr(shown), rule=rule)
 
 
 def _checked_token(text: str) -> str:
-    """A token without byte order mark or surrounding whitespace. The error never repeats it."""
+    """Validate a token and strip any byte-order mark and whitespace. The error never includes the token."""
     token = text.strip("\ufeff \t\r\n")
     if not _VISIBLE.fullmatch(token):
         raise errors.InvalidInput(
@@ -201,14 +207,14 @@ def _checked_token(text: str) -> str:
     return token
 
 
-def _retry_after_s(answer: httpx.Response) -> float:
-    """How long the server wants to be left alone, within bounds."""
-    text = answer.headers.get("retry-after", "")
+def _retry_after_s(response: httpx.Response) -> float:
+    """Return the response's ``Retry-After`` delay in seconds, capped at ``RETRY_AFTER_S_MAX``."""
+    text = response.headers.get("retry-after", "")
     return min(float(text), RETRY_AFTER_S_MAX) if text.isascii() and text.isdigit() else 0.0
 
 
-def _document_of(answer: httpx.Response) -> Any:
+def _document_of(response: httpx.Response) -> Any:
     try:
-        return answer.json()
+        return response.json()
     except ValueError:
         return None

@@ -1,6 +1,6 @@
-"""The engine's one entry point, over a server: the same interface, and the same answers.
+"""An engine that sends commands to a server, with the same interface and results as a local engine.
 
-It hears of changes by one long poll, which says that something happened and never what.
+It detects changes through a single long poll, which reports that a change occurred but not which.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from flowfabric.engine.event_loop import BaseEngine, OwnerLoop
 from flowfabric.engine.layers import BatchOptions, CallOptions
 from flowfabric.engine.notifications.notifier import Notifier
 from flowfabric.engine.operations.events import Subscribing
-from flowfabric.remote.commands import Commands, bounds
+from flowfabric.remote.commands import Commands, namespace_header
 from flowfabric.remote.connection import Connection
 from flowfabric.stores.base import Durability
 
@@ -39,51 +39,55 @@ R = TypeVar("R")
 WATCH_MS: Final = 20_000
 PAUSE_S: Final = 1.0
 PAUSE_S_MAX: Final = 15.0
-"""How long it waits at first, and at most, before it looks for changes again after a fault."""
-PATIENT: Final = (TailFramesArgs, TailEventsArgs, CancelFlowArgs)
-"""Commands that the server may answer late."""
+"""The initial and the maximum pause before polling for changes again after an error."""
+LONG_POLLS: Final = (TailFramesArgs, TailEventsArgs, CancelFlowArgs)
+"""The commands that the server may hold open as long polls."""
 
 log = logging.getLogger("flowfabric.remote")
 
 
 class CoreHandler:
-    """The entry point behind all layers: the way to the server."""
+    """The innermost entry point, below all layers, which sends commands to the server."""
 
     def __init__(self, engine: HttpEngine) -> None:
         self._engine = engine
 
     async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
-        """Send one command. The server knows the actor by the token."""
+        """Send one command. The server derives the actor from the token."""
         check(command)
         return await self._engine.send(command, options.get("request_id"), options.get("namespace"))
 
     async def execute_many(
         self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
     ) -> list[R | Exception]:
-        """Send many commands."""
+        """Send several commands, and return each command's result or error."""
         ids, namespace = options.get("request_ids"), options.get("namespace")
-        asked = list(zip(commands, [None] * len(commands) if ids is None else ids, strict=True))
-        tasks = [self.execute(command, request_id=given, namespace=namespace) for command, given in asked]
-        answers: list[Any] = await asyncio.gather(*tasks, return_exceptions=True)
-        for answer in answers:
-            if isinstance(answer, BaseException) and not isinstance(answer, Exception):
-                raise answer
-        return answers
+        pairs = list(zip(commands, [None] * len(commands) if ids is None else ids, strict=True))
+        tasks = [
+            self.execute(command, request_id=request_id, namespace=namespace) for command, request_id in pairs
+        ]
+        results: list[Any] = await asyncio.gather(*tasks, return_exceptions=True)
+        for result in results:
+            if isinstance(result, BaseException) and not isinstance(result, Exception):
+                raise result
+        return results
 
 
 class HttpEngine(Subscribing, BaseEngine):
-    """Executes commands through a server. What the token does not allow raises ``Unauthorized``.
+    """An engine that executes commands through a server.
+
+    Commands that the token does not permit raise ``Unauthorized``.
 
     Args:
-        url: where the server is, such as ``http://localhost:9090``.
-        token: what the server knows the caller by.
-        namespace: the namespace of commands that do not name another.
-        layers: what wraps the entry point, the innermost first.
-        transport: how requests are sent, for tests.
-        tracing: opens spans for requests.
+        url: the server's URL, such as ``http://localhost:9090``.
+        token: the API token to authenticate with.
+        namespace: the default namespace for commands.
+        layers: the layers that wrap the entry point, innermost first.
+        transport: a custom httpx transport, for tests.
+        tracing: opens a span for each request.
 
     Raises:
-        InvalidInput: the URL or the token cannot be meant so.
+        InvalidInput: the URL or the token is malformed.
     """
 
     def __init__(
@@ -108,11 +112,11 @@ class HttpEngine(Subscribing, BaseEngine):
         super().__init__(CoreHandler(self), layers)
 
     async def start(self) -> Durability:
-        """Greet the server. Returns what an acknowledged command survives there.
+        """Connect to the server, and return the durability of its store.
 
         Raises:
-            Unauthorized: the token is not known.
-            StoreError: the server cannot be reached, or is none of ours.
+            Unauthorized: the server does not accept the token.
+            StoreError: the server is unreachable or is not a FlowFabric server.
         """
         self._connection.open()
         try:
@@ -129,7 +133,7 @@ class HttpEngine(Subscribing, BaseEngine):
         return self.durability
 
     async def stop(self) -> None:
-        """Finish what is in flight and close the connections."""
+        """Wait for requests in flight, then close the connections."""
         if not self._connection.is_open or self._closing:
             return
         self._closing = True
@@ -142,35 +146,35 @@ class HttpEngine(Subscribing, BaseEngine):
         self._owner, self.durability, self._closing = None, None, False
 
     async def now(self) -> int:
-        """The clock of the server's store, in milliseconds."""
+        """Return the time on the clock of the server's store, in milliseconds."""
         return (await self.execute(ServerTimeArgs())).now_ms
 
     async def ask(self, path: str) -> bytes:
-        """Have the server do something that no command stands for. It may take as long as it needs.
+        """POST to a server route that has no command, without a timeout, and return the response body.
 
         Raises:
-            Unauthorized: the token does not allow this.
-            StoreError: no answer came.
+            Unauthorized: the token does not permit the request.
+            StoreError: the server did not respond.
         """
         self._require_running()
-        answer = await self._connection.request(
-            "POST", path, waits=True, headers=bounds(self.namespace), timeout=None
+        response = await self._connection.request(
+            "POST", path, waits=True, headers=namespace_header(self.namespace), timeout=None
         )
-        return answer.content
+        return response.content
 
     async def send(self, command: Command[R], request_id: str | None, namespace: str | None) -> R:
-        """Send a command to the server, whatever layers there are."""
+        """Send a command directly to the server, bypassing the layers."""
         self._require_running()
-        is_patient = type(command) in PATIENT
-        answer: R = await (self._commands.send_alone if is_patient else self._commands.send)(
+        is_long_poll = type(command) in LONG_POLLS
+        result: R = await (self._commands.send_alone if is_long_poll else self._commands.send)(
             command,
             request_id or f"{self._request_prefix}-{next(self._request_numbers)}",
             self.namespace if namespace is None else namespace,
         )
-        return answer
+        return result
 
     async def _watch_server(self) -> None:
-        """Wake those who wait in this process whenever something has changed on the server."""
+        """Long-poll the server, and wake this process's subscribers on every change."""
         loop = asyncio.get_running_loop()
         mark, pause_s = "", PAUSE_S
         while True:
@@ -180,7 +184,7 @@ class HttpEngine(Subscribing, BaseEngine):
                     "/v1/changes", "mark", waits=True, after=mark, wait_ms=WATCH_MS
                 )
             except errors.FlowFabricError as error:
-                self.fault_log.warn(log, f"cannot look for changes, trying again in {pause_s:.0f} s", error)
+                self.fault_log.warn(log, f"cannot poll for changes, trying again in {pause_s:.0f} s", error)
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, PAUSE_S_MAX)
                 self.notifier.publish_foreign_change()
@@ -189,7 +193,7 @@ class HttpEngine(Subscribing, BaseEngine):
             if reply["mark"] != mark:
                 mark = str(reply["mark"])
                 self.notifier.publish_foreign_change()
-            elif loop.time() - asked_at < PAUSE_S:  # something in between answers for the server
+            elif loop.time() - asked_at < PAUSE_S:  # an intermediary is answering early; avoid a busy loop
                 await asyncio.sleep(PAUSE_S)
 
     def _require_running(self) -> None:

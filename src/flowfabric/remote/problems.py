@@ -1,4 +1,4 @@
-"""Answers of a server as the errors they stand for."""
+"""Converting a server's error responses and transport failures to FlowFabric errors."""
 
 from __future__ import annotations
 
@@ -24,34 +24,36 @@ _BY_STATUS: Final[dict[int, type[errors.FlowFabricError]]] = {
     503: errors.StoreUnreachable,
     504: errors.StoreTimeout,
 }
-"""What answers without a code mean: they come from the access middleware, or from something in between."""
+"""The error for each status of a response without an error code, as the auth middleware or a proxy sends."""
 
 
 RETRYABLE: Final = frozenset({429, 502, 503, 504})
-"""Statuses after which the same request may succeed later, where the answer does not say."""
+"""The statuses that are retryable by default, when the response has no ``retryable`` field."""
 
 
 def may_succeed_later(status: int, body: Any) -> bool:
-    """Whether the same request is worth sending again. What the server says of it wins.
+    """Return whether a request is worth retrying. The response's ``retryable`` field overrides the status.
 
     >>> may_succeed_later(503, {}), may_succeed_later(503, {"retryable": False})
     (True, False)
     """
-    said = body.get("retryable") if isinstance(body, dict) else None
-    return said if isinstance(said, bool) else status in RETRYABLE
+    retryable = body.get("retryable") if isinstance(body, dict) else None
+    return retryable if isinstance(retryable, bool) else status in RETRYABLE
 
 
 def error_of(status: int, body: Any) -> errors.FlowFabricError:
-    """The error that a problem stands for.
+    """Return the error that a problem response represents.
 
-    A code that only a newer server knows is told in the details, and the class is that of its family.
+    A code from a newer server that this client does not know gets the base class of its error family, with
+    the
+    code in the details.
     """
     problem = body if isinstance(body, dict) else {}
     code = str(problem.get("code", ""))
     details = problem.get("details")
     named = {str(k): str(v) for k, v in details.items()} if isinstance(details, dict) else {}
     kind = errors.error_for_code(str(problem.get("fault", ""))) or errors.error_for_code(code)
-    # Gateways have codes too, but not the rest of a server's envelope.
+    # Gateways send codes too, but not the rest of a FlowFabric error response.
     is_from_engine = bool(code) and isinstance(details, dict) and problem.keys() >= {"error", "message"}
     if kind is None:
         kind = _family_of(status, problem) if code else _BY_STATUS.get(status, errors.StoreError)
@@ -66,13 +68,13 @@ def error_of(status: int, body: Any) -> errors.FlowFabricError:
 
 
 def from_transport(error: errors.FlowFabricError) -> errors.FlowFabricError:
-    """Mark an error as one that no engine has given as its judgement of a command."""
+    """Mark an error as coming from the transport, rather than being an engine's verdict on a command."""
     error.from_transport = True
     return error
 
 
 def _family_of(status: int, problem: dict[str, Any]) -> type[errors.FlowFabricError]:
-    """The family of an error of the engine, as the server's table of statuses has it."""
+    """Return the base error class for an unknown code, by inverting the server's table of statuses."""
     if status == HTTPStatus.NOT_FOUND:
         return errors.NotFound
     if status == HTTPStatus.TOO_MANY_REQUESTS:
@@ -85,12 +87,12 @@ def _family_of(status: int, problem: dict[str, Any]) -> type[errors.FlowFabricEr
 
 
 def error_of_fault(fault: httpx.HTTPError) -> errors.StoreError:
-    """The error for a request that got no answer. Only a refused connection surely did nothing."""
+    """Return the error for a request without a response. Only a failed connect certainly had no effect."""
     if isinstance(fault, (httpx.ConnectError, httpx.ConnectTimeout)):
-        distrust = _distrust_behind(fault)
-        if distrust is not None:
+        reason = _certificate_problem(fault)
+        if reason is not None:
             return errors.StoreUnreachable(
-                f"The server cannot be reached, because its certificate is not trusted ({distrust}). "
+                f"The server cannot be reached, because its certificate is not trusted ({reason}). "
                 "Check its URL, or name its authority in SSL_CERT_FILE."
             )
         return errors.StoreUnreachable("The server cannot be reached. Check its URL, then try again.")
@@ -99,8 +101,8 @@ def error_of_fault(fault: httpx.HTTPError) -> errors.StoreError:
     return errors.StoreUnreachable("The connection broke. Ask again with the same request id.")
 
 
-def _distrust_behind(fault: BaseException | None) -> str | None:
-    """What is wrong with the server's certificate, if that is why there is no connection."""
+def _certificate_problem(fault: BaseException | None) -> str | None:
+    """Return why the server's certificate was rejected, or None if that did not cause the failure."""
     while fault is not None:
         if isinstance(fault, ssl.SSLCertVerificationError):
             return fault.verify_message

@@ -1,8 +1,8 @@
-"""Answers of a server that is newer than this client.
+"""Decoding responses from a server that is newer than this client.
 
-A newer server may say words, send fields and have outcomes that this release does not know. Words are kept
-as they are. What else cannot be read is left out where it is one of many, or has a default; so a feed goes
-on, and a list has the rest. What was left out is logged.
+A newer server may send enum values, fields and outcomes that this release does not know. Unknown enum values
+are kept as they are. Any other unreadable value is dropped if it is an item of a collection or has a default,
+so a feed continues and a list keeps its other items. Dropped values are logged.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ _TAG: Final = "type"
 
 
 class UnknownOutcome(Outcome):
-    """An outcome that only a newer server knows. The command was carried out.
+    """An outcome from a newer server that this client does not know. The command was executed.
 
-    Its fields can be read as those of other outcomes.
+    Its fields can be read as attributes, like those of other outcomes.
     """
 
     name: str
@@ -41,10 +41,10 @@ class UnknownOutcome(Outcome):
 
 
 def read_answer(data: bytes, kind: Any) -> Any:
-    """Read an answer of type ``kind``, as far as it can be understood.
+    """Decode a response as type ``kind``, dropping the parts that this client cannot understand.
 
     Raises:
-        Unavailable: nothing of use is left.
+        Unavailable: no usable part of the response remains.
     """
     with unknown_words_kept():
         try:
@@ -52,14 +52,14 @@ def read_answer(data: bytes, kind: Any) -> Any:
         except InvalidInput as error:
             refusal = error
         try:
-            found = unpack(data, Any, MSGPACK)
+            document = unpack(data, Any, MSGPACK)
         except InvalidInput:
-            found = None
+            document = None
         while True:
-            if refusal.field == _TAG and isinstance(found, dict) and _TAG in found:
-                content = {name: value for name, value in found.items() if name != _TAG}
-                return UnknownOutcome(name=str(found[_TAG]), content=content)
-            if not _leave_out(found, refusal.field):
+            if refusal.field == _TAG and isinstance(document, dict) and _TAG in document:
+                content = {name: value for name, value in document.items() if name != _TAG}
+                return UnknownOutcome(name=str(document[_TAG]), content=content)
+            if not _drop_value(document, refusal.field):
                 unreadable = Unavailable(
                     f"The server's answer cannot be understood ({refusal.field}: {refusal.rule}). Install "
                     "its version of flowfabric here, too, or check the proxy in front of it."
@@ -67,33 +67,33 @@ def read_answer(data: bytes, kind: Any) -> Any:
                 raise from_transport(unreadable) from refusal
             _warn_once(re.sub(r"\d+", "", refusal.field), refusal.rule)
             try:
-                return unpack(pack(found, MSGPACK), kind, MSGPACK)
+                return unpack(pack(document, MSGPACK), kind, MSGPACK)
             except InvalidInput as error:
                 refusal = error
 
 
-def _leave_out(found: Any, field: str) -> bool:
-    """Take out what a path such as ``events[3].tags`` names, or the nearest thing around it that is there.
+def _drop_value(node: Any, field: str) -> bool:
+    """Delete the value at a path such as ``events[3].tags``, or its nearest existing ancestor.
 
     Returns:
-        Whether something was taken out. It is not if the path is the whole answer.
+        Whether a value was deleted. The root of the response is never deleted.
     """
-    parent, place = None, None
+    parent, key = None, None
     for number, name in _STEP.findall(field):
         step = int(number) if number else name
         try:
-            below = found[step]
+            child = node[step]
         except (KeyError, IndexError, TypeError):
             break
-        parent, place, found = found, step, below
-    if parent is None or place is None:
+        parent, key, node = node, step, child
+    if parent is None or key is None:
         return False
-    del parent[place]
+    del parent[key]
     return True
 
 
 @lru_cache(maxsize=256)
-def _warn_once(where: str, what: str) -> None:
+def _warn_once(path: str, reason: str) -> None:
     log.warning(
-        "left out of the server's answers: %s (%s). Is the server newer than this client?", where, what
+        "left out of the server's answers: %s (%s). Is the server newer than this client?", path, reason
     )
