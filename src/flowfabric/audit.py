@@ -1,10 +1,10 @@
-"""The auditor: reads a whole store, live and without changing anything, and says what is wrong.
+"""The auditor, which checks the invariants of a whole store while it is live, without modifying it.
 
-It recomputes from the records what else must be there, and compares: the index rows both ways, the
-attempts, the waitpoints, the signals, the frames and the events. Everything is read in pages of
-bounded size, and the records of a page are checked concurrently, so that a server gets their reads in
-batches. A store in use changes while it is read, so whatever looks wrong is looked at again,
-and counts only when the record at fault has not changed in between and looks wrong in the same way.
+It recomputes from the records what else must exist, and compares: index rows (in both directions), attempts,
+waitpoints, signals, frames and events. Everything is read in pages of bounded size, and the records of a page
+are checked concurrently, so that a database server receives their reads in batches. A live store changes
+while it is read, so each apparent violation is checked again. It is reported only if the record has not
+changed in between and shows the same violation.
 """
 
 from __future__ import annotations
@@ -66,20 +66,20 @@ T = TypeVar("T")
 
 PAGE: Final = 200
 LARGE_PAGE: Final = 50
-"""How many payloads are read, and how many records are checked, at once: they must fit into memory."""
+"""The number of payloads read, or records checked, at once. It is small so that they fit in memory."""
 ROWS_KEPT_MAX: Final = 50_000
-"""So many index rows are remembered from the scan, which saves asking the store for each."""
-LOOKS_MAX: Final = 3
+"""The most index rows cached from the scan, which saves a store lookup for each."""
+CHECKS_MAX: Final = 3
 VIOLATIONS_MAX: Final = 1_000
-"""A report does not grow beyond this; ``complete`` says whether it had to stop."""
+"""The most violations in a report. ``AuditReport.complete`` is false if the audit stopped at this limit."""
 
 
 class AuditReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What an audit found."""
+    """The result of an audit."""
 
     violations: tuple[Violation, ...]
     checked: dict[str, int]
-    """How many records of each kind, and how many index rows, were looked at."""
+    """The number of records checked, by kind, and the number of index rows checked, under ``row``."""
     complete: bool = True
 
 
@@ -89,13 +89,13 @@ async def audit(
     """Check every invariant of a store.
 
     Args:
-        engine: a running engine over the store.
-        namespace: look only at what belongs to this namespace.
-        progress: is called after each page with how many index rows and how many records were checked so far.
+        engine: a running engine on the store.
+        namespace: check only the data of this namespace.
+        progress: a callback that receives, after each page, the numbers of index rows and records checked.
 
     Raises:
-        StoreError: the store failed; nothing is said about its content then.
-        Unavailable: the engine is behind a server, which does not give the store itself away.
+        StoreError: the store failed, so the audit has no result.
+        Unavailable: the engine uses a server, which gives no direct access to its store.
     """
     store: Store | None = getattr(engine, "store", None)
     if store is None:
@@ -106,7 +106,7 @@ async def audit(
             rows = auditor.checked["row"]
             progress(rows, auditor.checked.total() - rows)
     return AuditReport(
-        violations=tuple(auditor.found[:VIOLATIONS_MAX]),
+        violations=tuple(auditor.violations[:VIOLATIONS_MAX]),
         checked=dict(auditor.checked),
         complete=not auditor.full,
     )
@@ -116,18 +116,18 @@ class _Auditor:
     def __init__(self, store: Store, namespace: str | None) -> None:
         self.store = store
         self.namespace = namespace
-        self.found: list[Violation] = []
+        self.violations: list[Violation] = []
         self.checked: Counter[str] = Counter()
         self._rows_seen: set[IndexRow] = set()
 
     @property
     def full(self) -> bool:
-        return len(self.found) >= VIOLATIONS_MAX
+        return len(self.violations) >= VIOLATIONS_MAX
 
     async def pages(self) -> AsyncIterator[None]:
         """Check the index rows and then the records, and yield after each page."""
         async for rows in _pages(scan.all_rows(self.store), PAGE):
-            await self._look_at_rows(rows)
+            await self._audit_rows(rows)
             if len(self._rows_seen) < ROWS_KEPT_MAX:
                 self._rows_seen.update(rows)
             yield
@@ -136,64 +136,67 @@ class _Auditor:
         async for keys in scan.key_pages(self.store):
             known = [key for key in keys if kind_of(key) in RECORD_TYPES]
             large = [key for key in known if RECORD_TYPES[kind_of(key)].LARGE]
-            await self._look_at_records(sorted(set(known).difference(large)))
+            await self._audit_records(sorted(set(known).difference(large)))
             for start in range(0, len(large), LARGE_PAGE):
-                await self._look_at_records(large[start : start + LARGE_PAGE])
+                await self._audit_records(large[start : start + LARGE_PAGE])
             yield
             if self.full:
                 return
 
-    # A page at a time. Only what does not pass at first sight is read again by itself.
+    # Checking a page at a time. Only items that fail the first check are read again individually.
 
-    async def _look_at_records(self, keys: list[Key]) -> None:
+    async def _audit_records(self, keys: list[Key]) -> None:
         records = await self._load(keys)
         owner_ids = {key: checks.owner_id(record) for key, record in records.items()}
         records |= await self._load(
-            {key_for(Execution, one) for one in owner_ids.values() if one} - records.keys()
+            {key_for(Execution, owner_id) for owner_id in owner_ids.values() if owner_id} - records.keys()
         )
 
-        async def look(key: Key) -> list[Violation]:
+        async def check(key: Key) -> list[Violation]:
             if key in owner_ids:
                 record = records[key]
                 owner = records.get(key_for(Execution, owner_ids[key] or "")) or await self._owner(record)
-                if not self._concerns(record, owner):
+                if not self._is_in_scope(record, owner):
                     return []
                 if not await self._check_record(record, owner):
                     self.checked[kind_of(key)] += 1
                     return []
-            return await self._look(key)
+            return await self._audit_record(key)
 
-        await self._look_at_each(keys, look)
+        await self._audit_each(keys, check)
 
-    async def _look_at_rows(self, rows: list[IndexRow]) -> None:
+    async def _audit_rows(self, rows: list[IndexRow]) -> None:
         keys = [key for key in map(checks.owner_key, rows) if not RECORD_TYPES[kind_of(key)].LARGE]
         owners = (await self._load(keys)).values()
-        derived = {row for owner in owners if self._concerns(owner, None) for row in _rows_or_none(owner)}
+        derived = {row for owner in owners if self._is_in_scope(owner, None) for row in _rows_or_none(owner)}
         self.checked.update("row" for row in rows if row in derived)
-        await self._look_at_each([row for row in rows if row not in derived], self._look_at_row)
+        await self._audit_each([row for row in rows if row not in derived], self._audit_row)
 
-    async def _look_at_each(
-        self, items: list[T], look: Callable[[T], Coroutine[Any, Any, list[Violation]]]
+    async def _audit_each(
+        self, items: list[T], check: Callable[[T], Coroutine[Any, Any, list[Violation]]]
     ) -> None:
         for start in range(0, len(items), LARGE_PAGE):
-            for violations in await scan.read_all(self.store, map(look, items[start : start + LARGE_PAGE])):
-                self.found += violations
+            for violations in await scan.read_all(self.store, map(check, items[start : start + LARGE_PAGE])):
+                self.violations += violations
 
     async def _load(self, keys: Iterable[Key]) -> dict[Key, Any]:
-        """The records that exist and can be read. A damaged one is reported where it is looked at itself."""
-        wanted, found = list(dict.fromkeys(keys)), dict[Key, Any]()
+        """Load the records that exist and are readable.
+
+        A corrupt record is reported when it is checked itself.
+        """
+        wanted, records = list(dict.fromkeys(keys)), dict[Key, Any]()
         for start in range(0, len(wanted), PAGE):
             page = wanted[start : start + PAGE]
             try:
-                found |= {key: record for key, _, record in (await self.store.load(page)).rows}
+                records |= {key: record for key, _, record in (await self.store.load(page)).rows}
             except errors.StoreCorrupt:
                 for key in page if len(page) > 1 else ():
-                    found |= await self._load([key])
-        return {key: found[key] for key in wanted if found.get(key)}
+                    records |= await self._load([key])
+        return {key: records[key] for key in wanted if records.get(key)}
 
     async def _by_id(self, kind: type[AnyRecord], ids: Iterable[str]) -> dict[str, AnyRecord]:
-        found = await self._load(key_for(kind, identity) for identity in ids)
-        return {key.partition("/")[2]: record for key, record in found.items()}
+        records = await self._load(key_for(kind, identity) for identity in ids)
+        return {key.partition("/")[2]: record for key, record in records.items()}
 
     async def _find(self, kind: type[AnyRecord], identity: str) -> AnyRecord | None:
         return (await self._by_id(kind, [identity])).get(identity)
@@ -204,18 +207,18 @@ class _Auditor:
     async def _all(self, kind: type[AnyRecord], owner: str) -> tuple[AnyRecord, ...]:
         return tuple((await self._load(await self._keys_of(kind, owner))).values())
 
-    # Looking at one record, again if it changes meanwhile
+    # Checking one record, and again if it changes meanwhile
 
-    async def _look(self, key: Key) -> list[Violation]:
+    async def _audit_record(self, key: Key) -> list[Violation]:
         seen = None
-        for _ in range(LOOKS_MAX):  # of a record that never stands still nothing can be said
+        for _ in range(CHECKS_MAX):  # a record that keeps changing cannot be judged
             try:
                 [(_, version, record)] = (await self.store.load([key])).rows
             except errors.StoreCorrupt as error:
                 detail = f"cannot be read: {type(error).__name__}"
                 version, violations = -1, [Violation(invariant="readable", subject=key, detail=detail)]
             else:
-                if record is None or not self._concerns(record, owner := await self._owner(record)):
+                if record is None or not self._is_in_scope(record, owner := await self._owner(record)):
                     return []
                 violations = await self._check_record(record, owner)
             if not violations or (version, violations) == seen:
@@ -227,35 +230,37 @@ class _Auditor:
         return violations
 
     async def _check_record(self, record: Record, owner: Execution | None) -> list[Violation]:
-        found: list[Finding] = []
+        findings: list[Finding] = []
         if owner is None and checks.owner_id(record) is not None and not await self._is_being_removed(record):
-            found.append(("no_orphans", "its execution is gone"))
-        match record:  # of what is being removed, most is gone already
+            findings.append(("no_orphans", "its execution is gone"))
+        match record:  # skip records being removed, since most of their data is already gone
             case Execution(removing_since=None):
-                found += checks.check_all(checks.INVARIANTS, await self._held(record))
+                findings += checks.check_all(checks.INVARIANTS, await self._load_execution_data(record))
             case Flow(removing_since=None):
-                found += checks.check_all(checks.FLOW_INVARIANTS, await self._held_flow(record))
+                findings += checks.check_all(checks.FLOW_INVARIANTS, await self._load_flow_data(record))
             case Reservation():
-                found += checks.check_reservation(record, owner, await self.store.now())
+                findings += checks.check_reservation(record, owner, await self.store.now())
             case Keyring():
-                found += checks.check_keyring(record)
+                findings += checks.check_keyring(record)
             case Budget():
                 usage = await self._find(BudgetUsage, record.identity)
                 ledgers = await self._all(BudgetLedger, f"{record.identity}/{record.period}")
-                found += checks.check_budget(record, usage, ledgers)
+                findings += checks.check_budget(record, usage, ledgers)
             case QuotaPolicy():
                 admissions = len(await self._keys_of(Admission, record.identity))
-                found += checks.check_quota(record, admissions, await self._all(QuotaWindow, record.identity))
+                findings += checks.check_quota(
+                    record, admissions, await self._all(QuotaWindow, record.identity)
+                )
             case WorkerRegistration():
-                found += checks.check_worker(record)
+                findings += checks.check_worker(record)
             case StreamMeta() if owner is not None:
-                found += await self._check_stream(record, owner)
+                findings += await self._check_stream(record, owner)
         unseen = sorted(row for row in _rows_or_none(record) if row not in self._rows_seen)
-        found += [checks.missing_row(row) for row in unseen if not await self._has_row(row)]
-        return [Violation(invariant=name, subject=record.key, detail=detail) for name, detail in found]
+        findings += [checks.missing_row(row) for row in unseen if not await self._has_row(row)]
+        return [Violation(invariant=name, subject=record.key, detail=detail) for name, detail in findings]
 
     async def _is_being_removed(self, record: Record) -> bool:
-        """Whether a flow goes whose members went before their places."""
+        """Return whether this is a member record of a flow being removed, which can outlive its execution."""
         if not isinstance(record, FlowMember):
             return False
         flow = await self._find(Flow, flow_identity(record.flow_id))
@@ -267,13 +272,13 @@ class _Auditor:
         execution_id = record.execution_id if isinstance(record, Reservation) else checks.owner_id(record)
         return None if execution_id is None else await self._find(Execution, execution_id)
 
-    def _concerns(self, record: Record, owner: Execution | None) -> bool:
-        """Whether the record belongs to the namespace that is audited."""
+    def _is_in_scope(self, record: Record, owner: Execution | None) -> bool:
+        """Return whether the record belongs to the audited namespace."""
         return self.namespace in (None, getattr(owner or record, "namespace", None))
 
-    # Everything about one execution
+    # Loading all data of one execution or flow
 
-    async def _held(self, execution: Execution) -> Held:
+    async def _load_execution_data(self, execution: Execution) -> Held:
         own = execution.execution_id
         events = latest_life([stored.event async for stored in scan.all_events(self.store, own)])
         suspension_id = execution.suspension_id or execution.resumed_suspension_id
@@ -294,14 +299,14 @@ class _Auditor:
             ),
         )
 
-    async def _held_flow(self, flow: Flow) -> HeldFlow:
+    async def _load_flow_data(self, flow: Flow) -> HeldFlow:
         progress = await self._find(FlowProgress, flow.identity)
 
         def derived(record_type: type[Any]) -> dict[str, Any]:
             return {} if progress is None else derive(flow, progress, record_type)
 
-        places = [f"{flow.identity}/{place}" for place in range(flow.node_count)]
-        members = list(map((derived(FlowMember) | await self._by_id(FlowMember, places)).get, places))
+        identities = [f"{flow.identity}/{index}" for index in range(flow.node_count)]
+        members = list(map((derived(FlowMember) | await self._by_id(FlowMember, identities)).get, identities))
         ids = [member.execution_id for member in members if member is not None]
         edges = [*derived(Edge).values(), *await self._all(Edge, flow.identity)]
         return HeldFlow(
@@ -313,12 +318,12 @@ class _Auditor:
             groups=derived(EdgeGroup) | await self._by_id(EdgeGroup, ids),
             edges={edge.edge_id: edge for edge in edges},
             with_messages=frozenset(
-                [found for found in (*ids, flow.identity) if await self._keys_of(Message, found)]
+                [owner_id for owner_id in (*ids, flow.identity) if await self._keys_of(Message, owner_id)]
             ),
         )
 
     async def _log_reaches_back_to(self, at_ms: int) -> bool:
-        """Whether no event since this instant has been trimmed, as far as is certain."""
+        """Return whether it is certain that no event since this instant has been trimmed."""
         trimmed = await self.store.trimmed_events()
         oldest = await self.store.read_events(trimmed, limit=1) if trimmed else []
         return not trimmed or any(stored.event.at_ms < at_ms for stored in oldest)
@@ -335,11 +340,11 @@ class _Auditor:
             in_order = in_order and strictly and all(position <= newest for position in positions[-1:])
         return checks.check_stream(stream, owner, counts, in_order=in_order)
 
-    # Index rows, both ways
+    # Checking index rows, in both directions
 
     async def _has_row(self, row: IndexRow) -> bool:
         index, scope, sort, member = row
-        # Just before the member: nearly always the row itself is the first that follows.
+        # Start just before the member, so that the row is nearly always the first result.
         after = (sort, member[:-1])
         while page := await self.store.read_index(index, scope, after=after, upto=sort, limit=PAGE):
             if (sort, member) in page:
@@ -349,13 +354,13 @@ class _Auditor:
             after = page[-1]
         return False
 
-    async def _look_at_row(self, row: IndexRow) -> list[Violation]:
+    async def _audit_row(self, row: IndexRow) -> list[Violation]:
         key = checks.owner_key(row)
-        for _ in range(LOOKS_MAX):
+        for _ in range(CHECKS_MAX):
             owner = (await self._load([key])).get(key)
             if row[0] in checks.SUSPENSION_INDEXES and owner is not None:
                 owner = await self._find(Suspension, f"{owner.execution_id}/{owner.suspension_id}")
-            if owner is not None and not self._concerns(owner, await self._owner(owner)):
+            if owner is not None and not self._is_in_scope(owner, await self._owner(owner)):
                 return []
             if owner is None and self.namespace is not None and not checks.in_namespace(row, self.namespace):
                 return []
@@ -382,4 +387,4 @@ def _rows_or_none(record: Record) -> Iterable[IndexRow]:
     try:
         return index_rows(record)
     except (AssertionError, KeyError):
-        return ()  # an illegal state, which is reported as such, has no rows to compare with
+        return ()  # an illegal state is reported separately, and has no rows to compare

@@ -21,11 +21,11 @@ def test_a_file_is_read_in_the_encoding_that_it_names(tmp_path: Path, encoding: 
 @pytest.mark.parametrize(
     ("data", "told"),
     [
-        (("a = 1\n" + TEXT).encode("cp1252"), "line 2 is no text in UTF-8. Save it as UTF-8"),
-        (TEXT.encode("utf-16-le"), "has NUL bytes, as UTF-16 has"),
-        (b"\xff\xfea", "line 1 is no text in UTF-16"),
+        (("a = 1\n" + TEXT).encode("cp1252"), "line 2 is not valid UTF-8. Save it as UTF-8"),
+        (TEXT.encode("utf-16-le"), "has NUL bytes and looks like UTF-16"),
+        (b"\xff\xfea", "line 1 is not valid UTF-16"),
         (b"a = 1\nb\n", "at line 2"),
-        (b"\r\n ", "is empty, as a full disk or a failed template leaves it"),
+        (b"\r\n ", "is empty, perhaps because of a full disk or a failed template"),
     ],
 )
 def test_what_is_wrong_with_a_file_is_said_with_its_name_and_line(

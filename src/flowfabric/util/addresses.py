@@ -1,4 +1,4 @@
-"""Where an address leads: out of this machine, where others can read along, or not."""
+"""Distinguishing loopback addresses from those whose traffic leaves this machine and can be intercepted."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import ipaddress
 
 
 def is_loopback(host: str) -> bool:
-    """Whether what is sent to this host stays on this machine.
+    """Return whether traffic to this host stays on this machine.
 
-    A name other than ``localhost`` may lead anywhere, so it counts as another machine.
+    Any host name other than ``localhost`` could resolve to anything, so it counts as remote.
 
     >>> is_loopback("127.0.0.2"), is_loopback("::1"), is_loopback("localhost"), is_loopback("db.example")
     (True, True, True, False)

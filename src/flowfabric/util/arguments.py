@@ -1,6 +1,6 @@
-"""What callers pass, checked where it comes in.
+"""Validation of the arguments that users pass to the API.
 
-Each refusal names the argument, what it was, and what to write instead.
+Each error names the argument, its value, and the values that are accepted.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ SHOWN_CHARS = 64
 def milliseconds(
     duration: timedelta | float | None, name: str = "duration", *, may_be_zero: bool = True
 ) -> int | None:
-    """A duration in milliseconds; numbers are seconds.
+    """Convert a timedelta or a number of seconds to milliseconds.
 
     Raises:
-        InvalidInput: it is none, or less than nothing.
+        InvalidInput: the value is not a duration, is negative, or is zero where that is not allowed.
     """
     if duration is None:
         return None
@@ -32,37 +32,37 @@ def milliseconds(
     least_ms = 0 if may_be_zero else 1
     if type(seconds) in (int, float) and 0 <= seconds < math.inf and round(seconds * 1_000) >= least_ms:
         return round(seconds * 1_000)
-    least = "0 or more" if may_be_zero else "above 0; a policy without one leaves it out"
+    least = "0 or more" if may_be_zero else "above 0; omit the option to have none"
     raise refusal(name, duration, f"seconds or a timedelta, {least}")
 
 
 def delay_ms(duration: timedelta | float | None) -> int | None:
-    """How long work is to wait, in milliseconds; what should have begun already begins now.
+    """Convert a delay to milliseconds, treating a negative delay as zero.
 
     Raises:
-        InvalidInput: it is no duration.
+        InvalidInput: the value is not a duration.
     """
-    found = seconds(duration, "delay")
-    return None if found is None else milliseconds(max(found, 0.0), "delay")
+    delay_s = seconds(duration, "delay")
+    return None if delay_s is None else milliseconds(max(delay_s, 0.0), "delay")
 
 
 def seconds(duration: timedelta | float | None, name: str) -> float | None:
-    """A time to wait in seconds; what is less than nothing is over at once.
+    """Convert a timeout to seconds. A negative value is allowed and means that the time is already up.
 
     Raises:
-        InvalidInput: it is no time.
+        InvalidInput: the value is not a duration.
     """
-    found = duration.total_seconds() if isinstance(duration, timedelta) else duration
-    if found is None or type(found) in (int, float):
-        return found
+    value = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if value is None or type(value) in (int, float):
+        return value
     raise refusal(name, duration, "seconds or a timedelta")
 
 
 def instant_ms(moment: datetime | None, name: str) -> int | None:
-    """An instant in milliseconds.
+    """Convert a datetime to milliseconds since the epoch.
 
     Raises:
-        InvalidInput: it is none, or has no zone: then it would be another one on each host.
+        InvalidInput: the value is not a datetime, or is naive and would mean a different time on each host.
     """
     if moment is None:
         return None
@@ -75,29 +75,29 @@ def instant_ms(moment: datetime | None, name: str) -> int | None:
     return round(moment.timestamp() * 1_000)
 
 
-def names(given: Iterable[str] | None, name: str) -> tuple[str, ...]:
-    """Several names. One text is a mistake: it would be taken for its letters.
+def names(values: Iterable[str] | None, name: str) -> tuple[str, ...]:
+    """Validate a collection of names. A single string is rejected, as it would be split into characters.
 
     Raises:
-        InvalidInput: it is no collection of texts.
+        InvalidInput: the value is not a collection of strings.
     """
-    if given is None:
+    if values is None:
         return ()
-    if isinstance(given, (str, bytes)) or not isinstance(given, Iterable):
-        example = given if isinstance(given, str) else "one"
-        raise refusal(name, given, f"a list of names, such as [{example!r}]")
-    found = tuple(given)
-    for one in found:
-        if not isinstance(one, str):
-            raise refusal(name, one, "a list of names, each of them a str")
-    return found
+    if isinstance(values, (str, bytes)) or not isinstance(values, Iterable):
+        example = values if isinstance(values, str) else "one"
+        raise refusal(name, values, f"a list of names, such as [{example!r}]")
+    items = tuple(values)
+    for item in items:
+        if not isinstance(item, str):
+            raise refusal(name, item, "a list of names, each of them a str")
+    return items
 
 
 def require(value: Any, kind: Any, name: str, rule: str) -> None:
-    """Refuse a value that is not of a type, whose limits count.
+    """Validate a value against a type, including the type's constraints.
 
     Raises:
-        InvalidInput: it is not.
+        InvalidInput: the value does not match.
     """
     try:
         msgspec.convert(value, kind)
@@ -105,27 +105,27 @@ def require(value: Any, kind: Any, name: str, rule: str) -> None:
         raise refusal(name, value, rule) from None
 
 
-def amounts(given: Mapping[str, int] | None, name: str) -> dict[str, int]:
-    """How much of which dimension.
+def amounts(values: Mapping[str, int] | None, name: str) -> dict[str, int]:
+    """Validate a mapping of budget dimensions to amounts.
 
     Raises:
-        InvalidInput: it is something else, or an amount is no whole number.
+        InvalidInput: the value is not a mapping, or an amount is not an integer.
     """
-    if given is None:
+    if values is None:
         return {}
-    if not isinstance(given, Mapping):
-        raise refusal(name, given, 'amounts by their dimension, such as {"tokens": 1000}')
-    for dimension, amount in given.items():
+    if not isinstance(values, Mapping):
+        raise refusal(name, values, 'amounts by their dimension, such as {"tokens": 1000}')
+    for dimension, amount in values.items():
         if type(amount) is not int:
             raise refusal(f"{name}[{dimension!r}]", amount, "a whole number")
-    return dict(given)
+    return dict(values)
 
 
 def require_known(options: Collection[str], known: Collection[str]) -> None:
-    """Refuse options that there are not, which would be left out without a word.
+    """Reject unknown options, which would otherwise be ignored silently.
 
     Raises:
-        TypeError: there is one; the message has the nearest name that there is.
+        TypeError: an option is unknown. The message suggests the closest valid name.
     """
     for name in options:
         if name not in known:
@@ -135,7 +135,7 @@ def require_known(options: Collection[str], known: Collection[str]) -> None:
 
 
 def refusal(name: str, value: Any, rule: str) -> InvalidInput:
-    """The error for an argument that breaks a rule."""
+    """Build the ``InvalidInput`` error for an argument that breaks a rule."""
     shown = repr(value)
     if len(shown) > SHOWN_CHARS:
         shown = shown[:SHOWN_CHARS] + "…"

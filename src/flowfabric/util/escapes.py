@@ -6,7 +6,7 @@ import re
 from typing import Final
 
 _CONTROLS: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-"""Control characters but the tab, line separators, bidirectional overrides, and lone surrogates."""
+"""Control characters other than tab, plus line separators, bidirectional overrides and lone surrogates."""
 
 
 def escape_line(text: str) -> str:
@@ -15,11 +15,11 @@ def escape_line(text: str) -> str:
     >>> print(escape_line("red \x1b[31m\n"))
     red \x1b[31m\n
     """
-    return _CONTROLS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+    return _CONTROLS.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
 def escape_lines(text: str) -> str:
-    """The same for a text whose line feeds are ours."""
+    """Escape each line of a text, keeping its line feeds. Use it only where the line feeds are trusted."""
     return "\n".join(map(escape_line, text.split("\n")))
 
 
@@ -29,4 +29,4 @@ def escape_json(document: str) -> str:
     >>> print(escape_json('"\x9b31m"'))
     "\u009b31m"
     """
-    return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", document)
+    return _CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", document)

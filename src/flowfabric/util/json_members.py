@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class _Repeated(Exception):
-    """Carries a repeated name out of the decoder."""
+    """Raised inside the JSON decoder to report a repeated member name."""
 
 
 def repeated_member(data: bytes, decoded: Any) -> str | None:
@@ -39,7 +39,7 @@ def repeated_member(data: bytes, decoded: Any) -> str | None:
 
 
 def unknown_member(decoded: Any, value: Any) -> str | None:
-    """Return the path of a member of decoded JSON that the struct read from it has no field for, or None.
+    """Return the path of a JSON member for which the struct decoded from it has no field, or None.
 
     >>> class Point(msgspec.Struct):
     ...     x: int
@@ -67,7 +67,7 @@ def unknown_member(decoded: Any, value: Any) -> str | None:
 
 
 def _holds_structs(items: Iterable[Any]) -> bool:
-    """Judge by the first item, so that a user's payload is never walked."""
+    """Return whether the first item is a struct. The rest is skipped, to avoid walking user payloads."""
     return isinstance(next(iter(items), None), msgspec.Struct)
 
 

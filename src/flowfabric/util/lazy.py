@@ -1,4 +1,4 @@
-"""Packages that load their modules when something of them is asked for first."""
+"""Lazy loading for packages that import their modules on first attribute access."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ if TYPE_CHECKING:
 
 
 def load_name(package: str, name: str, modules: Iterable[str]) -> Any:
-    """What a package offers by this name.
+    """Import and return an attribute of a lazily loaded package.
 
     Args:
-        package: the package's own name.
-        name: what is asked for, which may also be a module that nobody has imported yet.
-        modules: those of the package where it may be, each after the ones that it loads.
+        package: the package's name.
+        name: the attribute, which may also be a submodule that has not been imported yet.
+        modules: the submodules to search in order, each listed after the submodules that it imports.
 
     Raises:
-        AttributeError: there is no such name.
+        AttributeError: the package has no such attribute or submodule.
     """
     for module in modules:
-        found = import_module(f"{package}.{module}")
-        if hasattr(found, name):
-            return getattr(found, name)
+        candidate = import_module(f"{package}.{module}")
+        if hasattr(candidate, name):
+            return getattr(candidate, name)
     try:
         return import_module(f"{package}.{name}")
     except ModuleNotFoundError as missing:

@@ -1,4 +1,4 @@
-"""The text form of server-sent events."""
+"""The wire format of server-sent events."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 END: Final = "end"
-"""The place behind everything of a stream that is over."""
+"""The cursor that marks the end of a finished stream."""
 
 
 class Message(msgspec.Struct, frozen=True):
-    """One thing to tell: its name, its content, and the place behind it."""
+    """A server-sent event: its name, its data, and the cursor from which to resume after it."""
 
     name: str
     content: Any
@@ -22,7 +22,7 @@ class Message(msgspec.Struct, frozen=True):
 
 
 def encoded(messages: Iterable[Message]) -> bytes:
-    """Messages as they are sent. JSON has no line breaks, so each content is one line.
+    """Encode messages for sending. Compact JSON has no line breaks, so each message has one data line.
 
     >>> encoded([Message("state", {"a": 1}, "7")]).decode().splitlines()
     ['id: 7', 'event: state', 'data: {"a":1}', '']
@@ -36,9 +36,9 @@ def encoded(messages: Iterable[Message]) -> bytes:
     return b"".join(parts)
 
 
-def heartbeat(place: str) -> bytes:
-    """A sign of life. It has no content, so clients take over the place and tell nobody."""
-    return b": heartbeat\nid: %s\n\n" % _line(place)
+def heartbeat(cursor: str) -> bytes:
+    """Encode a keep-alive. It has no data, so clients update their cursor without dispatching an event."""
+    return b": heartbeat\nid: %s\n\n" % _line(cursor)
 
 
 def _line(text: str) -> bytes:

@@ -1,7 +1,8 @@
-"""Text files as people save them: with or without a byte-order mark, by editors, shells and spreadsheets.
+"""Reading text files as editors, shells and spreadsheets save them, with or without a byte-order mark.
 
-Every file that a person writes for us is read here: settings, tokens, payloads. What a file says of its
-own encoding is believed. Nothing else is guessed: the message names the file, the line, and what to do.
+All user-written files are read here: settings, tokens and payloads. A byte-order mark is trusted, and no
+other
+encoding than UTF-8 is guessed. Errors name the file, the line and the fix.
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ TOML_BYTES_MAX: Final = 1_024 * 1_024
 _DEEP_KEY: Final = re.compile(
     r"""^[ \t\[]*(?:(?:[\w-]+|"[^"\n]*"|'[^'\n]*')[ \t]*\.[ \t]*){32}""", re.MULTILINE
 )
-"""The parser's time and memory grow with the square of the parts of a dotted key."""
+"""Matches very long dotted keys, on which the TOML parser needs quadratic time and memory."""
 _TOO_DEEP: Final = "is nested too deeply. Write plain values, and lists of them"
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # before the mark of UTF-16, with which it begins
+    (codecs.BOM_UTF32_LE, "utf-32"),  # must precede the UTF-16 mark, which is a prefix of it
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
@@ -31,19 +32,19 @@ _MARKS: Final = (
 
 
 def read_text(path: str | Path) -> str:
-    """The text in a file.
+    """Read and decode a text file.
 
     Raises:
-        InvalidInput: it cannot be read, or is no text that says its encoding.
+        InvalidInput: the file cannot be read, or is neither UTF-8 nor marked with its encoding.
     """
     return decode_text(read_bytes(path), path)
 
 
 def read_bytes(path: str | Path, size: int = -1) -> bytes:
-    """The bytes of a file, or its first ``size`` ones.
+    """Read a file's bytes, or only the first ``size`` of them.
 
     Raises:
-        InvalidInput: it cannot be read.
+        InvalidInput: the file cannot be read.
     """
     try:
         with Path(path).open("rb") as file:
@@ -53,30 +54,32 @@ def read_bytes(path: str | Path, size: int = -1) -> bytes:
 
 
 def decode_text(data: bytes, source: str | Path) -> str:
-    """The text that these bytes stand for.
+    """Decode bytes according to their byte-order mark, or as UTF-8 if they have none.
 
     Args:
-        data: what was read.
-        source: where from, for the message.
+        data: the bytes to decode.
+        source: the file's name, for error messages.
 
     Raises:
-        InvalidInput: they are not UTF-8, and do not say what else they are.
+        InvalidInput: the bytes are not valid in that encoding.
     """
     encoding = next((encoding for mark, encoding in _MARKS if data.startswith(mark)), "utf-8")
     if encoding.startswith("utf-8") and b"\0" in data:
-        raise wrong_file(source, "has NUL bytes, as UTF-16 has, and does not say so. Save it as UTF-8")
+        raise wrong_file(
+            source, "has NUL bytes and looks like UTF-16 without a byte-order mark. Save it as UTF-8"
+        )
     try:
         return data.decode(encoding)
     except UnicodeDecodeError as error:
-        line, meant = data.count(b"\n", 0, error.start) + 1, encoding.removesuffix("-sig").upper()
-        raise wrong_file(f"{source}, line {line}", f"is no text in {meant}. Save it as UTF-8") from error
+        line, name = data.count(b"\n", 0, error.start) + 1, encoding.removesuffix("-sig").upper()
+        raise wrong_file(f"{source}, line {line}", f"is not valid {name}. Save it as UTF-8") from error
 
 
 def read_toml(path: str | Path) -> dict[str, Any]:
-    """What a TOML file says.
+    """Read and parse a TOML file.
 
     Raises:
-        InvalidInput: it cannot be read, is empty or too large, or is no TOML; the line is named.
+        InvalidInput: the file is unreadable, empty, too large, or not valid TOML. The message names the line.
     """
     data = read_bytes(path, TOML_BYTES_MAX + 1)
     if len(data) > TOML_BYTES_MAX:
@@ -85,22 +88,24 @@ def read_toml(path: str | Path) -> dict[str, Any]:
     if _DEEP_KEY.search(text):
         raise wrong_file(path, _TOO_DEEP)
     if not text.strip():
-        raise wrong_file(path, "is empty, as a full disk or a failed template leaves it")
+        raise wrong_file(path, "is empty, perhaps because of a full disk or a failed template")
     try:
         return tomllib.loads(text)
     except RecursionError:
         raise wrong_file(path, _TOO_DEEP) from None
-    except ValueError as error:  # also a number with thousands of digits
-        raise wrong_file(path, f"is no TOML: {error}") from error
+    except ValueError as error:  # also raised for a number with thousands of digits
+        raise wrong_file(path, f"is not valid TOML: {error}") from error
 
 
 def line_of_table(path: str | Path, name: str, number: int) -> str:
-    """Where one of the tables ``[[name]]`` of a TOML file begins, for a message."""
+    """Return the file and line at which a ``[[name]]`` table starts, for an error message."""
     heads = re.compile(rf"\s*\[\[\s*{name}\s*\]\]")
-    lines = [place for place, line in enumerate(read_text(path).split("\n"), 1) if heads.match(line)]
+    lines = [
+        line_number for line_number, line in enumerate(read_text(path).split("\n"), 1) if heads.match(line)
+    ]
     return f"{path}, line {lines[number]}" if number < len(lines) else str(path)
 
 
-def wrong_file(place: str | Path, what: str) -> InvalidInput:
-    """The refusal of a file, or of a line in it."""
-    return InvalidInput(f"{place} {what}.", field=str(place), rule=what)
+def wrong_file(location: str | Path, problem: str) -> InvalidInput:
+    """Build the ``InvalidInput`` error for a file or one of its lines."""
+    return InvalidInput(f"{location} {problem}.", field=str(location), rule=problem)

@@ -1,4 +1,4 @@
-"""Which FlowFabric this is."""
+"""The installed version of FlowFabric."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from importlib.metadata import PackageNotFoundError, version
 
 
 def installed_version() -> str:
-    """The version of the installed package, or that it is not installed."""
+    """Return the installed package's version, or ``"not installed"``."""
     try:
         return version("flowfabric")
     except PackageNotFoundError:
